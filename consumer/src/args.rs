@@ -134,14 +134,12 @@ fn parse_optional_path(text: &str) -> Result<PathBuf, std::convert::Infallible> 
 impl ConsumerArgs {
     /// Whether the user chose topics other than the default ones. If so, the consumer subscribes only to the
     /// chosen topics, and does not add the topics of its rules.
-    #[must_use]
-    pub fn has_custom_patterns(&self) -> bool {
+    pub(crate) fn has_custom_patterns(&self) -> bool {
         !self.patterns.iter().map(Pattern::as_str).eq(DEFAULT_PATTERNS.split(','))
     }
 
     /// Returns the rules file, if the user named one.
-    #[must_use]
-    pub fn rules_file(&self) -> Option<&std::path::Path> {
+    pub(crate) fn rules_file(&self) -> Option<&std::path::Path> {
         self.rules.as_deref().filter(|path| !path.as_os_str().is_empty())
     }
 }

@@ -10,12 +10,12 @@ use aklight_common::Topic;
 
 use crate::alerts::Alert;
 use crate::engine::STATE_REMOVED;
-use crate::engine::context::AlertContext;
+use crate::engine::alert_context::AlertContext;
 use crate::notify::message::banner;
 use crate::rules::container_names::{ContainerNames, ContainerUpdate};
 use crate::rules::evaluator::{ContainerLabels, EvalResult};
 use crate::rules::{
-    AlertTransition, Audience, QuietHours, RuleEvaluator, RuleSet, Subject, labels,
+    AlertTransition, NotifyScope, QuietHours, RuleEvaluator, RuleSet, TopicSubject,
 };
 use crate::sample::Sample;
 
@@ -76,11 +76,11 @@ impl Backtest {
         let Ok(sample) = Sample::from_record(topic, payload) else { return Vec::new() };
         let mut alerts = self.advance_to(at_ms);
         let now_ms = self.now_ms;
-        let transitions = match Subject::from_topic(topic) {
-            Some(Subject::Sample(container, _)) if self.names.is_former_name(&container) => {
+        let transitions = match TopicSubject::from_topic(topic) {
+            Some(TopicSubject::Sample(container, _)) if self.names.is_former_name(&container) => {
                 Vec::new()
             }
-            Some(Subject::Info(container)) => {
+            Some(TopicSubject::Info(container)) => {
                 let ended = match self.names.on_info(&container, &sample) {
                     ContainerUpdate::Removed => {
                         self.context.remove(|other| *other == container);
@@ -92,32 +92,28 @@ impl Backtest {
                     }
                     ContainerUpdate::Present => Vec::new(),
                 };
-                alerts.extend(ended.iter().filter_map(|transition| self.to_alert(transition, "")));
+                alerts.extend(self.to_alerts(&ended, ""));
                 if sample.value == 0.0 {
                     return alerts;
                 }
-                let fields =
-                    sample.text_fields().filter(|(name, _)| name.starts_with(labels::PREFIX));
-                let labels =
-                    fields.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
-                let (transitions, label_errors) =
-                    self.evaluator.set_labels(ContainerLabels { container, labels }, now_ms);
+                let labels = ContainerLabels::from_info(container, &sample);
+                let (transitions, label_errors) = self.evaluator.set_labels(labels, now_ms);
                 self.label_errors.extend(label_errors);
                 transitions
             }
-            Some(Subject::Event(container)) => {
+            Some(TopicSubject::Event(container)) => {
                 self.context.record_event(container, &sample, now_ms);
                 return alerts;
             }
-            Some(Subject::Host(producer)) if sample.value == 0.0 => {
+            Some(TopicSubject::Host(producer)) if sample.value == 0.0 => {
                 self.context.remove(|other| other.producer == producer);
                 self.evaluator.remove_host(producer, now_ms)
             }
-            Some(Subject::Consumer(_)) if sample.text("state") == Some(STATE_REMOVED) => {
+            Some(TopicSubject::Consumer(_)) if sample.text("state") == Some(STATE_REMOVED) => {
                 self.evaluator.remove_consumer(topic, now_ms)
             }
             subject => {
-                if let Some(Subject::Sample(container, metric)) = subject {
+                if let Some(TopicSubject::Sample(container, metric)) = subject {
                     self.context.record_sample(container, metric, &sample);
                 }
                 let mut transitions = match self.evaluator.evaluate(topic, &sample, now_ms) {
@@ -128,9 +124,7 @@ impl Backtest {
                 transitions
             }
         };
-        alerts.extend(
-            transitions.iter().filter_map(|transition| self.to_alert(transition, &sample.unit)),
-        );
+        alerts.extend(self.to_alerts(&transitions, &sample.unit));
         alerts
     }
 
@@ -150,21 +144,22 @@ impl Backtest {
         while self.now_ms < at_ms {
             self.now_ms = self.now_ms.saturating_add(step_ms).min(at_ms);
             let transitions = self.evaluator.tick(self.now_ms, 0);
-            alerts
-                .extend(transitions.iter().filter_map(|transition| self.to_alert(transition, "")));
+            alerts.extend(self.to_alerts(&transitions, ""));
         }
         alerts
     }
 
-    fn to_alert(&self, transition: &AlertTransition, unit: &str) -> Option<BacktestAlert> {
-        let mut alert = Alert::new(transition, unit);
-        banner(alert.kind)?;
-        self.context.enrich(&mut alert, self.now_ms);
-        let quiet_hours = self.quiet_hours.as_ref();
-        let is_quiet = quiet_hours
-            .is_some_and(|quiet_hours| quiet_hours.suppresses(alert.severity, self.now_ms));
-        let is_sent = transition.change.audience != Audience::ConsoleOnly && !is_quiet;
-        Some(BacktestAlert { alert, is_sent })
+    fn to_alerts(&self, transitions: &[AlertTransition], unit: &str) -> Vec<BacktestAlert> {
+        let notifiable = transitions.iter().filter(|it| banner(it.change.kind).is_some());
+        let alerts = notifiable.map(|transition| {
+            let mut alert = Alert::new(transition, unit);
+            self.context.enrich(&mut alert, self.now_ms);
+            let suppresses = |hours: &QuietHours| hours.suppresses(alert.severity, self.now_ms);
+            let is_quiet = self.quiet_hours.as_ref().is_some_and(suppresses);
+            let is_sent = transition.change.scope != NotifyScope::ConsoleOnly && !is_quiet;
+            BacktestAlert { alert, is_sent }
+        });
+        alerts.collect()
     }
 }
 
@@ -180,11 +175,7 @@ mod tests {
         let mut process_record = |topic: &str, payload: &str| {
             let topic = Topic::new(topic).expect(topic);
             let at_ms = Sample::parse(payload.as_bytes()).ok().and_then(|sample| sample.at_ms);
-            fired.extend(backtest.process_record(
-                &topic,
-                payload.as_bytes(),
-                at_ms.expect("a time"),
-            ));
+            fired.extend(backtest.process_record(&topic, payload.as_bytes(), at_ms.expect("ts")));
         };
         let t0 = 1_795_229_527_000_u64;
         let labels = format!(r#"{{"ts":{t0},"value":1,"aklight.alert.memory":"> 50 for 2s"}}"#);

@@ -25,7 +25,7 @@
 //! This number is above the sequence numbers of all deleted lease records.
 //!
 //! A renewal is also the proof that rules are evaluated, on which health checks and standby consumers rely. So the
-//! lease is not renewed until the consumer has been ready to evaluate since the previous renewal (see [`Progress`]).
+//! lease is not renewed until the consumer has been ready to evaluate since the previous renewal (see `EvalProgress`).
 //!
 //! A sequence number may be taken by a record that is not the next lease record, because another client has used the
 //! producer id. The lease then continues under a new producer id, with the next *epoch* in its name. Every consumer
@@ -50,19 +50,19 @@ use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};
 
 use crate::status::ConsumerStatus;
-use crate::watchdog::{Component, Progress};
+use crate::watchdog::{EvalProgress, FailureSource};
 
 /// How often the active consumer renews its lease.
-pub const RENEW_INTERVAL: Duration = Duration::from_secs(4);
+const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 
 /// How long the lease is valid after a renewal was sent. Two renewals may fail in that time.
-pub const LEASE_DURATION: Duration = Duration::from_secs(12);
+pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(12);
 
 /// How long the lease must go without renewal before a standby consumer takes over.
-pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(18);
+pub(crate) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// How often a standby consumer polls the lease.
-pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout of one attempt to acquire or renew the lease.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -416,12 +416,10 @@ fn parse_record(message: &Message) -> LeaseRecord {
 
 /// Which of several consumers with the same id is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaseStatus {
+pub(crate) enum LeaseStatus {
     /// It is not known yet which consumer is active.
     Unknown,
-    /// Another consumer is active.
     Standby,
-    /// This consumer is active.
     Active {
         /// When this consumer must stop evaluating samples unless it has renewed its lease, in milliseconds of the
         /// monotonic clock.
@@ -432,10 +430,10 @@ pub enum LeaseStatus {
 }
 
 /// Acquires the lease as soon as it is free, and renews it until `stop` is signalled.
-pub async fn run_lease_task(
+pub(crate) async fn run_lease_task(
     mut lease: Lease,
     status_tx: watch::Sender<LeaseStatus>,
-    progress: Progress,
+    progress: EvalProgress,
     mut stop: oneshot::Receiver<()>,
 ) {
     let mut takeovers = 0;
@@ -450,7 +448,7 @@ pub async fn run_lease_task(
             outcome = lease.acquire_or_renew() => outcome,
             _ = &mut stop => break,
         };
-        progress.set_error(Component::Lease, outcome.as_ref().err().map(ToString::to_string));
+        progress.set_error(FailureSource::Lease, outcome.as_ref().err().map(ToString::to_string));
         if outcome.is_ok() {
             (failing, last_login_error, login_failures) = (false, None, 0);
         }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! [`rules`] evaluates samples, [`alerts`] keeps the state, and [`notify`] sends notifications. [`engine`] connects the
-//! three, and [`run`](mod@run) provides sockets, signals and the time. [`alerts`] describes how alerts survive a crash
+//! three, and [`run()`] provides sockets, signals and the time. [`alerts`] describes how alerts survive a crash
 //! without being lost or repeated. [`backtest`] tests rules on stored records. [`watchdog`] sends a notification when
 //! no rules are evaluated.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
@@ -18,19 +18,19 @@ mod args;
 pub mod backtest;
 pub mod engine;
 pub mod lease;
-pub mod load;
+mod load;
 pub mod notify;
 pub mod removed_hosts;
 pub mod retry;
 pub mod rules;
-pub mod run;
+mod run;
 pub mod sample;
-mod setup;
+mod settings;
 pub mod status;
 mod takeover;
 pub mod watchdog;
 
 pub use args::{ConsumerArgs, RetryArgs};
-pub use load::check_rules;
+pub use load::{LoadError, check_rules, load_rules};
 pub use retry::alerts_retry;
 pub use run::run;

@@ -48,10 +48,7 @@ pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
 }
 
 /// Reads a file that holds one secret, without the blanks and line ends around it.
-///
-/// # Errors
-/// If the file cannot be read.
-pub fn load_secret(path: &Path) -> io::Result<String> {
+pub(crate) fn load_secret(path: &Path) -> io::Result<String> {
     std::fs::read_to_string(path).map(|text| text.trim().to_owned())
 }
 
@@ -59,7 +56,7 @@ pub fn load_secret(path: &Path) -> io::Result<String> {
 ///
 /// # Errors
 /// If the file cannot be read or is too long for a template.
-pub fn load_template(path: &Path) -> io::Result<String> {
+pub(crate) fn load_template(path: &Path) -> io::Result<String> {
     if std::fs::metadata(path)?.len() > BYTES_MAX {
         return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use aklight_client::Message;
 
-use crate::rules::Subject;
+use crate::rules::TopicSubject;
 use crate::rules::container::{belongs_to_host, host_of};
 use crate::sample::Sample;
 
@@ -23,14 +23,16 @@ impl RemovedHosts {
     pub fn from_records<'a>(records: impl Iterator<Item = &'a Message> + Clone) -> Self {
         let mut removed = BTreeSet::new();
         for info in records.clone() {
-            let Some(Subject::Host(producer)) = Subject::from_topic(&info.topic) else { continue };
+            let Some(TopicSubject::Host(producer)) = TopicSubject::from_topic(&info.topic) else {
+                continue;
+            };
             let Some(marker) =
                 Sample::parse(&info.payload).ok().filter(|marker| marker.value == 0.0)
             else {
                 continue;
             };
             let is_newer_sample = |sample: &Message| {
-                let is_host_sample = Subject::from_topic(&sample.topic).is_none();
+                let is_host_sample = TopicSubject::from_topic(&sample.topic).is_none();
                 is_host_sample
                     && belongs_to_host(&sample.topic, producer)
                     && is_newer(sample, info, &marker)

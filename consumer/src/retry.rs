@@ -19,11 +19,12 @@ use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::mpsc;
 
 use crate::RetryArgs;
-use crate::alerts::dead_letter::{DeadLetter, DeadLetterFile};
-use crate::alerts::{Alert, ConsumerState, Destination, PendingNotification, describe, store};
-use crate::notify::ChannelArgs;
-use crate::notify::notifier::Notifier;
+use crate::alerts::{
+    Alert, ConsumerState, DeadLetter, DeadLetterFile, Destination, PendingNotification, describe,
+    state_file,
+};
 use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
+use crate::notify::{ChannelArgs, Notifier};
 use crate::rules::{ChangeKind, Channel};
 
 /// Returns the timeouts and limits for messages that are sent from the command line. They allow only a few attempts and
@@ -54,11 +55,8 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<ExitCode> {
     let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
     let email = notifiers.iter().find(|notifier| notifier.channel() == Channel::Email);
     let recipients = email.map(Notifier::destinations).unwrap_or_default();
-    let dead_letters: Vec<_> = dead_letter_file
-        .take()?
-        .into_iter()
-        .flat_map(|dead_letter| dead_letter.split_by_recipient(&recipients))
-        .collect();
+    let taken = dead_letter_file.take()?.into_iter();
+    let dead_letters: Vec<_> = taken.flat_map(|it| it.split_by_recipient(&recipients)).collect();
     if dead_letters.is_empty() {
         anstream::println!("no dead letters in {}", dead_letter_file.path().display());
         return Ok(ExitCode::SUCCESS);
@@ -100,10 +98,8 @@ pub fn test_channels(
         for notifier in notifiers.iter().filter(|notifier| filter(notifier.channel())) {
             for destination in notifier.destinations() {
                 let (channel, to) = (notifier.channel(), destination.display_name());
-                let request = SendRequest {
-                    notification: PendingNotification::new(1, destination, alert.clone()),
-                    maybe_sent: false,
-                };
+                let notification = PendingNotification::new(1, destination, alert.clone());
+                let request = SendRequest { notification, maybe_sent: false };
                 let error = send(request, "test", notifier, &policy, &clock).await?;
                 results.push(ChannelTestResult { channel, to, error });
             }
@@ -151,7 +147,7 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
     let mut states: BTreeMap<String, Option<ConsumerState>> = BTreeMap::new();
     let mut remaining = Vec::new();
     for dead_letter in dead_letters {
-        let load_state = || store::read_unlocked(dir, &dead_letter.consumer);
+        let load_state = || state_file::read_unlocked(dir, &dead_letter.consumer);
         let state = states.entry(dead_letter.consumer.clone()).or_insert_with(load_state);
         let is_current = |alert: &&Alert| {
             let Some(state) = state else { return true };
@@ -228,11 +224,8 @@ pub async fn resend(
             Some(reason) => {
                 failed += 1;
                 anstream::println!("kept, {to}: {description}: {reason}");
-                dead_letter_file.append(&DeadLetter {
-                    at: format_time(clock.wall_ms()),
-                    reason,
-                    ..dead_letter.clone()
-                })?;
+                let at = format_time(clock.wall_ms());
+                dead_letter_file.append(&DeadLetter { at, reason, ..dead_letter.clone() })?;
             }
         }
     }
@@ -263,12 +256,9 @@ mod tests {
             dead_letter("lasts", ChangeKind::Resolved),
             dead_letter("over", ChangeKind::Resolved),
         ];
-        assert_eq!(
-            remove_outdated(dead_letters.clone(), dir.path()),
-            dead_letters,
-            "all, without a state file"
-        );
-        let (store, mut state) = store::StateFile::open(dir.path(), "c", 1).expect("opened");
+        let remaining = remove_outdated(dead_letters.clone(), dir.path());
+        assert_eq!(remaining, dead_letters, "all, without a state file");
+        let (store, mut state) = state_file::StateFile::open(dir.path(), "c", 1).expect("opened");
         state.alert_states.push(AlertState {
             rule: "lasts".to_owned(),
             topic: Alert::example().topic,

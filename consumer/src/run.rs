@@ -13,14 +13,13 @@ mod cluster;
 mod lease_task;
 mod probe;
 mod process;
-mod signals;
 
 use std::collections::VecDeque;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use activity::{Activity, send_heartbeats};
+use activity::{LoopActivity, send_heartbeats};
 use aklight_app::file_mode;
 use aklight_client::{BrokerInfo, Client, ClientConfig, Consumer, ConsumerEvent};
 use aklight_common::clock::SharedClock;
@@ -30,17 +29,15 @@ use aklight_protocol::wire::{ErrorCode, WireError};
 use anyhow::bail;
 use clock_jump::ClockJumpDetector;
 use lease_task::{LeaseTask, lease_changed};
+use process::SignalHandlers;
 pub use process::run;
-use signals::Signals;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
 
 use crate::ConsumerArgs;
-use crate::alerts::ConsumerState;
-use crate::alerts::dead_letter::DeadLetterFile;
 use crate::alerts::state::{ALERT_EVENTS_MAX, NOTIFICATIONS_MAX};
-use crate::alerts::store::{self, StateFile};
+use crate::alerts::{ConsumerState, DeadLetterFile, StateFile, state_file};
 use crate::engine::{Engine, EngineParts, NotifierHandle};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
 use crate::load::load_rules;
@@ -48,9 +45,9 @@ use crate::notify::alert_events::publish_alert_events;
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, NotificationSender};
 use crate::rules::RuleEvaluator;
-use crate::setup::{Setup, warn_unconfigured_channels};
+use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
 use crate::status::ConsumerStatus;
-use crate::watchdog::Progress;
+use crate::watchdog::EvalProgress;
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
@@ -66,12 +63,16 @@ const DRAIN_GRACE: Duration = Duration::from_secs(2);
 /// How long the shutdown waits until the broker has confirmed the last acknowledgements.
 const CLOSE_GRACE: Duration = Duration::from_secs(4);
 
-impl Setup {
+impl ConsumerSettings {
     /// Runs the main loop until a signal or an error ends it. Every task that it has started then ends too.
-    async fn run(self, signals: &mut Signals, progress: Progress) -> anyhow::Result<ExitCode> {
+    async fn run(
+        self,
+        signals: &mut SignalHandlers,
+        progress: EvalProgress,
+    ) -> anyhow::Result<ExitCode> {
         let Self { args, config, rules, notifiers, heartbeat, policy, clock } = self;
         file_mode::restrict(&args.offsets_dir, |name| {
-            store::is_consumer_file(&args.offsets_dir, name)
+            state_file::is_consumer_file(&args.offsets_dir, name)
         });
         let now_ms = clock.wall_ms();
         let (store, state) = if args.persistent {
@@ -162,7 +163,7 @@ impl Setup {
             subscribed: Vec::new(),
             buffered: VecDeque::new(),
             progress,
-            activity: Activity::default(),
+            activity: LoopActivity::default(),
             brokers,
             connected: false,
             is_evaluating: false,
@@ -178,7 +179,6 @@ impl Setup {
     }
 }
 
-/// The state of the consumer's main loop.
 struct MainLoop {
     /// When the consumer was started, by the monotonic clock.
     started_ms: u64,
@@ -197,8 +197,8 @@ struct MainLoop {
     /// The events of the subscription that arrived while the consumer could not process records: a new connection, and
     /// at most one record.
     buffered: VecDeque<ConsumerEvent>,
-    progress: Progress,
-    activity: Activity,
+    progress: EvalProgress,
+    activity: LoopActivity,
     brokers: mpsc::Receiver<Vec<BrokerInfo>>,
     connected: bool,
     /// How many times this consumer has taken over from another consumer with the same id.
@@ -220,7 +220,7 @@ impl MainLoop {
     async fn run(
         mut self,
         senders: JoinSet<()>,
-        signals: &mut Signals,
+        signals: &mut SignalHandlers,
     ) -> anyhow::Result<ExitCode> {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -435,9 +435,8 @@ impl MainLoop {
             }
             is_confirmed
         };
-        match tokio::time::timeout(CLOSE_GRACE, is_confirmed).await {
-            Ok(true) => {}
-            Ok(false) | Err(_) => info!("the broker may have older positions than the file"),
+        if !tokio::time::timeout(CLOSE_GRACE, is_confirmed).await.unwrap_or(false) {
+            info!("the broker may have older positions than the file");
         }
         self.engine.log_totals();
     }

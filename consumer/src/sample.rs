@@ -13,10 +13,10 @@ use serde_json::{Map, Value};
 const UNIT_CHARS_MAX: usize = 64;
 
 /// The field that a rule compares if the rule names no field. Source: docs/reference/monitoring.md.
-pub const VALUE: &str = "value";
+pub(crate) const VALUE: &str = "value";
 
 /// The sampling interval, in milliseconds, that is assumed if a sample does not state one. Source: docs/reference/monitoring.md.
-pub const INTERVAL_MS_DEFAULT: u64 = 1_000;
+pub(crate) const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// The prefixes of the topics whose payloads have the format of docs/reference/monitoring.md.
 const NATIVE_PREFIXES: [&str; 4] =
@@ -144,8 +144,7 @@ impl Sample {
     }
 
     /// Like [`Self::number`], but also accepts a finite number in quotes, and a boolean as 1 or 0.
-    #[must_use]
-    pub fn coerced_number(&self, field: &str) -> Option<f64> {
+    pub(crate) fn coerced_number(&self, field: &str) -> Option<f64> {
         match self.get(field)? {
             Value::String(text) => text.trim().parse().ok().filter(|it: &f64| it.is_finite()),
             Value::Bool(flag) => Some(f64::from(*flag)),
@@ -154,22 +153,20 @@ impl Sample {
     }
 
     /// Returns the number in a field of the payload, if there is one.
-    #[must_use]
-    pub fn number(&self, field: &str) -> Option<f64> {
+    pub(crate) fn number(&self, field: &str) -> Option<f64> {
         self.get(field).and_then(Value::as_f64)
     }
 
     /// Returns a copy of the sample in which the field `field` is set to `number`.
     #[must_use]
-    pub fn with_number(&self, field: &str, number: usize) -> Self {
+    pub(crate) fn with_number(&self, field: &str, number: usize) -> Self {
         let mut sample = self.clone();
         sample.fields.insert(field.to_owned(), number.into());
         sample
     }
 
     /// Returns the text in a field of the payload, if there is one. A boolean is returned as `true` or `false`.
-    #[must_use]
-    pub fn text(&self, field: &str) -> Option<&str> {
+    pub(crate) fn text(&self, field: &str) -> Option<&str> {
         match self.get(field)? {
             Value::String(text) => Some(text),
             Value::Bool(true) => Some("true"),
@@ -179,8 +176,7 @@ impl Sample {
     }
 
     /// Returns the boolean in a field of the payload, which may also be written as 1 or 0.
-    #[must_use]
-    pub fn flag(&self, field: &str) -> Option<bool> {
+    pub(crate) fn flag(&self, field: &str) -> Option<bool> {
         match self.coerced_number(field) {
             Some(1.0) => Some(true),
             Some(0.0) => Some(false),
@@ -189,13 +185,13 @@ impl Sample {
     }
 
     /// Returns the numbers of a list in the payload. The result is empty if there is no list of that name.
-    pub fn numbers(&self, field: &str) -> impl Iterator<Item = f64> {
+    pub(crate) fn numbers(&self, field: &str) -> impl Iterator<Item = f64> {
         let list = self.fields.get(field).and_then(Value::as_array);
         list.into_iter().flatten().filter_map(Value::as_f64)
     }
 
     /// Returns the name and the text of every field whose value is a text.
-    pub fn text_fields(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(crate) fn text_fields(&self) -> impl Iterator<Item = (&str, &str)> {
         self.fields.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
     }
 }

@@ -19,7 +19,7 @@ const MUTES_MAX: usize = 100;
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The maximum number of rule names that a consumer reports.
-pub const NAMES_MAX: usize = 100;
+pub(crate) const NAMES_MAX: usize = 100;
 
 /// The status that a consumer reports about itself: what it monitors, its rules and its channels.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -46,8 +46,7 @@ pub struct ConsumerStatus {
 
 impl ConsumerStatus {
     /// Whether `self` and `other` have the same numbers of hosts, containers and rules, and the same channels.
-    #[must_use]
-    pub fn has_same_summary(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_summary(&self, other: &Self) -> bool {
         let summary = |it: &Self| (it.hosts, it.containers, it.rules, it.channels.clone());
         summary(self) == summary(other)
     }
@@ -83,8 +82,7 @@ pub struct MuteStatus {
 
 /// Converts mutes for the consumer's status report. If there are more than
 /// `MUTES_MAX`, those that end last are kept.
-#[must_use]
-pub fn mute_statuses(mutes: &[Mute]) -> Vec<MuteStatus> {
+pub(crate) fn mute_statuses(mutes: &[Mute]) -> Vec<MuteStatus> {
     let mut mutes: Vec<_> = mutes.iter().collect();
     mutes.sort_by_key(|mute| std::cmp::Reverse(mute.until_ms));
     let short = |text: &str| shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned();

@@ -23,17 +23,15 @@ pub const KEY: &[u8] = b"alerts";
 pub const ALL_RULES: &str = "+";
 
 /// The maximum number of mutes that are active at once. Users who set mutes by hand will not reach this limit.
-pub const MUTES_MAX: usize = 1_000;
+pub(crate) const MUTES_MAX: usize = 1_000;
 
 /// A mute: no messages are sent about some alerts until a given time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Mute {
+pub(crate) struct Mute {
     /// The rule's name, or `+` for every rule.
     pub rule: String,
-    /// The pattern of the topics whose alerts are muted.
     #[serde(with = "as_text")]
     pub pattern: Pattern,
-    /// The user who muted the alerts.
     pub by: String,
     /// The end of the mute, in Unix milliseconds.
     pub until_ms: u64,
@@ -49,28 +47,23 @@ impl Mute {
     }
 }
 
-/// An alert that somebody has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Acknowledgement {
-    /// The rule's name.
+pub(crate) struct Acknowledgement {
     pub rule: String,
     /// The topic of the samples that caused the alert.
     #[serde(with = "as_text")]
     pub topic: Topic,
-    /// The user who acknowledged the alert.
     pub by: String,
 }
 
 /// An action of a user on alerts or rules.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action {
+pub(crate) enum Action {
     /// Acknowledges the alerts that are firing.
     Acknowledge {
         /// The rule's name, or `+` for every rule.
         rule: String,
-        /// The pattern of the topics whose alerts are acknowledged.
         pattern: Pattern,
-        /// The user who acknowledges the alerts.
         by: String,
     },
     /// Stops messages about alerts until a given time.
@@ -78,46 +71,35 @@ pub enum Action {
     /// Removes the mute that has exactly this `rule` and `pattern`. If `pattern` names a single topic, also removes
     /// every broader mute that covers the alert of `rule` for that topic.
     Unmute {
-        /// The rule name that the mute was created with.
         rule: String,
-        /// The pattern of the mute.
         pattern: Pattern,
     },
-    /// Adds a rule.
     AddRule(RuntimeRule),
-    /// Removes a rule.
     RemoveRule {
-        /// The rule's name.
         rule: String,
     },
     /// Sends a test message through every channel that is set up.
     Test {
-        /// The user who requested the test.
         by: String,
     },
 }
 
 /// Why a record is not a valid action.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ActionError {
+pub(crate) enum ActionError {
     /// Not a JSON object with the fields of an action.
     #[error(
         "it is not a valid action ({0}): write {{\"action\":\"acknowledge\",\"rule\":\"+\",\"match\":\"#\",\"by\":\"me\"}}"
     )]
     Malformed(String),
-    /// A record above [`ACTION_BYTES_MAX`].
     #[error("an action has at most {ACTION_BYTES_MAX} bytes")]
     TooLong,
-    /// A `match` field that is not a valid pattern.
     #[error("its 'match' is not a valid pattern: {0}")]
     Pattern(String),
-    /// A mute that has no end time (`until`).
     #[error("a mute needs 'until', Unix time in milliseconds")]
     MissingUntil,
-    /// A rule without a condition.
     #[error("a rule needs 'fire', as in \"> 80\"")]
     MissingFire,
-    /// An unknown action.
     #[error(
         "there is no action '{0}': write acknowledge, mute, unmute, test, add_rule or remove_rule"
     )]
@@ -148,10 +130,7 @@ impl Action {
     /// The record of a mute has two times: `ts`, when it was written, and `until`, when the mute ends. Both come
     /// from the writer's clock, which may be wrong. So if the record has just arrived, the mute begins at `now_ms`
     /// and lasts for `until` minus `ts`. An older mute, or a mute without `ts`, ends at `until`.
-    ///
-    /// # Errors
-    /// [`ActionError`].
-    pub fn parse(payload: &[u8], now_ms: Option<u64>) -> Result<Self, ActionError> {
+    pub(crate) fn parse(payload: &[u8], now_ms: Option<u64>) -> Result<Self, ActionError> {
         if payload.len() > ACTION_BYTES_MAX {
             return Err(ActionError::TooLong);
         }
@@ -215,6 +194,9 @@ mod tests {
     #[test]
     fn valid_actions_are_parsed_and_others_rejected() {
         let read = |text: &str| Action::parse(text.as_bytes(), None);
+        let bare = |action: &str, pattern: &str| {
+            read(&format!(r#"{{"action":"{action}","rule":"r","match":"{pattern}"}}"#))
+        };
         let mute =
             read(r#"{"ts":1,"action":"mute","rule":"+","match":"metrics/#","by":"a","until":5}"#);
         let Ok(Action::Mute(mute)) = mute else { panic!("{mute:?}") };
@@ -228,29 +210,16 @@ mod tests {
             read(r#"{"action":"acknowledge","rule":"r","match":"a/b","by":"me"}"#),
             Ok(Action::Acknowledge { .. })
         ));
-        assert!(matches!(
-            read(r#"{"action":"unmute","rule":"r","match":"a/b"}"#),
-            Ok(Action::Unmute { .. })
-        ));
+        assert!(matches!(bare("unmute", "a/b"), Ok(Action::Unmute { .. })));
         let test = read(r##"{"action":"test","rule":"+","match":"#","by":"me"}"##);
         assert_eq!(test, Ok(Action::Test { by: "me".to_owned() }));
         let rule = read(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
         let Ok(Action::AddRule(rule)) = rule else { panic!("{rule:?}") };
         assert_eq!((rule.r#match.as_str(), rule.fire.as_str()), ("a/b", "> 2"));
-        let rule = read(r#"{"action":"add_rule","rule":"r","match":"a/b"}"#);
-        assert_eq!(rule, Err(ActionError::MissingFire));
-        assert_eq!(
-            read(r#"{"action":"mute","rule":"r","match":"a"}"#),
-            Err(ActionError::MissingUntil)
-        );
-        assert!(matches!(
-            read(r#"{"action":"mute","rule":"r","match":"a#"}"#),
-            Err(ActionError::Pattern(_))
-        ));
-        assert!(matches!(
-            read(r#"{"action":"kill","rule":"r","match":"a"}"#),
-            Err(ActionError::Unknown(_))
-        ));
+        assert_eq!(bare("add_rule", "a/b"), Err(ActionError::MissingFire));
+        assert_eq!(bare("mute", "a"), Err(ActionError::MissingUntil));
+        assert!(matches!(bare("mute", "a#"), Err(ActionError::Pattern(_))));
+        assert!(matches!(bare("kill", "a"), Err(ActionError::Unknown(_))));
         assert!(matches!(read("12"), Err(ActionError::Malformed(_))));
     }
 }

@@ -8,14 +8,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::actions;
-use crate::notify::fields::{
-    describe_condition as condition_in_words, describe_equality, describe_field,
-};
+use crate::notify::fields::{describe_condition, describe_equality, describe_field};
 use crate::notify::subject::{self, subject};
 use crate::rules::state_machine::TopicState;
 use crate::rules::{
-    AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, Severity, Threshold,
-    ValueCondition, Window,
+    AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, SampleWindow, Severity,
+    Threshold, ValueCondition,
 };
 use crate::sample::VALUE;
 
@@ -66,8 +64,7 @@ pub struct Alert {
     /// Whether the sample was late: it could not be sent when it was measured.
     pub late: bool,
     /// What `value` holds, for example the measured value, the increase of a counter, or a mean.
-    #[serde(default)]
-    #[serde(rename = "sense")]
+    #[serde(default, rename = "sense")]
     pub value_kind: ValueKind,
     /// The reason for the change, if the measured value does not explain it. Example: the container was removed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -77,15 +74,13 @@ pub struct Alert {
     pub context: String,
     /// The complete text of the alert. It is set only for test messages and for alerts that were read from
     /// the record of another consumer. For all other alerts, the text is built from the other fields.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[serde(rename = "said")]
+    #[serde(default, skip_serializing_if = "String::is_empty", rename = "said")]
     pub custom_text: String,
 }
 
 impl Alert {
     /// Creates an alert from a transition. `unit` is the unit of the sample.
-    #[must_use]
-    pub fn new(transition: &AlertTransition, unit: &str) -> Self {
+    pub(crate) fn new(transition: &AlertTransition, unit: &str) -> Self {
         let AlertTransition { rule, topic, change } = transition;
         let ConditionText { value_kind, measure, unit, limit } =
             ConditionText::new(topic.as_str(), &rule.condition, change.kind, unit);
@@ -98,7 +93,7 @@ impl Alert {
             unit,
             measure,
             limit,
-            absence: matches!(rule.condition, Condition::Absent { .. }),
+            absence: rule.is_absence(),
             since_ms: change.since_ms,
             at_ms: change.at_ms,
             late: change.late,
@@ -110,8 +105,7 @@ impl Alert {
     }
 
     /// Creates a test message, with which a user checks whether alerts arrive.
-    #[must_use]
-    pub fn test(consumer: &str, by: &str, now_ms: u64) -> Self {
+    pub(crate) fn test(consumer: &str, by: &str, now_ms: u64) -> Self {
         let custom_text =
             format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
         let (rule, topic) = ("test".to_owned(), actions::TOPIC.to_owned());
@@ -121,21 +115,19 @@ impl Alert {
 
     /// Whether this is a test message. A test message is recognized by its special topic, to which no rule
     /// applies.
-    #[must_use]
-    pub fn is_test(&self) -> bool {
+    pub(crate) fn is_test(&self) -> bool {
         self.topic == actions::TOPIC
     }
 
     /// Whether both alerts have the same rule and the same topic.
-    #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         (&self.rule, &self.topic) == (&other.rule, &other.topic)
     }
 
     /// Combines this change with a later change of the same alert. Call it only if users were not notified of either
     /// change. Returns the change to notify users of, or `None` if the later change cancels this one.
     #[must_use]
-    pub fn merge(&self, later: &Self) -> Option<Self> {
+    pub(crate) fn merge(&self, later: &Self) -> Option<Self> {
         match (self.kind, later.kind) {
             (ChangeKind::Fired, ChangeKind::Resolved)
             | (ChangeKind::Resolved, ChangeKind::Fired) => None,
@@ -150,7 +142,7 @@ impl Alert {
     ///
     /// # Errors
     /// If this topic would be too long or have too many levels.
-    pub fn record_topic(&self) -> Result<Topic, TopicError> {
+    pub(crate) fn record_topic(&self) -> Result<Topic, TopicError> {
         Topic::new(&format!("alerts/{}/{}", self.rule, self.topic))
     }
 
@@ -167,8 +159,7 @@ impl Alert {
     /// Returns the payload of the record that reports this change of the alert. It is a flat JSON object, like every
     /// payload that AKLight itself writes. `state` is the state that the rule keeps for the topic. `references` holds
     /// the references of the unsent notifications about the alert.
-    #[must_use]
-    pub fn record_payload(
+    pub(crate) fn record_payload(
         &self,
         consumer: &str,
         actions: &OperatorActions,
@@ -255,20 +246,19 @@ impl ConditionText {
                 return Self { value_kind, measure, unit, limit: format_duration(*after_ms) };
             }
         };
+        let description = || subject::value_description(topic).to_owned();
         let (mut measure, unit) = match (field.as_str(), window) {
             // The increase of a value within a time window is shown as a plain count, without a unit.
-            (VALUE, Some(Window::Increase(_))) => {
-                (subject::value_description(topic).to_owned(), "")
-            }
-            (VALUE, _) => (subject::value_description(topic).to_owned(), unit),
+            (VALUE, Some(SampleWindow::Increase(_))) => (description(), ""),
+            (VALUE, _) => (description(), unit),
             (field, _) => describe_field(field),
         };
         let (value_kind, limit) = match (fire, window) {
-            (Predicate::Number(threshold), Some(Window::Increase(ms))) => (
+            (Predicate::Number(threshold), Some(SampleWindow::Increase(ms))) => (
                 ValueKind::Increase,
                 format!("{} in {}", format_threshold(threshold, unit), format_duration(*ms)),
             ),
-            (Predicate::Number(threshold), Some(Window::Average(ms))) => (
+            (Predicate::Number(threshold), Some(SampleWindow::Average(ms))) => (
                 ValueKind::Mean,
                 format!("{} over {}", format_threshold(threshold, unit), format_duration(*ms)),
             ),
@@ -285,7 +275,7 @@ impl ConditionText {
         };
         if value_kind == ValueKind::Equality {
             measure =
-                condition_in_words(field, &limit, kind == ChangeKind::Resolved).unwrap_or_default();
+                describe_condition(field, &limit, kind == ChangeKind::Resolved).unwrap_or_default();
         }
         Self { value_kind, measure, unit: unit.to_owned(), limit }
     }
@@ -304,8 +294,7 @@ fn format_threshold(threshold: &Threshold, unit: &str) -> String {
 
 /// What users did about an alert.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct OperatorActions {
-    /// The user who acknowledged the alert.
+pub(crate) struct OperatorActions {
     pub acknowledged_by: Option<String>,
     /// The time until which the alert is muted, in Unix milliseconds.
     pub muted_until_ms: Option<u64>,

@@ -39,7 +39,7 @@ impl DeadLetter {
     /// Splits an e-mail that is addressed to all recipients together into one dead letter for each of
     /// `recipients`. Only earlier versions wrote such e-mails. Any other dead letter is returned unchanged.
     #[must_use]
-    pub fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
+    pub(crate) fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
         let notifications = self.notification.clone().split_by_recipient(recipients).into_iter();
         notifications.map(|notification| Self { notification, ..self.clone() }).collect()
     }
@@ -54,32 +54,17 @@ pub struct DeadLetterFile {
 /// Why dead letters cannot be stored or read.
 #[derive(Debug, thiserror::Error)]
 pub enum DeadLetterError {
-    /// An error of the file system.
     #[error("cannot {operation} {}: {source}", path.display())]
-    Io {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The file has reached its maximum size.
+    Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is full: resend its notifications with `aklight alerts retry`, or move it away", path.display())]
-    Full {
-        /// The file.
-        path: PathBuf,
-    },
-    /// A line that is not a valid dead letter.
+    Full { path: PathBuf },
+    /// `line` counts from 1.
     #[error("line {line} of {} is not valid ({source}): remove it and retry", path.display())]
-    Line {
-        /// The file.
-        path: PathBuf,
-        /// The number of the line, from 1.
-        line: usize,
-        /// The error of the JSON parser.
-        source: serde_json::Error,
-    },
+    Line { path: PathBuf, line: usize, source: serde_json::Error },
+}
+
+fn io_error(operation: &'static str, path: &Path, source: io::Error) -> DeadLetterError {
+    DeadLetterError::Io { operation, path: path.to_owned(), source }
 }
 
 impl DeadLetterFile {
@@ -98,13 +83,12 @@ impl DeadLetterFile {
     /// Appends a dead letter to the file, durably.
     ///
     /// # Errors
-    /// [`DeadLetterError`].
+    /// If the file is full or cannot be written.
     pub fn append(&self, dead_letter: &DeadLetter) -> Result<(), DeadLetterError> {
         let mut line = serde_json::to_vec(dead_letter)
             .unwrap_or_else(|error| unreachable!("plain structs are always JSON: {error}"));
         line.push(b'\n');
-        let error =
-            |source| DeadLetterError::Io { operation: "write", path: self.path.clone(), source };
+        let error = |source| io_error("write", &self.path, source);
         if let Some(dir) = self.path.parent() {
             std::fs::create_dir_all(dir).map_err(error)?;
         }
@@ -125,27 +109,16 @@ impl DeadLetterFile {
     /// file are returned. The file stays until [`DeadLetterFile::remove_taken`] is called.
     ///
     /// # Errors
-    /// [`DeadLetterError`]; no dead letter is lost then.
+    /// If the file cannot be moved or read, or has an invalid line. No dead letter is lost then.
     pub fn take(&self) -> Result<Vec<DeadLetter>, DeadLetterError> {
         let taken = self.taken_path();
         if !taken.exists() {
             match std::fs::rename(&self.path, &taken) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-                Err(source) => {
-                    return Err(DeadLetterError::Io {
-                        operation: "move",
-                        path: self.path.clone(),
-                        source,
-                    });
-                }
-                Ok(()) => {}
+                moved => moved.map_err(|source| io_error("move", &self.path, source))?,
             }
         }
-        let text = std::fs::read_to_string(&taken).map_err(|source| DeadLetterError::Io {
-            operation: "read",
-            path: taken.clone(),
-            source,
-        })?;
+        let text = std::fs::read_to_string(&taken).map_err(|it| io_error("read", &taken, it))?;
         let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
         lines
             .map(|(n, line)| {
@@ -162,14 +135,10 @@ impl DeadLetterFile {
     /// again.
     ///
     /// # Errors
-    /// [`DeadLetterError`].
+    /// If their file cannot be removed.
     pub fn remove_taken(&self) -> Result<(), DeadLetterError> {
         let path = self.taken_path();
-        std::fs::remove_file(&path).map_err(|source| DeadLetterError::Io {
-            operation: "remove",
-            path,
-            source,
-        })
+        std::fs::remove_file(&path).map_err(|source| io_error("remove", &path, source))
     }
 
     fn taken_path(&self) -> PathBuf {
@@ -225,29 +194,18 @@ mod tests {
     #[test]
     fn a_legacy_email_is_split_by_recipient() {
         let email = |to: &str| Destination::Email { to: to.to_owned() };
-        let to_all = DeadLetter {
-            notification: PendingNotification {
-                destination: email(""),
-                ..dead_letter("one").notification
-            },
-            ..dead_letter("one")
-        };
-        let split = to_all
-            .clone()
-            .split_by_recipient(&[email("anna@example.org"), email("ben@example.org")]);
-        let to: Vec<_> = split
-            .iter()
-            .map(|dead_letter| dead_letter.notification.destination.display_name())
-            .collect();
+        let recipients = [email("anna@example.org"), email("ben@example.org")];
+        let mut to_all = dead_letter("one");
+        to_all.notification.destination = email("");
+        let split = to_all.clone().split_by_recipient(&recipients);
+        let to: Vec<_> =
+            split.iter().map(|it| it.notification.destination.display_name()).collect();
         assert_eq!(to, ["anna@example.org", "ben@example.org"]);
         assert_eq!(
             to_all.clone().split_by_recipient(&[]),
             [to_all],
             "kept if there are no recipients"
         );
-        assert_eq!(
-            dead_letter("one").split_by_recipient(&[email("anna@example.org")]),
-            [dead_letter("one")]
-        );
+        assert_eq!(dead_letter("one").split_by_recipient(&recipients[..1]), [dead_letter("one")]);
     }
 }

@@ -51,13 +51,11 @@ pub enum DecodeError {
     /// The first line is not the header of a known version of the file format.
     #[error("it does not begin with '{HEADER}'")]
     Header,
-    /// The file is not valid UTF-8.
     #[error("it is not UTF-8 text")]
     NotText,
     /// The last line is missing, or its checksum is wrong.
     #[error("its checksum does not match its content")]
     Checksum,
-    /// A line that cannot be read.
     #[error("line {0} cannot be read")]
     Line(usize),
 }
@@ -171,12 +169,13 @@ pub(super) mod tests {
         AlertEvent, AlertState, Destination, FallbackDelivery, PendingNotification,
     };
     use crate::alerts::{Alert, ValueKind};
+    use crate::notify::message::tests::alert;
     use crate::rules::condition::{CounterIncrease, WindowMean};
     use crate::rules::container_names::ContainerNames;
     use crate::rules::evaluator::ContainerLabels;
     use crate::rules::runtime_rules::RuntimeRule;
     use crate::rules::state_machine::{AlertPhase, TopicState};
-    use crate::rules::{ChangeKind, Channel, Container, Severity};
+    use crate::rules::{ChangeKind, Channel, Container};
     use crate::sample::Sample;
 
     fn example_increase() -> CounterIncrease {
@@ -215,22 +214,9 @@ pub(super) mod tests {
             },
         });
         let alert = Alert {
-            kind: ChangeKind::Fired,
-            rule: "cpu-high".to_owned(),
-            topic: topic.to_string(),
-            severity: Severity::Critical,
-            value: 93.5,
-            unit: "%".to_owned(),
-            measure: "used disk space".to_owned(),
-            limit: "> 80".to_owned(),
-            absence: false,
-            since_ms: Some(7),
-            at_ms: 8,
-            late: false,
             value_kind: ValueKind::Increase,
-            reason: String::new(),
             context: "exit code 137".to_owned(),
-            custom_text: String::new(),
+            ..alert(ChangeKind::Fired)
         };
         state.add_notification(PendingNotification::new(0, Destination::Console, alert.clone()));
         let anna = Destination::WhatsApp { to: "whatsapp:+34600000089".to_owned() };
@@ -242,12 +228,12 @@ pub(super) mod tests {
             sid: Some("SM1".to_owned()),
             ..PendingNotification::new(0, anna, alert)
         });
+        let web = Container::new("p", "web");
         state.labels.push(ContainerLabels {
-            container: Container { producer: "p".to_owned(), name: "web".to_owned() },
+            container: web.clone(),
             labels: [("aklight.alert.memory".to_owned(), "> 90 | \n".to_owned())].into(),
         });
         let mut names = ContainerNames::default();
-        let web = Container { producer: "p".to_owned(), name: "web".to_owned() };
         names.on_info(&web, &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"));
         state.names = names.iter().collect();
         state.runtime_rules.push(RuntimeRule {

@@ -4,7 +4,7 @@
 //!
 //! 1. A record changes the state of a rule's state machine. The new state and the record's offset are put into one
 //!    [`ConsumerState`], together with every [`PendingNotification`] and [`AlertEvent`] that the change causes.
-//! 2. The state is written as one file, atomically and synced ([`store`]).
+//! 2. The state is written as one file, atomically and synced ([`StateFile`]).
 //! 3. Only then is anything sent: the console prints, the queues of the channels receive the notifications that are
 //!    due, and the alert events go to the broker.
 //! 4. Delivered notifications and stored alert events are removed from the state, and the file is written again. The
@@ -41,15 +41,15 @@
 //! send the message.
 
 pub mod actions;
-pub mod alert;
-pub mod dead_letter;
+pub(crate) mod alert;
+pub(crate) mod dead_letter;
 mod encoding;
-pub mod state;
-pub mod store;
+pub(crate) mod state;
+pub(crate) mod state_file;
 
-pub use actions::{Acknowledgement, Action, Mute};
-#[cfg(test)]
-pub(crate) use alert::DESCRIPTION_CHARS_MAX;
-pub(crate) use alert::summarize;
-pub use alert::{Alert, OperatorActions, ValueKind, describe};
+pub(crate) use actions::{Acknowledgement, Action, Mute};
+pub use alert::{Alert, ValueKind, describe};
+pub(crate) use alert::{OperatorActions, summarize};
+pub use dead_letter::{DeadLetter, DeadLetterFile};
 pub use state::{AlertEvent, ConsumerState, Destination, PendingNotification};
+pub use state_file::StateFile;

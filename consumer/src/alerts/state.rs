@@ -22,11 +22,11 @@ use crate::rules::state_machine::TopicState;
 /// The maximum number of pending notifications of one channel. Further ones become dead letters, because nobody would
 /// read that many. Each channel is counted separately, so that an unreachable channel cannot use up the capacity of the
 /// others.
-pub const NOTIFICATIONS_MAX: usize = 256;
+pub(crate) const NOTIFICATIONS_MAX: usize = 256;
 
 /// The maximum number of alerts in one message. The limit keeps a message short enough to read on a phone. Further
 /// alerts go into another message.
-pub const GROUP_MAX: usize = 50;
+pub(crate) const GROUP_MAX: usize = 50;
 
 /// The maximum number of alert events that wait for a broker. When this limit is reached, the consumer evaluates no
 /// samples until half of them are stored. At the limit, they take a few megabytes of the state file.
@@ -35,16 +35,16 @@ pub const GROUP_MAX: usize = 50;
 /// their sequence numbers. It remembers twice as many as this limit, which leaves a margin because the limit can be
 /// exceeded. The consumer checks the limit before it evaluates a sample or looks for missing samples, and either step
 /// can then add one record for each pair of topic and rule.
-pub const ALERT_EVENTS_MAX: usize = 4_096;
+pub(crate) const ALERT_EVENTS_MAX: usize = 4_096;
 
 /// The maximum number of fallback deliveries that are tracked. When the limit is exceeded, the oldest is removed.
 /// Without this limit, the entry of an alert that never fires again would stay forever.
-pub const FALLBACKS_MAX: usize = 1_000;
+pub(crate) const FALLBACKS_MAX: usize = 1_000;
 
 /// The maximum number of topics whose offsets are listed in the state file. The list is meant for humans who read the
 /// file. Without a limit, short-lived topics would fill the file, which is written every few seconds. The topics that
 /// have been silent for the longest time are removed first.
-pub const TOPICS_MAX: usize = 10_000;
+pub(crate) const TOPICS_MAX: usize = 10_000;
 
 /// Where a message about alerts is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ pub enum Destination {
     Email {
         /// The address as in the settings: `anna@example.org` or `Anna <anna@example.org>`. It is empty if the
         /// state file comes from an earlier version that sent one mail to all recipients: see
-        /// [`PendingNotification::split_by_recipient`].
+        /// `PendingNotification::split_by_recipient`.
         #[serde(default)]
         to: String,
     },
@@ -88,8 +88,7 @@ impl Destination {
 
     /// Returns the recipient in the form in which logs and records may show it; `None` if the name of the channel is
     /// enough.
-    #[must_use]
-    pub fn recipient(&self) -> Option<String> {
+    pub(crate) fn recipient(&self) -> Option<String> {
         match self {
             Self::WhatsApp { to } => Some(masked(to)),
             Self::Email { to } | Self::Webhook { to } => {
@@ -175,7 +174,7 @@ impl PendingNotification {
     /// Splits an e-mail that is addressed to all recipients together into one message for each of `recipients`. Only
     /// earlier versions created such e-mails. Any other message is returned unchanged.
     #[must_use]
-    pub fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
+    pub(crate) fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
         let for_all = matches!(&self.destination, Destination::Email { to } if to.is_empty());
         if !for_all || recipients.is_empty() {
             return vec![self];
@@ -190,24 +189,26 @@ impl PendingNotification {
         std::iter::once(&self.alert).chain(&self.more)
     }
 
+    /// Whether the message has an alert with the same rule and topic as `alert`.
+    pub(crate) fn contains(&self, alert: &Alert) -> bool {
+        self.alerts().any(|other| other.is_same(alert))
+    }
+
     /// Returns a copy of the message's alerts, updated with `later`, which is a newer state of one of them. Returns
     /// `None` if the message does not contain that alert.
     #[must_use]
-    pub fn alerts_after(&self, later: &Alert) -> Option<Vec<Alert>> {
+    pub(crate) fn alerts_after(&self, later: &Alert) -> Option<Vec<Alert>> {
         let after = |alert: &Alert| match alert.is_same(later) {
             true => alert.merge(later),
             false => Some(alert.clone()),
         };
-        self.alerts().any(|alert| alert.is_same(later)).then(|| {
-            let alerts = self.alerts();
-            alerts.filter_map(after).collect()
-        })
+        self.contains(later).then(|| self.alerts().filter_map(after).collect())
     }
 
     /// Returns this notification with `alerts` instead of its own alerts; `None` if `alerts` is empty. The reference
     /// stays the same. `consumer` is the id of the consumer that sends it.
     #[must_use]
-    pub fn with_alerts(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
+    pub(crate) fn with_alerts(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
         let (alert, more) = (alerts.next()?, alerts.collect());
         Some(Self { alert, more, reference: self.reference(consumer), ..self.clone() })
@@ -228,20 +229,16 @@ pub struct AlertEvent {
 
 /// The state of one topic under one rule (`firing`, for example), as the state file holds it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct AlertState {
-    /// The rule's name.
+pub(crate) struct AlertState {
     pub rule: String,
-    /// The topic.
     pub topic: String,
-    /// The alert state of the topic under this rule.
     #[serde(flatten)]
     pub state: TopicState,
 }
 
 /// Records that a fallback channel reported an alert because the usual notification channel had failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FallbackDelivery {
-    /// The rule's name.
+pub(crate) struct FallbackDelivery {
     pub rule: String,
     /// The topic of the samples that caused the alert.
     pub topic: String,
@@ -254,8 +251,7 @@ pub struct FallbackDelivery {
 
 impl FallbackDelivery {
     /// Whether this entry belongs to `alert`, which means that both have the same rule and topic.
-    #[must_use]
-    pub fn is_for(&self, alert: &Alert) -> bool {
+    pub(crate) fn is_for(&self, alert: &Alert) -> bool {
         (&self.rule, &self.topic) == (&alert.rule, &alert.topic)
     }
 }
@@ -264,34 +260,31 @@ impl FallbackDelivery {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConsumerState {
     /// The id of the consumer.
-    pub consumer: String,
+    pub(crate) consumer: String,
     /// The producer id under which this consumer stores alert events. Each new state file gets a new id, because the
     /// sequence numbers start at 1 again. Under the old id, the broker would treat the new records as duplicates.
-    pub producer: String,
+    pub(crate) producer: String,
     /// The sequence number of the next record about an alert.
     pub next_sequence: u64,
-    /// The id of the next notification.
-    pub next_notification_id: u64,
+    pub(crate) next_notification_id: u64,
     /// The next offset to be processed, for each partition.
-    pub next_offsets: BTreeMap<PartitionId, Offset>,
+    pub(crate) next_offsets: BTreeMap<PartitionId, Offset>,
     /// The last offset that was processed, for each topic and partition.
-    pub processed: BTreeMap<(Topic, PartitionId), Offset>,
+    pub(crate) processed: BTreeMap<(Topic, PartitionId), Offset>,
     /// The container labels that define alert rules.
-    pub labels: Vec<ContainerLabels>,
+    pub(crate) labels: Vec<ContainerLabels>,
     /// The last known name of each container.
-    pub names: Vec<NamedContainer>,
+    pub(crate) names: Vec<NamedContainer>,
     /// The alert state for each pair of a topic and a rule that applies to it.
-    pub alert_states: Vec<AlertState>,
+    pub(crate) alert_states: Vec<AlertState>,
     /// The rules that users added.
-    pub runtime_rules: Vec<RuntimeRule>,
-    /// The mutes that users set.
-    pub mutes: Vec<Mute>,
-    /// The alerts that users acknowledged.
-    pub acknowledged: Vec<Acknowledgement>,
+    pub(crate) runtime_rules: Vec<RuntimeRule>,
+    pub(crate) mutes: Vec<Mute>,
+    pub(crate) acknowledged: Vec<Acknowledgement>,
     /// The channels that notified users of alerts because another channel had failed.
-    pub fallbacks: VecDeque<FallbackDelivery>,
+    pub(crate) fallbacks: VecDeque<FallbackDelivery>,
     /// The messages that are not delivered yet.
-    pub notifications: Vec<PendingNotification>,
+    pub(crate) notifications: Vec<PendingNotification>,
     /// The records about alerts that the broker has not stored yet.
     pub alert_events: VecDeque<AlertEvent>,
 }
@@ -323,14 +316,11 @@ impl ConsumerState {
         }
     }
 
-    /// Whether a record was processed before.
-    #[must_use]
-    pub fn has_processed(&self, partition: PartitionId, offset: Offset) -> bool {
+    pub(crate) fn has_processed(&self, partition: PartitionId, offset: Offset) -> bool {
         self.next_offsets.get(&partition).is_some_and(|next| offset < *next)
     }
 
-    /// Marks a record as processed.
-    pub fn mark_processed(&mut self, topic: &Topic, partition: PartitionId, offset: Offset) {
+    pub(crate) fn mark_processed(&mut self, topic: &Topic, partition: PartitionId, offset: Offset) {
         debug_assert!(!self.has_processed(partition, offset), "p{partition}@{offset} twice");
         self.next_offsets.insert(partition, offset.next());
         self.processed.insert((topic.clone(), partition), offset);
@@ -352,7 +342,7 @@ impl ConsumerState {
 
     /// Sets the read position of a partition to `offset`. This is needed when the partition's log was
     /// replaced, for example after the broker's data was deleted.
-    pub fn reset_partition(&mut self, partition: PartitionId, offset: Offset) {
+    pub(crate) fn reset_partition(&mut self, partition: PartitionId, offset: Offset) {
         self.next_offsets.insert(partition, offset);
         self.processed.retain(|(_, other), _| *other != partition);
     }
@@ -367,7 +357,7 @@ impl ConsumerState {
 
     /// Replaces each e-mail that is addressed to all recipients together with one e-mail for each recipient. Only
     /// state files of earlier versions contain such e-mails.
-    pub fn split_legacy_emails(&mut self, recipients: &[Destination]) {
+    pub(crate) fn split_legacy_emails(&mut self, recipients: &[Destination]) {
         for notification in std::mem::take(&mut self.notifications) {
             let mut split = notification.split_by_recipient(recipients).into_iter();
             self.notifications.extend(split.next());

@@ -32,12 +32,7 @@ impl Backlog {
     pub(super) fn new(ends: &[(PartitionId, Offset)]) -> Self {
         // `tick` stops waiting for the backlog if no record was read since the previous tick. `has_progress` starts as
         // true, so that the first record has time to arrive.
-        Self {
-            ends: ends.iter().copied().collect(),
-            awaiting_ends: false,
-            has_progress: true,
-            ticks: 0,
-        }
+        Self { ends: ends.iter().copied().collect(), has_progress: true, ..Self::default() }
     }
 
     /// Creates a backlog whose end offsets a broker has yet to report.

@@ -10,8 +10,7 @@ use aklight_common::{Offset, PartitionId, Topic};
 use tracing::{error, info};
 
 use super::ProcessedRecord;
-use crate::alerts::ConsumerState;
-use crate::alerts::store::StateFile;
+use crate::alerts::{ConsumerState, StateFile};
 
 /// The newest processed record of each partition.
 type LatestRecords = BTreeMap<PartitionId, (Topic, Offset)>;
@@ -46,7 +45,6 @@ impl Checkpointer {
         }
     }
 
-    /// Notes that the state has changed.
     pub(super) fn mark_dirty(&mut self) {
         self.is_dirty = true;
     }

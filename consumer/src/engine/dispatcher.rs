@@ -30,21 +30,23 @@ use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 
 use super::NotifierHandle;
-use super::evaluator::Evaluator;
+use super::evaluator::AlertEvaluator;
 use super::failover::{AlertRecord, DeliveryLog, PredecessorState};
-use crate::alerts::dead_letter::{DeadLetter, DeadLetterFile};
 use crate::alerts::state::{FALLBACKS_MAX, FallbackDelivery, GROUP_MAX, NOTIFICATIONS_MAX};
 use crate::alerts::{
-    Alert, AlertEvent, ConsumerState, Destination, OperatorActions, PendingNotification, describe,
+    Alert, AlertEvent, ConsumerState, DeadLetter, DeadLetterFile, Destination, OperatorActions,
+    PendingNotification, describe,
 };
 use crate::notify::console::Console;
 use crate::notify::message::banner;
 use crate::notify::sender::{DeliveryEvent, SendRequest};
 use crate::rules::state_machine::TopicState;
-use crate::rules::{AlertTransition, Audience, ChangeKind, Channel, Container, QuietHours, Rule};
+use crate::rules::{
+    AlertTransition, ChangeKind, Channel, Container, NotifyScope, QuietHours, Rule,
+};
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
-pub(super) struct Outputs {
+pub(super) struct DispatcherOutputs {
     pub(super) console: Console,
     pub(super) notifiers: Vec<NotifierHandle>,
     pub(super) alert_events: mpsc::Sender<AlertEvent>,
@@ -88,12 +90,12 @@ pub(super) struct Dispatcher {
 impl Dispatcher {
     /// Creates an inactive dispatcher, and takes its part of the state of the last run.
     pub(super) fn new(
-        outputs: Outputs,
+        outputs: DispatcherOutputs,
         quiet_hours: Option<QuietHours>,
         group_wait_ms: u64,
         state: &mut ConsumerState,
     ) -> Self {
-        let Outputs { console, notifiers, alert_events, dead_letter_file } = outputs;
+        let DispatcherOutputs { console, notifiers, alert_events, dead_letter_file } = outputs;
         let email = notifiers.iter().find(|notifier| notifier.channel == Channel::Email);
         state.split_legacy_emails(email.map_or(&[], |notifier| &notifier.destinations));
         let notifications = std::mem::take(&mut state.notifications);
@@ -186,16 +188,16 @@ impl Dispatcher {
     /// Queues the notifications and the alert event that a transition causes.
     pub(super) fn on_transition(
         &mut self,
-        evaluator: &mut Evaluator,
+        evaluator: &mut AlertEvaluator,
         transition: &AlertTransition,
         now_ms: u64,
     ) {
         let AlertTransition { rule, topic, change } = transition;
         let alert = evaluator.alert(transition, now_ms);
         // Once an alert is acknowledged, users get no reminders of it. They also get no `Fired` message that was
-        // delayed by a mute or by quiet hours. Such a message has the audience `AllButConsole`.
+        // delayed by a mute or by quiet hours. Such a message has the scope `AllButConsole`.
         let is_repeat = alert.kind == ChangeKind::Reminder
-            || (alert.kind == ChangeKind::Fired && change.audience == Audience::AllButConsole);
+            || (alert.kind == ChangeKind::Fired && change.scope == NotifyScope::AllButConsole);
         if is_repeat && self.suppressions.acknowledged_by(&alert).is_some() {
             if alert.kind == ChangeKind::Fired {
                 evaluator.mark_suppressed(&alert);
@@ -203,7 +205,7 @@ impl Dispatcher {
             return;
         }
         let is_notifiable = banner(alert.kind).is_some();
-        let mut should_send = is_notifiable && change.audience != Audience::ConsoleOnly;
+        let mut should_send = is_notifiable && change.scope != NotifyScope::ConsoleOnly;
         let mut from_ms = now_ms;
         if should_send && let Some(until_ms) = self.suppressions.until_ms(&alert, now_ms) {
             if change.reason.is_some() {
@@ -215,7 +217,7 @@ impl Dispatcher {
                 evaluator.mark_suppressed(&alert);
             }
         }
-        let should_print = is_notifiable && change.audience != Audience::AllButConsole;
+        let should_print = is_notifiable && change.scope != NotifyScope::AllButConsole;
         if should_print && rule.notifies(Channel::Console) {
             self.add_immediate(Destination::Console, &alert);
         }
@@ -233,9 +235,9 @@ impl Dispatcher {
         if ends_silently {
             self.withdraw(&alert, now_ms);
         }
-        // For a delayed notification (`Audience::AllButConsole`), the alert is already stored at the broker. It is
+        // For a delayed notification (`NotifyScope::AllButConsole`), the alert is already stored at the broker. It is
         // stored again only if users are notified now, so that a consumer that takes over knows that they were.
-        if (change.audience != Audience::AllButConsole || should_send)
+        if (change.scope != NotifyScope::AllButConsole || should_send)
             && alert.kind != ChangeKind::Reminder
         {
             self.publish_alert(evaluator, &alert, now_ms);
@@ -309,7 +311,7 @@ impl Dispatcher {
     /// Queues one message about `alert` for each recipient of `rule`. The messages are not sent before `from_ms`.
     fn notify_channels(
         &mut self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         rule: &Rule,
         alert: &Alert,
         from_ms: u64,
@@ -325,7 +327,7 @@ impl Dispatcher {
     /// the message.
     fn enqueue(
         &mut self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         destination: Destination,
         alert: &Alert,
         fallback: Vec<Channel>,
@@ -351,10 +353,8 @@ impl Dispatcher {
             notification.more.push(alert.clone());
             return notification.reference(&self.consumer);
         }
-        let pending = self
-            .notifications
-            .iter()
-            .filter(|it| it.destination.channel() == destination.channel());
+        let channel = destination.channel();
+        let pending = self.notifications.iter().filter(|it| it.destination.channel() == channel);
         let is_full = pending.count() >= NOTIFICATIONS_MAX;
         let new = PendingNotification::new(self.next_notification_id, destination, alert.clone());
         let reference = new.reference(&self.consumer);
@@ -385,7 +385,7 @@ impl Dispatcher {
 
     /// Removes an alert from the messages that wait to be sent, so that users are not notified of it.
     fn withdraw(&mut self, alert: &Alert, now_ms: u64) {
-        let affected = self.changeable().filter(|it| it.alerts().any(|other| other.is_same(alert)));
+        let affected = self.changeable().filter(|it| it.contains(alert));
         for notification in affected.cloned().collect::<Vec<_>>() {
             let others = notification.alerts().filter(|other| !other.is_same(alert));
             self.update_notification(notification.id, others.cloned().collect(), now_ms);
@@ -425,7 +425,7 @@ impl Dispatcher {
     /// Checks the messages that are due. Removes an alert from its message if the alert was acknowledged or muted while
     /// the message waited, or if quiet hours now apply to the alert. When the mute or the quiet hours end, the alert is
     /// sent if it is still current.
-    pub(super) fn suppress_due(&mut self, evaluator: &mut Evaluator, now_ms: u64) {
+    pub(super) fn suppress_due(&mut self, evaluator: &mut AlertEvaluator, now_ms: u64) {
         let due: Vec<_> = self.changeable().filter(|it| it.due_ms <= now_ms).cloned().collect();
         let mut suppressed_alerts: Vec<Alert> = Vec::new();
         for notification in due {
@@ -483,7 +483,7 @@ impl Dispatcher {
 
     /// Passes the alert events, and the messages that [`Self::mark_due_as_sending`] has marked, to their sending tasks.
     /// Each is passed only once. Messages for the console are printed directly.
-    pub(super) fn dispatch(&mut self, evaluator: &Evaluator, now_ms: u64) {
+    pub(super) fn dispatch(&mut self, evaluator: &AlertEvaluator, now_ms: u64) {
         if !self.is_active {
             return;
         }
@@ -515,7 +515,12 @@ impl Dispatcher {
     }
 
     /// Processes the report of a sending task about a message.
-    pub(super) fn on_event(&mut self, evaluator: &Evaluator, event: DeliveryEvent, now_ms: u64) {
+    pub(super) fn on_event(
+        &mut self,
+        evaluator: &AlertEvaluator,
+        event: DeliveryEvent,
+        now_ms: u64,
+    ) {
         self.mark(DirtyState::Urgent);
         match event {
             DeliveryEvent::Accepted { id, sid } => {
@@ -553,7 +558,7 @@ impl Dispatcher {
     }
 
     /// Gives up a message that cannot be delivered, and keeps it in `alerts.dead`.
-    fn dead_letter(&mut self, evaluator: &Evaluator, id: u64, reason: &str, now_ms: u64) {
+    fn dead_letter(&mut self, evaluator: &AlertEvaluator, id: u64, reason: &str, now_ms: u64) {
         if let Some(notification) = self.notification(id).cloned() {
             let (at, consumer) = (format_time(now_ms), self.consumer.clone());
             let dead_letter = DeadLetter { at, consumer, reason: reason.to_owned(), notification };
@@ -569,7 +574,7 @@ impl Dispatcher {
     /// alerts through the next fallback channel.
     fn on_failure(
         &mut self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         id: u64,
         status: &str,
         reason: &str,
@@ -600,7 +605,7 @@ impl Dispatcher {
     /// fallback channels, the alerts are reported only once.
     fn fall_back(
         &mut self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         notification: &PendingNotification,
         now_ms: u64,
     ) -> BTreeSet<String> {
@@ -636,14 +641,15 @@ impl Dispatcher {
                 let mut waiting =
                     self.notifications.iter().filter(|it| it.destination == destination);
                 if !waiting.any(|other| other.alerts().any(|it| it == alert)) {
-                    references.insert(self.enqueue(
+                    let reference = self.enqueue(
                         evaluator,
                         destination,
                         alert,
                         rest.clone(),
                         now_ms + 1,
                         now_ms,
-                    ));
+                    );
+                    references.insert(reference);
                 }
             }
         }
@@ -660,18 +666,17 @@ impl Dispatcher {
     /// is reported unless an earlier message about that alert is still queued for the same recipient.
     fn needs_fallback(
         &self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         notification: &PendingNotification,
         alert: &Alert,
     ) -> bool {
         if alert.kind != ChangeKind::Resolved {
             return evaluator.state_of(alert).is_some_and(TopicState::is_firing);
         }
-        let mut waiting = self.notifications.iter();
-        !waiting.any(|it| {
+        !self.notifications.iter().any(|it| {
             it.destination == notification.destination
                 && it.id < notification.id
-                && it.alerts().any(|earlier| earlier.is_same(alert))
+                && it.contains(alert)
         })
     }
 
@@ -702,16 +707,15 @@ impl Dispatcher {
     /// Reports the end of an alert through each fallback channel that reported the beginning of the alert.
     fn resolve_via_fallbacks(
         &mut self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         rule: &Rule,
         alert: &Alert,
         from_ms: u64,
         now_ms: u64,
     ) {
         let due_ms = from_ms.saturating_add(self.group_wait_ms);
-        let fallbacks = self.fallbacks.iter_mut();
         let mut channels = Vec::new();
-        for it in fallbacks.filter(|it| it.is_for(alert) && !it.ended) {
+        for it in self.fallbacks.iter_mut().filter(|it| it.is_for(alert) && !it.ended) {
             it.ended = true;
             channels.push(it.channel);
         }
@@ -726,16 +730,17 @@ impl Dispatcher {
     }
 
     /// Queues an alert event with the current state of an alert.
-    fn publish_alert(&mut self, evaluator: &Evaluator, alert: &Alert, now_ms: u64) {
+    fn publish_alert(&mut self, evaluator: &AlertEvaluator, alert: &Alert, now_ms: u64) {
         let fallbacks = self.fallbacks.iter().filter(|it| it.is_for(alert) && !it.ended);
         let actions = OperatorActions {
             acknowledged_by: self.suppressions.acknowledged_by(alert).map(str::to_owned),
             muted_until_ms: self.suppressions.muted_until_ms(alert, now_ms),
             notified_via: fallbacks.map(|it| it.channel).collect(),
         };
-        let pending = self.notifications.iter().filter(|it| {
-            it.destination != Destination::Console && it.alerts().any(|other| other.is_same(alert))
-        });
+        let pending = self
+            .notifications
+            .iter()
+            .filter(|it| it.destination != Destination::Console && it.contains(alert));
         let references: Vec<_> = pending.map(|it| it.reference(&self.consumer)).collect();
         let payload =
             alert.record_payload(&self.consumer, &actions, evaluator.state_of(alert), &references);
@@ -750,7 +755,7 @@ impl Dispatcher {
     /// Queues a new alert event for each firing alert that matches `rule` and `pattern`.
     pub(super) fn republish(
         &mut self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         rule: &str,
         pattern: &Pattern,
         now_ms: u64,
@@ -761,7 +766,7 @@ impl Dispatcher {
     }
 
     /// Queues a new alert event for `alert` if it still fires.
-    fn republish_alert(&mut self, evaluator: &Evaluator, alert: &Alert, now_ms: u64) {
+    fn republish_alert(&mut self, evaluator: &AlertEvaluator, alert: &Alert, now_ms: u64) {
         // A topic is a valid pattern that matches only itself.
         if let Ok(pattern) = Pattern::new(&alert.topic) {
             self.republish(evaluator, &alert.rule, &pattern, now_ms);
@@ -818,7 +823,7 @@ impl Dispatcher {
     /// Returns the number of added messages.
     pub(super) fn restore(
         &mut self,
-        evaluator: &Evaluator,
+        evaluator: &AlertEvaluator,
         records: &[(Topic, AlertRecord)],
         deliveries: &DeliveryLog,
         now_ms: u64,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use aklight_common::{Pattern, Topic};
 use tracing::{info, warn};
 
-use super::context::AlertContext;
+use super::alert_context::AlertContext;
 use crate::alerts::actions::ALL_RULES;
 use crate::alerts::state::AlertState;
 use crate::alerts::{Alert, ConsumerState};
@@ -19,10 +19,10 @@ use crate::rules::container_names::ContainerNames;
 use crate::rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
 use crate::rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
 use crate::rules::runtime_rules::{RUNTIME_RULES_MAX, RuntimeRule};
-use crate::rules::state_machine::{AlertPhase, TopicState};
+use crate::rules::state_machine::TopicState;
 use crate::rules::{
-    AlertTransition, Audience, ChangeKind, Channel, Condition, Container, DUPLICATES_FIELD, Rule,
-    RuleEvaluator, StateChange, Subject, labels,
+    AlertTransition, ChangeKind, Channel, Container, DUPLICATES_FIELD, NotifyScope, Rule,
+    RuleEvaluator, StateChange, TopicSubject,
 };
 use crate::sample::{Sample, SampleError};
 
@@ -34,7 +34,7 @@ const INVALID_TOPICS_MAX: usize = 10_000;
 const DUPLICATE_ID_HINT: &str = "another producer uses the same id, so their samples are mixed: start one of them with another --id";
 
 /// The rules, the states of their alerts, and what is known about the monitored hosts and containers.
-pub(super) struct Evaluator {
+pub(super) struct AlertEvaluator {
     /// The rules in effect, and the alert state of each topic under each rule.
     pub(super) rules: RuleEvaluator,
     pub(super) context: AlertContext,
@@ -59,7 +59,7 @@ pub(super) struct Evaluator {
     logged_too_many_topics: bool,
 }
 
-impl Evaluator {
+impl AlertEvaluator {
     /// Creates an evaluator with the rules of the file, and takes its part of the state of the last run.
     pub(super) fn new(rules: RuleEvaluator, state: &mut ConsumerState, now_ms: u64) -> Self {
         let mut evaluator = Self {
@@ -107,22 +107,22 @@ impl Evaluator {
     pub(super) fn admit(
         &mut self,
         topic: &Topic,
-        subject: Option<Subject<'_>>,
+        subject: Option<TopicSubject<'_>>,
         sample: &Sample,
     ) -> bool {
         match subject {
             // The sample was measured under a name that its container no longer has.
-            Some(Subject::Sample(container, _)) if self.names.is_former_name(&container) => {
+            Some(TopicSubject::Sample(container, _)) if self.names.is_former_name(&container) => {
                 return false;
             }
             // Delayed samples of a removed host can arrive after the record that announces the removal, because that
             // record is in a different partition.
-            Some(Subject::Sample(container, _))
+            Some(TopicSubject::Sample(container, _))
                 if sample.delayed && self.removed_hosts.contains(&container.producer) =>
             {
                 return false;
             }
-            Some(Subject::Sample(container, metric)) => {
+            Some(TopicSubject::Sample(container, metric)) => {
                 self.context.record_sample(container, metric, sample)
             }
             Some(_) => {}
@@ -195,10 +195,7 @@ impl Evaluator {
         let unit = self.units.get(&transition.topic).map_or("", String::as_str);
         let mut alert = Alert::new(transition, unit);
         self.context.enrich(&mut alert, now_ms);
-        if let Condition::Value(measured) = &transition.rule.condition
-            && measured.field == DUPLICATES_FIELD
-            && alert.kind != ChangeKind::Resolved
-        {
+        if transition.rule.field() == Some(DUPLICATES_FIELD) && alert.kind != ChangeKind::Resolved {
             DUPLICATE_ID_HINT.clone_into(&mut alert.reason);
         }
         alert
@@ -220,26 +217,14 @@ impl Evaluator {
         let alerts = self.firing(rule, pattern).map(|(rule, topic, state)| {
             let change = StateChange {
                 kind: ChangeKind::Reminder,
-                audience: Audience::ConsoleOnly,
-                value: match rule.condition {
-                    Condition::Value(_) => state.value,
-                    // For missing samples, the value is the number of seconds since the last sample.
-                    Condition::Absent { .. } => {
-                        (now_ms.saturating_sub(state.last_seen_ms) / 1000) as f64
-                    }
-                },
-                since_ms: match state.phase {
-                    AlertPhase::Firing { since_ms, .. } => Some(since_ms),
-                    _ => None,
-                },
+                scope: NotifyScope::ConsoleOnly,
+                value: state.reported_value(rule, now_ms),
+                since_ms: state.since_ms(now_ms),
                 at_ms: now_ms,
                 late: false,
                 reason: None,
             };
-            self.alert(
-                &AlertTransition { rule: rule.clone(), topic: topic.clone(), change },
-                now_ms,
-            )
+            self.alert(&AlertTransition::new(rule, topic, change), now_ms)
         });
         alerts.collect()
     }
@@ -249,7 +234,6 @@ impl Evaluator {
         self.rules.rule(&alert.rule, &Topic::new(&alert.topic).ok()?)
     }
 
-    /// Returns the current state of an alert.
     pub(super) fn state_of(&self, alert: &Alert) -> Option<&TopicState> {
         self.rules.state(&alert.rule, &Topic::new(&alert.topic).ok()?)
     }
@@ -270,10 +254,8 @@ impl Evaluator {
         info: &Sample,
         now_ms: u64,
     ) -> Vec<AlertTransition> {
-        let fields = info.text_fields().filter(|(name, _)| name.starts_with(labels::PREFIX));
-        let labels = fields.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
-        let (transitions, errors) =
-            self.rules.set_labels(ContainerLabels { container, labels }, now_ms);
+        let labels = ContainerLabels::from_info(container, info);
+        let (transitions, errors) = self.rules.set_labels(labels, now_ms);
         for error in errors {
             warn!("{error}");
         }
@@ -354,12 +336,10 @@ impl Evaluator {
         errors.chain(self.rules.warnings()).take(WARNINGS_MAX).collect()
     }
 
-    /// Returns the rules that users added.
     pub(super) fn runtime_rules(&self) -> &[RuntimeRule] {
         &self.runtime_rules
     }
 
-    /// Replaces the rules that came from the rules file.
     pub(super) fn replace_file_rules(&mut self, rules: Vec<Rule>) {
         self.file_rules = rules;
         self.apply_rules();

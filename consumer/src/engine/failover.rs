@@ -27,7 +27,7 @@ use crate::alerts::{Alert, AlertEvent, ValueKind};
 use crate::notify::subject::subject;
 use crate::removed_hosts::RemovedHosts;
 use crate::rules::state_machine::{AlertPhase, TopicState};
-use crate::rules::{ChangeKind, Channel, Container, Severity, Subject};
+use crate::rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
 use crate::sample::Sample;
 
 /// The stored records from which the state of an earlier consumer is restored.
@@ -49,7 +49,7 @@ impl PredecessorState {
     /// Returns the newest description of each container.
     pub(super) fn containers(&self) -> impl Iterator<Item = (Container, Sample)> {
         self.infos.iter().filter_map(|message| {
-            let Subject::Info(container) = Subject::from_topic(&message.topic)? else {
+            let TopicSubject::Info(container) = TopicSubject::from_topic(&message.topic)? else {
                 return None;
             };
             Some((container, Sample::parse(&message.payload).ok()?))
@@ -61,19 +61,16 @@ impl PredecessorState {
         let removed = self.containers().filter(|(_, info)| info.value == 0.0);
         let removed_containers: HashSet<_> = removed.map(|(container, _)| container).collect();
         let removed_hosts = RemovedHosts::from_records(self.infos.iter().chain(&self.last_samples));
-        let intervals =
-            self.last_samples.iter().filter_map(|Message { topic, payload, .. }| {
-                let is_removed = match Subject::from_topic(topic) {
-                    Some(Subject::Sample(container, _))
-                        if removed_containers.contains(&container) =>
-                    {
-                        true
-                    }
-                    _ => removed_hosts.covers(topic.as_str()),
-                };
-                let sample = Sample::from_record(topic, payload).ok().filter(|_| !is_removed)?;
-                Some((topic.clone(), sample.interval_ms))
-            });
+        let is_removed = |topic: &Topic| match TopicSubject::from_topic(topic) {
+            Some(TopicSubject::Sample(container, _)) if removed_containers.contains(&container) => {
+                true
+            }
+            _ => removed_hosts.covers(topic.as_str()),
+        };
+        let expected = self.last_samples.iter().filter(|message| !is_removed(&message.topic));
+        let intervals = expected.filter_map(|Message { topic, payload, .. }| {
+            Some((topic.clone(), Sample::from_record(topic, payload).ok()?.interval_ms))
+        });
         intervals.collect()
     }
 
@@ -95,11 +92,10 @@ impl PredecessorState {
         });
         let newest: HashMap<_, _> = newest.collect();
         for event in events {
+            let recorded =
+                record_key(&event.topic, &event.payload).and_then(|key| newest.get(&key));
             event.payload =
-                match record_key(&event.topic, &event.payload).and_then(|key| newest.get(&key)) {
-                    Some(payload) => (*payload).to_owned(),
-                    None => cancelled_payload(event),
-                };
+                recorded.map_or_else(|| cancelled_payload(event), |it| (*it).to_owned());
         }
     }
 }
@@ -199,13 +195,11 @@ impl AlertRecord {
             }
             _ => AlertPhase::Ok,
         };
+        let firing_notified = self.firing_notified.or(self.legacy_firing_notified);
         let maybe_notified = self.is_firing() && !self.late && self.muted_until.is_none();
         TopicState {
             phase,
-            firing_notified: self
-                .firing_notified
-                .or(self.legacy_firing_notified)
-                .unwrap_or(maybe_notified),
+            firing_notified: firing_notified.unwrap_or(maybe_notified),
             // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker sends
             // them again. It does so if the previous consumer did not acknowledge them.
             sample_ms: sample_ms.saturating_add(1),
@@ -248,7 +242,6 @@ impl AlertRecord {
     }
 }
 
-/// A record about the delivery of a message.
 #[derive(Deserialize)]
 struct DeliveryRecord {
     id: String,
@@ -257,8 +250,7 @@ struct DeliveryRecord {
     reference: String,
     #[serde(default)]
     recipient: usize,
-    #[serde(default)]
-    #[serde(rename = "instead")]
+    #[serde(default, rename = "instead")]
     fallback_references: Vec<String>,
 }
 

@@ -3,7 +3,7 @@
 //!
 //! [`Engine`] coordinates three components, each with its own state:
 //!
-//! - The `Evaluator` has the rules and the states of alerts. It turns samples into alert transitions.
+//! - The `AlertEvaluator` has the rules and the states of alerts. It turns samples into alert transitions.
 //! - The `Dispatcher` turns transitions into notifications and alert events, and tracks them until they are delivered.
 //! - The `Checkpointer` writes the state file, and decides which records may be acknowledged to the broker.
 //!
@@ -12,9 +12,9 @@
 //!
 //! Module `alerts` defines the order in which changes are written to the state file and reported to users.
 
+pub(crate) mod alert_context;
 mod backlog;
 mod checkpointer;
-pub(crate) mod context;
 mod dispatcher;
 mod evaluator;
 pub mod failover;
@@ -27,23 +27,20 @@ use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use backlog::Backlog;
 use checkpointer::Checkpointer;
 use dispatcher::Dispatcher;
-use evaluator::Evaluator;
+use evaluator::AlertEvaluator;
 use failover::{DeliveryLog, PredecessorState};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::alerts::actions::{self, ALL_RULES};
-use crate::alerts::dead_letter::DeadLetterFile;
-use crate::alerts::store::StateFile;
-use crate::alerts::{Action, AlertEvent, ConsumerState, Destination};
+use crate::alerts::{Action, AlertEvent, ConsumerState, DeadLetterFile, Destination, StateFile};
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, SendRequest};
 use crate::rules::container::{BROKERS, belongs_to_host};
 use crate::rules::container_names::ContainerUpdate;
 use crate::rules::{
-    AlertTransition, Channel, Condition, Container, QuietHours, Rule, RuleEvaluator, RuleSet,
-    Subject,
+    AlertTransition, Channel, Container, QuietHours, Rule, RuleEvaluator, RuleSet, TopicSubject,
 };
 use crate::sample::Sample;
 use crate::status::{ConsumerStatus, NAMES_MAX, mute_statuses};
@@ -55,7 +52,7 @@ pub(crate) const STATE_REMOVED: &str = "forgotten";
 /// The smallest jump of the system clock, in milliseconds, that the consumer detects as somebody setting
 /// the clock. Normal drift and its correction stay below one second between two checks. Smaller jumps
 /// can be ignored, because hardly any rule uses such a short duration.
-pub const CLOCK_JUMP_MS_MIN: u64 = 1_000;
+pub(crate) const CLOCK_JUMP_MS_MIN: u64 = 1_000;
 
 /// How often the states of the brokers are sampled. This is also the progress of a consumer without a lease, so it is
 /// as frequent as a renewal.
@@ -80,7 +77,7 @@ pub struct EngineParts {
     /// The channels that are set up.
     pub notifiers: Vec<NotifierHandle>,
     /// The queue to the task that stores records about alerts at the broker. It has capacity for
-    /// [`state::ALERT_EVENTS_MAX`](crate::alerts::state::ALERT_EVENTS_MAX) records.
+    /// `ALERT_EVENTS_MAX` records.
     pub alert_events: mpsc::Sender<AlertEvent>,
 }
 
@@ -92,7 +89,7 @@ pub struct NotifierHandle {
     /// The recipients. Each gets a message of its own.
     pub destinations: Vec<Destination>,
     /// The queue to the task that sends the messages. It has capacity for
-    /// [`state::NOTIFICATIONS_MAX`](crate::alerts::state::NOTIFICATIONS_MAX) messages.
+    /// `NOTIFICATIONS_MAX` messages.
     pub requests: mpsc::Sender<SendRequest>,
 }
 
@@ -101,7 +98,7 @@ pub type ProcessedRecord = (Topic, Offset, PartitionId);
 
 /// The rule engine: processes records, keeps the state of alerts, and notifies users.
 pub struct Engine {
-    evaluator: Evaluator,
+    evaluator: AlertEvaluator,
     dispatcher: Dispatcher,
     checkpointer: Checkpointer,
     backlog: Backlog,
@@ -111,21 +108,16 @@ impl Engine {
     /// Creates the rule engine from the state of the last run. Nobody is notified before [`Self::activate`] is called.
     #[must_use]
     pub fn new(parts: EngineParts, now_ms: u64) -> Self {
-        let EngineParts { mut state, .. } = parts;
-        let outputs = dispatcher::Outputs {
+        let EngineParts { mut state, quiet_hours, group_wait_ms, .. } = parts;
+        let outputs = dispatcher::DispatcherOutputs {
             console: parts.console,
             notifiers: parts.notifiers,
             alert_events: parts.alert_events,
             dead_letter_file: parts.dead_letter_file,
         };
         let mut engine = Self {
-            evaluator: Evaluator::new(parts.evaluator, &mut state, now_ms),
-            dispatcher: Dispatcher::new(
-                outputs,
-                parts.quiet_hours,
-                parts.group_wait_ms,
-                &mut state,
-            ),
+            evaluator: AlertEvaluator::new(parts.evaluator, &mut state, now_ms),
+            dispatcher: Dispatcher::new(outputs, quiet_hours, group_wait_ms, &mut state),
             checkpointer: Checkpointer::new(parts.store, state),
             backlog: Backlog::default(),
         };
@@ -170,11 +162,8 @@ impl Engine {
         let records = predecessor.alert_records(self.dispatcher.consumer());
         for (topic, record) in &records {
             let interval_ms = intervals.get(topic).copied().unwrap_or_default();
-            self.evaluator.rules.restore(
-                &record.rule,
-                topic,
-                record.topic_state(interval_ms, now_ms),
-            );
+            let state = record.topic_state(interval_ms, now_ms);
+            self.evaluator.rules.restore(&record.rule, topic, state);
         }
         let firing = records.iter().filter(|(_, record)| record.is_firing()).count();
         let unconfirmed = self.dispatcher.restore(&self.evaluator, &records, &deliveries, now_ms);
@@ -194,23 +183,23 @@ impl Engine {
         }
         self.dispatcher.print(|console| console.record(message, sample.as_ref().ok()));
         self.evaluator.context.record_error(topic, sample.as_ref().ok());
-        match (sample, Subject::from_topic(topic)) {
+        match (sample, TopicSubject::from_topic(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
-            (Ok(sample), Some(Subject::Info(container))) => {
+            (Ok(sample), Some(TopicSubject::Info(container))) => {
                 self.on_info(container, &sample, now_ms)
             }
-            (Ok(sample), Some(Subject::Host(producer))) => {
+            (Ok(sample), Some(TopicSubject::Host(producer))) => {
                 if sample.value == 0.0 {
                     self.remove_host(producer, now_ms);
                 }
             }
-            (Ok(sample), Some(Subject::Consumer(_)))
+            (Ok(sample), Some(TopicSubject::Consumer(_)))
                 if sample.text("state") == Some(STATE_REMOVED) =>
             {
                 let transitions = self.evaluator.rules.remove_consumer(topic, now_ms);
                 self.on_transitions(&transitions, now_ms);
             }
-            (Ok(sample), Some(Subject::Event(container))) => {
+            (Ok(sample), Some(TopicSubject::Event(container))) => {
                 self.evaluator.context.record_event(container, &sample, now_ms);
             }
             (Ok(sample), subject) => {
@@ -224,7 +213,7 @@ impl Engine {
 
     /// Evaluates the rules for all brokers of the cluster, and ends the alerts of brokers that were removed from it.
     /// The state of each broker is a sample of the topic `cluster/brokers/{id}`, which is not stored.
-    pub fn on_brokers(&mut self, brokers: &[BrokerInfo], now_ms: u64) {
+    pub(crate) fn on_brokers(&mut self, brokers: &[BrokerInfo], now_ms: u64) {
         let mut members = Vec::new();
         for BrokerInfo { id, state, .. } in brokers {
             let payload = json!({
@@ -291,15 +280,14 @@ impl Engine {
 
     /// Returns the incoming records that may now be acknowledged. A record may be acknowledged once it is processed and
     /// the broker has stored all alerts that it caused.
-    pub fn take_ackable(&mut self) -> Vec<ProcessedRecord> {
+    pub(crate) fn take_ackable(&mut self) -> Vec<ProcessedRecord> {
         self.checkpointer.take_ackable(self.dispatcher.events.first_sequence())
     }
 
     /// Returns the last processed record of a partition, which can then be acknowledged. Returns `None` until the state
     /// file is written and the broker has stored all records about alerts. This ensures that a record is acknowledged
     /// only when the results of processing it would survive the loss of this host.
-    #[must_use]
-    pub fn last_processed(&self, partition: PartitionId) -> Option<ProcessedRecord> {
+    pub(crate) fn last_processed(&self, partition: PartitionId) -> Option<ProcessedRecord> {
         let is_pending = self.dispatcher.is_dirty() || !self.dispatcher.events.is_empty();
         if is_pending { None } else { self.checkpointer.last_processed(partition) }
     }
@@ -321,7 +309,7 @@ impl Engine {
 
     /// Sets the read position of a partition to `position`. It is called when the partition's log ends
     /// before the last processed offset, which shows that the log was replaced.
-    pub fn reset_partition(&mut self, partition: PartitionId, position: Offset) {
+    pub(crate) fn reset_partition(&mut self, partition: PartitionId, position: Offset) {
         self.checkpointer.reset_partition(partition, position);
     }
 
@@ -337,7 +325,7 @@ impl Engine {
     }
 
     /// Checks whether the backlog has been read. Called every half second, even on a standby consumer.
-    pub fn tick_backlog(&mut self) {
+    pub(crate) fn tick_backlog(&mut self) {
         self.backlog.tick();
     }
 
@@ -354,21 +342,19 @@ impl Engine {
     }
 
     /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
-    pub fn readable_patterns(&self) -> impl Iterator<Item = &Pattern> {
+    pub(crate) fn readable_patterns(&self) -> impl Iterator<Item = &Pattern> {
         self.evaluator.readable_patterns()
     }
 
     /// Returns the topic patterns of the rules that fire when samples are missing. Rules that are defined in
     /// the labels of containers are not included.
-    #[must_use]
-    pub fn absence_patterns(&self) -> Vec<Pattern> {
-        let rules = self.rules().iter();
-        let absence_rules = rules.filter(|rule| matches!(rule.condition, Condition::Absent { .. }));
+    pub(crate) fn absence_patterns(&self) -> Vec<Pattern> {
+        let absence_rules = self.rules().iter().filter(|rule| rule.is_absence());
         absence_rules.map(|rule| rule.pattern.clone()).collect()
     }
 
     /// Notes that the consumer's key may not read the topics of a rule. This lasts until the rules change.
-    pub fn mark_forbidden(&mut self, pattern: Pattern) {
+    pub(crate) fn mark_forbidden(&mut self, pattern: Pattern) {
         self.evaluator.mark_forbidden(pattern);
     }
 
@@ -381,7 +367,7 @@ impl Engine {
 
     /// Returns whether users have changed the rules since the last call. The changed rules may match topics to which
     /// the consumer has not subscribed yet.
-    pub fn take_rules_changed(&mut self) -> bool {
+    pub(crate) fn take_rules_changed(&mut self) -> bool {
         std::mem::take(&mut self.evaluator.rules_changed)
     }
 
@@ -411,8 +397,7 @@ impl Engine {
     /// Returns whether the consumer must pause evaluating samples, because too many alert records wait for a broker.
     /// The records cannot be dropped, because every change of an alert must be recorded. The pause loses no samples,
     /// because the broker keeps them.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.dispatcher.events.is_full()
     }
 
@@ -423,13 +408,12 @@ impl Engine {
     }
 
     /// Returns whether a response of a delivery service or of the broker is still outstanding.
-    #[must_use]
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.dispatcher.is_busy()
     }
 
     /// Logs totals, such as the number of invalid payloads, when the consumer stops.
-    pub fn log_totals(&self) {
+    pub(crate) fn log_totals(&self) {
         info!(
             repeats_skipped = self.checkpointer.duplicates(),
             broken_payloads = self.evaluator.invalid_payloads(),
@@ -500,9 +484,11 @@ impl Engine {
         match self.evaluator.names.on_info(&container, info) {
             ContainerUpdate::Removed => {
                 let transitions = self.evaluator.remove_container(&container, now_ms);
-                self.remove_topics(|topic| match Subject::from_topic(topic) {
+                self.remove_topics(|topic| match TopicSubject::from_topic(topic) {
                     Some(
-                        Subject::Sample(owner, _) | Subject::Info(owner) | Subject::Event(owner),
+                        TopicSubject::Sample(owner, _)
+                        | TopicSubject::Info(owner)
+                        | TopicSubject::Event(owner),
                     ) => owner == container,
                     _ => false,
                 });

@@ -10,7 +10,7 @@ use super::notifier::Notifier;
 use super::secret::non_empty;
 use super::sender::RetryPolicy;
 use super::webhook::WebhookArgs;
-use super::whatsapp::{Twilio, TwilioArgs};
+use super::whatsapp::{TwilioArgs, TwilioClient};
 
 /// The settings of all channels, as given on the command line or in the environment.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -35,8 +35,7 @@ fn list<T>(clients: impl IntoIterator<Item = T>, wrap: fn(T) -> Notifier) -> Vec
 
 impl ChannelArgs {
     /// Returns the address of AKLight's web UI (`--public-url`), if it is set.
-    #[must_use]
-    pub fn ui_url(&self) -> Option<String> {
+    pub(crate) fn ui_url(&self) -> Option<String> {
         non_empty(&self.public_url)
     }
 
@@ -64,14 +63,13 @@ impl ChannelArgs {
     }
 
     /// Returns the delivery services whose settings are valid, and one message for each error in the others.
-    #[must_use]
-    pub fn resolve_each(
+    pub(crate) fn resolve_each(
         &self,
         policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> (Vec<Notifier>, Vec<String>) {
         let twilio = self.twilio.resolve().and_then(|settings| {
-            settings.map(|s| Twilio::new(s, policy, Arc::clone(clock))).transpose()
+            settings.map(|s| TwilioClient::new(s, policy, Arc::clone(clock))).transpose()
         });
         let webhooks = self.webhook.resolve(policy, clock);
         let email = self.email.resolve(policy);

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::message::banner;
 use crate::alerts::{Alert, describe};
-use crate::rules::{ChangeKind, Severity, Subject};
+use crate::rules::{ChangeKind, Severity, TopicSubject};
 use crate::sample::{Sample, VALUE};
 
 /// The output format.
@@ -53,13 +53,12 @@ impl Console {
 
     /// Prints the line of a record. `sample` is the content of the record, if the record is a sample. Records that
     /// describe containers or consumers are not printed, because they are repeated again and again.
-    ///
-    /// # Errors
-    /// If the stream cannot be written.
-    pub fn record(&mut self, message: &Message, sample: Option<&Sample>) -> io::Result<()> {
+    pub(crate) fn record(&mut self, message: &Message, sample: Option<&Sample>) -> io::Result<()> {
         let Message { topic, offset, partition, payload, .. } = message;
-        let subject = Subject::from_topic(topic);
-        if !self.samples || matches!(subject, Some(Subject::Info(_) | Subject::Consumer(_))) {
+        let subject = TopicSubject::from_topic(topic);
+        if !self.samples
+            || matches!(subject, Some(TopicSubject::Info(_) | TopicSubject::Consumer(_)))
+        {
             return Ok(());
         }
         let text = String::from_utf8_lossy(payload);
@@ -78,7 +77,7 @@ impl Console {
             return writeln!(self.out, "{line}");
         }
         let text = match sample {
-            Some(sample) if matches!(subject, Some(Subject::Event(_))) => {
+            Some(sample) if matches!(subject, Some(TopicSubject::Event(_))) => {
                 sanitize(&describe_event(sample))
             }
             Some(sample) => format_value(sample.value, &sample.unit),
@@ -89,10 +88,7 @@ impl Console {
     }
 
     /// Prints the line of an alert. Prints nothing for changes that users are not notified of.
-    ///
-    /// # Errors
-    /// If the stream cannot be written.
-    pub fn alert(&mut self, alert: &Alert) -> io::Result<()> {
+    pub(crate) fn alert(&mut self, alert: &Alert) -> io::Result<()> {
         let Some(mark) = banner(alert.kind) else { return Ok(()) };
         if self.output == OutputFormat::Json {
             let mut line =
@@ -121,10 +117,7 @@ impl Console {
     }
 
     /// Prints `text` as a line that is marked as a note.
-    ///
-    /// # Errors
-    /// If the stream cannot be written.
-    pub fn note(&mut self, text: &str) -> io::Result<()> {
+    pub(crate) fn note(&mut self, text: &str) -> io::Result<()> {
         match self.output {
             // The text may contain the response of a delivery service, so it is reduced to one line.
             OutputFormat::Text => {
@@ -179,11 +172,11 @@ mod tests {
         }
     }
 
-    fn printed(output: OutputFormat, print: impl FnOnce(&mut Console)) -> String {
+    fn printed(output: OutputFormat, print: impl FnOnce(&mut Console) -> io::Result<()>) -> String {
         let buffer = SharedBuffer::default();
         // Removes escape sequences, as anstream does if the output is not a terminal.
         let plain = anstream::StripStream::new(Box::new(buffer.clone()) as Box<dyn Write + Send>);
-        print(&mut Console::new(Box::new(plain), output, true));
+        print(&mut Console::new(Box::new(plain), output, true)).expect("printed");
         String::from_utf8(buffer.0.lock().expect("a lock").clone()).expect("text")
     }
 
@@ -202,11 +195,9 @@ mod tests {
     fn a_sample_is_one_short_line() {
         let message = message(br#"{"ts":1,"value":12.34,"unit":"percent"}"#);
         let sample = Sample::parse(&message.payload).expect("a sample");
-        let line =
-            printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)).expect("printed"));
+        let line = printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)));
         assert_eq!(line, "metrics/docker/producer1/cpu 12.3 % (p0@1234)\n");
-        let line =
-            printed(OutputFormat::Json, |c| c.record(&message, Some(&sample)).expect("printed"));
+        let line = printed(OutputFormat::Json, |c| c.record(&message, Some(&sample)));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((json["offset"].as_u64(), json["value"].as_f64()), (Some(1234), Some(12.34)));
     }
@@ -217,7 +208,7 @@ mod tests {
             let message =
                 Message { topic: Topic::new(topic).expect("a topic"), ..message(payload) };
             let sample = Sample::parse(payload).expect("a sample");
-            printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)).expect("printed"))
+            printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)))
         };
         let die = br#"{"ts":1,"value":1,"unit":"event","event":"die","exit_code":137,"oom_killed":1,"last_cpu":[1,2]}"#;
         assert_eq!(
@@ -235,7 +226,7 @@ mod tests {
     #[test]
     fn a_payload_cannot_inject_control_characters() {
         let message = message(b"\x1b[2Jgone\r\n\xff");
-        let line = printed(OutputFormat::Text, |c| c.record(&message, None).expect("printed"));
+        let line = printed(OutputFormat::Text, |c| c.record(&message, None));
         assert_eq!(
             line,
             "metrics/docker/producer1/cpu \u{fffd}[2Jgone\u{fffd}\u{fffd}\u{fffd} (p0@1234)\n"
@@ -244,23 +235,16 @@ mod tests {
 
     #[test]
     fn an_alert_names_rule_topic_value_and_limit() {
-        let line =
-            printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Fired)).expect("printed"));
+        let line = printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Fired)));
         assert_eq!(
             line,
             "*** THRESHOLD EXCEEDED *** [critical] cpu-high: web: CPU use is 93.1 %, \
              limit > 80, for 5s at 2026-11-21T02:52:12Z\n"
         );
-        let line = printed(OutputFormat::Text, |c| {
-            c.alert(&alert(ChangeKind::Resolved)).expect("printed")
-        });
+        let line = printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Resolved)));
         assert!(line.starts_with("--- RESOLVED --- [critical] cpu-high: "), "{line}");
-        assert_eq!(
-            printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Pending)).expect("ok")),
-            ""
-        );
-        let line =
-            printed(OutputFormat::Json, |c| c.alert(&alert(ChangeKind::Fired)).expect("printed"));
+        assert_eq!(printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Pending))), "");
+        let line = printed(OutputFormat::Json, |c| c.alert(&alert(ChangeKind::Fired)));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!(
             (json["type"].as_str(), json["rule"].as_str()),

@@ -19,7 +19,6 @@ pub enum DeliveryError {
     /// The delivery service did not accept the message, but may accept it later.
     #[error("{reason}")]
     Transient {
-        /// The reason.
         reason: String,
         /// The delay that the delivery service requests.
         retry_after: Option<Duration>,
@@ -28,22 +27,13 @@ pub enum DeliveryError {
     },
     /// It is unknown whether the delivery service accepted the message.
     #[error("{reason}")]
-    Unknown {
-        /// Why it is unknown whether the message was accepted.
-        reason: String,
-    },
+    Unknown { reason: String },
     /// WhatsApp allows only a template message, because the recipient has sent no message in the last 24 hours.
     #[error("{reason}")]
-    OutsideWindow {
-        /// The reason, in Twilio's words.
-        reason: String,
-    },
+    OutsideWindow { reason: String },
     /// The delivery service will never accept the message.
     #[error("{reason}")]
-    Permanent {
-        /// The reason.
-        reason: String,
-    },
+    Permanent { reason: String },
 }
 
 /// A message that is ready to be sent.

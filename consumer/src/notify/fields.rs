@@ -53,7 +53,6 @@ const UNIT_SUFFIXES: [(&str, &str); 7] = [
 ];
 
 /// Returns a description of a field, and its unit.
-#[must_use]
 pub fn describe_field(field: &str) -> (String, &'static str) {
     if let Some((_, description, unit)) = KNOWN_FIELDS.iter().find(|(name, ..)| *name == field) {
         return ((*description).to_owned(), unit);
@@ -66,7 +65,6 @@ pub fn describe_field(field: &str) -> (String, &'static str) {
 
 /// Returns a phrase which indicates that a field equals `expected` or, if `same` is false, that it does not. Examples
 /// are `failed`, `not healthy` and `exit code 137`.
-#[must_use]
 pub fn describe_equality(field: &str, same: bool, expected: &str) -> String {
     let not = |is: bool| if is { "" } else { "not " };
     let flag = match expected {
@@ -88,7 +86,6 @@ pub const FAILED: &str = "failed";
 /// Describes the condition of a container or host as part of a sentence, such as `failed` or `is unhealthy`. If
 /// `is_resolved` is true, the text indicates that the condition has ended: `is running again` or `is no longer
 /// unhealthy`. Returns `None` for fields that do not describe such a condition.
-#[must_use]
 pub fn describe_condition(field: &str, description: &str, is_resolved: bool) -> Option<String> {
     let or_resolved =
         |text: &str| if is_resolved { "is running again".to_owned() } else { text.to_owned() };

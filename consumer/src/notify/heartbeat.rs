@@ -5,13 +5,12 @@
 //!
 //! Whoever knows the URL can hide such a loss, so the URL is never logged, and redirects are not followed.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use reqwest::Url;
 
-use super::http::{ROOT_CERTS_HINT, client, root_cause};
-use super::secret::{Secret, non_empty, secret};
+use super::http::{HttpClientError, client, parse_url, root_cause};
+use super::secret::{Secret, SecretFileError, secret};
 use super::sender::RetryPolicy;
 
 /// The settings of the heartbeat, as given on the command line or in the environment.
@@ -25,49 +24,33 @@ pub struct HeartbeatArgs {
     pub heartbeat_url_file: Option<String>,
 }
 
-/// An error in the settings of the heartbeat.
 #[derive(Debug, thiserror::Error)]
 pub enum HeartbeatError {
-    /// The file with the URL cannot be read.
-    #[error("cannot read the heartbeat URL from {}", path.display())]
-    UrlFile {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    SecretFile(#[from] SecretFileError),
     /// The value is not an HTTP URL. It is not shown, because it may contain a token.
     #[error("AKLIGHT_HEARTBEAT_URL is not an http:// or https:// URL: write https://host/path")]
     Url,
-    /// The HTTP client cannot be created.
-    #[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
-    Http(#[source] reqwest::Error),
+    #[error(transparent)]
+    Http(#[from] HttpClientError),
 }
 
 impl HeartbeatArgs {
     /// Returns the client for the heartbeat URL, or `None` if the URL is unset or empty.
-    ///
-    /// # Errors
-    /// [`HeartbeatError`].
-    pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<Heartbeat>, HeartbeatError> {
-        let file = non_empty(&self.heartbeat_url_file);
-        let url = secret(self.heartbeat_url.as_ref(), file.as_deref())
-            .map_err(|(path, source)| HeartbeatError::UrlFile { path, source })?;
+    pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<HeartbeatClient>, HeartbeatError> {
+        let url = secret("the heartbeat URL", &self.heartbeat_url, &self.heartbeat_url_file)?;
         let Some(url) = url else { return Ok(None) };
-        let url = Url::parse(url.expose()).ok();
-        let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
-        let url = url.ok_or(HeartbeatError::Url)?;
-        Ok(Some(Heartbeat { http: client(policy).map_err(HeartbeatError::Http)?, url }))
+        let url = parse_url(url.expose()).ok_or(HeartbeatError::Url)?;
+        Ok(Some(HeartbeatClient { http: client(policy)?, url }))
     }
 }
 
-/// A client for the heartbeat URL.
-pub struct Heartbeat {
+pub struct HeartbeatClient {
     http: reqwest::Client,
     url: Url,
 }
 
-impl Heartbeat {
+impl HeartbeatClient {
     /// The time between two requests. Uptime Kuma expects a request every minute by default.
     pub const INTERVAL: Duration = Duration::from_secs(50);
 

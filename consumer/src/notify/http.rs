@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use reqwest::Url;
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use serde::de::DeserializeOwned;
 
@@ -19,13 +20,23 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The hint that is added to an error message if the host's root certificates may be missing.
 pub(super) const ROOT_CERTS_HINT: &str = "are the system's root certificates installed (ca-certificates)? If SSL_CERT_FILE or SSL_CERT_DIR is set, can it be read?";
 
+#[derive(Debug, thiserror::Error)]
+#[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
+pub struct HttpClientError(#[source] reqwest::Error);
+
+/// Parses a URL with the scheme `http` or `https`.
+pub(super) fn parse_url(text: &str) -> Option<Url> {
+    Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"))
+}
+
 /// Creates an HTTP client that has timeouts and does not follow redirects.
-pub(super) fn client(policy: &RetryPolicy) -> Result<reqwest::Client, reqwest::Error> {
+pub(super) fn client(policy: &RetryPolicy) -> Result<reqwest::Client, HttpClientError> {
     reqwest::Client::builder()
         .connect_timeout(policy.connect_timeout)
         .timeout(policy.request_timeout)
         .redirect(reqwest::redirect::Policy::none())
         .build()
+        .map_err(HttpClientError)
 }
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.

@@ -1,6 +1,6 @@
 //! Writes the text of alerts for each channel. All functions are pure.
 //!
-//! Invariant: [`describe`], [`line()`] and [`title`] are one line each, whatever the topic, the unit or a
+//! Invariant: [`describe`], [`line()`] and `title` are one line each, whatever the topic, the unit or a
 //! label contains. So the sender of a record cannot forge a line of AKLight's output.
 
 use std::cmp::Reverse;
@@ -15,17 +15,16 @@ use super::sanitize::{chat, whatsapp};
 use super::subject::subject;
 use super::truncate::{LengthUnit, truncate_parts};
 use crate::alerts::{Alert, PendingNotification, describe, summarize};
-use crate::rules::{ChangeKind, Severity, Subject};
+use crate::rules::{ChangeKind, Severity, TopicSubject};
 
 /// The words that begin the line of a firing alert.
-pub const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
+pub(crate) const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
 /// The words that begin the line of an alert that is over.
-pub const RESOLVED: &str = "--- RESOLVED ---";
+pub(crate) const RESOLVED: &str = "--- RESOLVED ---";
 
 /// Returns the words that begin an alert's line in a message, or `None` if users are not notified of this kind of
 /// change.
-#[must_use]
-pub const fn banner(kind: ChangeKind) -> Option<&'static str> {
+pub(crate) const fn banner(kind: ChangeKind) -> Option<&'static str> {
     match kind {
         ChangeKind::Fired | ChangeKind::Reminder => Some(FIRED),
         ChangeKind::Resolved => Some(RESOLVED),
@@ -39,12 +38,11 @@ const WHATSAPP_CHARS_MAX: usize = 1_600;
 
 /// Returns the link to the web UI for a message. If the message has a single alert about a container, the link leads to
 /// that container. Otherwise it leads to the list of all alerts.
-#[must_use]
-pub fn link(notification: &PendingNotification, ui_url: &str) -> String {
+pub(crate) fn link(notification: &PendingNotification, ui_url: &str) -> String {
     let ui_url = ui_url.trim_end_matches('/');
     let topic = Topic::new(&notification.alert.topic).ok();
-    match topic.as_ref().and_then(Subject::from_topic) {
-        Some(Subject::Sample(container, _)) if notification.more.is_empty() => {
+    match topic.as_ref().and_then(TopicSubject::from_topic) {
+        Some(TopicSubject::Sample(container, _)) if notification.more.is_empty() => {
             // A name may already contain percent escapes, such as `%2F`. The `%` is escaped again, so that decoding the
             // link gives the name unchanged.
             let encoded = |name: &str| name.replace('%', "%25");
@@ -55,8 +53,7 @@ pub fn link(notification: &PendingNotification, ui_url: &str) -> String {
 }
 
 /// Returns the text of a WhatsApp message: as many of its alerts as fit, and the number of alerts that were left out.
-#[must_use]
-pub fn body(outgoing: OutgoingMessage<'_>) -> String {
+pub(crate) fn body(outgoing: OutgoingMessage<'_>) -> String {
     let OutgoingMessage { notification, reference, link, .. } = outgoing;
     let link = link.map(|link| format!("{link}\n")).unwrap_or_default();
     let state_banner = if state(notification) == "resolved" { RESOLVED } else { FIRED };
@@ -74,8 +71,7 @@ pub fn body(outgoing: OutgoingMessage<'_>) -> String {
 
 /// Returns the numbered variables of a WhatsApp template as JSON: the state, firing or resolved (1), the rule (2), the
 /// severity (3), the description (4), and the reference (5).
-#[must_use]
-pub fn variables(notification: &PendingNotification, reference: &str) -> String {
+pub(crate) fn variables(notification: &PendingNotification, reference: &str) -> String {
     let more = match notification.more.len() {
         0 => String::new(),
         more => format!("; and {more} more"),
@@ -98,8 +94,7 @@ const TITLE_CHARS_MAX: usize = 200;
 /// Summarizes a message in one line, for example as the subject of an e-mail: `FIRING (critical): web on
 /// nas stopped with exit code 7`. If the message has both firing and resolved alerts, the title
 /// describes the firing ones and gives only the number of the resolved ones.
-#[must_use]
-pub fn title(notification: &PendingNotification) -> String {
+pub(crate) fn title(notification: &PendingNotification) -> String {
     if notification.alert.is_test() {
         return "Test notification from AKLight".to_owned();
     }
@@ -136,8 +131,7 @@ pub fn lines(notification: &PendingNotification) -> String {
 
 /// Returns the alerts of a message in the order in which they are listed: firing before resolved, and the most severe
 /// first. If a service's length limit is reached, the last ones are omitted.
-#[must_use]
-pub fn sorted_by_severity(notification: &PendingNotification) -> Vec<&Alert> {
+pub(crate) fn sorted_by_severity(notification: &PendingNotification) -> Vec<&Alert> {
     let mut alerts: Vec<_> = notification.alerts().collect();
     alerts.sort_by_key(|alert| (alert.kind == ChangeKind::Resolved, Reverse(alert.severity)));
     alerts
@@ -168,35 +162,38 @@ fn headline(notification: &PendingNotification) -> impl Iterator<Item = &Alert> 
 }
 
 /// Returns the worst severity of the alerts that the title describes.
-#[must_use]
-pub fn highest_severity(notification: &PendingNotification) -> Severity {
+pub(crate) fn highest_severity(notification: &PendingNotification) -> Severity {
     headline(notification).map(|alert| alert.severity).max().unwrap_or(Severity::Info)
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::alerts::{DESCRIPTION_CHARS_MAX, Destination, ValueKind};
+    use crate::alerts::alert::DESCRIPTION_CHARS_MAX;
+    use crate::alerts::{Destination, ValueKind};
 
     pub(crate) fn alert(kind: ChangeKind) -> Alert {
         Alert {
             kind,
             rule: "cpu-high".to_owned(),
             topic: "metrics/docker/web/cpu".to_owned(),
-            severity: Severity::Critical,
             value: 93.14,
-            unit: "percent".to_owned(),
             measure: "CPU use".to_owned(),
             limit: "> 80".to_owned(),
-            absence: false,
             since_ms: Some(1_795_229_527_000),
             at_ms: 1_795_229_532_900,
-            late: false,
-            value_kind: ValueKind::Value,
-            custom_text: String::new(),
-            reason: String::new(),
-            context: String::new(),
+            ..Alert::example()
         }
+    }
+
+    pub(crate) fn notification_of(alerts: impl IntoIterator<Item = Alert>) -> PendingNotification {
+        let mut alerts = alerts.into_iter();
+        let first = PendingNotification::new(7, Destination::Console, alerts.next().expect("one"));
+        PendingNotification { more: alerts.collect(), ..first }
+    }
+
+    fn fired() -> Alert {
+        alert(ChangeKind::Fired)
     }
 
     fn outgoing<'a>(
@@ -208,24 +205,20 @@ pub(crate) mod tests {
 
     #[test]
     fn a_message_links_to_its_container() {
-        let web = Alert {
-            topic: "metrics/docker/nas/my%20web/cpu".to_owned(),
-            ..alert(ChangeKind::Fired)
-        };
-        let mut notification = PendingNotification::new(7, Destination::Console, web);
+        let web = Alert { topic: "metrics/docker/nas/my%20web/cpu".to_owned(), ..fired() };
+        let mut notification = notification_of([web]);
         let ui_url = "https://mon.example.org/aklight/";
         let url = link(&notification, ui_url);
         assert_eq!(url, "https://mon.example.org/aklight/#/c/nas/my%2520web");
         let text = body(OutgoingMessage { link: Some(&url), ..outgoing(&notification, "[ref]") });
         assert!(text.ends_with("/#/c/nas/my%2520web\n[ref]"), "{text}");
-        notification.more.push(alert(ChangeKind::Fired));
+        notification.more.push(fired());
         assert_eq!(link(&notification, ui_url), "https://mon.example.org/aklight/#/alerts");
     }
 
     #[test]
     fn a_message_has_subject_value_limit_and_duration() {
-        let notification =
-            PendingNotification::new(7, Destination::Console, alert(ChangeKind::Fired));
+        let notification = notification_of([fired()]);
         let reference = notification.reference("c1");
         assert_eq!(reference, "[c1-7 2026-11-21T02:52:12Z]");
         assert_eq!(
@@ -242,7 +235,7 @@ pub(crate) mod tests {
             value: 31.0,
             unit: "s".to_owned(),
             limit: "30s".to_owned(),
-            ..alert(ChangeKind::Fired)
+            ..fired()
         };
         assert_eq!(describe(&silent), "web has sent nothing for 31 s, limit 30s");
         let unhealthy = Alert {
@@ -250,7 +243,7 @@ pub(crate) mod tests {
             limit: "unhealthy".to_owned(),
             measure: "is unhealthy".to_owned(),
             context: "memory ▁▇ 98.0 %".to_owned(),
-            ..alert(ChangeKind::Fired)
+            ..fired()
         };
         assert_eq!(describe(&unhealthy), "web is unhealthy, for 5s; memory ▁▇ 98.0 %");
         let removed =
@@ -265,7 +258,7 @@ pub(crate) mod tests {
             measure: "used disk space".to_owned(),
             value: 100.0,
             limit: "> 90".to_owned(),
-            ..alert(ChangeKind::Fired)
+            ..fired()
         };
         let text = "web: used disk space is 100.0 %, limit > 90, for 5s";
         assert_eq!(describe(&disk), text);
@@ -286,7 +279,7 @@ pub(crate) mod tests {
                 value,
                 unit: String::new(),
                 limit: limit.to_owned(),
-                ..alert(ChangeKind::Fired)
+                ..fired()
             };
             assert_eq!(summarize(&restarts), text);
         }
@@ -296,42 +289,33 @@ pub(crate) mod tests {
     fn a_record_cannot_inject_a_line() {
         let hostile = "x\r\n*** THRESHOLD EXCEEDED *** [critical] \u{1b}[2J\u{2028}".repeat(50);
         let alerts = [
-            Alert { unit: hostile.clone(), ..alert(ChangeKind::Fired) },
-            Alert { topic: hostile.clone(), ..alert(ChangeKind::Fired) },
+            Alert { unit: hostile.clone(), ..fired() },
+            Alert { topic: hostile.clone(), ..fired() },
             Alert { custom_text: hostile.clone(), ..alert(ChangeKind::Resolved) },
-            Alert { reason: hostile.clone(), context: hostile.clone(), ..alert(ChangeKind::Fired) },
-            Alert { rule: hostile, ..alert(ChangeKind::Fired) },
+            Alert { reason: hostile.clone(), context: hostile.clone(), ..fired() },
+            Alert { rule: hostile, ..fired() },
         ];
         for alert in alerts {
-            let notification = PendingNotification::new(7, Destination::Console, alert);
-            for text in
-                [describe(&notification.alert), title(&notification), line(&notification.alert)]
-            {
+            let notification = notification_of([alert]);
+            let alert = &notification.alert;
+            for text in [describe(alert), title(&notification), line(alert)] {
                 assert!(!text.contains(aklight_common::text::is_control_char), "{text}");
             }
             assert!(describe(&notification.alert).chars().count() <= DESCRIPTION_CHARS_MAX);
             assert!(title(&notification).chars().count() <= TITLE_CHARS_MAX);
-            assert!(
-                body(outgoing(&notification, "[ref]")).encode_utf16().count() <= WHATSAPP_CHARS_MAX
-            );
+            let text = body(outgoing(&notification, "[ref]"));
+            assert!(text.encode_utf16().count() <= WHATSAPP_CHARS_MAX);
         }
     }
 
     #[test]
     fn alerts_of_one_message_share_a_title_and_fit_into_it() {
-        let mut notification =
-            PendingNotification::new(7, Destination::Console, alert(ChangeKind::Fired));
+        let mut notification = notification_of([fired()]);
         assert_eq!(title(&notification), "FIRING (critical): web: CPU use is 93.1 %, limit > 80");
-        let long = Alert { custom_text: "a cause, ".repeat(50), ..alert(ChangeKind::Fired) };
-        assert!(!title(&PendingNotification::new(7, Destination::Console, long)).contains(" more"));
-        notification.more = vec![
-            Alert {
-                topic: "metrics/docker/db/cpu".to_owned(),
-                rule: "other".to_owned(),
-                ..alert(ChangeKind::Fired)
-            };
-            40
-        ];
+        let long = Alert { custom_text: "a cause, ".repeat(50), ..fired() };
+        assert!(!title(&notification_of([long])).contains(" more"));
+        let (topic, rule) = ("metrics/docker/db/cpu".to_owned(), "other".to_owned());
+        notification.more = vec![Alert { topic, rule, ..fired() }; 40];
         assert_eq!(title(&notification), "FIRING (critical): 41 alerts: db, web");
         let text = body(outgoing(&notification, "[ref]"));
         assert!(
@@ -344,10 +328,9 @@ pub(crate) mod tests {
 
     #[test]
     fn the_least_severe_alerts_come_last() {
-        let mut notification =
-            PendingNotification::new(7, Destination::Console, alert(ChangeKind::Resolved));
-        let info = Alert { severity: Severity::Info, ..alert(ChangeKind::Fired) };
-        let worst = Alert { rule: "worst".to_owned(), ..alert(ChangeKind::Fired) };
+        let mut notification = notification_of([alert(ChangeKind::Resolved)]);
+        let info = Alert { severity: Severity::Info, ..fired() };
+        let worst = Alert { rule: "worst".to_owned(), ..fired() };
         notification.more = vec![info; 48];
         notification.more.push(worst);
         let text = lines(&notification);
@@ -359,15 +342,8 @@ pub(crate) mod tests {
     #[test]
     fn the_title_describes_the_firing_alerts() {
         let resolved = alert(ChangeKind::Resolved);
-        let fired = Alert {
-            rule: "silent".to_owned(),
-            severity: Severity::Info,
-            ..alert(ChangeKind::Fired)
-        };
-        let notification = PendingNotification {
-            more: vec![fired],
-            ..PendingNotification::new(7, Destination::Console, resolved.clone())
-        };
+        let silent = Alert { rule: "silent".to_owned(), severity: Severity::Info, ..fired() };
+        let notification = notification_of([resolved.clone(), silent]);
         let expect = "FIRING (info): web: CPU use is 93.1 %, limit > 80; 1 resolved";
         assert_eq!(
             (title(&notification).as_str(), highest_severity(&notification)),

@@ -1,32 +1,32 @@
 //! Notifies users and programs of alerts. Users are notified on the console, or by WhatsApp, webhook or e-mail.
 //! Programs can subscribe to the records about alerts.
 //!
-//! [`message`] writes the texts. [`subject`] describes topics, [`fields`] describes the fields of payloads, and
-//! [`truncate`] and [`sanitize`] adapt the texts to a service. [`console`] prints them. For each other channel, a
-//! [`sender`] passes them to a delivery service ([`notifier`]): [`whatsapp`], [`webhook`] or [`email`].
+//! [`message`] writes the texts. [`subject`] describes topics, `fields` describes the fields of payloads, and
+//! `truncate` and `sanitize` adapt the texts to a service. [`console`] prints them. For each other channel, a
+//! [`sender`] passes them to a delivery service (`notifier`): `whatsapp`, `webhook` or `email`.
 //! [`alert_events`] records every change under `alerts/` and every delivery under `deliveries/`.
 //!
 //! The console is written at once. The other channels run in the background with bounded queues, and report what they
 //! delivered.
 
 pub mod alert_events;
+mod channels;
 pub mod console;
-pub mod delivery;
-pub mod email;
-pub mod fields;
-pub mod heartbeat;
+mod delivery;
+mod email;
+pub(crate) mod fields;
+pub(crate) mod heartbeat;
 mod http;
 pub mod message;
-pub mod notifier;
-pub mod sanitize;
-pub mod secret;
+mod notifier;
+mod sanitize;
+mod secret;
 pub mod sender;
-pub mod sparkline;
+pub(crate) mod sparkline;
 pub mod subject;
-pub mod truncate;
-pub mod webhook;
-pub mod whatsapp;
+mod truncate;
+mod webhook;
+pub(crate) mod whatsapp;
 
 pub use channels::ChannelArgs;
-
-mod channels;
+pub use notifier::Notifier;

@@ -11,8 +11,8 @@ use aklight_app::format::format_time;
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use super::email::EmailClient;
 use super::message;
-use super::webhook::Webhook;
-use super::whatsapp::{MessageContent, Twilio};
+use super::webhook::{self, WebhookClient};
+use super::whatsapp::{MessageContent, TwilioClient};
 use crate::alerts::{Destination, PendingNotification};
 use crate::rules::Channel;
 
@@ -20,9 +20,9 @@ use crate::rules::Channel;
 #[derive(Clone)]
 pub enum Notifier {
     /// WhatsApp.
-    Twilio(Twilio),
+    Twilio(TwilioClient),
     /// An HTTP POST.
-    Webhook(Webhook),
+    Webhook(WebhookClient),
     /// E-mail.
     Email(EmailClient),
 }
@@ -67,33 +67,27 @@ impl Notifier {
     }
 
     /// Returns the maximum number of messages a minute.
-    #[must_use]
-    pub fn per_minute(&self) -> u32 {
+    pub(crate) fn per_minute(&self) -> u32 {
         match self {
             Self::Twilio(twilio) => twilio.settings().per_minute,
-            Self::Webhook(webhook) => webhook.per_minute(),
+            Self::Webhook(_) => webhook::PER_MINUTE,
             Self::Email(email) => email.per_minute(),
         }
     }
 
     /// Returns whether the delivery service supports looking up a message.
-    #[must_use]
-    pub const fn supports_lookup(&self) -> bool {
+    pub(crate) const fn supports_lookup(&self) -> bool {
         matches!(self, Self::Twilio(_))
     }
 
     /// Returns whether a message template is set up. WhatsApp requires a template if the recipient has sent
     /// no message in the last 24 hours.
-    #[must_use]
-    pub fn has_template(&self) -> bool {
+    pub(crate) fn has_template(&self) -> bool {
         matches!(self, Self::Twilio(twilio) if twilio.settings().content_sid.is_some())
     }
 
     /// Sends a message. If `template` is true and a WhatsApp message template is configured, that template is used.
-    ///
-    /// # Errors
-    /// A [`DeliveryError`] if the message could not be sent.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         outgoing: OutgoingMessage<'_>,
         template: bool,
@@ -119,10 +113,7 @@ impl Notifier {
 
     /// Looks up whether the delivery service has already accepted a message. The outer error means that this request
     /// failed. The inner error means that the service has the message but failed to deliver it.
-    ///
-    /// # Errors
-    /// [`DeliveryError`].
-    pub async fn find(
+    pub(crate) async fn find(
         &self,
         outgoing: OutgoingMessage<'_>,
     ) -> Result<Option<Result<DeliveryReceipt, DeliveryError>>, DeliveryError> {
@@ -134,10 +125,7 @@ impl Notifier {
 
     /// Requests the status of a message that the delivery service accepted. The inner error means that the service
     /// could not deliver the message.
-    ///
-    /// # Errors
-    /// A [`DeliveryError`] if the request for the status fails.
-    pub async fn status(
+    pub(crate) async fn status(
         &self,
         sid: &str,
     ) -> Result<Result<DeliveryReceipt, DeliveryError>, DeliveryError> {

@@ -11,7 +11,6 @@ const ZERO_WIDTH_SPACE: char = '\u{200b}';
 
 /// Disables the mentions and links in a text, for any chat service. Converting a text a second time does
 /// not change it.
-#[must_use]
 pub fn chat(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
@@ -32,14 +31,12 @@ pub fn chat(text: &str) -> String {
 }
 
 /// Escapes a text for Slack. Source: <https://docs.slack.dev/messaging/formatting-message-text>.
-#[must_use]
 pub fn slack(text: &str) -> String {
     chat(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 /// Escapes a text for Discord, whose markdown accepts a backslash before any symbol. Source:
 /// <https://docs.discord.com/developers/reference#message-formatting>.
-#[must_use]
 pub fn discord(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut begins_line = true;
@@ -57,7 +54,6 @@ pub fn discord(text: &str) -> String {
 
 /// Prepares a text for WhatsApp, which has no escape character. Instead, an invisible character is
 /// inserted after each symbol that would start bold, italic or similar formatting.
-#[must_use]
 pub fn whatsapp(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut within_word = false;

@@ -1,6 +1,5 @@
 //! Secret strings that must never be shown: tokens, and URLs that contain a token.
 
-use std::path::PathBuf;
 use std::str::FromStr;
 use std::{fmt, io};
 
@@ -9,14 +8,11 @@ use std::{fmt, io};
 pub struct Secret(String);
 
 impl Secret {
-    /// Wraps a text.
-    #[must_use]
     pub fn new(text: String) -> Self {
         Self(text)
     }
 
     /// Returns the text itself. The caller may only send it, and must never show it.
-    #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -42,18 +38,40 @@ pub(super) fn non_empty(value: &Option<String>) -> Option<String> {
     value.clone().filter(|text| !text.trim().is_empty())
 }
 
-/// Returns a secret that was given directly or in a file. The file takes precedence. The error names the file that
-/// cannot be read.
+/// Returns the values of settings that work only together, or `None` if none of them is set. If only some are set, the
+/// error lists the names of the others.
+pub(super) fn all_or_none<const N: usize>(
+    settings: [(&str, Option<String>); N],
+) -> Result<Option<[String; N]>, String> {
+    let missing: Vec<_> =
+        settings.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
+    match missing.len() {
+        0 => Ok(Some(settings.map(|(_, value)| value.unwrap_or_default()))),
+        count if count == N => Ok(None),
+        _ => Err(missing.join(" and ")),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read {what} from {path}")]
+pub struct SecretFileError {
+    what: &'static str,
+    path: String,
+    source: io::Error,
+}
+
+/// Returns a secret that was given directly or in a file. The file takes precedence. The error names it `what`.
 pub(super) fn secret(
-    inline: Option<&Secret>,
-    file: Option<&str>,
-) -> Result<Option<Secret>, (PathBuf, io::Error)> {
-    let secret = match file {
+    what: &'static str,
+    inline: &Option<Secret>,
+    file: &Option<String>,
+) -> Result<Option<Secret>, SecretFileError> {
+    let secret = match non_empty(file) {
         Some(path) => {
             let read = crate::load::load_secret(path.as_ref());
-            Some(Secret(read.map_err(|error| (PathBuf::from(path), error))?))
+            Some(Secret(read.map_err(|source| SecretFileError { what, path, source })?))
         }
-        None => inline.cloned(),
+        None => inline.clone(),
     };
     Ok(secret.filter(|secret| !secret.0.trim().is_empty()))
 }

@@ -10,7 +10,6 @@ const WIDTH_MAX: usize = 20;
 /// Draws a series of values as a line of characters, with the newest value last. The scale goes from 0
 /// to `top`, unless the series has a higher value, which then becomes the top of the scale. In a long
 /// series, each character shows the highest of several consecutive values.
-#[must_use]
 pub fn sparkline(values: &[f64], top: f64) -> String {
     let chunk = values.len().div_ceil(WIDTH_MAX).max(1);
     let highest = values.iter().copied().fold(top, f64::max);

@@ -6,7 +6,7 @@ use aklight_common::metrics::Metric;
 use aklight_common::topic::unescape;
 use aklight_common::{Topic, series};
 
-use crate::rules::Subject;
+use crate::rules::TopicSubject;
 use crate::rules::container::{BROKERS, host_of};
 
 /// Names the container, file system, host, consumer or series that a topic is about, for example `web on host1`. Any
@@ -21,12 +21,12 @@ pub fn subject(topic: &str) -> String {
         return format!("the disk error flag of broker {}", text(id));
     }
     let Ok(parsed) = Topic::new(topic) else { return topic.to_owned() };
-    match (Subject::from_topic(&parsed), host_of(topic)) {
-        (Some(Subject::Sample(container, _)), _) => {
+    match (TopicSubject::from_topic(&parsed), host_of(topic)) {
+        (Some(TopicSubject::Sample(container, _)), _) => {
             format!("{} on {}", text(&container.name), text(&container.producer))
         }
-        (Some(Subject::Consumer(id)), _) if id.contains("consumer") => text(id),
-        (Some(Subject::Consumer(id)), _) => format!("consumer {}", text(id)),
+        (Some(TopicSubject::Consumer(id)), _) if id.contains("consumer") => text(id),
+        (Some(TopicSubject::Consumer(id)), _) => format!("consumer {}", text(id)),
         (None, Some(producer)) => match topic.split_once("/disk/fs/") {
             Some((_, mount)) => format!("{} on {}", text(mount), text(producer)),
             None => text(producer),
@@ -37,8 +37,7 @@ pub fn subject(topic: &str) -> String {
 
 /// Returns a few words that describe the value of this topic's samples, such as "used disk space". The text is empty
 /// for an unknown topic.
-#[must_use]
-pub fn value_description(topic: &str) -> &'static str {
+pub(crate) fn value_description(topic: &str) -> &'static str {
     if host_of(topic).is_none() {
         return "";
     }

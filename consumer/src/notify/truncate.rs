@@ -32,7 +32,6 @@ impl LengthUnit {
 
 /// Returns as many whole parts of a text as fit into `max`, followed by the number of parts that were left out. The
 /// parts are divided by `separator`. The first part is shortened if it is too long by itself.
-#[must_use]
 pub fn truncate_parts(text: &str, separator: &str, max: usize, unit: LengthUnit) -> String {
     if unit.text_len(text) <= max {
         return text.to_owned();
@@ -81,14 +80,9 @@ mod tests {
         let text = "🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀";
         assert_eq!(text.chars().count(), 23);
         assert_eq!(truncate_parts(text, ", ", 38, LengthUnit::Characters), text);
-        assert_eq!(
-            truncate_parts(text, ", ", 37, LengthUnit::Characters),
-            "🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, … and 2 more"
-        );
-        assert_eq!(
-            truncate_parts(text, ", ", 67, LengthUnit::Bytes),
-            "🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, … and 2 more"
-        );
+        let three = "🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, … and 2 more";
+        assert_eq!(truncate_parts(text, ", ", 37, LengthUnit::Characters), three);
+        assert_eq!(truncate_parts(text, ", ", 67, LengthUnit::Bytes), three);
     }
 
     #[test]

@@ -47,13 +47,13 @@ pub struct ValueCondition {
     /// How long `clear` must hold before the alert ends, in milliseconds.
     pub clear_for_ms: u64,
     /// If set, the rule compares the increase or the mean within this time window, instead of the value of each sample.
-    pub window: Option<Window>,
+    pub window: Option<SampleWindow>,
 }
 
 /// A value that is computed from the samples of a time window. Each variant holds the length of the
 /// window in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Window {
+pub enum SampleWindow {
     /// The increase of a counter within this duration.
     Increase(u64),
     /// The mean over this duration.
@@ -69,7 +69,6 @@ pub enum Predicate {
     Text {
         /// Whether the value must equal the word (`==`) or differ from it (`!=`).
         same: bool,
-        /// The text that the value is compared with.
         word: String,
     },
 }
@@ -77,7 +76,6 @@ pub enum Predicate {
 /// The value of a sample's field, as a rule compares it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum FieldValue<'a> {
-    /// A number.
     Number(f64),
     /// A text, or a boolean as `true` or `false`.
     Text(&'a str),
@@ -86,7 +84,6 @@ pub enum FieldValue<'a> {
 impl Predicate {
     /// Whether the test holds for a value. A test of numbers never holds for a word, and a test of words never for a
     /// number.
-    #[must_use]
     pub fn matches(&self, field_value: FieldValue<'_>) -> bool {
         match (self, field_value) {
             (Self::Number(threshold), FieldValue::Number(value)) => threshold.matches(value),
@@ -95,7 +92,6 @@ impl Predicate {
         }
     }
 
-    /// Returns the negation of this test.
     #[must_use]
     pub fn negate(&self) -> Self {
         match self {
@@ -106,7 +102,6 @@ impl Predicate {
 
     /// Finds a value for which both `self` and `other` hold. Returns the value as text for a message, or
     /// `None` if there is no such value.
-    #[must_use]
     pub fn overlap(&self, other: &Self) -> Option<String> {
         match (self, other) {
             (Self::Number(one), Self::Number(two)) => {
@@ -124,7 +119,6 @@ impl Predicate {
     }
 
     /// Whether both tests compare numbers, or both compare words.
-    #[must_use]
     pub const fn has_same_type(&self, other: &Self) -> bool {
         matches!(
             (self, other),
@@ -133,7 +127,6 @@ impl Predicate {
     }
 
     /// Whether the test compares with a single value and not with a range.
-    #[must_use]
     pub const fn is_equality(&self) -> bool {
         match self {
             Self::Number(threshold) => {
@@ -187,7 +180,6 @@ impl fmt::Display for Predicate {
 impl ValueCondition {
     /// Returns the sample's value for the field that this condition tests. Returns `None` if the field is missing, or
     /// if its type does not suit the test.
-    #[must_use]
     pub fn field_value<'a>(&self, sample: &'a Sample) -> Option<FieldValue<'a>> {
         match &self.fire {
             Predicate::Number(_) => sample.coerced_number(&self.field).map(FieldValue::Number),
@@ -210,8 +202,7 @@ pub struct CounterIncrease {
     last: Option<f64>,
     steps: Vec<(u64, f64)>,
     /// The time of the first value.
-    #[serde(default)]
-    #[serde(rename = "began_ms")]
+    #[serde(default, rename = "began_ms")]
     started_ms: u64,
 }
 
@@ -234,14 +225,12 @@ impl CounterIncrease {
     }
 
     /// Returns the increase within the `window_ms` before `at_ms`.
-    #[must_use]
     pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
         let recent = self.steps.iter().filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
         recent.fold(0.0, |sum, (_, by)| saturating_add(sum, *by))
     }
 
     /// Whether the counter has been observed for the whole window before `at_ms`.
-    #[must_use]
     pub fn covers(&self, at_ms: u64, window_ms: u64) -> bool {
         at_ms.saturating_sub(self.started_ms) >= window_ms
     }
@@ -260,8 +249,6 @@ impl CounterIncrease {
         }
     }
 
-    /// Whether no value of the counter was added yet.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.last.is_none()
     }
@@ -278,11 +265,11 @@ const MEAN_BUCKETS: u64 = 30;
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WindowMean {
     started_ms: u64,
-    buckets: Vec<Bucket>,
+    buckets: Vec<MeanBucket>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Bucket {
+struct MeanBucket {
     at_ms: u64,
     sum: f64,
     count: u32,
@@ -301,7 +288,7 @@ impl WindowMean {
                 bucket.sum = saturating_add(bucket.sum, value);
                 bucket.count += 1;
             }
-            _ => self.buckets.push(Bucket { at_ms, sum: value, count: 1 }),
+            _ => self.buckets.push(MeanBucket { at_ms, sum: value, count: 1 }),
         }
         let (sum, count) = self.buckets.iter().fold((0.0, 0.0), |(sum, count), bucket| {
             (saturating_add(sum, bucket.sum), count + f64::from(bucket.count))

@@ -28,7 +28,7 @@ pub struct Container {
 
 /// The subject of a record about a container, host or consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Subject<'a> {
+pub(crate) enum TopicSubject<'a> {
     /// A sample of a container. The string is the name of the metric.
     Sample(Container, &'a str),
     /// A description of a container.
@@ -41,23 +41,17 @@ pub enum Subject<'a> {
     Consumer(&'a str),
 }
 
-impl<'a> Subject<'a> {
+impl<'a> TopicSubject<'a> {
     /// Finds out what the records of a topic are about. Returns `None` if no variant of this enum applies, for example
     /// for the samples that a host sends about itself.
     #[must_use]
     pub fn from_topic(topic: &'a Topic) -> Option<Self> {
         let text = topic.as_str();
-        let container = |producer: &str, name: &str| Container {
-            producer: producer.to_owned(),
-            name: name.to_owned(),
-        };
         if let Some(rest) = text.strip_prefix(SAMPLES) {
             let mut levels = rest.split('/');
             let (producer, name, metric) = (levels.next()?, levels.next()?, levels.next()?);
-            return levels
-                .next()
-                .is_none()
-                .then(|| Self::Sample(container(producer, name), metric));
+            let is_last = levels.next().is_none();
+            return is_last.then(|| Self::Sample(Container::new(producer, name), metric));
         }
         if let Some(id) = text.strip_prefix(CONSUMERS) {
             return (!id.contains('/')).then_some(Self::Consumer(id));
@@ -72,7 +66,7 @@ impl<'a> Subject<'a> {
         if name.contains('/') {
             return None;
         }
-        let container = container(producer, name);
+        let container = Container::new(producer, name);
         Some(if is_info { Self::Info(container) } else { Self::Event(container) })
     }
 }
@@ -80,8 +74,7 @@ impl<'a> Subject<'a> {
 /// Returns the prefix that a topic shares with the other topics of its container or host. If the container or host
 /// stops, all topics with this prefix stop receiving samples. If the topic holds no samples of a host or container, the
 /// topic itself is returned.
-#[must_use]
-pub fn source_prefix(topic: &Topic) -> &str {
+pub(crate) fn source_prefix(topic: &Topic) -> &str {
     let text = topic.as_str();
     match text.rsplit_once('/') {
         Some((source, _)) if text.starts_with(SAMPLES) && source.len() > SAMPLES.len() => source,
@@ -93,10 +86,9 @@ pub fn source_prefix(topic: &Topic) -> &str {
 /// no such topics. If `topic` is a container's `state`, the prefix covers the container's other metrics, because a
 /// stopped container reports only `state` and `restarts`. If `topic` is a host's `disk`, the prefix covers the host's
 /// file systems, because an unmounted file system is no longer measured.
-#[must_use]
-pub fn dependent_prefix(topic: &Topic) -> Option<String> {
-    if let Some(subject) = Subject::from_topic(topic) {
-        let Subject::Sample(container, "state") = subject else { return None };
+pub(crate) fn dependent_prefix(topic: &Topic) -> Option<String> {
+    if let Some(subject) = TopicSubject::from_topic(topic) {
+        let TopicSubject::Sample(container, "state") = subject else { return None };
         return Some(container.topic_of(""));
     }
     let producer = topic.as_str().strip_prefix(SAMPLES)?.strip_suffix("/disk")?;
@@ -104,8 +96,7 @@ pub fn dependent_prefix(topic: &Topic) -> Option<String> {
 }
 
 /// Whether a topic holds samples of a host or of one of its containers.
-#[must_use]
-pub fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
+pub(crate) fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
     let rest = topic.as_str().strip_prefix(SAMPLES).and_then(|rest| rest.strip_prefix(producer));
     rest.is_some_and(|rest| rest.starts_with('/'))
 }
@@ -130,9 +121,12 @@ pub fn container_of(topic: &Topic) -> Option<&str> {
 }
 
 impl Container {
+    pub(crate) fn new(producer: &str, name: &str) -> Self {
+        Self { producer: producer.to_owned(), name: name.to_owned() }
+    }
+
     /// Whether a topic holds samples of this container.
-    #[must_use]
-    pub fn owns(&self, topic: &Topic) -> bool {
+    pub(crate) fn owns(&self, topic: &Topic) -> bool {
         let rest = topic.as_str().strip_prefix(SAMPLES);
         let rest = rest.and_then(|rest| rest.strip_prefix(&self.producer)?.strip_prefix('/'));
         rest.and_then(|rest| rest.strip_prefix(&self.name))
@@ -141,7 +135,7 @@ impl Container {
 
     /// Returns the new name of one of this container's topics after the container is renamed to `to`.
     #[must_use]
-    pub fn renamed(&self, topic: &Topic, to: &Self) -> Option<Topic> {
+    pub(crate) fn renamed(&self, topic: &Topic, to: &Self) -> Option<Topic> {
         let metric = topic.as_str().rsplit('/').next().filter(|_| self.owns(topic))?;
         Topic::new(&to.topic_of(metric)).ok()
     }
@@ -149,7 +143,7 @@ impl Container {
     /// Returns `pattern` with the container's old name (`before`) replaced by its current name (`self`). Returns `None`
     /// if the pattern does not contain the old name.
     #[must_use]
-    pub fn rename_in_pattern(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
+    pub(crate) fn rename_in_pattern(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
         const NAME_AT: usize = 3;
         let mut levels: Vec<&str> = pattern.levels().collect();
         let name = levels.get_mut(NAME_AT).filter(|name| **name == before.name)?;
@@ -158,8 +152,7 @@ impl Container {
     }
 
     /// Returns the topic of one of the container's metrics.
-    #[must_use]
-    pub fn topic_of(&self, metric: &str) -> String {
+    pub(crate) fn topic_of(&self, metric: &str) -> String {
         format!("{SAMPLES}{self}/{metric}")
     }
 }
@@ -176,39 +169,31 @@ mod tests {
 
     #[test]
     fn state_and_disk_topics_have_dependent_topics() {
-        let dependent_prefix = |text: &str| dependent_prefix(&Topic::new(text).expect(text));
-        assert_eq!(
-            dependent_prefix("metrics/docker/p/web/state").as_deref(),
-            Some("metrics/docker/p/web/")
-        );
-        assert_eq!(
-            dependent_prefix("metrics/docker/p/disk").as_deref(),
-            Some("metrics/docker/p/disk/fs/")
-        );
+        let prefix = |text: &str| dependent_prefix(&Topic::new(text).expect(text));
+        assert_eq!(prefix("metrics/docker/p/web/state").as_deref(), Some("metrics/docker/p/web/"));
+        assert_eq!(prefix("metrics/docker/p/disk").as_deref(), Some("metrics/docker/p/disk/fs/"));
         for other in ["metrics/docker/p/web/disk", "metrics/docker/p/cpu", "info/docker/p/state"] {
-            assert_eq!(dependent_prefix(other), None, "{other}");
+            assert_eq!(prefix(other), None, "{other}");
         }
     }
 
     #[test]
     fn a_topic_identifies_its_container() {
         let topic = |text: &str| Topic::new(text).expect(text);
-        let web = Container { producer: "p".to_owned(), name: "web".to_owned() };
+        let web = Container::new("p", "web");
         let cpu = topic("metrics/docker/p/web/cpu");
-        assert_eq!(Subject::from_topic(&cpu), Some(Subject::Sample(web.clone(), "cpu")));
-        assert_eq!(
-            Subject::from_topic(&topic("info/docker/p/web")),
-            Some(Subject::Info(web.clone()))
-        );
-        assert_eq!(
-            Subject::from_topic(&topic("events/docker/p/web")),
-            Some(Subject::Event(web.clone()))
-        );
-        assert_eq!(Subject::from_topic(&topic("info/docker/p")), Some(Subject::Host("p")));
-        assert_eq!(Subject::from_topic(&topic("consumers/c1")), Some(Subject::Consumer("c1")));
+        for (text, subject) in [
+            ("metrics/docker/p/web/cpu", TopicSubject::Sample(web.clone(), "cpu")),
+            ("info/docker/p/web", TopicSubject::Info(web.clone())),
+            ("events/docker/p/web", TopicSubject::Event(web.clone())),
+            ("info/docker/p", TopicSubject::Host("p")),
+            ("consumers/c1", TopicSubject::Consumer("c1")),
+        ] {
+            assert_eq!(TopicSubject::from_topic(&topic(text)), Some(subject));
+        }
         for other in ["metrics/docker/p/cpu", "metrics/docker/p/web/cpu/x", "events/docker/p", "a"]
         {
-            assert_eq!(Subject::from_topic(&topic(other)), None, "{other}");
+            assert_eq!(TopicSubject::from_topic(&topic(other)), None, "{other}");
         }
         assert_eq!(container_of(&cpu), Some("metrics/docker/p/web"));
         for other in ["metrics/docker/p/cpu", "metrics/docker/p/disk/fs/x", "info/docker/p/web"] {
@@ -216,7 +201,7 @@ mod tests {
         }
         assert!(web.owns(&cpu) && !web.owns(&topic("metrics/docker/p/webb/cpu")));
         assert_eq!(web.topic_of("cpu"), cpu.as_str());
-        let shop = Container { producer: "p".to_owned(), name: "shop".to_owned() };
+        let shop = Container::new("p", "shop");
         assert_eq!(web.renamed(&cpu, &shop), Some(topic("metrics/docker/p/shop/cpu")));
         assert_eq!(shop.renamed(&cpu, &web), None);
         let pattern = |text: &str| Pattern::new(text).expect(text);

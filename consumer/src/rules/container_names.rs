@@ -20,9 +20,7 @@ use crate::sample::Sample;
 /// What a record under `info/docker/…` says about a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerUpdate {
-    /// The container exists.
     Present,
-    /// The container was removed.
     Removed,
     /// The container was renamed from the first name to the second.
     Renamed(Container, Container),
@@ -36,7 +34,6 @@ pub struct NamedContainer {
     container: Container,
 }
 
-/// The known names of containers.
 #[derive(Debug, Default)]
 pub struct ContainerNames {
     /// The current name of each container. The key is the producer's name and the container's id.
@@ -48,7 +45,6 @@ pub struct ContainerNames {
 
 impl ContainerNames {
     /// Restores the names from the state file.
-    #[must_use]
     pub fn from_saved(names: Vec<NamedContainer>) -> Self {
         let by_id = names
             .into_iter()
@@ -91,7 +87,6 @@ impl ContainerNames {
     }
 
     /// Whether `container` is the old name of a container that has been renamed.
-    #[must_use]
     pub fn is_former_name(&self, container: &Container) -> bool {
         self.former_names.contains(container)
     }
@@ -99,10 +94,11 @@ impl ContainerNames {
 
 #[cfg(test)]
 mod tests {
+    use super::ContainerUpdate::{Present, Removed, Renamed};
     use super::*;
 
     fn container(name: &str) -> Container {
-        Container { producer: "p".to_owned(), name: name.to_owned() }
+        Container::new("p", name)
     }
 
     fn on_info(names: &mut ContainerNames, name: &str, info: &str) -> ContainerUpdate {
@@ -115,17 +111,13 @@ mod tests {
 
     #[test]
     fn a_rename_is_detected_in_either_record_order() {
-        let renamed = ContainerUpdate::Renamed(container("web"), container("shop"));
+        let renamed = Renamed(container("web"), container("shop"));
         let mut names = ContainerNames::default();
-        assert_eq!(on_info(&mut names, "web", WEB), ContainerUpdate::Present);
+        assert_eq!(on_info(&mut names, "web", WEB), Present);
         assert_eq!(on_info(&mut names, "web", LAST), renamed);
-        assert_eq!(on_info(&mut names, "shop", SHOP), ContainerUpdate::Present);
+        assert_eq!(on_info(&mut names, "shop", SHOP), Present);
         assert!(!names.is_former_name(&container("web")));
-        assert_eq!(
-            on_info(&mut names, "shop", SHOP),
-            ContainerUpdate::Present,
-            "repeated each minute"
-        );
+        assert_eq!(on_info(&mut names, "shop", SHOP), Present, "repeated each minute");
 
         let mut names = ContainerNames::default();
         on_info(&mut names, "web", WEB);
@@ -140,12 +132,9 @@ mod tests {
         let mut names = ContainerNames::default();
         on_info(&mut names, "web", WEB);
         on_info(&mut names, "shop", SHOP);
-        assert_eq!(on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#), ContainerUpdate::Present);
+        assert_eq!(on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#), Present);
         assert!(!names.is_former_name(&container("web")));
-        assert_eq!(
-            on_info(&mut names, "shop", r#"{"value":0,"id":"a"}"#),
-            ContainerUpdate::Removed
-        );
-        assert_eq!(on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#), ContainerUpdate::Present);
+        assert_eq!(on_info(&mut names, "shop", r#"{"value":0,"id":"a"}"#), Removed);
+        assert_eq!(on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#), Present);
     }
 }

@@ -1,41 +1,13 @@
 //! Errors in a rules file, each with its position and what to write instead.
 
-use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use aklight_app::settings::nearest;
 
-/// An error in a rules file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RuleError {
-    /// The line number, from 1.
-    pub line: usize,
-    /// The column number in characters, from 1.
-    pub column: usize,
-    /// What is wrong and what to write instead.
-    pub text: String,
-}
-
-/// All errors of a file, in the order of its lines. There is at least one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RuleErrors {
-    /// The path of the file, as the user wrote it.
-    pub file: PathBuf,
-    /// The errors.
-    pub list: Vec<RuleError>,
-}
-
-impl fmt::Display for RuleErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (n, RuleError { line, column, text }) in self.list.iter().enumerate() {
-            let newline = if n > 0 { "\n" } else { "" };
-            write!(f, "{newline}{}:{line}:{column}: {text}", self.file.display())?;
-        }
-        Ok(())
-    }
-}
-
-impl std::error::Error for RuleErrors {}
+/// All errors of a rules file, one `file:line:column: text` a line, in the order of the file. There is at least one.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct RuleErrors(String);
 
 /// Collects errors while a file is read.
 #[derive(Debug)]
@@ -65,28 +37,15 @@ impl<'a> ErrorCollector<'a> {
             return Ok(value);
         }
         self.errors.sort_by_key(|(at, _)| *at);
-        let position = |at: usize| {
-            let before = self.before(at);
-            let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
-            (self.line(at), column)
+        let describe = |(at, text): &(usize, String)| {
+            let column = self.before(*at).chars().rev().take_while(|c| *c != '\n').count() + 1;
+            format!("{}:{}:{column}: {text}", file.display(), self.line(*at))
         };
-        let list = self
-            .errors
-            .iter()
-            .map(|(at, text)| {
-                let (line, column) = position(*at);
-                RuleError { line, column, text: text.clone() }
-            })
-            .collect();
-        Err(RuleErrors { file: file.to_owned(), list })
+        Err(RuleErrors(self.errors.iter().map(describe).collect::<Vec<_>>().join("\n")))
     }
 
     fn before(&self, at: usize) -> &'a str {
-        let mut at = at.min(self.input.len());
-        while !self.input.is_char_boundary(at) {
-            at -= 1;
-        }
-        &self.input[..at]
+        &self.input[..self.input.floor_char_boundary(at)]
     }
 }
 

@@ -11,31 +11,31 @@
 //! At most [`TOPICS_MAX`] topics are evaluated. Records of further topics are not evaluated, and this is reported once.
 //! Labels are kept for at most [`CONTAINERS_MAX`] containers.
 
-mod brokers;
-mod containers;
 mod inhibition;
 mod removal;
 mod staleness;
 pub mod warnings;
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
-use super::container::{belongs_to_host, container_of, host_of};
+use super::container::{BROKERS, belongs_to_host, container_of, host_of};
 use super::duplicate_ids::DuplicateIdDetector;
 use super::labels::{self, LabelRules};
 use super::state_machine::{
-    AlertPhase, Audience, ChangeKind, RuleInput, StateChange, TopicState, end, on_sample, on_tick,
+    AlertPhase, ChangeKind, NotifyScope, RuleInput, StateChange, TopicState, end, on_sample,
+    on_tick,
 };
 use super::{Condition, Container, Rule, Severity};
 use crate::sample::Sample;
 
 /// The maximum number of topics for which rules are evaluated. It limits the memory use to some tens of megabytes, at a
 /// few hundred bytes per topic and rule. A typical installation has only thousands of topics.
-pub const TOPICS_MAX: usize = 100_000;
+pub(crate) const TOPICS_MAX: usize = 100_000;
 
 /// The maximum number of containers whose labels define rules. It is derived from the limit on topics, assuming nine
 /// topics for each container.
@@ -45,32 +45,46 @@ pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 /// about an alert would cause an endless chain of alerts.
 const INTERNAL_PREFIXES: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
 
-/// The reason why an alert ends when its host is removed.
+// The reasons why an alert ends, as messages show them.
+const RENAMED: &str = "the container was renamed";
 const HOST_REMOVED: &str = "the host was removed";
-/// The reason that is reported when an alert about a silent consumer ends because a user removed that consumer.
 const CONSUMER_REMOVED: &str = "the consumer was removed";
-/// The reason why an alert ends when its rule is removed.
 const RULE_REMOVED: &str = "its rule was removed";
+
+/// The maximum size of the labels of one container. The producer sends no more. Source: docs/reference/monitoring.md.
+const LABEL_BYTES_MAX: usize = 2_400;
 
 /// A change that a rule reports about a topic: for example, the rule begins to fire.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AlertTransition {
-    /// The rule that reports the change.
     pub rule: Arc<Rule>,
-    /// The topic that the change is about.
     pub topic: Topic,
     /// What changed, and which channels are notified of it.
     pub change: StateChange,
 }
 
+impl AlertTransition {
+    pub(crate) fn new(rule: &Arc<Rule>, topic: &Topic, change: StateChange) -> Self {
+        Self { rule: Arc::clone(rule), topic: topic.clone(), change }
+    }
+}
+
 /// One container's labels that define alert rules, as they are saved in the consumer's state file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ContainerLabels {
-    /// The container that has the labels.
     #[serde(flatten)]
     pub container: Container,
     /// The text of each label, by its name.
     pub labels: BTreeMap<String, String>,
+}
+
+impl ContainerLabels {
+    /// Reads the labels from `info`, the record that describes the container.
+    pub(crate) fn from_info(container: Container, info: &Sample) -> Self {
+        let fields = info.text_fields().filter(|(name, _)| name.starts_with(labels::PREFIX));
+        let labels = fields.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+        Self { container, labels }
+    }
 }
 
 /// The labels of a container and the rules that they define.
@@ -94,12 +108,10 @@ pub struct RuleEvaluator {
     orphaned: Vec<(Topic, Arc<Rule>, TopicState)>,
 }
 
-/// The result of evaluating a sample.
 #[derive(Debug, PartialEq)]
 pub enum EvalResult {
     /// The changes that the sample caused. The list is often empty.
     Changed(Vec<AlertTransition>),
-    /// No rule matches the topic.
     NoRule,
     /// The sample was not checked, because its topic is new and the maximum number of topics is reached.
     TooManyTopics,
@@ -114,19 +126,17 @@ impl RuleEvaluator {
     }
 
     /// Returns the rules. Those that are defined in the labels of containers are not included.
-    #[must_use]
-    pub fn rules(&self) -> &[Arc<Rule>] {
+    pub(crate) fn rules(&self) -> &[Arc<Rule>] {
         &self.rules
     }
 
     /// Whether any rule matches the topic.
-    #[must_use]
-    pub fn matches(&self, topic: &Topic) -> bool {
+    pub(crate) fn matches(&self, topic: &Topic) -> bool {
         !self.new_states(topic).is_empty()
     }
 
     /// Evaluates a sample by every rule that matches its topic.
-    pub fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> EvalResult {
+    pub(crate) fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> EvalResult {
         if !self.topics.contains_key(topic) {
             let states = self.new_states(topic);
             if states.is_empty() {
@@ -142,13 +152,13 @@ impl RuleEvaluator {
         let mut transitions = Vec::new();
         for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
             (state.skipped, state.removed_ms) = (state.skipped.saturating_add(1), 0);
-            if sample.repeated && is_absence_rule(rule) && state.last_seen_ms > 0 {
+            if sample.repeated && rule.is_absence() && state.last_seen_ms > 0 {
                 continue;
             }
             let Some(reading) = RuleInput::new(rule, sample, now_ms) else { continue };
             let (after, change) = on_sample(rule, state, reading, now_ms);
             *state = after;
-            transitions.extend(change.map(|change| new_transition(rule, topic, change)));
+            transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
         }
         self.inhibit(&mut transitions);
         EvalResult::Changed(transitions)
@@ -156,11 +166,11 @@ impl RuleEvaluator {
 
     /// Checks every topic for alerts that change just because time has passed, for example because its samples have
     /// stopped. Also ends the alerts of rules that were removed.
-    pub fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
+    pub(crate) fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = Vec::new();
         for (topic, rule, state) in std::mem::take(&mut self.orphaned) {
             let change = end_silently(&state, RULE_REMOVED, now_ms);
-            transitions.extend(change.map(|change| new_transition(&rule, &topic, change)));
+            transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
         }
         self.topics.retain(|topic, states| {
             if removal::is_removed(states) {
@@ -171,7 +181,7 @@ impl RuleEvaluator {
                     (state.absent_ms(now_ms, receiving_since_ms), now_ms);
                 let (after, change) = on_tick(rule, state, now_ms, receiving_since_ms);
                 *state = after;
-                transitions.extend(change.map(|change| new_transition(rule, topic, change)));
+                transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
             }
             true
         });
@@ -180,9 +190,102 @@ impl RuleEvaluator {
         transitions
     }
 
+    /// Sets the labels of a container. Returns two lists: the alerts that end because of the change, and an error
+    /// message for each error in new labels.
+    pub(crate) fn set_labels(
+        &mut self,
+        labels: ContainerLabels,
+        now_ms: u64,
+    ) -> (Vec<AlertTransition>, Vec<String>) {
+        let ContainerLabels { container, labels } = labels;
+        let bytes: usize = labels.iter().map(|(name, text)| name.len() + text.len()).sum();
+        if bytes > LABEL_BYTES_MAX {
+            let error = format!(
+                "container {container}: its labels are ignored, because they have over {LABEL_BYTES_MAX} bytes"
+            );
+            return (Vec::new(), vec![error]);
+        }
+        let existing = self.containers.get(&container);
+        let same = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
+        if same || (existing.is_none() && self.containers.len() >= CONTAINERS_MAX) {
+            return (Vec::new(), Vec::new());
+        }
+        let mut settings = labels::parse(&container, &labels);
+        let errors = std::mem::take(&mut settings.errors);
+        let rules = std::mem::take(&mut settings.rules).into_iter().map(Arc::new).collect();
+        if labels.is_empty() {
+            self.containers.remove(&container);
+        } else {
+            self.containers.insert(container.clone(), ContainerRules { labels, rules, settings });
+        }
+        let mut transitions = Vec::new();
+        for topic in self.topics_of(&container) {
+            let fresh = self.new_states(&topic);
+            let Some(states) = self.topics.get_mut(&topic) else { continue };
+            let before = std::mem::replace(states, fresh);
+            set_last_seen(states, last_seen(&before));
+            for (rule, state) in before {
+                match states.iter_mut().find(|(target, _)| target.name == rule.name) {
+                    Some((_, target)) => *target = state,
+                    None => {
+                        let change = end_silently(&state, RULE_REMOVED, now_ms);
+                        transitions
+                            .extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
+                    }
+                }
+            }
+        }
+        (transitions, errors)
+    }
+
+    /// Renames a container, and moves its labels and alert states to the new name. Pending and firing alerts are also
+    /// recorded as ended under the old name, without notifying anybody. Returns these changes.
+    pub(crate) fn rename(
+        &mut self,
+        from: &Container,
+        to: &Container,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        if let Some(existing) = self.containers.remove(from) {
+            let labels = ContainerLabels { container: to.clone(), labels: existing.labels };
+            self.set_labels(labels, now_ms);
+        }
+        let mut transitions = Vec::new();
+        for topic in self.topics_of(from) {
+            let states = self.topics.remove(&topic).unwrap_or_default();
+            let Some(renamed) = from.renamed(&topic, to) else { continue };
+            self.topics.insert(renamed.clone(), self.new_states(&renamed));
+            for (rule, state) in states {
+                let change = match self.state_mut(&rule.name, &renamed) {
+                    Some(target) => {
+                        let change = end_silently(&state, RENAMED, now_ms);
+                        *target = state;
+                        change
+                    }
+                    None => end_silently(&state, RULE_REMOVED, now_ms),
+                };
+                transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
+            }
+        }
+        transitions
+    }
+
+    /// Removes the states of all brokers whose topics are not in `members`. Returns the alerts that end.
+    pub(crate) fn retain_brokers(
+        &mut self,
+        members: &[Topic],
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        let topics = self.topics.range::<str, _>((Bound::Included(BROKERS), Bound::Unbounded));
+        let topics =
+            topics.map(|(topic, _)| topic).take_while(|it| it.as_str().starts_with(BROKERS));
+        let removed: Vec<_> = topics.filter(|topic| !members.contains(topic)).cloned().collect();
+        self.end_all(&removed, "it was removed from the cluster", now_ms)
+    }
+
     /// Removes a host that users no longer want to watch, with its containers and all their states. Returns the alerts
     /// that end because of that.
-    pub fn remove_host(&mut self, producer: &str, now_ms: u64) -> Vec<AlertTransition> {
+    pub(crate) fn remove_host(&mut self, producer: &str, now_ms: u64) -> Vec<AlertTransition> {
         self.containers.retain(|container, _| container.producer != producer);
         let topics = self.topics.keys().filter(|topic| belongs_to_host(topic, producer));
         self.end_all(&topics.cloned().collect::<Vec<_>>(), HOST_REMOVED, now_ms)
@@ -190,13 +293,12 @@ impl RuleEvaluator {
 
     /// Stops monitoring a consumer that a user has removed, so that its missing status reports cause no alert. Returns
     /// the alerts that end because of the removal.
-    pub fn remove_consumer(&mut self, topic: &Topic, now_ms: u64) -> Vec<AlertTransition> {
+    pub(crate) fn remove_consumer(&mut self, topic: &Topic, now_ms: u64) -> Vec<AlertTransition> {
         self.end_all(std::slice::from_ref(topic), CONSUMER_REMOVED, now_ms)
     }
 
     /// Returns the number of hosts and the number of containers whose samples are checked against the rules.
-    #[must_use]
-    pub fn monitored_counts(&self) -> (usize, usize) {
+    pub(crate) fn monitored_counts(&self) -> (usize, usize) {
         // The topics are sorted, so those of one host, and those of one container, are adjacent.
         let (mut hosts, mut containers) = (0, 0);
         let (mut host, mut container) = (None, None);
@@ -219,7 +321,7 @@ impl RuleEvaluator {
         for topic in topics {
             for (rule, state) in self.topics.remove(topic).into_iter().flatten() {
                 let change = end(&state, reason, now_ms);
-                transitions.extend(change.map(|change| new_transition(&rule, topic, change)));
+                transitions.extend(change.map(|it| AlertTransition::new(&rule, topic, it)));
             }
         }
         transitions
@@ -227,7 +329,7 @@ impl RuleEvaluator {
 
     /// Records that an alert has changed but the message about it was suppressed, for example by a mute. The message is
     /// sent as soon as messages are allowed again, unless the alert has changed back by then.
-    pub fn mark_suppressed(&mut self, rule: &str, topic: &Topic) {
+    pub(crate) fn mark_suppressed(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.firing_notified = !state.is_firing();
         }
@@ -235,7 +337,7 @@ impl RuleEvaluator {
 
     /// Notes that a reminder of an alert was suppressed, for example because the alert is muted. The reminder is sent
     /// as soon as messages are allowed again.
-    pub fn defer_reminder(&mut self, rule: &str, topic: &Topic) {
+    pub(crate) fn defer_reminder(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.reminder_pending = true;
         }
@@ -243,7 +345,7 @@ impl RuleEvaluator {
 
     /// Adjusts the timestamps in the states of all topics after the consumer's clock was changed by `by_ms`: see
     /// [`TopicState::on_clock_jump`].
-    pub fn on_clock_jump(&mut self, by_ms: i64) {
+    pub(crate) fn on_clock_jump(&mut self, by_ms: i64) {
         let states = self.topics.values_mut().flatten().map(|(_, state)| state);
         for state in states.chain(self.orphaned.iter_mut().map(|(_, _, state)| state)) {
             state.on_clock_jump(by_ms);
@@ -252,28 +354,25 @@ impl RuleEvaluator {
 
     /// Returns the latest timestamp in any stored state, or 0 if there is none. Only timestamps that were taken from
     /// the consumer's clock count.
-    #[must_use]
-    pub fn newest_ms(&self) -> u64 {
+    pub(crate) fn newest_ms(&self) -> u64 {
         self.states().map(|(_, _, state)| state.latest_ms()).max().unwrap_or_default()
     }
 
     /// Returns the alert state that the rule called `rule` has for `topic`.
-    #[must_use]
-    pub fn state(&self, rule: &str, topic: &Topic) -> Option<&TopicState> {
+    pub(crate) fn state(&self, rule: &str, topic: &Topic) -> Option<&TopicState> {
         let mut states = self.topics.get(topic)?.iter();
         states.find(|(candidate, _)| candidate.name == rule).map(|(_, state)| state)
     }
 
     /// Returns the rule called `name`, if it applies to `topic`.
-    #[must_use]
-    pub fn rule(&self, name: &str, topic: &Topic) -> Option<&Rule> {
+    pub(crate) fn rule(&self, name: &str, topic: &Topic) -> Option<&Rule> {
         let mut states = self.topics.get(topic)?.iter();
         states.find(|(rule, _)| rule.name == name).map(|(rule, _)| &**rule)
     }
 
     /// Replaces the rules. A rule that keeps its name keeps its states. Alerts of rules that were removed end with the
     /// next call of `tick`.
-    pub fn replace(&mut self, rules: Vec<Rule>) {
+    pub(crate) fn replace(&mut self, rules: Vec<Rule>) {
         self.rules = rules.into_iter().map(Arc::new).collect();
         for (topic, previous) in std::mem::take(&mut self.topics) {
             let mut states = self.new_states(&topic);
@@ -292,19 +391,19 @@ impl RuleEvaluator {
     }
 
     /// Removes the states of all topics. The rules are kept.
-    pub fn clear_states(&mut self) {
+    pub(crate) fn clear_states(&mut self) {
         self.topics.clear();
         self.orphaned.clear();
     }
 
     /// Returns every topic that is firing, with its rule and state.
-    pub fn firing(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
+    pub(crate) fn firing(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
         self.states().filter(|(_, _, state)| state.is_firing())
     }
 
     /// Restores the saved alert state of a rule for a topic. If the rule was removed or no longer matches the topic,
     /// the next call of `tick` ends the alert.
-    pub fn restore(&mut self, rule: &str, topic: &Topic, state: TopicState) {
+    pub(crate) fn restore(&mut self, rule: &str, topic: &Topic, state: TopicState) {
         if !self.topics.contains_key(topic) {
             let mut fresh = self.new_states(topic);
             set_last_seen(&mut fresh, (state.last_seen_ms, state.interval_ms));
@@ -324,12 +423,12 @@ impl RuleEvaluator {
     /// Records that a topic is in use, because another consumer has received samples of it. `interval_ms` is
     /// the topic's sampling interval. Rules that fire on missing samples start to count the silence at
     /// `now_ms`.
-    pub fn mark_seen(&mut self, topic: &Topic, interval_ms: u64, now_ms: u64) {
+    pub(crate) fn mark_seen(&mut self, topic: &Topic, interval_ms: u64, now_ms: u64) {
         if self.topics.len() >= TOPICS_MAX {
             return;
         }
         for (rule, _) in self.new_states(topic) {
-            if is_absence_rule(&rule) {
+            if rule.is_absence() {
                 let state =
                     TopicState { last_seen_ms: now_ms, interval_ms, ..TopicState::default() };
                 self.restore(&rule.name, topic, state);
@@ -338,7 +437,7 @@ impl RuleEvaluator {
     }
 
     /// Returns the alert states that are still needed after a restart. They are written to the state file.
-    pub fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
+    pub(crate) fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
         let orphaned = self.orphaned.iter().map(|(topic, rule, state)| (rule, topic, state));
         orphaned.chain(self.topics.iter().flat_map(move |(topic, states)| {
             states.iter().map(move |(rule, state)| (rule, topic, state)).filter(
@@ -347,14 +446,14 @@ impl RuleEvaluator {
                         || state.firing_notified
                         || state.ended_ms > 0
                         || !state.increase.is_empty()
-                        || (is_absence_rule(rule) && state.last_seen_ms > 0)
+                        || (rule.is_absence() && state.last_seen_ms > 0)
                 },
             )
         }))
     }
 
     /// Returns the labels that define rules, by container.
-    pub fn labels(&self) -> impl Iterator<Item = ContainerLabels> {
+    pub(crate) fn labels(&self) -> impl Iterator<Item = ContainerLabels> {
         self.containers.iter().map(|(container, entry)| ContainerLabels {
             container: container.clone(),
             labels: entry.labels.clone(),
@@ -377,8 +476,8 @@ impl RuleEvaluator {
         if INTERNAL_PREFIXES.iter().any(|own| topic.as_str().starts_with(own)) {
             return Vec::new();
         }
-        let entry = match super::Subject::from_topic(topic) {
-            Some(super::Subject::Sample(container, _)) => self.containers.get(&container),
+        let entry = match super::TopicSubject::from_topic(topic) {
+            Some(super::TopicSubject::Sample(container, _)) => self.containers.get(&container),
             _ => None,
         };
         let general = self.rules.iter().filter(|rule| {
@@ -400,15 +499,11 @@ impl RuleEvaluator {
     }
 }
 
-fn is_absence_rule(rule: &Rule) -> bool {
-    matches!(rule.condition, Condition::Absent { .. })
-}
-
 /// Ends a topic's pending or firing alert without notifying anybody. This is used when the topic was renamed or the
 /// rule was removed. The problem may still exist, so a "resolved" message would be misleading.
 fn end_silently(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<StateChange> {
     let change = end(state, reason, now_ms)?;
-    Some(StateChange { kind: ChangeKind::Cancelled, audience: Audience::ConsoleOnly, ..change })
+    Some(StateChange { kind: ChangeKind::Cancelled, scope: NotifyScope::ConsoleOnly, ..change })
 }
 
 /// Returns a placeholder for a removed rule of which only the name is known, so that its alert can still be ended.
@@ -427,11 +522,8 @@ fn placeholder_rule(name: &str, topic: &Topic) -> Option<Rule> {
 /// Returns when the last sample of a topic arrived, and how often the topic is measured. The topic has one state per
 /// rule, and the values are taken from the state with the latest sample.
 fn last_seen(states: &[(Arc<Rule>, TopicState)]) -> (u64, u64) {
-    states
-        .iter()
-        .map(|(_, state)| (state.last_seen_ms, state.interval_ms))
-        .max()
-        .unwrap_or_default()
+    let times = states.iter().map(|(_, state)| (state.last_seen_ms, state.interval_ms));
+    times.max().unwrap_or_default()
 }
 
 /// Copies the arrival time of a topic's last sample, and the topic's sampling interval, into the states of new rules.
@@ -440,8 +532,4 @@ fn set_last_seen(states: &mut [(Arc<Rule>, TopicState)], (last_seen_ms, interval
     for (_, state) in states {
         (state.last_seen_ms, state.interval_ms) = (last_seen_ms, interval_ms);
     }
-}
-
-fn new_transition(rule: &Arc<Rule>, topic: &Topic, change: StateChange) -> AlertTransition {
-    AlertTransition { rule: Arc::clone(rule), topic: topic.clone(), change }
 }

@@ -14,7 +14,7 @@ use aklight_common::Pattern;
 use aklight_protocol::wire::command::check_client_id;
 use toml::de::{DeTable, DeValue};
 
-use super::condition::{Condition, ValueCondition, Window};
+use super::condition::{Condition, SampleWindow, ValueCondition};
 use super::error::{ErrorCollector, suggest};
 use super::quiet_hours::{self, QuietHours};
 use super::values::{by_name, overlap_error, parse_duration_ms, parse_predicate};
@@ -111,19 +111,15 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
         match (key.get_ref().as_ref(), value.get_ref()) {
             ("rule", DeValue::Array(tables)) => {
                 for entry in tables.iter() {
-                    match entry.get_ref().as_table() {
-                        Some(table) => {
-                            let mut parser = TableParser::new(table, entry.span(), &mut errors);
-                            if parser.is_disabled() {
-                                disabled.extend(parser.disabled());
-                            } else {
-                                let rule = parser.rule();
-                                rules.extend(rule.map(|rule| (rule, entry.span().start)));
-                            }
-                        }
-                        None => {
-                            errors.add(entry.span().start, "a rule is a table: write [[rule]]");
-                        }
+                    let Some(table) = entry.get_ref().as_table() else {
+                        errors.add(entry.span().start, "a rule is a table: write [[rule]]");
+                        continue;
+                    };
+                    let mut parser = TableParser::new(table, entry.span(), &mut errors);
+                    if parser.is_disabled() {
+                        disabled.extend(parser.disabled());
+                    } else {
+                        rules.extend(parser.rule().map(|rule| (rule, entry.span().start)));
                     }
                 }
             }
@@ -179,24 +175,20 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         Self { table, at, errors }
     }
 
-    /// Whether the rule is switched off.
     fn is_disabled(&mut self) -> bool {
         let Some(value) = self.table.get("enabled") else { return false };
-        match value.get_ref().as_bool() {
-            Some(enabled) => !enabled,
-            None => {
-                let text = "'enabled' must be true or false, without quotes: write enabled = false";
-                self.error_at("enabled", text);
-                false
-            }
+        let enabled = value.get_ref().as_bool();
+        if enabled.is_none() {
+            let text = "'enabled' must be true or false, without quotes: write enabled = false";
+            self.error_at("enabled", text);
         }
+        enabled == Some(false)
     }
 
     /// Returns the name of a rule that is switched off. Its TOML table may hold a complete rule, or just the name of a
     /// built-in rule.
     fn disabled(&mut self) -> Option<String> {
-        let is_custom = self.table.contains_key("match");
-        if is_custom {
+        if self.table.contains_key("match") {
             return self.rule().map(|rule| rule.name);
         }
         self.check_keys(&KEYS, suggest_key);
@@ -289,8 +281,8 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let clear = self.optional("clear", parse_predicate);
         let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
         let clear_for_ms = self.optional("clear_for", parse_duration_ms).unwrap_or(0);
-        let increase = self.optional("increase", parse_duration_ms).map(Window::Increase);
-        let average = self.optional("average", parse_duration_ms).map(Window::Average);
+        let increase = self.optional("increase", parse_duration_ms).map(SampleWindow::Increase);
+        let average = self.optional("average", parse_duration_ms).map(SampleWindow::Average);
         if increase.is_some() && average.is_some() {
             self.error_at("average", "a rule has either 'average' or 'increase': write two rules");
         }
@@ -314,14 +306,8 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             self.error_at("clear", text);
         }
         let field = field.unwrap_or_else(|| VALUE.to_owned());
-        Some(ValueCondition {
-            field,
-            fire,
-            clear,
-            for_ms,
-            clear_for_ms,
-            window: increase.or(average),
-        })
+        let window = increase.or(average);
+        Some(ValueCondition { field, fire, clear, for_ms, clear_for_ms, window })
     }
 
     /// Reads a key whose value is a list of names, such as `notify`.

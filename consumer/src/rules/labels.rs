@@ -28,8 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use aklight_common::metrics::Metric;
 use aklight_common::{Pattern, Topic};
 
-use super::condition::{Condition, Predicate, ValueCondition, Window};
-use super::container::{Container, Subject};
+use super::condition::{Condition, Predicate, SampleWindow, ValueCondition};
+use super::container::{Container, TopicSubject};
 use super::error::suggest;
 use super::inline_rule::InlineRule;
 use super::threshold::{Comparison, Threshold};
@@ -65,7 +65,6 @@ const HEALTH_STATES: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
 /// The rules and settings that a container's labels define.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct LabelRules {
-    /// The rules that the labels define.
     pub rules: Vec<Rule>,
     /// The metrics and other properties, such as `memory` or `health`, that have a label with a rule or with `off`. For
     /// this container, all other rules on these properties are ignored, such as those in the rules file.
@@ -81,7 +80,6 @@ pub struct LabelRules {
 impl LabelRules {
     /// Whether the container's labels override the severity or the channels of other rules, such as those in the rules
     /// file.
-    #[must_use]
     pub fn changes_rules(&self) -> bool {
         self.severity.is_some() || self.notify.is_some()
     }
@@ -99,18 +97,18 @@ impl LabelRules {
 
 /// Returns the aspect of a container that a rule evaluates, such as `memory` or `health`. Aspects have the same names
 /// as in labels. Returns `None` if the topic does not belong to a container.
-#[must_use]
 pub fn aspect<'a>(rule: &'a Rule, topic: &'a Topic) -> Option<&'a str> {
-    let Some(Subject::Sample(_, metric)) = Subject::from_topic(topic) else { return None };
+    let Some(TopicSubject::Sample(_, metric)) = TopicSubject::from_topic(topic) else {
+        return None;
+    };
     match &rule.condition {
         Condition::Absent { .. } => Some(ABSENT),
-        Condition::Value(measured) if metric == STATE && measured.field == HEALTH => Some(HEALTH),
+        Condition::Value(condition) if metric == STATE && condition.field == HEALTH => Some(HEALTH),
         Condition::Value(_) => Some(metric),
     }
 }
 
 /// Reads a container's labels. Labels that define no rules are ignored.
-#[must_use]
 pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelRules {
     let mut parsed = LabelRules::default();
     let mut errors = Vec::new();
@@ -132,12 +130,10 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
         }
         let aspect = label.split('.').next().unwrap_or_default();
         match rule(container, label, text) {
-            Ok(None) => {
+            Ok(rule) => {
                 parsed.overridden.insert(aspect.to_owned());
-            }
-            Ok(Some(rule)) => {
-                parsed.overridden.insert(aspect.to_owned());
-                parsed.rules.push(parsed.applied_to(&rule));
+                let rule = rule.map(|rule| parsed.applied_to(&rule));
+                parsed.rules.extend(rule);
             }
             Err(error) => add_error(label, error),
         }
@@ -151,10 +147,8 @@ fn fields(aspect: &str) -> Option<&'static [&'static str]> {
     if [STATE, HEALTH, RESTARTS, ABSENT].contains(&aspect) {
         return Some(&[]);
     }
-    Metric::CONTAINER_METRICS
-        .iter()
-        .find(|one| one.name() == aspect)
-        .map(|one| one.descriptor().fields)
+    let metric = Metric::CONTAINER_METRICS.into_iter().find(|metric| metric.name() == aspect)?;
+    Some(metric.descriptor().fields)
 }
 
 fn channels(text: &str) -> Result<Vec<Channel>, String> {
@@ -196,15 +190,15 @@ fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, 
         }
         _ => {
             let inline = InlineRule::parse(text).map_err(with_label_text)?;
-            let measured = inline.to_value_condition(field).map_err(with_label_text)?;
-            if aspect != RESTARTS && measured.window.is_some() {
+            let condition = inline.to_value_condition(field).map_err(with_label_text)?;
+            if aspect != RESTARTS && condition.window.is_some() {
                 return Err(with_label_text(
                     "'in' applies only to restarts: leave it out".to_owned(),
                 ));
             }
-            let default_window = Window::Increase(RESTARTS_WINDOW_MS);
-            let window = (aspect == RESTARTS).then(|| measured.window.unwrap_or(default_window));
-            (Condition::Value(ValueCondition { window, ..measured }), inline.repeat_ms)
+            let default_window = SampleWindow::Increase(RESTARTS_WINDOW_MS);
+            let window = (aspect == RESTARTS).then(|| condition.window.unwrap_or(default_window));
+            (Condition::Value(ValueCondition { window, ..condition }), inline.repeat_ms)
         }
     };
     let metric = if matches!(aspect, HEALTH | ABSENT) { STATE } else { aspect };
@@ -261,7 +255,7 @@ mod tests {
     use super::*;
 
     fn parse_one(label: &str, text: &str) -> LabelRules {
-        let container = Container { producer: "p".to_owned(), name: "web".to_owned() };
+        let container = Container::new("p", "web");
         parse(&container, &BTreeMap::from([(format!("{PREFIX}{label}"), text.to_owned())]))
     }
 
@@ -398,7 +392,7 @@ mod tests {
         let parsed = parse_one("health", "off");
         assert_eq!((parsed.rules.len(), parsed.overridden.contains("health")), (0, true));
         assert!(parse_one("state", " OFF").overridden.contains("state"));
-        let container = Container { producer: "p".to_owned(), name: "web".to_owned() };
+        let container = Container::new("p", "web");
         let labels = [("memory", "> 90"), ("severity", "info"), ("notify", "webhook, email")];
         let labels =
             labels.map(|(label, text)| (format!("{PREFIX}{label}"), text.to_owned())).into();

@@ -1,45 +1,47 @@
 //! Rules: they define which samples cause an alert. This module uses no files, clocks or sockets.
 //!
-//! A rule selects topics by a pattern and has a condition: a field of a topic's samples meets a [`condition`], or no
-//! more samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all errors at once. [`labels`]
+//! A rule selects topics by a pattern and has a condition: a field of a topic's samples meets a `condition`, or no
+//! more samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all errors at once. `labels`
 //! does the same with a container's labels. The rules of `defaults` are built in. [`state_machine`] is the state
-//! machine of one topic under one rule. [`evaluator`] keeps the state of every such pair and passes samples to the
-//! state machines. [`quiet_hours`] defines the quiet hours.
+//! machine of one topic under one rule. `evaluator` keeps the state of every such pair and passes samples to the
+//! state machines. `quiet_hours` defines the quiet hours.
 //!
 //! Invariants: the names of rules are unique, and contain no slash and no wildcard, because they are parts of topics.
 //! No value meets both the `fire` condition and the `clear` condition of a rule.
 //!
 //! This module does not send notifications (see module `notify`) or store the state (see module `alerts`).
 
-pub mod condition;
+pub(crate) mod condition;
 pub mod container;
-pub mod container_names;
+pub(crate) mod container_names;
 mod duplicate_ids;
-pub mod error;
-pub mod evaluator;
+mod error;
+pub(crate) mod evaluator;
 pub mod file;
 mod inline_rule;
-pub mod labels;
-pub mod quiet_hours;
-pub mod runtime_rules;
+pub(crate) mod labels;
+mod quiet_hours;
+pub(crate) mod runtime_rules;
 pub mod state_machine;
-pub mod threshold;
+mod threshold;
 mod values;
 
 use std::collections::BTreeSet;
 
 use aklight_common::Pattern;
 pub use aklight_protocol::api::Severity;
-pub use condition::{Condition, Predicate, ValueCondition, Window};
-pub use container::{Container, Subject};
-pub use duplicate_ids::DUPLICATES_FIELD;
-pub use error::{RuleError, RuleErrors};
-pub use evaluator::{AlertTransition, RuleEvaluator};
+pub use condition::Condition;
+pub(crate) use condition::{Predicate, SampleWindow, ValueCondition};
+pub(crate) use container::{Container, TopicSubject};
+pub(crate) use duplicate_ids::DUPLICATES_FIELD;
+pub use error::RuleErrors;
+pub(crate) use evaluator::AlertTransition;
+pub use evaluator::RuleEvaluator;
 pub use file::{DEFAULTS, defaults};
 pub use quiet_hours::QuietHours;
 use serde::{Deserialize, Serialize};
-pub use state_machine::{Audience, ChangeKind, StateChange};
-pub use threshold::{Comparison, Threshold};
+pub use state_machine::{ChangeKind, NotifyScope, StateChange};
+pub(crate) use threshold::{Comparison, Threshold};
 
 /// The contents of a rules file.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -67,8 +69,7 @@ pub enum Channel {
 }
 
 impl Channel {
-    /// All channels with their names.
-    pub const BY_NAME: [(&'static str, Self); 4] = [
+    pub(crate) const BY_NAME: [(&'static str, Self); 4] = [
         ("console", Self::Console),
         ("whatsapp", Self::WhatsApp),
         ("webhook", Self::Webhook),
@@ -109,9 +110,21 @@ pub struct Rule {
 }
 
 impl Rule {
+    /// Whether the rule fires when samples are missing.
+    pub(crate) fn is_absence(&self) -> bool {
+        matches!(self.condition, Condition::Absent { .. })
+    }
+
+    /// Returns the field that the rule compares, if it compares one.
+    pub(crate) fn field(&self) -> Option<&str> {
+        match &self.condition {
+            Condition::Value(condition) => Some(&condition.field),
+            Condition::Absent { .. } => None,
+        }
+    }
+
     /// Whether the rule's alerts are sent to `channel`.
-    #[must_use]
-    pub fn notifies(&self, channel: Channel) -> bool {
+    pub(crate) fn notifies(&self, channel: Channel) -> bool {
         self.notify.as_ref().is_none_or(|channels| channels.contains(&channel))
     }
 }

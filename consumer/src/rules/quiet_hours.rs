@@ -26,8 +26,7 @@ pub struct QuietHours {
 impl QuietHours {
     /// Returns when the current quiet hours end, in Unix milliseconds. Returns `None` if an alert of this
     /// severity may be sent now.
-    #[must_use]
-    pub fn until_ms(&self, severity: Severity, now_ms: u64) -> Option<u64> {
+    pub(crate) fn until_ms(&self, severity: Severity, now_ms: u64) -> Option<u64> {
         if !self.suppresses(severity, now_ms) {
             return None;
         }
@@ -42,8 +41,7 @@ impl QuietHours {
     }
 
     /// Whether the quiet hours suppress an alert of this severity at the time `now_ms`.
-    #[must_use]
-    pub fn suppresses(&self, severity: Severity, now_ms: u64) -> bool {
+    pub(crate) fn suppresses(&self, severity: Severity, now_ms: u64) -> bool {
         if self.except.contains(&severity) {
             return false;
         }
@@ -65,7 +63,6 @@ pub(super) fn parse_time(text: &str) -> Result<Time, String> {
     })
 }
 
-/// Returns the time zone with this name.
 pub(super) fn parse_zone(text: &str) -> Result<TimeZone, String> {
     TimeZone::get(text).map_err(|_| {
         format!("'{text}' is not a time zone known to this host: write \"UTC\", or a name like \"Europe/Berlin\" (from tzdata)")

@@ -12,7 +12,6 @@ pub const RUNTIME_RULES_MAX: usize = 100;
 /// A rule that was added on the web UI. Its fields are named as in the JSON records of the topic `actions/alerts`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuntimeRule {
-    /// The rule's name.
     pub rule: String,
     /// The pattern of the topics that the rule applies to.
     pub r#match: String,
@@ -24,7 +23,6 @@ pub struct RuntimeRule {
     /// The severity. The default is a warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<String>,
-    /// The user who added the rule.
     pub by: String,
 }
 
@@ -46,10 +44,7 @@ struct RulesFile<'a> {
 }
 
 impl RuntimeRule {
-    /// Parses the rule.
-    ///
-    /// # Errors
-    /// The errors in the rule, as for a rules file.
+    /// Returns the rule, or its errors as for a rules file.
     pub fn parse(&self) -> Result<Rule, String> {
         let Self { rule, r#match, fire, r#for, severity, .. } = self;
         let (r#for, severity) = (r#for.as_deref(), severity.as_deref());
@@ -79,8 +74,8 @@ mod tests {
         let rule = added.parse().expect("a rule");
         assert_eq!((rule.name.as_str(), rule.severity), ("shop-orders", Severity::Critical));
         assert_eq!(rule.pattern.as_str(), "metrics/shop/or\"ders");
-        let Condition::Value(measured) = rule.condition else { panic!("{rule:?}") };
-        assert_eq!(measured.for_ms, 300_000);
+        let Condition::Value(condition) = rule.condition else { panic!("{rule:?}") };
+        assert_eq!(condition.for_ms, 300_000);
         let invalid = RuntimeRule { fire: "about 100".to_owned(), ..added };
         assert!(invalid.parse().expect_err("refused").contains("about 100"));
     }

@@ -42,12 +42,9 @@
 //!
 //! Invariant: a rule fires only when the value has been beyond the limit in all samples for at least `for`.
 
-mod state;
-
 use serde::{Deserialize, Serialize};
-pub use state::{AlertPhase, TopicState};
 
-use super::condition::{FieldValue, ValueCondition, Window, WindowMean};
+use super::condition::{CounterIncrease, FieldValue, SampleWindow, ValueCondition, WindowMean};
 use super::{Condition, Rule};
 use crate::sample::Sample;
 
@@ -63,6 +60,225 @@ const RECURRENCE_WINDOW_MS: u64 = 12 * 3_600_000;
 /// If the topic of a firing alert receives no more samples, reminders continue for this long. During this time, the
 /// consumer assumes that the value is still beyond its limit.
 const STALENESS_MS: u64 = 120_000;
+
+/// The number of sampling intervals that must pass without a sample before a rule can report missing
+/// samples. This tolerates one lost sample followed by one late sample.
+const INTERVALS_MISSED: u64 = 3;
+
+/// If two consecutive samples meet a rule's condition and are at most this many milliseconds apart, the condition is
+/// assumed to hold between them too. A longer gap interrupts the condition, because the values within it are unknown. A
+/// minute is usually enough, because samples are much closer together. The allowed gap is raised to the rule's duration
+/// `for`, or to `INTERVALS_MISSED` sampling intervals, if either is longer.
+const GAP_MS_MAX: u64 = 60_000;
+
+/// Whether a rule fires for a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "phase")]
+pub enum AlertPhase {
+    /// There is no problem.
+    #[default]
+    Ok,
+    /// The value is beyond the limit, but not yet for long enough.
+    Pending {
+        /// The time of the first sample beyond the limit, by the clock of the host that measured it.
+        since_ms: u64,
+    },
+    /// The rule is firing.
+    Firing {
+        /// When the problem began, by the consumer's clock.
+        since_ms: u64,
+        /// When the last alert or reminder was issued, by the consumer's clock.
+        #[serde(rename = "said_ms")]
+        notified_ms: u64,
+    },
+}
+
+/// The state of a topic under a rule. Times are Unix milliseconds, by the clock of the source or of the consumer.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct TopicState {
+    /// Whether the rule fires for the topic.
+    #[serde(flatten)]
+    pub phase: AlertPhase,
+    /// Whether the last notification reported the rule as firing.
+    #[serde(rename = "told")]
+    pub firing_notified: bool,
+    /// The time of the newest sample, by the clock of the host that measured it.
+    pub sample_ms: u64,
+    /// When the last sample arrived, by the consumer's clock.
+    #[serde(rename = "heard_ms")]
+    pub last_seen_ms: u64,
+    /// For how long the consumer could have received a sample since then, up to `checked_ms`.
+    #[serde(default, skip_serializing_if = "is_zero", rename = "unheard_ms")]
+    pub absent_ms: u64,
+    /// When `absent_ms` was last increased, by the consumer's clock.
+    #[serde(skip)]
+    pub checked_ms: u64,
+    /// The time between two samples of the topic, as the samples themselves say, or 0 if it is not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub interval_ms: u64,
+    /// Whether the source's interval is unknown. The value of a sample then holds until the next sample.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub irregular: bool,
+    /// The number of consecutive samples that lacked the rule's field.
+    #[serde(skip)]
+    pub skipped: u32,
+    /// Counts the samples of a related topic, such as the container's `state`. Each sample of this topic resets the
+    /// count, so a high count suggests that this topic is no longer measured.
+    #[serde(skip)]
+    pub missed: u32,
+    /// The value that the rule compared last. This is the value of the newest sample, unless the rule compares an
+    /// increase or a mean.
+    pub value: f64,
+    /// The time since which all samples have met the condition that ends the alert, or 0 if the last sample did not
+    /// meet it. The time is by the clock of the source host. The alert ends when the condition has held for long
+    /// enough.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub clear_since_ms: u64,
+    /// The time since which `clear` had held when the last alert ended, by the clock of the host that measured it. It
+    /// is 0 if there was no alert or if the last alert ended long ago. Only rules with `clear_for` use this time.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub ended_ms: u64,
+    /// The minimum time for which the rule's `clear` condition must hold to end the current alert. This is set only if
+    /// the alert fired soon after the previous alert had ended.
+    #[serde(default, skip_serializing_if = "is_zero", rename = "relapse_ms")]
+    pub recurrence_clear_ms: u64,
+    /// When the topic's container was removed, by the consumer's clock, or 0 if it exists.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub removed_ms: u64,
+    /// Whether a reminder was suppressed, for example by a mute, and must be sent later.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not", rename = "reminder_owed")]
+    pub reminder_pending: bool,
+    /// The increase of the counter, for rules that compare increase.
+    #[serde(default, skip_serializing_if = "CounterIncrease::is_empty", rename = "growth")]
+    pub increase: CounterIncrease,
+    /// The mean, for rules that compare a mean. It is not stored, so it is computed anew after a restart.
+    #[serde(skip)]
+    pub mean: WindowMean,
+}
+
+impl TopicState {
+    /// Returns the latest of this state's timestamps that come from the consumer's own clock.
+    pub(crate) fn latest_ms(&self) -> u64 {
+        match self.phase {
+            AlertPhase::Firing { notified_ms, .. } => self.last_seen_ms.max(notified_ms),
+            _ => self.last_seen_ms,
+        }
+    }
+
+    /// Shifts the timestamps that were taken from the consumer's clock, after that clock was changed by `by_ms`.
+    pub(crate) fn on_clock_jump(&mut self, by_ms: i64) {
+        self.last_seen_ms = self.last_seen_ms.saturating_add_signed(by_ms);
+        self.checked_ms = self.checked_ms.saturating_add_signed(by_ms);
+        if self.removed_ms > 0 {
+            self.removed_ms = self.removed_ms.saturating_add_signed(by_ms).max(1);
+        }
+        if let AlertPhase::Firing { since_ms, notified_ms } = &mut self.phase {
+            *since_ms = since_ms.saturating_add_signed(by_ms);
+            *notified_ms = notified_ms.saturating_add_signed(by_ms);
+        }
+    }
+
+    /// Adjusts the times of samples after the source host's clock was changed by `by_ms`, so that measured durations
+    /// stay correct.
+    fn on_source_clock_jump(&mut self, by_ms: i64) {
+        self.sample_ms = self.sample_ms.saturating_add_signed(by_ms);
+        self.increase.on_clock_jump(by_ms);
+        self.mean.on_clock_jump(by_ms);
+        if self.clear_since_ms > 0 {
+            self.clear_since_ms = self.clear_since_ms.saturating_add_signed(by_ms).max(1);
+        }
+        if self.ended_ms > 0 {
+            self.ended_ms = self.ended_ms.saturating_add_signed(by_ms).max(1);
+        }
+        if let AlertPhase::Pending { since_ms } = &mut self.phase {
+            *since_ms = since_ms.saturating_add_signed(by_ms);
+        }
+    }
+
+    /// Stores the timestamp of a new sample, and returns how long after the previous sample it was measured.
+    /// `elapsed_ms` is the time between the arrivals of the two samples.
+    fn advance(
+        &mut self,
+        condition: &ValueCondition,
+        input: RuleInput<'_>,
+        elapsed_ms: u64,
+    ) -> u64 {
+        let RuleInput { at_ms, delayed, .. } = input;
+        let max_gap_ms = self.max_gap_ms(condition.for_ms.max(condition.clear_for_ms));
+        // A clock that stands still is treated as if it were set back by the time between the two arrivals.
+        let was_set_back = at_ms < self.sample_ms || (at_ms == self.sample_ms && !delayed);
+        // Delayed samples arrive in quick succession although they were measured far apart. So for these
+        // samples, a jump in the timestamps does not mean that the clock was set forward.
+        let was_set_forward = !delayed
+            && at_ms.saturating_sub(self.sample_ms) > max_gap_ms
+            && elapsed_ms <= max_gap_ms;
+        if self.sample_ms > 0 && (was_set_back || was_set_forward) {
+            let before_ms = at_ms.saturating_sub(elapsed_ms);
+            self.on_source_clock_jump(before_ms.wrapping_sub(self.sample_ms).cast_signed());
+        }
+        let gap_ms = at_ms.saturating_sub(self.sample_ms);
+        self.sample_ms = at_ms;
+        gap_ms
+    }
+
+    /// Whether samples are missing in a gap of `gap_ms`, so that it interrupts a condition that must hold for
+    /// `duration_ms`.
+    fn is_interrupted(&self, gap_ms: u64, duration_ms: u64) -> bool {
+        !self.irregular && gap_ms > self.max_gap_ms(duration_ms)
+    }
+
+    /// Returns the longest gap between two samples that does not interrupt a rule's condition. `duration_ms` is how
+    /// long the rule requires the condition to hold.
+    fn max_gap_ms(&self, duration_ms: u64) -> u64 {
+        self.absence_threshold_ms(duration_ms.max(GAP_MS_MAX))
+    }
+
+    /// Returns when the problem began, by the consumer's clock. `now_ms` is the time of the newest sample by that
+    /// clock.
+    pub(crate) fn since_ms(&self, now_ms: u64) -> Option<u64> {
+        match self.phase {
+            AlertPhase::Ok => None,
+            AlertPhase::Pending { since_ms } => {
+                Some(now_ms.saturating_sub(self.sample_ms.saturating_sub(since_ms)))
+            }
+            AlertPhase::Firing { since_ms, .. } => Some(since_ms),
+        }
+    }
+
+    /// Returns the value that a message shows. For missing samples, it is the number of seconds since the last sample.
+    pub(crate) fn reported_value(&self, rule: &Rule, now_ms: u64) -> f64 {
+        let silent_s = now_ms.saturating_sub(self.last_seen_ms) / 1000;
+        if rule.is_absence() { silent_s as f64 } else { self.value }
+    }
+
+    pub(crate) const fn is_firing(&self) -> bool {
+        matches!(self.phase, AlertPhase::Firing { .. })
+    }
+
+    /// Returns for how long the consumer has been able to receive a sample since the last one. It has been able to
+    /// without interruption since `receiving_since_ms`. An outage neither counts nor starts the count again.
+    pub(crate) fn absent_ms(&self, now_ms: u64, receiving_since_ms: u64) -> u64 {
+        let from_ms = self.last_seen_ms.max(self.checked_ms).max(receiving_since_ms);
+        self.absent_ms.saturating_add(now_ms.saturating_sub(from_ms))
+    }
+
+    /// Whether the topic counts as silent. [`Self::absent_ms`] must be at least `after_ms`, and also at least
+    /// `INTERVALS_MISSED` sampling intervals.
+    pub(crate) fn is_silent(&self, after_ms: u64, now_ms: u64, receiving_since_ms: u64) -> bool {
+        self.absent_ms(now_ms, receiving_since_ms) >= self.absence_threshold_ms(after_ms)
+    }
+
+    /// Returns how long a topic must be silent before a rule reports missing samples. This is the rule's own
+    /// duration `after_ms` or `INTERVALS_MISSED` sampling intervals, whichever is longer.
+    fn absence_threshold_ms(&self, after_ms: u64) -> u64 {
+        after_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
+    }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
 
 /// The way in which the state of an alert has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +299,7 @@ pub enum ChangeKind {
 
 /// The channels that are notified of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Audience {
+pub enum NotifyScope {
     /// Every channel of the rule.
     AllChannels,
     /// Only the console. No message is sent to users.
@@ -98,7 +314,7 @@ pub struct StateChange {
     /// The kind of the change.
     pub kind: ChangeKind,
     /// The channels that are notified of the change.
-    pub audience: Audience,
+    pub scope: NotifyScope,
     /// The number that caused the change: the sample's value, or the seconds without a sample.
     pub value: f64,
     /// When the problem began, by the consumer's clock, if that is known.
@@ -185,13 +401,13 @@ pub fn on_sample(
                 (value_condition.window, field_value)
             {
                 after.value = match window {
-                    Window::Increase(window_ms) => {
+                    SampleWindow::Increase(window_ms) => {
                         if is_counter {
                             after.increase.detect_reset(number);
                         }
                         after.increase.push(at_ms, number, window_ms)
                     }
-                    Window::Average(window_ms) => {
+                    SampleWindow::Average(window_ms) => {
                         if after.is_interrupted(gap_ms, window_ms) {
                             after.mean = WindowMean::default();
                         }
@@ -205,11 +421,7 @@ pub fn on_sample(
             }
             let started_ms = after.since_ms(event_ms);
             let step = EvalStep { at_ms, now_ms, event_ms, value_condition, gap_ms };
-            let (fires, clears) = (
-                value_condition.fire.matches(field_value),
-                value_condition.clear.matches(field_value),
-            );
-            (step.apply(&mut after, fires, clears), started_ms)
+            (step.apply_value(&mut after, field_value), started_ms)
         }
         _ => {
             after.value = value;
@@ -222,36 +434,26 @@ pub fn on_sample(
     };
     after.reminder_pending &= after.is_firing();
     let since_ms = after.since_ms(event_ms).or(started_ms);
-    let routing = route_change(before, &mut after, kind, late);
-    let change = routing.map(|(kind, audience)| StateChange {
-        kind,
-        audience,
-        value: after.value,
-        since_ms,
-        at_ms: event_ms,
-        late,
-        reason: None,
-    });
+    let change = state_change(before, &mut after, kind, since_ms, event_ms, late);
     (after, change)
 }
 
 /// Returns the final change when a rule stops applying to a topic, because the rule was removed or the samples have
 /// stopped. The change is `Resolved` if an alert is firing, or if users have not yet been notified that it ended.
 /// Otherwise it is `Cancelled` if an alert was pending.
-#[must_use]
-pub fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<StateChange> {
-    let (kind, audience) = match (state.phase, state.firing_notified) {
+pub(crate) fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<StateChange> {
+    let (kind, scope) = match (state.phase, state.firing_notified) {
         (AlertPhase::Ok, false) => return None,
-        (AlertPhase::Pending { .. }, false) => (ChangeKind::Cancelled, Audience::ConsoleOnly),
+        (AlertPhase::Pending { .. }, false) => (ChangeKind::Cancelled, NotifyScope::ConsoleOnly),
         (AlertPhase::Ok | AlertPhase::Pending { .. }, true) => {
-            (ChangeKind::Resolved, Audience::AllButConsole)
+            (ChangeKind::Resolved, NotifyScope::AllButConsole)
         }
-        (AlertPhase::Firing { .. }, false) => (ChangeKind::Resolved, Audience::ConsoleOnly),
-        (AlertPhase::Firing { .. }, true) => (ChangeKind::Resolved, Audience::AllChannels),
+        (AlertPhase::Firing { .. }, false) => (ChangeKind::Resolved, NotifyScope::ConsoleOnly),
+        (AlertPhase::Firing { .. }, true) => (ChangeKind::Resolved, NotifyScope::AllChannels),
     };
     Some(StateChange {
         kind,
-        audience,
+        scope,
         value: state.value,
         since_ms: state.since_ms(state.last_seen_ms),
         at_ms: now_ms,
@@ -261,7 +463,7 @@ pub fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<Stat
 }
 
 /// Evaluates a topic when time has passed without a new sample. `receiving_since_ms` is the time at which the consumer
-/// last became able to receive samples: see [`TopicState::absent_ms`].
+/// last became able to receive samples: see `TopicState::absent_ms`.
 #[must_use]
 pub fn on_tick(
     rule: &Rule,
@@ -274,23 +476,26 @@ pub fn on_tick(
     }
     let silent_ms = now_ms.saturating_sub(before.last_seen_ms);
     let unchanged = || (before.clone(), None);
-    let (kind, audience, since_ms) = match (&rule.condition, before.phase) {
+    let (kind, scope, since_ms) = match (&rule.condition, before.phase) {
         (Condition::Absent { after_ms }, AlertPhase::Ok | AlertPhase::Pending { .. }) => {
             if !before.is_silent(*after_ms, now_ms, receiving_since_ms) {
                 return unchanged();
             }
             // Samples are missing, so the rule fires. If the last notification already reported it as firing, no new
             // one is sent.
-            let audience =
-                if before.firing_notified { Audience::ConsoleOnly } else { Audience::AllChannels };
-            (ChangeKind::Fired, audience, before.last_seen_ms)
+            let scope = if before.firing_notified {
+                NotifyScope::ConsoleOnly
+            } else {
+                NotifyScope::AllChannels
+            };
+            (ChangeKind::Fired, scope, before.last_seen_ms)
         }
         // No notification was sent about this alert, for example because it was muted. Normally the next sample would
         // trigger it. But this topic receives no samples, so it is triggered here.
         (Condition::Absent { .. }, AlertPhase::Firing { since_ms, .. })
             if !before.firing_notified =>
         {
-            (ChangeKind::Fired, Audience::AllButConsole, since_ms)
+            (ChangeKind::Fired, NotifyScope::AllButConsole, since_ms)
         }
         (condition, AlertPhase::Firing { since_ms, notified_ms }) => {
             // If a topic receives no samples, it is unknown whether its value is still beyond the limit, so no reminder
@@ -300,42 +505,34 @@ pub fn on_tick(
                 || silent_ms <= before.absence_threshold_ms(STALENESS_MS);
             let due =
                 rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(notified_ms) >= repeat);
-            let audience = match (is_fresh, due) {
+            let scope = match (is_fresh, due) {
                 // The reminder goes only to the console, because the firing notification has not been sent yet. The
                 // next sample that is not delayed triggers that notification.
-                (true, true) if !before.firing_notified => Audience::ConsoleOnly,
-                (true, true) => Audience::AllChannels,
-                (true, false) if before.reminder_pending => Audience::AllButConsole,
+                (true, true) if !before.firing_notified => NotifyScope::ConsoleOnly,
+                (true, true) => NotifyScope::AllChannels,
+                (true, false) if before.reminder_pending => NotifyScope::AllButConsole,
                 _ => return unchanged(),
             };
-            (ChangeKind::Reminder, audience, since_ms)
+            (ChangeKind::Reminder, scope, since_ms)
         }
         (Condition::Value(_), _) => return unchanged(),
     };
     let mut after = TopicState { reminder_pending: false, ..before.clone() };
-    let notified_ms = match (kind, audience, before.phase) {
-        // `Audience::AllButConsole` here means that the reminder is sent late, for example after a mute. It must not
+    let notified_ms = match (kind, scope, before.phase) {
+        // `NotifyScope::AllButConsole` here means that the reminder is sent late, for example after a mute. It must not
         // postpone the next reminder, which is timed from `notified_ms`.
-        (ChangeKind::Reminder, Audience::AllButConsole, AlertPhase::Firing { notified_ms, .. }) => {
-            notified_ms
-        }
+        (
+            ChangeKind::Reminder,
+            NotifyScope::AllButConsole,
+            AlertPhase::Firing { notified_ms, .. },
+        ) => notified_ms,
         _ => now_ms,
     };
     after.phase = AlertPhase::Firing { since_ms, notified_ms };
     after.firing_notified |= kind == ChangeKind::Fired;
-    let value = match rule.condition {
-        Condition::Value(_) => before.value,
-        Condition::Absent { .. } => (silent_ms / 1000) as f64,
-    };
-    let change = StateChange {
-        kind,
-        audience,
-        value,
-        since_ms: Some(since_ms),
-        at_ms: now_ms,
-        late: false,
-        reason: None,
-    };
+    let (value, since_ms) = (before.reported_value(rule, now_ms), Some(since_ms));
+    let change =
+        StateChange { kind, scope, value, since_ms, at_ms: now_ms, late: false, reason: None };
     (after, Some(change))
 }
 
@@ -347,7 +544,7 @@ fn evaluate_last_value(
     receiving_since_ms: u64,
 ) -> Option<(TopicState, Option<StateChange>)> {
     let Condition::Value(value_condition) = &rule.condition else { return None };
-    let is_increase = matches!(value_condition.window, Some(Window::Increase(_)));
+    let is_increase = matches!(value_condition.window, Some(SampleWindow::Increase(_)));
     let is_idle = before.phase == AlertPhase::Ok && !before.firing_notified && !is_increase;
     if !before.irregular || is_idle {
         return None;
@@ -358,14 +555,10 @@ fn evaluate_last_value(
     let step = EvalStep { at_ms, now_ms, event_ms: now_ms, value_condition, gap_ms: 0 };
     let mut after = before.clone();
     let kind = match value_condition.window {
-        Some(Window::Increase(window_ms)) => {
+        Some(SampleWindow::Increase(window_ms)) => {
             after.value = before.increase.within(at_ms, window_ms);
             let field_value = FieldValue::Number(after.value);
-            step.apply(
-                &mut after,
-                value_condition.fire.matches(field_value),
-                value_condition.clear.matches(field_value),
-            )
+            step.apply_value(&mut after, field_value)
         }
         None if value_condition.fire.is_equality() && before.phase != AlertPhase::Ok => {
             let clears = before.clear_since_ms > 0;
@@ -375,16 +568,7 @@ fn evaluate_last_value(
     };
     after.reminder_pending &= after.is_firing();
     let since_ms = after.since_ms(before.last_seen_ms).or(before.since_ms(before.last_seen_ms));
-    let change =
-        route_change(before, &mut after, kind, false).map(|(kind, audience)| StateChange {
-            kind,
-            audience,
-            value: after.value,
-            since_ms,
-            at_ms: now_ms,
-            late: false,
-            reason: None,
-        });
+    let change = state_change(before, &mut after, kind, since_ms, now_ms, false);
     // The start of `clear_for` is a change of the state even though nobody is notified.
     (change.is_some() || after.clear_since_ms != before.clear_since_ms).then_some((after, change))
 }
@@ -399,10 +583,15 @@ struct EvalStep<'a> {
 }
 
 impl EvalStep<'_> {
+    fn apply_value(&self, state: &mut TopicState, value: FieldValue<'_>) -> Option<ChangeKind> {
+        let ValueCondition { fire, clear, .. } = self.value_condition;
+        self.apply(state, fire.matches(value), clear.matches(value))
+    }
+
     fn apply(&self, state: &mut TopicState, fires: bool, clears: bool) -> Option<ChangeKind> {
         let ValueCondition { for_ms, clear_for_ms, .. } = *self.value_condition;
         // A young counter has not grown yet, which does not mean that it has stalled.
-        let is_too_young = matches!(self.value_condition.window, Some(Window::Increase(window_ms))
+        let is_too_young = matches!(self.value_condition.window, Some(SampleWindow::Increase(window_ms))
             if !state.increase.covers(self.at_ms, window_ms) && self.value_condition.fire.matches(FieldValue::Number(0.0)));
         let fires = fires && !is_too_young;
         let healthy_ms = self.at_ms.saturating_sub(state.ended_ms);
@@ -460,6 +649,19 @@ impl EvalStep<'_> {
     }
 }
 
+/// Returns the change to report after a step of the state machine, if there is one.
+fn state_change(
+    before: &TopicState,
+    after: &mut TopicState,
+    kind: Option<ChangeKind>,
+    since_ms: Option<u64>,
+    at_ms: u64,
+    late: bool,
+) -> Option<StateChange> {
+    let (kind, scope) = route_change(before, after, kind, late)?;
+    Some(StateChange { kind, scope, value: after.value, since_ms, at_ms, late, reason: None })
+}
+
 /// Decides which channels are notified of the change that a sample caused. Also updates
 /// [`TopicState::firing_notified`].
 fn route_change(
@@ -467,19 +669,19 @@ fn route_change(
     after: &mut TopicState,
     kind: Option<ChangeKind>,
     late: bool,
-) -> Option<(ChangeKind, Audience)> {
+) -> Option<(ChangeKind, NotifyScope)> {
     let firing = after.is_firing();
     match kind {
         Some(kind @ (ChangeKind::Pending | ChangeKind::Cancelled)) => {
-            Some((kind, Audience::ConsoleOnly))
+            Some((kind, NotifyScope::ConsoleOnly))
         }
-        Some(kind) if late => Some((kind, Audience::ConsoleOnly)),
+        Some(kind) if late => Some((kind, NotifyScope::ConsoleOnly)),
         // Users are not notified, because they already assume the new state. Either the alert ends and they were never
         // notified that it fired, or it fires again and they were never notified that it had ended.
-        Some(kind) if firing == before.firing_notified => Some((kind, Audience::ConsoleOnly)),
+        Some(kind) if firing == before.firing_notified => Some((kind, NotifyScope::ConsoleOnly)),
         Some(kind) => {
             after.firing_notified = firing;
-            Some((kind, Audience::AllChannels))
+            Some((kind, NotifyScope::AllChannels))
         }
         None if late
             || firing == before.firing_notified
@@ -489,10 +691,8 @@ fn route_change(
         }
         None => {
             after.firing_notified = firing;
-            Some((
-                if firing { ChangeKind::Fired } else { ChangeKind::Resolved },
-                Audience::AllButConsole,
-            ))
+            let kind = if firing { ChangeKind::Fired } else { ChangeKind::Resolved };
+            Some((kind, NotifyScope::AllButConsole))
         }
     }
 }

@@ -6,17 +6,11 @@ use std::str::FromStr;
 /// The operator of a comparison with a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Comparison {
-    /// `>`
     Greater,
-    /// `>=`
     GreaterOrEqual,
-    /// `<`
     Less,
-    /// `<=`
     LessOrEqual,
-    /// `==`
     Equal,
-    /// `!=`
     NotEqual,
 }
 
@@ -31,8 +25,6 @@ impl Comparison {
         ("<", Self::Less),
     ];
 
-    /// Returns the sign of the operator.
-    #[must_use]
     pub const fn sign(self) -> &'static str {
         match self {
             Self::Greater => ">",
@@ -59,15 +51,12 @@ impl Comparison {
 /// A comparison with a limit, which is a finite number.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Threshold {
-    /// The operator.
     pub comparison: Comparison,
-    /// The limit.
     pub limit: f64,
 }
 
 impl Threshold {
     /// Whether the comparison holds for `value`.
-    #[must_use]
     #[expect(clippy::float_cmp, reason = "`== 0` in a rule means exactly that")]
     pub fn matches(&self, value: f64) -> bool {
         match self.comparison {
@@ -90,7 +79,6 @@ impl Threshold {
     ///
     /// A threshold's result changes only at its limit. So it is enough to try the two limits, the numbers right next to
     /// them, and the smallest and largest number. Values that are easier to read are tried first.
-    #[must_use]
     pub fn overlap(&self, other: &Self) -> Option<f64> {
         let (a, b) = (self.limit, other.limit);
         let neighbors = |limit: f64| [limit, limit.next_up(), limit.next_down()];
@@ -103,7 +91,6 @@ impl Threshold {
     }
 }
 
-/// The error for a text that is not a valid threshold.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{0}' is not a threshold: write a comparison (> >= < <= == !=) and a number, as in \"> 80\""

@@ -1,4 +1,4 @@
-//! Reports the progress of the main loop (see [`Progress`]), and sends the heartbeat while there is progress.
+//! Reports the progress of the main loop (see [`EvalProgress`]), and sends the heartbeat while there is progress.
 //!
 //! The lease is renewed only if the consumer has been *ready* since the last renewal. It is ready when it processes a
 //! record. That alone would be a deadlock after the lease has expired, because no record is processed without it. So
@@ -12,8 +12,8 @@ use aklight_common::clock::SharedClock;
 use tracing::{info, warn};
 
 use super::{MainLoop, TICK};
-use crate::notify::heartbeat::Heartbeat;
-use crate::watchdog::{Component, Progress};
+use crate::notify::heartbeat::HeartbeatClient;
+use crate::watchdog::{EvalProgress, FailureSource};
 
 /// No progress is reported until the main loop has run for this long. Otherwise a loop that fails on a certain record
 /// and is started again would report the records before that one each time.
@@ -24,13 +24,13 @@ const ESTABLISHED_TICKS: u32 = 2;
 
 /// What the main loop has done since it last reported its progress.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(super) struct LoopActivity {
     pub(super) has_evaluated: bool,
     /// The number of ticks since the subscription connected, or `None` while it is disconnected.
     connected_ticks: Option<u32>,
 }
 
-impl Activity {
+impl LoopActivity {
     pub(super) fn is_established(&self) -> bool {
         self.connected_ticks >= Some(ESTABLISHED_TICKS)
     }
@@ -52,7 +52,7 @@ impl MainLoop {
             }
             ConsumerEvent::Disconnected { reason, .. } => {
                 let error = format!("the subscription has no connection: {reason}");
-                self.progress.set_error(Component::Subscription, Some(error));
+                self.progress.set_error(FailureSource::Subscription, Some(error));
                 self.activity.connected_ticks = None;
                 // No record is lost, because no event is received while a record is buffered.
                 self.buffered.clear();
@@ -88,15 +88,15 @@ impl MainLoop {
         if self.uptime() < WARM_UP {
             return;
         }
-        self.progress.set_error(Component::Startup, None);
+        self.progress.set_error(FailureSource::Startup, None);
         let is_full = self.engine.is_full();
         let full = "the brokers do not store the records of alerts: is a disk full or failing?";
-        self.progress.set_error(Component::Engine, is_full.then(|| full.to_owned()));
+        self.progress.set_error(FailureSource::Engine, is_full.then(|| full.to_owned()));
         let ticks = &mut self.activity.connected_ticks;
         *ticks = ticks.map(|ticks| ticks.saturating_add(1));
         let is_new_connection = *ticks == Some(ESTABLISHED_TICKS);
         if is_new_connection {
-            self.progress.set_error(Component::Subscription, None);
+            self.progress.set_error(FailureSource::Subscription, None);
         }
         let has_evaluated = std::mem::take(&mut self.activity.has_evaluated);
         if has_evaluated {
@@ -110,7 +110,11 @@ impl MainLoop {
 
 /// Requests the heartbeat URL at its interval. Each request waits for progress that is newer than the time at which the
 /// request became due.
-pub(super) async fn send_heartbeats(heartbeat: Heartbeat, progress: Progress, clock: SharedClock) {
+pub(super) async fn send_heartbeats(
+    heartbeat: HeartbeatClient,
+    progress: EvalProgress,
+    clock: SharedClock,
+) {
     let mut is_failing = false;
     loop {
         let due_ms = clock.monotonic_ms();
@@ -123,6 +127,6 @@ pub(super) async fn send_heartbeats(heartbeat: Heartbeat, progress: Progress, cl
             (Ok(()), true) => info!("the heartbeat URL responds again"),
             _ => {}
         }
-        tokio::time::sleep(Heartbeat::INTERVAL).await;
+        tokio::time::sleep(HeartbeatClient::INTERVAL).await;
     }
 }

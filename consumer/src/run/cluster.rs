@@ -13,7 +13,7 @@ use super::MainLoop;
 use super::probe::PartitionProbe;
 use crate::engine::BROKER_POLL_INTERVAL;
 use crate::rules::container::BROKERS;
-use crate::watchdog::{Component, Progress};
+use crate::watchdog::{EvalProgress, FailureSource};
 
 /// The additional pause after a refused login. Brokers limit the rate of failed logins, and the lease needs them more.
 const LOGIN_RETRY: Duration = Duration::from_secs(30);
@@ -40,7 +40,7 @@ impl MainLoop {
 pub(super) async fn poll(
     mut config: ClientConfig,
     mut probe: PartitionProbe,
-    progress: Progress,
+    progress: EvalProgress,
     states: mpsc::Sender<Vec<BrokerInfo>>,
 ) {
     let mut client = None;
@@ -57,21 +57,21 @@ pub(super) async fn poll(
                         let failure = probe.check(connection, &cluster.partitions).await;
                         // After a timeout, the late response would be taken for that of the next request.
                         client.take_if(|_| failure.is_some());
-                        progress.set_error(Component::Partition, failure);
+                        progress.set_error(FailureSource::Partition, failure);
                     }
                     break;
                 }
                 Ok(cluster) => {
                     // It is reported at once, because each dead broker that is tried next may take seconds.
                     error = lost_majority(&cluster.brokers).or(error);
-                    progress.set_error(Component::Cluster, error.clone());
+                    progress.set_error(FailureSource::Cluster, error.clone());
                 }
                 Err(cause) => is_refused |= matches!(cause, ClientError::Login { .. }),
             }
             client = None;
             config.brokers.rotate_left(1);
         }
-        progress.set_error(Component::Cluster, error);
+        progress.set_error(FailureSource::Cluster, error);
         if is_refused {
             tokio::time::sleep(LOGIN_RETRY).await;
         }
@@ -87,10 +87,8 @@ async fn request(
         return client.cluster().await;
     }
     let brokers = config.brokers.iter().take(1).cloned().collect();
-    client
-        .insert(Client::connect(ClientConfig { brokers, ..config.clone() }).await?)
-        .cluster()
-        .await
+    let connected = Client::connect(ClientConfig { brokers, ..config.clone() }).await?;
+    client.insert(connected).cluster().await
 }
 
 /// Describes the loss of the majority, or returns `None` if most brokers are alive.

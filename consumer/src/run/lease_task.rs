@@ -16,7 +16,7 @@ use super::MainLoop;
 use crate::lease::{LeaseStatus, TAKEOVER_TIMEOUT};
 use crate::rules::container::BROKERS;
 use crate::status::ConsumerStatus;
-use crate::takeover;
+use crate::takeover::read_predecessor_state;
 
 /// The delay between a consumer's start and its first status log line. By then, the consumer has received samples from
 /// every host that sends once a second.
@@ -203,14 +203,9 @@ impl MainLoop {
     /// if they cannot be read yet.
     async fn take_over(&mut self) -> bool {
         let absence_patterns = self.engine.absence_patterns();
-        match takeover::read_predecessor_state(
-            &self.config,
-            &self.args.id,
-            absence_patterns,
-            &self.subscription_patterns(),
-        )
-        .await
-        {
+        let (id, subscribed) = (&self.args.id, self.subscription_patterns());
+        let read = read_predecessor_state(&self.config, id, absence_patterns, &subscribed).await;
+        match read {
             Ok(predecessor) => {
                 let now_ms = self.now_ms();
                 self.engine.take_over(&predecessor, now_ms);
@@ -224,7 +219,6 @@ impl MainLoop {
     }
 }
 
-/// Waits for a change of the lease status.
 pub(super) async fn lease_changed(task: &mut Option<LeaseTask>) {
     let changed = match task {
         Some(task) => task.lease_status.changed().await.is_ok(),

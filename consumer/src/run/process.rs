@@ -11,15 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_app::file_mode;
+use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_common::clock::SystemClock;
 use anyhow::{Context as _, anyhow};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::error;
 
-use super::signals::Signals;
 use crate::ConsumerArgs;
-use crate::alerts::store::StateFileError;
-use crate::setup::Setup;
-use crate::watchdog::{self, Component, Progress};
+use crate::alerts::state_file::StateFileError;
+use crate::settings::ConsumerSettings;
+use crate::watchdog::{self, EvalProgress, FailureSource};
 
 /// The pause before the main loop is started again after an error.
 const RESTART_AFTER: Duration = Duration::from_secs(3);
@@ -33,18 +34,18 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
     const NO_RESOURCES: &str = "cannot start the runtime: are threads or file descriptors used up?";
     file_mode::set_private_umask();
     let clock = SystemClock::shared();
-    let progress = Progress::new(Arc::clone(&clock));
+    let progress = EvalProgress::new(Arc::clone(&clock));
     let has_channels = watchdog::start(&args, &progress, &clock).context(NO_RESOURCES)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .context(NO_RESOURCES)?;
-    let mut signals = runtime.block_on(async { Signals::new() })?;
+    let mut signals = runtime.block_on(async { SignalHandlers::new() })?;
     let mut logged = String::new();
     let ended = loop {
         let attempt = catch_unwind(AssertUnwindSafe(|| {
-            let setup = Setup::resolve(args.clone(), Arc::clone(&clock))?;
+            let setup = ConsumerSettings::resolve(args.clone(), Arc::clone(&clock))?;
             runtime.block_on(setup.run(&mut signals, progress.clone()))
         }));
         let panicked =
@@ -53,7 +54,7 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
             Err(error) if has_channels && !is_duplicate(&error) => format!("{error:#}"),
             ended => break ended,
         };
-        progress.set_error(Component::Startup, Some(error.clone()));
+        progress.set_error(FailureSource::Startup, Some(error.clone()));
         if error != logged {
             error!("{error}. No rules are evaluated; trying again every {RESTART_AFTER:?}");
             logged = error;
@@ -71,4 +72,32 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
 /// Whether another process runs with the same state file. That process has a watchdog of its own.
 fn is_duplicate(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(StateFileError::InUse { .. }))
+}
+
+/// The signals that a consumer handles. They are registered once for the process, so that none is lost while the main
+/// loop is started again.
+pub(super) struct SignalHandlers {
+    hang_up: Signal,
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl SignalHandlers {
+    /// Registers the handlers. Call it within a tokio runtime.
+    fn new() -> std::io::Result<Self> {
+        Ok(Self {
+            hang_up: signal(SignalKind::hangup())?,
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
+    }
+
+    /// Waits for a signal. Returns the exit code after SIGTERM or SIGINT, and `None` after SIGHUP.
+    pub(super) async fn next(&mut self) -> Option<ExitCode> {
+        tokio::select! {
+            _ = self.hang_up.recv() => None,
+            _ = self.terminate.recv() => Some(ExitCode::SUCCESS),
+            _ = self.interrupt.recv() => Some(ExitCode::from(EXIT_INTERRUPTED)),
+        }
+    }
 }

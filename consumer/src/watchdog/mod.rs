@@ -2,11 +2,11 @@
 //! they are.
 //!
 //! ```text
-//! main loop, lease, cluster poll ─▶ Progress ─▶ OutageDetector ─▶ Outbox ─▶ one NotificationSender per channel
+//! main loop, lease, cluster poll ─▶ EvalProgress ─▶ OutageDetector ─▶ WatchdogOutbox ─▶ NotificationSender
 //! ```
 //!
 //! The watchdog does not know the ways in which alerting can fail. It only measures the time since the last evaluation
-//! ([`Progress`]), and adds the cause if one was reported. It must work when nothing else does, so it has its own
+//! (`EvalProgress`), and adds the cause if one was reported. It must work when nothing else does, so it has its own
 //! thread, runtime and HTTP clients, uses no broker, and leaves the disk and the console to other threads. Its
 //! notifications bypass the engine, so mutes, quiet hours and the routing of rules do not apply to them.
 //!
@@ -30,8 +30,8 @@ use aklight_app::format::format_duration;
 use aklight_common::clock::SharedClock;
 use aklight_protocol::wire::command::check_client_id;
 use detector::{OutageDetector, OutageTransition};
-use outbox::Outbox;
-pub use progress::{Component, Progress};
+use outbox::WatchdogOutbox;
+pub(crate) use progress::{EvalProgress, FailureSource};
 pub use supervised::SupervisorWatchdog;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -39,9 +39,9 @@ use tracing::error;
 
 use crate::ConsumerArgs;
 use crate::alerts::state::NOTIFICATIONS_MAX;
-use crate::alerts::{Alert, Destination, store};
+use crate::alerts::{Alert, Destination, state_file};
+use crate::notify::Notifier;
 use crate::notify::console::Console;
-use crate::notify::notifier::Notifier;
 use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
 use crate::rules::{ChangeKind, Severity};
 
@@ -65,7 +65,7 @@ const SAVE_RETRY: Duration = Duration::from_secs(5);
 /// If the thread or its runtime cannot be created.
 pub(crate) fn start(
     args: &ConsumerArgs,
-    progress: &Progress,
+    progress: &EvalProgress,
     clock: &SharedClock,
 ) -> std::io::Result<bool> {
     if !args.supervised {
@@ -78,7 +78,7 @@ pub(crate) fn start(
 /// Starts the watchdog's thread, which runs until the process exits. Returns whether it has a channel.
 fn start_thread(
     args: &ConsumerArgs,
-    progress: &Progress,
+    progress: &EvalProgress,
     clock: &SharedClock,
 ) -> std::io::Result<bool> {
     let policy = RetryPolicy { age_max: RETRY_FOR, ..RetryPolicy::default() };
@@ -93,7 +93,7 @@ fn start_thread(
         has_invalid_channels: !errors.is_empty(),
         senders: Vec::new(),
         events_in,
-        outbox: Outbox::default(),
+        outbox: WatchdogOutbox::default(),
         in_flight: HashSet::new(),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -104,14 +104,14 @@ fn start_thread(
 
 struct Watchdog {
     args: ConsumerArgs,
-    progress: Progress,
+    progress: EvalProgress,
     clock: SharedClock,
     policy: RetryPolicy,
     has_invalid_channels: bool,
     /// Each recipient, with the queue of the task that sends to it.
     senders: Vec<(Destination, mpsc::Sender<SendRequest>)>,
     events_in: mpsc::Sender<DeliveryEvent>,
-    outbox: Outbox,
+    outbox: WatchdogOutbox,
     /// The ids of the notifications that a sending task has.
     in_flight: HashSet<u64>,
 }
@@ -120,10 +120,10 @@ impl Watchdog {
     async fn run(mut self, notifiers: Vec<Notifier>, mut events: mpsc::Receiver<DeliveryEvent>) {
         let started_ms = self.clock.monotonic_ms();
         self.add_senders(notifiers);
-        let (saved, unsaved) = watch::channel(Outbox::default());
+        let (saved, unsaved) = watch::channel(WatchdogOutbox::default());
         // An invalid id is reported like every other invalid setting, and must not become a path.
         if self.args.persistent && check_client_id(self.args.id.as_bytes()).is_ok() {
-            let path = store::watchdog_path(&self.args.offsets_dir, &self.args.id);
+            let path = state_file::watchdog_path(&self.args.offsets_dir, &self.args.id);
             self.outbox = load(path.clone()).await.unwrap_or_default();
             self.outbox.resume(&self.destinations());
             tokio::spawn(save(path, unsaved));
@@ -195,7 +195,8 @@ impl Watchdog {
             return Some(Alert { kind: ChangeKind::Resolved, at_ms, custom_text: text, ..firing });
         };
         let (component, cause) = self.progress.cause();
-        let rule = if component == Component::Cluster { "majority-lost" } else { "alerting-down" };
+        let rule =
+            if component == FailureSource::Cluster { "majority-lost" } else { "alerting-down" };
         let elapsed = format_duration(for_ms - for_ms % 1000);
         Some(Alert {
             rule: rule.to_owned(),
@@ -221,10 +222,8 @@ impl Watchdog {
         for (destination, requests) in &self.senders {
             let Some(notification) = self.outbox.next(destination) else { continue };
             if !self.in_flight.contains(&notification.id) {
-                let request = SendRequest {
-                    notification: notification.clone(),
-                    maybe_sent: !notification.unsent,
-                };
+                let maybe_sent = !notification.unsent;
+                let request = SendRequest { notification: notification.clone(), maybe_sent };
                 self.in_flight.extend(requests.try_send(request).ok().map(|()| notification.id));
             }
         }
@@ -247,18 +246,18 @@ impl Watchdog {
 }
 
 /// Reads the state that the previous run saved. Returns `None` if there is none, or if it cannot be read in time.
-async fn load(path: PathBuf) -> Option<Outbox> {
-    let read = spawn_blocking(move || store::read_watchdog(&path));
+async fn load(path: PathBuf) -> Option<WatchdogOutbox> {
+    let read = spawn_blocking(move || state_file::read_watchdog(&path));
     let content = tokio::time::timeout(LOAD_TIMEOUT, read).await.ok()?.ok()?.ok()?;
     serde_json::from_slice(&content).ok()
 }
 
 /// Saves each new state. Failures are not logged, because the engine reports an unwritable directory already.
-async fn save(path: PathBuf, mut states: watch::Receiver<Outbox>) {
+async fn save(path: PathBuf, mut states: watch::Receiver<WatchdogOutbox>) {
     while states.changed().await.is_ok() {
         let (path, state) = (path.clone(), states.borrow_and_update().clone());
         let content = serde_json::to_vec(&state).ok().filter(|_| !state.is_empty());
-        let written = spawn_blocking(move || store::write_watchdog(&path, content.as_deref()));
+        let written = spawn_blocking(move || state_file::write_watchdog(&path, content.as_deref()));
         if !matches!(written.await, Ok(Ok(()))) {
             tokio::time::sleep(SAVE_RETRY).await;
             states.mark_changed();

@@ -11,13 +11,13 @@ use crate::rules::ChangeKind;
 const PENDING_MAX: usize = 3;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Outbox {
+pub(super) struct WatchdogOutbox {
     firing: Option<Alert>,
     pending: Vec<PendingNotification>,
     last_id: u64,
 }
 
-impl Outbox {
+impl WatchdogOutbox {
     /// Returns the alert of the open incident.
     pub(super) fn firing(&self) -> Option<&Alert> {
         self.firing.as_ref()
@@ -40,8 +40,7 @@ impl Outbox {
         for destination in destinations {
             let waiting =
                 self.pending.iter().filter(|notification| notification.destination == *destination);
-            if let Some(opposite) = waiting.map(|notification| notification.id).nth(PENDING_MAX - 1)
-            {
+            if let Some(opposite) = waiting.map(|it| it.id).nth(PENDING_MAX - 1) {
                 // The recipient is left with the same final state as if it got both notifications.
                 self.remove(opposite);
                 continue;
@@ -71,18 +70,12 @@ mod tests {
 
     #[test]
     fn an_unreachable_recipient_is_left_with_few_notifications_and_the_present_state() {
-        let mut outbox = Outbox::default();
+        let mut outbox = WatchdogOutbox::default();
         for kind in [ChangeKind::Fired, ChangeKind::Resolved].repeat(10) {
             outbox.push(&Alert { kind, ..Alert::example() }, &[Destination::Console], "c1");
             assert!(outbox.pending.len() <= PENDING_MAX);
-            assert_eq!(
-                outbox.pending.last().map(|notification| notification.alert.kind),
-                Some(kind)
-            );
-            assert_eq!(
-                outbox.next(&Destination::Console).map(|notification| notification.id),
-                Some(1)
-            );
+            assert_eq!(outbox.pending.last().map(|it| it.alert.kind), Some(kind));
+            assert_eq!(outbox.next(&Destination::Console).map(|it| it.id), Some(1));
         }
     }
 }

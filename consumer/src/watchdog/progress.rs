@@ -21,7 +21,7 @@ const BLOCKED_AFTER_MS: u64 = 5_000;
 
 /// A part of the consumer that can fail. If several have failed, the first in this order is the likely cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Component {
+pub enum FailureSource {
     /// The consumer's process, as its supervisor sees it.
     Process,
     /// The producer of the same supervisor.
@@ -30,19 +30,17 @@ pub enum Component {
     Startup,
     /// The majority of the brokers.
     Cluster,
-    /// The lease.
     Lease,
     /// One of the partitions.
     Partition,
     /// The main loop and the engine.
     Engine,
-    /// The subscription.
     Subscription,
 }
 
 /// A shared handle to the progress of one consumer. All times are milliseconds of the monotonic clock.
 #[derive(Clone)]
-pub struct Progress {
+pub struct EvalProgress {
     clock: SharedClock,
     state: Arc<Mutex<ProgressState>>,
 }
@@ -54,12 +52,11 @@ struct ProgressState {
     tick_ms: u64,
     /// When the main loop last continued after it was blocked.
     unblocked_ms: Option<u64>,
-    errors: BTreeMap<Component, String>,
+    errors: BTreeMap<FailureSource, String>,
 }
 
-impl Progress {
+impl EvalProgress {
     /// Creates the progress of a consumer that has evaluated nothing yet.
-    #[must_use]
     pub fn new(clock: SharedClock) -> Self {
         Self { clock, state: Arc::default() }
     }
@@ -72,7 +69,7 @@ impl Progress {
     pub(crate) fn mark_evaluated(&self) {
         let mut state = self.state();
         let lacks_samples =
-            |it: &Component| matches!(it, Component::Producer | Component::Partition);
+            |it: &FailureSource| matches!(it, FailureSource::Producer | FailureSource::Partition);
         if !state.errors.keys().any(lacks_samples) {
             state.evaluated_ms = Some(self.clock.monotonic_ms());
         }
@@ -93,7 +90,7 @@ impl Progress {
     }
 
     /// Sets or clears the error of a component. The text is sent to every channel, so it must not contain a secret.
-    pub(crate) fn set_error(&self, component: Component, error: Option<String>) {
+    pub(crate) fn set_error(&self, component: FailureSource, error: Option<String>) {
         match error {
             Some(error) => self.state().errors.insert(component, error),
             None => self.state().errors.remove(&component),
@@ -101,9 +98,9 @@ impl Progress {
     }
 
     /// Replaces the errors of the components within the consumer's process by one.
-    pub(super) fn replace_errors(&self, component: Component, error: String) {
+    pub(super) fn replace_errors(&self, component: FailureSource, error: String) {
         let errors = &mut self.state().errors;
-        errors.retain(|component, _| *component <= Component::Producer);
+        errors.retain(|component, _| *component <= FailureSource::Producer);
         errors.insert(component, error);
     }
 
@@ -116,22 +113,22 @@ impl Progress {
     }
 
     /// Returns the most likely reason why there is no progress.
-    pub(super) fn cause(&self) -> (Component, String) {
+    pub(super) fn cause(&self) -> (FailureSource, String) {
         let state = self.state();
         let now_ms = self.clock.monotonic_ms();
         let is_recent = |at_ms: u64| now_ms.saturating_sub(at_ms) < BLOCKED_AFTER_MS;
         // A main loop that has only just continued has had no time to report progress.
         let is_blocked = !is_recent(state.tick_ms) || state.unblocked_ms.is_some_and(is_recent);
         let (component, cause) = match state.errors.first_key_value() {
-            Some((component, error)) if *component < Component::Engine || !is_blocked => {
+            Some((component, error)) if *component < FailureSource::Engine || !is_blocked => {
                 (*component, error.as_str())
             }
             _ if is_blocked => (
-                Component::Engine,
+                FailureSource::Engine,
                 "the consumer is blocked, for example by its disk or its output, or was suspended",
             ),
             _ => (
-                Component::Subscription,
+                FailureSource::Subscription,
                 "the broker responds but delivers no records: see the logs of the brokers, and of other consumers with this id",
             ),
         };

@@ -2,7 +2,7 @@
 //! is killed again and again.
 //!
 //! The consumer's standard input is then a datagram socket. The consumer has no watchdog of its own, and sends a
-//! [`ProgressReport`] of its [`Progress`] to that socket twice a second.
+//! [`ProgressReport`] of its [`EvalProgress`] to that socket twice a second.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use aklight_common::clock::{SharedClock, SystemClock};
 use serde::{Deserialize, Serialize};
 
-use super::{CHECK_INTERVAL, Component, Progress};
+use super::{CHECK_INTERVAL, EvalProgress, FailureSource};
 use crate::ConsumerArgs;
 
 /// The maximum length of a cause in a report, in characters. The errors of a rules file can be longer than a datagram.
@@ -29,13 +29,13 @@ const STABLE_AFTER_MS: u64 = 30_000;
 struct ProgressReport {
     uptime_ms: u64,
     has_evaluated: bool,
-    component: Component,
+    component: FailureSource,
     cause: String,
 }
 
 /// The watchdog of a consumer that runs in a child process with `--supervised`.
 pub struct SupervisorWatchdog {
-    progress: Progress,
+    progress: EvalProgress,
     consumer_socket: UnixDatagram,
 }
 
@@ -46,7 +46,7 @@ impl SupervisorWatchdog {
     /// If a socket, a thread or a runtime cannot be created.
     pub fn start(args: &ConsumerArgs) -> io::Result<Self> {
         let clock = SystemClock::shared();
-        let progress = Progress::new(Arc::clone(&clock));
+        let progress = EvalProgress::new(Arc::clone(&clock));
         let (socket, consumer_socket) = UnixDatagram::pair()?;
         super::start_thread(args, &progress, &clock)?;
         let receiver = progress.clone();
@@ -65,17 +65,17 @@ impl SupervisorWatchdog {
 
     /// Records why the consumer's process does not run. The text becomes the cause in a notification.
     pub fn set_process_error(&self, error: String) {
-        self.progress.set_error(Component::Process, Some(error));
+        self.progress.set_error(FailureSource::Process, Some(error));
     }
 
     /// Sets or clears the reason why the host's producer cannot start. Rules do not count as evaluated meanwhile. A rule
     /// for missing samples cannot report a producer that has never sent one.
     pub fn set_producer_error(&self, error: Option<String>) {
-        self.progress.set_error(Component::Producer, error);
+        self.progress.set_error(FailureSource::Producer, error);
     }
 }
 
-fn receive_reports(socket: &UnixDatagram, progress: &Progress) {
+fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress) {
     let mut buffer = vec![0; REPORT_BYTES_MAX];
     loop {
         let received = socket.recv(&mut buffer).ok();
@@ -86,7 +86,7 @@ fn receive_reports(socket: &UnixDatagram, progress: &Progress) {
         progress.mark_tick();
         progress.replace_errors(component, cause);
         if has_evaluated || uptime_ms >= STABLE_AFTER_MS {
-            progress.set_error(Component::Process, None);
+            progress.set_error(FailureSource::Process, None);
         }
         if has_evaluated {
             progress.mark_evaluated();
@@ -95,7 +95,7 @@ fn receive_reports(socket: &UnixDatagram, progress: &Progress) {
 }
 
 /// Starts the thread that reports to the supervisor.
-pub(super) fn start_reporting(progress: Progress, clock: SharedClock) -> io::Result<()> {
+pub(super) fn start_reporting(progress: EvalProgress, clock: SharedClock) -> io::Result<()> {
     let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     // Fails unless standard input is a Unix socket. Nobody would watch this consumer then.
     socket.peer_addr()?;

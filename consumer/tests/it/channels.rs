@@ -4,45 +4,26 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::dead_letter::{DeadLetter, DeadLetterFile};
-use aklight_consumer::alerts::{Alert, Destination, PendingNotification};
-use aklight_consumer::notify::email::EmailArgs;
-use aklight_consumer::notify::notifier::Notifier;
-use aklight_consumer::notify::sender::{
-    DeliveryEvent, NotificationSender, RetryPolicy, SendRequest,
-};
-use aklight_consumer::notify::webhook::WebhookArgs;
+use aklight_consumer::alerts::{Alert, DeadLetterFile, Destination, PendingNotification};
+use aklight_consumer::notify::sender::{DeliveryEvent, RetryPolicy};
+use aklight_consumer::notify::{ChannelArgs, Notifier};
 use aklight_consumer::retry::resend;
 use aklight_consumer::rules::ChangeKind;
 use serde_json::Value;
-use tokio::sync::mpsc;
 use wiremock::matchers::method;
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
 use crate::support::mail::{MailServer, MailServerConfig};
+use crate::support::sender::{
+    LONG, dead_letter, failure_reason, fast_policy, resolve, respond_first, send_all,
+};
 
-/// A timeout that no test reaches unless something hangs, even on a busy host.
-const LONG: Duration = Duration::from_secs(20);
-
-fn test_policy() -> RetryPolicy {
-    RetryPolicy {
-        connect_timeout: Duration::from_secs(2),
-        request_timeout: Duration::from_millis(500),
-        backoff_initial: Duration::from_millis(10),
-        backoff_max: Duration::from_millis(40),
-
-        breaker_failures: 100,
-        breaker_open: Duration::from_millis(400),
-        breaker_open_max: Duration::from_secs(2),
-        status_polls: vec![Duration::from_millis(20); 2],
-        fallback_after: Duration::from_secs(60),
-        age_max: Duration::from_secs(60),
-    }
-}
+const DELIVERED: DeliveryEvent = DeliveryEvent::Delivered { id: 7, confirmed: true };
+const SENT: DeliveryEvent = DeliveryEvent::Delivered { id: 7, confirmed: false };
 
 /// Returns short timeouts, for tests in which the server cannot be reached.
 fn short_policy() -> RetryPolicy {
-    RetryPolicy { age_max: Duration::from_millis(200), ..test_policy() }
+    RetryPolicy { age_max: Duration::from_millis(200), ..fast_policy() }
 }
 
 fn webhook(url: &str, template: Option<&str>) -> Notifier {
@@ -50,23 +31,18 @@ fn webhook(url: &str, template: Option<&str>) -> Notifier {
 }
 
 fn webhooks(urls: &str, template: Option<&str>) -> Vec<Notifier> {
-    let args = WebhookArgs {
-        webhook_url: urls.parse().ok(),
-        webhook_url_file: None,
-        webhook_template: template.map(str::to_owned),
-    };
-    let webhooks = args.resolve(&test_policy(), &SystemClock::shared()).expect("valid");
-    webhooks.into_iter().map(Notifier::Webhook).collect()
+    let mut args = ChannelArgs::default();
+    args.webhook.webhook_url = urls.parse().ok();
+    args.webhook.webhook_template = template.map(str::to_owned);
+    resolve(&args, &fast_policy())
 }
 
 fn email(address: SocketAddr) -> Notifier {
-    let args = EmailArgs {
-        smtp_url: format!("smtp://{address}").parse().ok(),
-        smtp_from: Some("AKLight <alerts@example.org>".to_owned()),
-        smtp_to: Some("anna@example.org, ben@example.org".to_owned()),
-        ..EmailArgs::default()
-    };
-    Notifier::Email(args.resolve(&test_policy()).expect("valid").expect("set"))
+    let mut args = ChannelArgs::default();
+    args.email.smtp_url = format!("smtp://{address}").parse().ok();
+    args.email.smtp_from = Some("AKLight <alerts@example.org>".to_owned());
+    args.email.smtp_to = Some("anna@example.org, ben@example.org".to_owned());
+    resolve(&args, &fast_policy()).remove(0)
 }
 
 fn new_notification(id: u64, destination: Destination) -> PendingNotification {
@@ -89,43 +65,21 @@ async fn send(
     notification: PendingNotification,
     maybe_sent: bool,
 ) -> Vec<DeliveryEvent> {
-    send_all(notifier, test_policy(), vec![notification], maybe_sent).await
+    send_all(notifier, fast_policy(), vec![notification], maybe_sent).await
 }
 
-async fn send_all(
-    notifier: Notifier,
-    policy: RetryPolicy,
-    notifications: Vec<PendingNotification>,
-    maybe_sent: bool,
-) -> Vec<DeliveryEvent> {
-    let (requests_tx, queue) = mpsc::channel(16);
-    let (events_in, mut events) = mpsc::channel(16);
-    tokio::spawn(
-        NotificationSender::new("c1", notifier, policy, SystemClock::shared())
-            .run(queue, events_in),
-    );
-    for notification in notifications {
-        requests_tx.send(SendRequest { notification, maybe_sent }).await.expect("taken");
-    }
-    drop(requests_tx);
-    let mut seen = Vec::new();
-    let all = async {
-        while let Some(event) = events.recv().await {
-            seen.push(event);
-        }
-    };
-    tokio::time::timeout(LONG, all).await.expect("the sender finishes");
-    seen
+async fn post(server: &MockServer) -> Vec<DeliveryEvent> {
+    send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await
+}
+
+async fn mail(server: &MailServer) -> Vec<DeliveryEvent> {
+    send(email(server.address), new_notification(7, anna()), false).await
 }
 
 /// Starts a fake webhook server. It sends `responses` to the first requests, one each, and accepts all later requests.
 async fn webhook_server(responses: Vec<ResponseTemplate>) -> MockServer {
     let server = MockServer::start().await;
-    for (n, response) in responses.into_iter().enumerate() {
-        let priority = u8::try_from(n + 1).expect("few");
-        let post = Mock::given(method("POST")).respond_with(response);
-        post.up_to_n_times(1).with_priority(priority).mount(&server).await;
-    }
+    respond_first(&server, responses).await;
     let accept = Mock::given(method("POST")).respond_with(ResponseTemplate::new(204));
     accept.with_priority(100).mount(&server).await;
     server
@@ -151,7 +105,7 @@ async fn each_webhook_gets_the_format_of_its_service() {
     for notifier in notifiers {
         let to = notifier.destinations().remove(0);
         let events = send(notifier, new_notification(7, to), false).await;
-        assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+        assert_eq!(events, [DELIVERED]);
     }
     let requests = received_requests(&server).await;
     let body = |n: usize| requests[n].body_json::<serde_json::Value>().expect("JSON");
@@ -170,15 +124,11 @@ async fn a_dead_letter_is_sent_again_to_its_own_webhook() {
     let (server, dir) = (webhook_server(vec![]).await, tempfile::tempdir().expect("a directory"));
     let notifiers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
     // The last webhook is no longer set up, so the first one is used instead.
-    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "gone.example"].map(|to| DeadLetter {
-        at: "2026-11-21T02:52:07Z".to_owned(),
-        consumer: "c1".to_owned(),
-        reason: "503".to_owned(),
-        notification: new_notification(7, Destination::Webhook { to: to.to_owned() }),
-    });
+    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "gone.example"]
+        .map(|to| dead_letter(new_notification(7, Destination::Webhook { to: to.to_owned() })));
     let dead_letter_file = DeadLetterFile::new(dir.path());
     let failed =
-        resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, SystemClock::shared())
+        resend(&dead_letters, &notifiers, fast_policy(), &dead_letter_file, SystemClock::shared())
             .await;
     assert_eq!(failed.expect("sent"), 0);
     let requests = received_requests(&server).await;
@@ -189,9 +139,8 @@ async fn a_dead_letter_is_sent_again_to_its_own_webhook() {
 #[tokio::test]
 async fn a_message_is_one_post_with_all_its_alerts_and_a_key() {
     let server = webhook_server(vec![]).await;
-    let events =
-        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
-    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+    let events = post(&server).await;
+    assert_eq!(events, [DELIVERED]);
     let requests = received_requests(&server).await;
     assert_eq!(requests.len(), 1);
     assert_eq!(requests[0].headers["idempotency-key"], "c1-7 2026-11-21T02:52:12Z");
@@ -216,17 +165,15 @@ async fn ntfy_is_text_with_a_title() {
 async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_not() {
     for status in [500, 503, 504, 429, 408] {
         let server = webhook_server(vec![ResponseTemplate::new(status)]).await;
-        let notifier = webhook(&server.uri(), None);
-        let events = send(notifier, new_notification(7, webhook_destination()), false).await;
-        assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }], "{status}");
+        let events = post(&server).await;
+        assert_eq!(events, [DELIVERED], "{status}");
         let requests = received_requests(&server).await;
         assert_eq!(requests.len(), 2, "{status}");
         assert_eq!(requests[0].headers["idempotency-key"], requests[1].headers["idempotency-key"]);
     }
     let server = webhook_server(vec![ResponseTemplate::new(404)]).await;
-    let events =
-        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
-    let [DeliveryEvent::Failed { id: 7, reason }] = &events[..] else { panic!("{events:?}") };
+    let events = post(&server).await;
+    let reason = failure_reason(&events, 7);
     assert!(reason.contains("404"), "{reason}");
 }
 
@@ -234,9 +181,8 @@ async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_n
 async fn a_timeout_or_a_crash_resends_with_the_same_key() {
     let slow = ResponseTemplate::new(200).set_delay(Duration::from_secs(3));
     let server = webhook_server(vec![slow]).await;
-    let events =
-        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
-    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+    let events = post(&server).await;
+    assert_eq!(events, [DELIVERED]);
     send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), true).await;
     let requests = received_requests(&server).await;
     let keys: Vec<_> = requests.iter().map(|request| &request.headers["idempotency-key"]).collect();
@@ -247,26 +193,19 @@ async fn a_timeout_or_a_crash_resends_with_the_same_key() {
 #[tokio::test]
 async fn retries_continue_until_the_outage_ends() {
     let server = webhook_server(vec![ResponseTemplate::new(503); 9]).await;
-    let events =
-        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
-    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+    let events = post(&server).await;
+    assert_eq!(events, [DELIVERED]);
     assert_eq!(received_requests(&server).await.len(), 10);
 }
 
 #[tokio::test]
 async fn a_delay_is_reported_once_and_retries_continue() {
     let server = webhook_server(vec![ResponseTemplate::new(503); 8]).await;
-    let policy = RetryPolicy { fallback_after: Duration::from_millis(50), ..test_policy() };
+    let policy = RetryPolicy { fallback_after: Duration::from_millis(50), ..fast_policy() };
     let notifications = vec![new_notification(7, webhook_destination())];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
     let reason = "the webhook returned 503".to_owned();
-    assert_eq!(
-        events,
-        [
-            DeliveryEvent::Delayed { id: 7, reason },
-            DeliveryEvent::Delivered { id: 7, confirmed: true }
-        ]
-    );
+    assert_eq!(events, [DeliveryEvent::Delayed { id: 7, reason }, DELIVERED]);
 }
 
 /// The webhook has just failed, so the circuit breaker is open and no requests are sent for a
@@ -281,13 +220,11 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
         breaker_open_max: LONG * 2,
         fallback_after: Duration::from_millis(50),
         age_max: Duration::from_millis(400),
-        ..test_policy()
+        ..fast_policy()
     };
-    let other = PendingNotification { more: vec![], ..new_notification(8, webhook_destination()) };
-    let other = PendingNotification {
-        alert: Alert { rule: "third".to_owned(), ..other.alert.clone() },
-        ..other
-    };
+    let mut other =
+        PendingNotification { more: vec![], ..new_notification(8, webhook_destination()) };
+    other.alert.rule = "third".to_owned();
     let notifications = vec![new_notification(7, webhook_destination()), other];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
     let delayed = |id| DeliveryEvent::Delayed { id, reason: "the webhook returned 503".to_owned() };
@@ -305,7 +242,7 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
 #[tokio::test]
 async fn resolved_is_not_sent_before_firing() {
     let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
-    let policy = RetryPolicy { backoff_initial: Duration::from_millis(300), ..test_policy() };
+    let policy = RetryPolicy { backoff_initial: Duration::from_millis(300), ..fast_policy() };
     let fired = new_notification(7, webhook_destination());
     let resolved = Alert { kind: ChangeKind::Resolved, ..fired.more[0].clone() };
     let third = Alert { rule: "third".to_owned(), ..fired.alert.clone() };
@@ -330,7 +267,7 @@ async fn ids(server: &MockServer) -> Vec<String> {
 #[tokio::test]
 async fn a_delayed_notification_has_the_current_state() {
     let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
-    let policy = RetryPolicy { backoff_initial: Duration::from_millis(200), ..test_policy() };
+    let policy = RetryPolicy { backoff_initial: Duration::from_millis(200), ..fast_policy() };
     let first = new_notification(7, webhook_destination());
     let (fired, remaining_rule) = (first.more[0].clone(), first.alert.rule.clone());
     let resolved = Alert { kind: ChangeKind::Resolved, ..fired.clone() };
@@ -372,9 +309,8 @@ async fn a_redirect_is_not_followed_and_the_error_names_the_setting() {
     let elsewhere = webhook_server(vec![]).await;
     let redirect = ResponseTemplate::new(308).insert_header("location", elsewhere.uri());
     let server = webhook_server(vec![redirect]).await;
-    let events =
-        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
-    let [DeliveryEvent::Failed { id: 7, reason }] = &events[..] else { panic!("{events:?}") };
+    let events = post(&server).await;
+    let reason = failure_reason(&events, 7);
     assert!(reason.contains("308") && reason.contains("AKLIGHT_WEBHOOK_URL"), "{reason}");
     assert!(received_requests(&elsewhere).await.is_empty());
 }
@@ -387,7 +323,7 @@ async fn a_url_with_a_token_is_never_shown() {
     let notifier = webhook(&format!("http://{unreachable}/geheim"), None);
     let notifications = vec![new_notification(7, webhook_destination())];
     let events = send_all(notifier, short_policy(), notifications, false).await;
-    let [DeliveryEvent::Failed { reason, .. }] = &events[..] else { panic!("{events:?}") };
+    let reason = failure_reason(&events, 7);
     assert!(reason.contains("given up after") && !reason.contains("geheim"), "{reason}");
 }
 
@@ -399,12 +335,8 @@ fn header<'a>(mail: &'a str, name: &str) -> &'a str {
 #[tokio::test]
 async fn a_mail_has_one_recipient_a_subject_and_an_id_of_its_own() {
     let server = MailServer::start(MailServerConfig::default());
-    let events = send(email(server.address), new_notification(7, anna()), false).await;
-    assert_eq!(
-        events,
-        [DeliveryEvent::Delivered { id: 7, confirmed: false }],
-        "sent, not delivered"
-    );
+    let events = mail(&server).await;
+    assert_eq!(events, [SENT], "sent, not delivered");
     let mails = server.mails();
     assert_eq!(mails.len(), 1);
     for part in ["RCPT TO:<anna@example.org>", "To: anna@example.org", "From: AKLight", "other:"] {
@@ -423,7 +355,7 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
     let notifier = email(server.address);
     let notifications =
         (7..).zip(notifier.destinations()).map(|(id, to)| new_notification(id, to)).collect();
-    let events = send_all(notifier, test_policy(), notifications, false).await;
+    let events = send_all(notifier, fast_policy(), notifications, false).await;
     let [
         DeliveryEvent::Delivered { id: 7, confirmed: false },
         DeliveryEvent::Failed { id: 8, reason },
@@ -438,21 +370,19 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
 
 #[tokio::test]
 async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
-    let server = MailServer::start(MailServerConfig {
-        responses: vec!["451 later"],
-        ..MailServerConfig::default()
-    });
-    let events = send(email(server.address), new_notification(7, anna()), false).await;
-    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: false }]);
+    let server =
+        MailServer::start(MailServerConfig { responses: vec!["451 later"], ..Default::default() });
+    let events = mail(&server).await;
+    assert_eq!(events, [SENT]);
     let mails = server.mails();
     assert_eq!(mails.len(), 2);
     assert_eq!(header(&mails[0], "Message-ID"), header(&mails[1], "Message-ID"));
     let server = MailServer::start(MailServerConfig {
         responses: vec!["550 like spam"],
-        ..MailServerConfig::default()
+        ..Default::default()
     });
-    let events = send(email(server.address), new_notification(7, anna()), false).await;
-    let [DeliveryEvent::Failed { id: 7, reason }] = &events[..] else { panic!("{events:?}") };
+    let events = mail(&server).await;
+    let reason = failure_reason(&events, 7);
     assert!(reason.contains("like spam"), "{reason}");
     assert_eq!(server.mails().len(), 1);
 }
@@ -460,8 +390,8 @@ async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
 #[tokio::test]
 async fn an_unresponsive_smtp_connection_times_out_and_is_retried() {
     let server = MailServer::start(MailServerConfig { silent: 1, ..MailServerConfig::default() });
-    let events = send(email(server.address), new_notification(7, anna()), false).await;
-    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: false }]);
+    let events = mail(&server).await;
+    assert_eq!(events, [SENT]);
     assert_eq!(server.mails().len(), 1);
 }
 
@@ -471,6 +401,6 @@ async fn delivery_to_an_unreachable_mail_server_expires() {
     let events =
         send_all(email(unreachable), short_policy(), vec![new_notification(7, anna())], false)
             .await;
-    let [DeliveryEvent::Failed { reason, .. }] = &events[..] else { panic!("{events:?}") };
+    let reason = failure_reason(&events, 7);
     assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");
 }

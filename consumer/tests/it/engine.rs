@@ -10,16 +10,19 @@ mod suppression;
 use std::collections::HashSet;
 
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::dead_letter::DeadLetterFile;
-use aklight_consumer::alerts::{Alert, AlertEvent, Destination, PendingNotification, describe};
+use aklight_consumer::alerts::{
+    Alert, AlertEvent, DeadLetterFile, Destination, PendingNotification, describe,
+};
 use aklight_consumer::engine::failover::PredecessorState;
 use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
 use aklight_consumer::rules::{ChangeKind, Channel};
-use harness::{Harness, NOW_MS, Setup, anna, ben, emailed_texts, message, parse_rules, statuses};
+use harness::{
+    EngineSetup, NOW_MS, TestEngine, anna, ben, emailed_texts, message, parse_rules, statuses,
+};
 use serde_json::Value;
 
-const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
-const RESOLVED: &str = "--- RESOLVED ---";
+use crate::support::{FIRED, RESOLVED, state_file};
+
 const CPU: &str = "metrics/docker/web/cpu";
 const WEB: &str = "metrics/docker/p/web/memory";
 const HOUR_MS: u64 = 3_600_000;
@@ -90,7 +93,7 @@ fn rule(name: &str, pattern: &str, settings: &str) -> String {
 
 #[test]
 fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.setup.next_offset = 7;
     harness.sample(CPU, 90.0);
     assert!(harness.engine.is_urgent());
@@ -115,17 +118,14 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
 /// them. The consumer sends the messages after its restart.
 #[test]
 fn pending_notifications_are_sent_after_a_restart() {
-    let mut first = Harness::new(RULES);
+    let mut first = TestEngine::new(RULES);
     first.feed(CPU, 90.0);
     let notification = first.take_requests().remove(0).notification;
     let event = AlertEvent { sequence: 1, ..first.alert_events.try_recv().expect("one") };
     // Builds the content that the state file would have had when the consumer was killed.
-    let setup = Setup::new(RULES).with_state(|state| {
-        state.add_notification(PendingNotification::new(
-            0,
-            Destination::Console,
-            notification.alert.clone(),
-        ));
+    let setup = EngineSetup::new(RULES).with_state(|state| {
+        let alert = notification.alert.clone();
+        state.add_notification(PendingNotification::new(0, Destination::Console, alert));
         state.add_notification(notification);
         state.alert_events.push_back(event);
         state.next_sequence = 2;
@@ -147,7 +147,7 @@ fn pending_notifications_are_sent_after_a_restart() {
 
 #[test]
 fn a_state_that_cannot_be_written_silences_no_alert_and_acknowledges_nothing() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     // The state is first written to a temporary file next to the state file. The test creates a directory with the
     // temporary file's name, so that the write fails.
     let obstacle = harness.setup.dir.path().join("c1.offsets.new");
@@ -163,7 +163,7 @@ fn a_state_that_cannot_be_written_silences_no_alert_and_acknowledges_nothing() {
 
 #[test]
 fn a_late_sample_is_printed_and_only_a_timely_one_notifies() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     let late = format!("{{\"ts\":{},\"value\":90,\"late\":true}}", NOW_MS - 10_000);
     harness.payload(CPU, &late);
     harness.engine.commit(NOW_MS);
@@ -174,51 +174,50 @@ fn a_late_sample_is_printed_and_only_a_timely_one_notifies() {
     let notified: Vec<_> =
         harness.take_events("alerts/").iter().map(|r| r["firing_notified"].as_bool()).collect();
     assert_eq!(notified, [Some(false), Some(true)], "recorded again when users are notified");
-    assert_eq!(harness.printed().lines().count(), 1);
+    harness.assert_line_count(1);
 }
 
 #[test]
 fn duplicates_and_invalid_payloads_are_skipped() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.setup.next_offset = 4;
     harness.payload(CPU, "invalid");
     harness.feed(CPU, 90.0);
     harness.setup.next_offset = 4;
     harness.sample(CPU, 10.0);
     harness.feed(CPU, 10.0);
-    assert_eq!(harness.printed().lines().count(), 1, "{}", harness.printed());
-    let behind = harness
-        .engine
-        .lagging_partitions(&[(PartitionId(0), Offset(3)), (PartitionId(1), Offset(3))]);
+    harness.assert_line_count(1);
+    let positions = [(PartitionId(0), Offset(3)), (PartitionId(1), Offset(3))];
+    let behind = harness.engine.lagging_partitions(&positions);
     assert_eq!(behind, [(PartitionId(0), Offset(3), Offset(6))]);
 }
 
 #[test]
 fn alert_records_are_not_evaluated_and_an_overlong_topic_still_notifies() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.sample("alerts/hot/metrics/docker/web/cpu", 99.0);
     let long = format!("metrics/docker/{}/cpu", "x".repeat(235));
     harness.feed(&long, 99.0);
-    assert_eq!(harness.printed().lines().count(), 1);
+    harness.assert_line_count(1);
     assert_eq!((harness.take_requests().len(), harness.take_statuses("alerts/").len()), (2, 0));
 }
 
 #[test]
 fn reminders_and_absence_checks_pause_while_disconnected() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
     harness.tick(NOW_MS + 40_000);
     assert_eq!(harness.printed().lines().count(), 1, "no reminder while not connected");
     harness.engine.set_receiving_since(Some(NOW_MS));
     harness.tick(NOW_MS + 40_000);
-    assert_eq!(harness.printed().lines().count(), 2);
+    harness.assert_line_count(2);
     harness.assert_printed("is 90.0 %, limit > 80, for 40s now");
     assert_eq!(harness.take_statuses("alerts/"), ["firing"], "a reminder is not recorded");
 }
 
 #[test]
 fn a_reload_keeps_the_state_of_rules_with_the_same_name() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.sample(CPU, 90.0);
     harness.feed("metrics/docker/web/memory", 90.0);
     let only_hot = RULES.split("[[rule]]").take(2).collect::<Vec<_>>().join("[[rule]]");
@@ -244,7 +243,7 @@ fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
         rule("flow", "network", "value", "> 1000000"),
         rule("restarts", "restarts", "value", "> 2") + "increase = \"10m\"\n",
     ];
-    let mut harness = Harness::new(&rules.concat());
+    let mut harness = TestEngine::new(&rules.concat());
     let mut payload = |metric: &str, fields: &str| {
         let payload =
             format!("{{\"ts\":{NOW_MS},\"value\":7000000,\"unit\":\"bytes/s\",{fields}}}");
@@ -257,8 +256,7 @@ fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
     payload("network", r#""rx_errors":0"#);
     payload("network", r#""rx_errors":4"#);
     harness.sample("metrics/docker/p/restarts", 0.0);
-    harness.sample("metrics/docker/p/restarts", 3.0);
-    harness.engine.commit(NOW_MS);
+    harness.feed("metrics/docker/p/restarts", 3.0);
     for text in [
         "p: used disk space is 100.0 %, limit > 90",
         "p: write rate is 5.0 MB/s, limit > 1.5 MB/s",
@@ -279,7 +277,7 @@ fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
 fn a_value_that_hovers_around_the_threshold_fires_once() {
     let rules =
         &rule("hot", "+/cpu", "fire = '> 80'\nclear = '< 70'\nfor = '5s'\nnotify = ['whatsapp']");
-    let mut harness = Harness::new(rules).connected();
+    let mut harness = TestEngine::new(rules).connected();
     let mut requests = Vec::new();
     for second in 0..=70_u64 {
         let value = if second > 60 { 50.0 } else { [80.1, 79.9][second as usize / 10 % 2] };
@@ -296,7 +294,7 @@ fn a_value_that_hovers_around_the_threshold_fires_once() {
 
 #[test]
 fn disks_are_evaluated_separately_and_duplicate_producer_ids_fire() {
-    let mut harness = Harness::new(include_str!("../../../config/rules.toml"));
+    let mut harness = TestEngine::new(include_str!("../../../config/rules.toml"));
     let full = |ts: u64| {
         format!("{{\"ts\":{ts},\"value\":95,\"unit\":\"percent\",\"fs_used_percent\":95}}")
     };
@@ -317,12 +315,12 @@ fn disks_are_evaluated_separately_and_duplicate_producer_ids_fire() {
 
 #[test]
 fn simultaneous_alerts_are_grouped_and_printed_at_once() {
-    let mut harness = Harness::grouping(GENERAL, 5_000);
+    let mut harness = TestEngine::grouping(GENERAL, 5_000);
     for n in 0..60 {
         harness.sample(&format!("metrics/docker/p/web{n}/memory"), 99.0);
     }
     harness.engine.commit(NOW_MS);
-    assert_eq!(harness.printed().lines().count(), 60);
+    harness.assert_line_count(60);
     harness.assert_sent(0, "the messages wait for further alerts");
     harness.engine.commit(NOW_MS + 4_999);
     assert!(harness.take_requests().is_empty());
@@ -355,7 +353,7 @@ fn clock_jumps_do_not_affect_durations() {
     let rules = format!("{rules}{}", ABSENT.replace("/cpu", "/memory"));
     for (back, restarted) in [(true, false), (true, true), (false, false)] {
         let case = format!("back: {back}, restarted: {restarted}");
-        let mut harness = Harness::new(&rules).connected();
+        let mut harness = TestEngine::new(&rules).connected();
         harness.sample(CPU, 90.0);
         harness.sample("metrics/docker/web/memory", 50.0);
         harness.sample("metrics/docker/web/restarts", 0.0);
@@ -398,13 +396,12 @@ fn clock_jumps_do_not_affect_durations() {
 
 #[test]
 fn the_delivery_status_is_recorded() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
     let ids = harness.take_ids();
     let (whatsapp, mail) = (ids[0], ids[1]);
-    harness
-        .engine
-        .on_event(DeliveryEvent::Accepted { id: whatsapp, sid: "SM1".to_owned() }, NOW_MS);
+    let accepted = DeliveryEvent::Accepted { id: whatsapp, sid: "SM1".to_owned() };
+    harness.engine.on_event(accepted, NOW_MS);
     harness.confirm(whatsapp, NOW_MS);
     harness.accept(mail, NOW_MS);
     harness.engine.commit(NOW_MS);
@@ -422,10 +419,10 @@ fn the_delivery_status_is_recorded() {
 fn a_legacy_email_is_sent_to_each_recipient() {
     let all = serde_json::from_str(r#"{"channel":"email"}"#).expect("the legacy format");
     let mut id = 0;
-    let setup = Setup::new(BY_MAIL).with_state(|state| {
+    let setup = EngineSetup::new(BY_MAIL).with_state(|state| {
         id = state.add_notification(PendingNotification::new(0, all, Alert::example()))
     });
-    let mut harness = Setup { recipients: vec![anna(), ben()], ..setup }.start(NOW_MS);
+    let mut harness = EngineSetup { recipients: vec![anna(), ben()], ..setup }.start(NOW_MS);
     let requests = harness.take_requests();
     let to: Vec<_> =
         requests.iter().map(|request| request.notification.destination.clone()).collect();
@@ -438,12 +435,12 @@ fn a_legacy_email_is_sent_to_each_recipient() {
 #[test]
 fn a_new_absence_rule_counts_from_the_last_sample() {
     let general = format!("{RULES}{GENERAL}");
-    let mut harness = Harness::new(&general);
+    let mut harness = TestEngine::new(&general);
     harness.engine.set_receiving_since(Some(NOW_MS - 600_000));
     harness.sample(CPU, 90.0);
     harness.sample(WEB, 10.0);
     harness.feed("metrics/docker/p/web/state", 1.0);
-    let firing = |harness: &mut Harness, now_ms: u64| {
+    let firing = |harness: &mut TestEngine, now_ms: u64| {
         harness.tick(now_ms);
         let records = harness.take_events("alerts/silent/");
         records.iter().map(|record| record["value"].clone()).collect::<Vec<_>>()
@@ -455,7 +452,7 @@ fn a_new_absence_rule_counts_from_the_last_sample() {
     // The test renames the rule, so that the restarted consumer sees it as a new rule. This must not cause an alert
     // either.
     let rules = rules.replace("silent", "silence");
-    let mut harness = Setup { rules, ..harness.stop() }.start(NOW_MS);
+    let mut harness = EngineSetup { rules, ..harness.stop() }.start(NOW_MS);
     harness.engine.set_receiving_since(Some(NOW_MS));
     harness.tick(NOW_MS + 500);
     assert!(
@@ -469,7 +466,7 @@ fn a_new_absence_rule_counts_from_the_last_sample() {
 #[test]
 fn the_alert_of_a_removed_rule_ends_without_a_notification() {
     for restarted in [false, true] {
-        let mut harness = Harness::new(RULES);
+        let mut harness = TestEngine::new(RULES);
         harness.feed(CPU, 90.0);
         assert_eq!(
             (harness.take_requests().len(), harness.take_statuses("alerts/hot/")),
@@ -477,7 +474,7 @@ fn the_alert_of_a_removed_rule_ends_without_a_notification() {
         );
         let renamed = RULES.replace("\"hot\"", "\"hotter\"");
         if restarted {
-            harness = Setup { rules: renamed, ..harness.stop() }.start(NOW_MS);
+            harness = EngineSetup { rules: renamed, ..harness.stop() }.start(NOW_MS);
             harness.take_requests();
         } else {
             harness.engine.replace_rules(parse_rules(&renamed));
@@ -505,7 +502,7 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
         ("90 … 10 …", vec![Fired, Resolved]),
         ("90 … 10 90 … 10 … 90 …", vec![Fired, Resolved, Fired]),
     ] {
-        let mut harness = Harness::grouping(BY_MAIL, 5_000);
+        let mut harness = TestEngine::grouping(BY_MAIL, 5_000);
         let (mut now_ms, mut seen) = (NOW_MS, Vec::new());
         for step in script.split(' ') {
             match step.parse() {
@@ -514,14 +511,10 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
             }
             now_ms += 100;
             harness.engine.commit(now_ms);
-            for request in harness.take_requests() {
-                assert_eq!(
-                    request.notification.alerts().count(),
-                    1,
-                    "{script}: one alert per message"
-                );
-                seen.push(request.notification.alert.kind);
-                harness.confirm(request.notification.id, now_ms);
+            for SendRequest { notification, .. } in harness.take_requests() {
+                assert_eq!(notification.alerts().count(), 1, "{script}: one alert per message");
+                seen.push(notification.alert.kind);
+                harness.confirm(notification.id, now_ms);
             }
         }
         assert_eq!(seen, expect, "{script}");
@@ -539,8 +532,8 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
 #[test]
 fn a_reminder_is_merged_into_a_pending_notification() {
     let rules = BY_MAIL.replace("fire", "repeat = \"2s\"\nfire");
-    let mut harness = Harness::grouping(&rules, 5_000).connected();
-    let take_kinds = |harness: &mut Harness| {
+    let mut harness = TestEngine::grouping(&rules, 5_000).connected();
+    let take_kinds = |harness: &mut TestEngine| {
         let requests = harness.take_requests();
         assert!(
             requests.iter().all(|request| request.notification.alerts().count() == 1),
@@ -563,7 +556,7 @@ fn a_reminder_is_merged_into_a_pending_notification() {
 /// of only the final state of each alert.
 #[test]
 fn only_the_final_state_of_a_backlog_is_sent() {
-    let mut harness = Harness::new(BY_MAIL);
+    let mut harness = TestEngine::new(BY_MAIL);
     harness.engine.set_backlog(&[(PartitionId(0), Offset(4))]);
     let hour_ago = NOW_MS - HOUR_MS;
     for (second, topic, value) in
@@ -587,12 +580,12 @@ fn only_the_final_state_of_a_backlog_is_sent() {
 #[test]
 fn an_unsent_notification_is_updated_after_a_restart() {
     const DB: &str = "metrics/docker/db/cpu";
-    let mut harness = Harness::grouping(RULES, 5_000);
+    let mut harness = TestEngine::grouping(RULES, 5_000);
     harness.sample(CPU, 95.0);
     harness.feed(DB, 95.0);
     harness.assert_sent(0, "the message waits for further alerts");
     let later_ms = NOW_MS + 20_000;
-    let mut harness = Setup { group_wait_ms: 0, ..harness.stop() }.start(later_ms);
+    let mut harness = EngineSetup { group_wait_ms: 0, ..harness.stop() }.start(later_ms);
     harness.engine.await_backlog();
     harness.engine.commit(later_ms);
     harness.assert_sent(0, "the backlog is read first");
@@ -623,7 +616,7 @@ fn extreme_timestamps_do_not_stop_the_consumer() {
         rule("once", "+/cpu", "fire = '> 80'\nclear_for = '1m'"),
     ]
     .concat();
-    let mut harness = Harness::grouping(&format!("{GENERAL}{lasting}"), 3_000);
+    let mut harness = TestEngine::grouping(&format!("{GENERAL}{lasting}"), 3_000);
     harness.payload("info/docker/p/web", &info(""));
     harness.feed(WEB, 99.0);
     let mute = r#"{"action":"mute","rule":"+","match":"metrics/#","until":18446744073709551615}"#;

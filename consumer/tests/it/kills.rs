@@ -9,11 +9,12 @@ use tempfile::TempDir;
 use wiremock::matchers::method;
 use wiremock::{Mock, MockServer, ResponseTemplate};
 
-use crate::support::twilio::twilio;
-use crate::support::{ConsumerProcess, FakeBroker, now_ms, until};
+use crate::support::twilio::{twilio, twilio_env};
+use crate::support::{
+    ConsumerProcess, FIRED, FakeBroker, RESOLVED, broker_and_dir, now_ms, state_file, until,
+    write_rules,
+};
 
-const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
-const RESOLVED: &str = "--- RESOLVED ---";
 const RULES: &str = r#"
 [[rule]]
 name = "hot"
@@ -80,20 +81,11 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     let slow = ResponseTemplate::new(200).set_delay(SLOW);
     Mock::given(method("POST")).respond_with(slow).mount(&webhook).await;
     let (uri, hook) = (server.uri(), webhook.uri());
-    let env = [
-        ("TWILIO_ACCOUNT_SID", "AC1"),
-        ("TWILIO_AUTH_TOKEN", "geheim"),
-        ("TWILIO_FROM_NUMBER", "+14155238886"),
-        ("TWILIO_TO_NUMBER", "+34600000089"),
-        ("TWILIO_BASE_URL", &uri),
-        ("AKLIGHT_WEBHOOK_URL", &hook),
-        ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800"),
-    ];
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
-    let rules = dir.path().join("rules.toml");
-    std::fs::write(&rules, RULES).expect("written");
-    let args = ["--group-wait", "20ms", "--rules", rules.to_str().expect("text")];
+    let more = [("AKLIGHT_WEBHOOK_URL", hook.as_str()), ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800")];
+    let env = [&twilio_env(&uri)[..], &more].concat();
+    let (broker, dir) = broker_and_dir();
+    let rules = write_rules(dir.path(), RULES);
+    let args = ["--group-wait", "20ms", "--rules", &rules];
     let mut lines = Vec::new();
     let name = |round: u64| format!("web{round:02}");
     let at_twilio = |banner: &str, word: &str, host: &str| {
@@ -115,9 +107,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
             .expect("the webhook has the alert");
     };
     for round in 0..ROUNDS {
-        let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
-        let registered = usize::try_from(round).expect("small");
-        until("registered", || broker.lock().registrations > registered).await;
+        let consumer = ConsumerProcess::register(&broker, dir.path(), &args, &env).await;
         broker.sample(&name(round), now_ms(), 90.0);
         if round > 0 {
             until_sent(round - 1).await;
@@ -127,8 +117,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         tokio::time::sleep(Duration::from_millis(next_random(&mut state) % 120)).await;
         lines.extend(consumer.kill());
     }
-    let last = ConsumerProcess::start(&broker, dir.path(), &args, &env);
-    until("registered", || broker.lock().registrations as u64 > ROUNDS).await;
+    let last = ConsumerProcess::register(&broker, dir.path(), &args, &env).await;
     until_sent(ROUNDS - 1).await;
     broker.sample(&name(ROUNDS - 1), now_ms(), 50.0);
     let hosts: Vec<_> = (0..ROUNDS).map(name).collect();
@@ -139,11 +128,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     })
     .await;
     until("all is recorded", || broker.alert_states("hot").len() as u64 >= 2 * ROUNDS).await;
-    until("no message waits", || {
-        let file = std::fs::read_to_string(dir.path().join("c1.offsets")).unwrap_or_default();
-        !file.contains("\nnotice|")
-    })
-    .await;
+    until("no message waits", || !state_file(dir.path()).contains("\nnotice|")).await;
     lines.extend(last.kill());
     assert_eq!(broker.alert_states("hot").len() as u64, 2 * ROUNDS, "seed {seed}");
     let keys_by_alert = idempotency_keys(&webhook).await;
@@ -165,7 +150,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
 }
 
 /// A broker, and the directories of two hosts that run consumers with the same id.
-struct Fixture {
+struct FailoverFixture {
     broker: FakeBroker,
     first_dir: TempDir,
     second_dir: TempDir,
@@ -173,15 +158,14 @@ struct Fixture {
     env: Vec<(&'static str, String)>,
 }
 
-impl Fixture {
+impl FailoverFixture {
     fn new(rules: &str, args: &[&str], env: &[(&'static str, &str)]) -> Self {
         let new_dir = || tempfile::tempdir().expect("a directory");
         let (broker, first_dir, second_dir) = (FakeBroker::start_ordered(), new_dir(), new_dir());
         // Both consumers read this file. It is in the second host's directory (`second_dir`), so that it remains if the
         // first host's directory (`first_dir`) is lost.
-        let file = second_dir.path().join("rules.toml");
-        std::fs::write(&file, rules).expect("written");
-        let always = ["--rules", file.to_str().expect("text")];
+        let file = write_rules(second_dir.path(), rules);
+        let always = ["--rules", file.as_str()];
         let args = always.iter().chain(args).map(|arg| (*arg).to_owned()).collect();
         let env = env.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         Self { broker, first_dir, second_dir, args, env }
@@ -208,7 +192,7 @@ impl Fixture {
 /// second one continues its work, without the state file of the first.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_consumers_is_active_and_the_other_takes_over() {
-    let fixture = Fixture::new(RULES, &[], &[]);
+    let fixture = FailoverFixture::new(RULES, &[], &[]);
     let (broker, first, second) = fixture.start_pair().await;
     broker.sample("web", now_ms(), 90.0);
     first.until_line(FIRED).await;
@@ -243,7 +227,7 @@ async fn one_of_two_consumers_is_active_and_the_other_takes_over() {
 #[tokio::test(flavor = "multi_thread")]
 async fn absence_that_begins_before_a_takeover_fires() {
     let silent = "[[rule]]\nname = \"silent\"\nmatch = \"metrics/docker/+/cpu\"\nabsent = \"10s\"";
-    let fixture = Fixture::new(silent, &["--patterns", "metrics/docker/host2/#"], &[]);
+    let fixture = FailoverFixture::new(silent, &["--patterns", "metrics/docker/host2/#"], &[]);
     let (broker, first, second) = fixture.start_pair().await;
     broker.sample("host2", now_ms(), 5.0);
     broker.sample("host3", now_ms(), 5.0);
@@ -259,7 +243,7 @@ async fn absence_that_begins_before_a_takeover_fires() {
 /// A consumer is suspended until another consumer has taken over. When it resumes, it must evaluate no further records.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_suspended_past_its_lease_exits_without_notifying() {
-    let fixture = Fixture::new(RULES, &[], &[]);
+    let fixture = FailoverFixture::new(RULES, &[], &[]);
     let (broker, first, second) = fixture.start_pair().await;
     first.signal(Signal::SIGSTOP);
     until("the second takes over", || broker.lock().registrations == 2).await;
@@ -283,14 +267,8 @@ async fn notifications_pending_on_a_lost_host_are_sent_once_by_the_successor() {
 async fn lose_host(group_wait: &str) {
     let (server, bodies) = twilio(Duration::from_secs(9), Duration::ZERO).await;
     let uri = server.uri();
-    let env = [
-        ("TWILIO_ACCOUNT_SID", "AC1"),
-        ("TWILIO_AUTH_TOKEN", "geheim"),
-        ("TWILIO_FROM_NUMBER", "+14155238886"),
-        ("TWILIO_TO_NUMBER", "+34600000089"),
-        ("TWILIO_BASE_URL", &uri),
-    ];
-    let fixture = Fixture::new(RULES, &["--group-wait", group_wait], &env);
+    let env = twilio_env(&uri);
+    let fixture = FailoverFixture::new(RULES, &["--group-wait", group_wait], &env);
     let (broker, first, second) = fixture.start_pair().await;
     broker.sample("web", now_ms(), 90.0);
     until("recorded", || broker.alert_states("hot") == ["firing"]).await;
@@ -339,7 +317,7 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
     let out = Mock::given(method("POST")).respond_with(ResponseTemplate::new(503));
     let out = out.mount_as_scoped(&webhook).await;
     let hook = webhook.uri();
-    let fixture = Fixture::new(RULES, &[], &[("AKLIGHT_WEBHOOK_URL", &hook)]);
+    let fixture = FailoverFixture::new(RULES, &[], &[("AKLIGHT_WEBHOOK_URL", &hook)]);
     let first = fixture.start(&fixture.first_dir);
     until("registered", || fixture.broker.lock().registrations == 1).await;
     fixture.broker.sample("web", now_ms(), 90.0);
@@ -347,10 +325,8 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
     first.kill();
     drop(out);
     Mock::given(method("POST")).respond_with(ResponseTemplate::new(200)).mount(&webhook).await;
-    let offline = Fixture { broker: FakeBroker::unreachable(), ..fixture };
+    let offline = FailoverFixture { broker: FakeBroker::unreachable(), ..fixture };
     let again = offline.start(&offline.first_dir);
     until("it is sent", || again.log().contains("messages that the last run did not send")).await;
-    let file =
-        || std::fs::read_to_string(offline.first_dir.path().join("c1.offsets")).unwrap_or_default();
-    until("no message waits", || !file().contains("\nnotice|")).await;
+    until("no message waits", || !state_file(offline.first_dir.path()).contains("\nnotice|")).await;
 }

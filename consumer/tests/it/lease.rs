@@ -5,16 +5,21 @@ mod watchdog;
 
 use aklight_client::{ClientConfig, Producer};
 use aklight_common::clock::SystemClock;
+use aklight_consumer::lease::LeaseOutcome::{Acquired, HeldByOther};
 use aklight_consumer::lease::{Lease, LeaseOutcome};
 use aklight_consumer::status::ConsumerStatus;
 
-use crate::support::{ConsumerProcess, FakeBroker, now_ms, until};
+use crate::support::{ConsumerProcess, FakeBroker, broker_and_dir, now_ms, until};
 
 /// Returns the lease of one of several consumers with the id `c1`. `instance` distinguishes them.
 fn lease(broker: &FakeBroker, instance: &str) -> Lease {
     let config = ClientConfig::new(vec![broker.address.to_string()], "c1");
     let (_, status) = tokio::sync::watch::channel(ConsumerStatus::default());
     Lease::new(&config, "c1", instance, SystemClock::shared(), status).expect("an id")
+}
+
+async fn attempt(lease: &mut Lease) -> LeaseOutcome {
+    lease.acquire_or_renew().await.expect("a response")
 }
 
 /// Lease records say which consumer is active. The sequence number of the first lease record is derived from the start
@@ -26,20 +31,14 @@ async fn the_lease_ignores_the_start_offset_of_other_partitions() {
     broker.lock().start = 52_500;
     let mut first = lease(&broker, "first");
     for _ in 0..3 {
-        assert_eq!(
-            first.acquire_or_renew().await.expect("a lease"),
-            LeaseOutcome::Acquired { took_over: false }
-        );
+        assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
     }
     first.release().await.expect("ended");
     let mut second = lease(&broker, "second");
     for took_over in [true, false] {
-        assert_eq!(
-            second.acquire_or_renew().await.expect("a lease"),
-            LeaseOutcome::Acquired { took_over }
-        );
+        assert_eq!(attempt(&mut second).await, Acquired { took_over });
     }
-    assert_eq!(first.acquire_or_renew().await.expect("a response"), LeaseOutcome::HeldByOther);
+    assert_eq!(attempt(&mut first).await, HeldByOther);
 }
 
 /// A consumer sends all its lease renewals over one connection, because each new connection adds a
@@ -49,10 +48,7 @@ async fn renewals_share_a_connection() {
     let broker = FakeBroker::start_ordered();
     let mut lease = lease(&broker, "first");
     for _ in 0..3 {
-        assert_eq!(
-            lease.acquire_or_renew().await.expect("a lease"),
-            LeaseOutcome::Acquired { took_over: false }
-        );
+        assert_eq!(attempt(&mut lease).await, Acquired { took_over: false });
     }
     lease.release().await.expect("ended");
     assert_eq!(broker.lock().leases().len(), 4);
@@ -63,10 +59,8 @@ async fn renewals_share_a_connection() {
 /// this information.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
-    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().registrations == 1).await;
+    let (broker, dir) = broker_and_dir();
+    let consumer = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     broker.sample("nas", now_ms(), 5.0);
     broker.append("metrics/docker/nas/web/memory", r#"{"value":5}"#, 0);
     let until_ms = now_ms() + 3_600_000;
@@ -92,17 +86,12 @@ async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
 /// in its log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
-    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().registrations == 1).await;
+    let (broker, dir) = broker_and_dir();
+    let consumer = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     broker.lock().refuses_leases = true;
     until("the error is logged", || consumer.log().contains("ERROR")).await;
-    assert!(
-        consumer.log().contains("alerting paused: cannot renew the lease"),
-        "{}",
-        consumer.log()
-    );
+    let log = consumer.log();
+    assert!(log.contains("alerting paused: cannot renew the lease"), "{log}");
     broker.sample("web", now_ms(), 5.0);
     broker.lock().refuses_leases = false;
     until("it resumes", || consumer.log().contains("alerting resumed")).await;
@@ -123,19 +112,10 @@ async fn a_lease_recovers_from_a_sequence_number_that_is_taken() {
         other.send("metrics/x", b"consumers/c1", b"1").await.expect("stored");
         first.acquire_or_renew().await.expect_err("the sequence number is taken");
         for _ in 0..3 {
-            assert_eq!(
-                first.acquire_or_renew().await.expect("renewed"),
-                LeaseOutcome::Acquired { took_over: false }
-            );
-            assert_eq!(
-                second.acquire_or_renew().await.expect("a response"),
-                LeaseOutcome::HeldByOther
-            );
+            assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
+            assert_eq!(attempt(&mut second).await, HeldByOther);
         }
         first.release().await.expect("ended");
-        assert_eq!(
-            second.acquire_or_renew().await.expect("a lease"),
-            LeaseOutcome::Acquired { took_over: true }
-        );
+        assert_eq!(attempt(&mut second).await, Acquired { took_over: true });
     }
 }

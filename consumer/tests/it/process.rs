@@ -8,11 +8,12 @@ use nix::sys::signal::Signal;
 use wiremock::matchers::method;
 use wiremock::{Mock, MockServer, ResponseTemplate};
 
-use crate::support::twilio::twilio;
-use crate::support::{ConsumerProcess, FakeBroker, now_ms, until};
+use crate::support::twilio::{twilio, twilio_env};
+use crate::support::{
+    ConsumerProcess, FIRED, FakeBroker, RESOLVED, broker_and_dir, now_ms, state_file, until,
+    write_rules,
+};
 
-const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
-const RESOLVED: &str = "--- RESOLVED ---";
 const RULES: &str = r#"
 [[rule]]
 name = "hot"
@@ -33,18 +34,13 @@ fn offsets(lines: &[String]) -> BTreeMap<u64, usize> {
     seen
 }
 
-fn state_file(dir: &Path) -> String {
-    std::fs::read_to_string(dir.join("c1.offsets")).unwrap_or_default()
-}
-
 fn processed(dir: &Path, next: u64) -> bool {
     state_file(dir).contains(&format!("\npartition|0|{next}\n"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, dir) = broker_and_dir();
     let mut lines = Vec::new();
     let mut next = 0;
     for round in 0..4 {
@@ -77,10 +73,8 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redelivered_records_are_skipped() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
-    let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let (broker, dir) = broker_and_dir();
+    let first = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     for _ in 0..10 {
         broker.sample("producer1", now_ms(), 5.0);
     }
@@ -113,26 +107,15 @@ enum KillPoint {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
     for point in [KillPoint::Pending, KillPoint::AwaitingResponse, KillPoint::Sent] {
-        let slow = if point == KillPoint::AwaitingResponse {
-            Duration::from_secs(8)
-        } else {
-            Duration::ZERO
-        };
+        let slow = Duration::from_secs(if point == KillPoint::AwaitingResponse { 8 } else { 0 });
         let (server, bodies) = twilio(slow, Duration::ZERO).await;
         let uri = server.uri();
-        let env = [
-            ("TWILIO_ACCOUNT_SID", "AC1"),
-            ("TWILIO_AUTH_TOKEN", "geheim"),
-            ("TWILIO_FROM_NUMBER", "+14155238886"),
-            ("TWILIO_TO_NUMBER", "+34600000089"),
-            ("TWILIO_BASE_URL", &uri),
-        ];
-        let broker = FakeBroker::start_ordered();
-        let dir = tempfile::tempdir().expect("a directory");
-        let rules = dir.path().join("rules.toml");
-        std::fs::write(&rules, RULES).expect("written");
-        let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
+        let env = twilio_env(&uri);
+        let (broker, dir) = broker_and_dir();
+        let rules = write_rules(dir.path(), RULES);
+        let args = ["--group-wait", "0s", "--rules", &rules];
         let start = || ConsumerProcess::start(&broker, dir.path(), &args, &env);
+        let is_stored = |text: &str| state_file(dir.path()).contains(text);
 
         let first = start();
         until("registered", || broker.lock().positions.contains_key("c1")).await;
@@ -142,16 +125,10 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
         if point != KillPoint::Pending {
             broker.sample("web", t0 + 1000, 91.0);
             until("Twilio has it", || bodies.count_containing(FIRED) == 1).await;
-            until("the console notification is removed", || {
-                !state_file(dir.path()).contains("\"console\"")
-            })
-            .await;
+            until("the console notification is removed", || !is_stored("\"console\"")).await;
         }
         if point == KillPoint::Sent {
-            until("Twilio's response is stored", || {
-                state_file(dir.path()).contains("\"sid\":\"SM1\"")
-            })
-            .await;
+            until("Twilio's response is stored", || is_stored("\"sid\":\"SM1\"")).await;
         }
         let mut lines = first.kill();
 
@@ -183,17 +160,9 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
-    let rules = dir.path().join("rules.toml");
-    std::fs::write(&rules, RULES).expect("written");
-    let consumer = ConsumerProcess::start(
-        &broker,
-        dir.path(),
-        &["--rules", rules.to_str().expect("text")],
-        &[],
-    );
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let (broker, dir) = broker_and_dir();
+    let rules = write_rules(dir.path(), RULES);
+    let consumer = ConsumerProcess::register(&broker, dir.path(), &["--rules", &rules], &[]).await;
     std::fs::write(&rules, RULES.replace("fire", "fier")).expect("written");
     consumer.signal(Signal::SIGHUP);
     until("the error is logged", || consumer.log().contains("did you mean 'fire'?")).await;
@@ -215,15 +184,12 @@ async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
 /// with `--patterns`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_subscribes_to_its_rules_topics_also_after_a_reload() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
-    let rules = dir.path().join("rules.toml");
+    let (broker, dir) = broker_and_dir();
     let rules_for =
         |topic: &str| RULES.replace("metrics/docker/+/cpu", topic).replace("for = ", "#");
-    std::fs::write(&rules, rules_for("metrics/shop/orders")).expect("written");
-    let args = ["--rules", rules.to_str().expect("text")];
-    let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &[]);
-    until("registered", || broker.lock().registrations == 1).await;
+    let rules = write_rules(dir.path(), &rules_for("metrics/shop/orders"));
+    let args = ["--rules", &rules];
+    let consumer = ConsumerProcess::register(&broker, dir.path(), &args, &[]).await;
     broker.append("metrics/shop/orders", r#"{"value":90}"#, 0);
     consumer.until_line("metrics/shop/orders is 90").await;
     std::fs::write(&rules, rules_for("rooms/+/heat")).expect("written");
@@ -235,14 +201,13 @@ async fn a_consumer_subscribes_to_its_rules_topics_also_after_a_reload() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secret_that_everybody_can_read_is_warned_of_once() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, dir) = broker_and_dir();
     let args = ["--webhook-url", "http://127.0.0.1:9/geheim"];
     let from_file = dir.path().join("smtp");
     std::fs::write(&from_file, "").expect("written");
     let file = ["--smtp-url-file", from_file.to_str().expect("text")];
-    let consumer = ConsumerProcess::start(&broker, dir.path(), &[args, file].concat(), &[]);
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let consumer =
+        ConsumerProcess::register(&broker, dir.path(), &[args, file].concat(), &[]).await;
     let log = consumer.log();
     assert_eq!(log.matches("can read --webhook-url in the list of processes").count(), 1, "{log}");
     assert!(!log.contains("--smtp-url in") && !log.contains("geheim"), "{log}");
@@ -250,10 +215,8 @@ async fn a_secret_that_everybody_can_read_is_warned_of_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
-    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let (broker, dir) = broker_and_dir();
+    let consumer = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     for payload in ["", "no JSON", "{\"ts\":1}", "{\"value\":\"high\"}", "[]"] {
         broker.append("metrics/docker/web/cpu", payload, 0);
         broker.append("metrics/docker/web/memory", payload, 0);
@@ -270,24 +233,20 @@ async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_file_is_quarantined_and_the_next_start_succeeds() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, dir) = broker_and_dir();
     std::fs::write(dir.path().join("c1.offsets"), "\0\0\0").expect("written");
     let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]).wait();
     assert_eq!(status.code(), Some(1));
     assert!(log.contains("was moved to") && log.contains("Start again"), "{log}");
-    let next = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let next = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     broker.sample("web", now_ms(), 7.0);
     next.until_line("(p0@0)").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_log_is_detected() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
-    let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let (broker, dir) = broker_and_dir();
+    let first = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     for _ in 0..5 {
         broker.sample("web", now_ms(), 7.0);
     }
@@ -296,8 +255,7 @@ async fn a_replaced_log_is_detected() {
     // A new fake broker simulates a broker whose data was deleted. Its log begins at offset 0 again, and the consumer
     // must notice this.
     let broker = FakeBroker::start_ordered();
-    let second = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let second = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     until("the new log is detected", || second.log().contains("was its data removed")).await;
     broker.sample("web", now_ms(), 8.0);
     second.until_line("web/cpu 8.0 % (p0@0)").await;
@@ -306,10 +264,8 @@ async fn a_replaced_log_is_detected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
-    let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.lock().positions.contains_key("c1")).await;
+    let (broker, dir) = broker_and_dir();
+    let first = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     for n in 0..5 {
         broker.sample("web", now_ms(), f64::from(n));
     }
@@ -337,8 +293,7 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_configuration_errors_are_reported_at_once() {
-    let broker = FakeBroker::start_ordered();
-    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, dir) = broker_and_dir();
     let args = ["--rules", "/nowhere/rules.toml"];
     let env = [("TWILIO_ACCOUNT_SID", "AC1"), ("TWILIO_FROM_NUMBER", "")];
     let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
@@ -357,8 +312,7 @@ async fn all_configuration_errors_are_reported_at_once() {
 async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
     for (no_proxy, uses_proxy) in [("", true), ("127.0.0.1", false)] {
         let dir = tempfile::tempdir().expect("a directory");
-        let rules = dir.path().join("rules.toml");
-        std::fs::write(&rules, RULES.replace("for = \"1s\"", "")).expect("written");
+        let rules = write_rules(dir.path(), &RULES.replace("for = \"1s\"", ""));
         let (proxy, hook) = (MockServer::start().await, MockServer::start().await);
         for server in [&proxy, &hook] {
             let accept = Mock::given(method("POST")).respond_with(ResponseTemplate::new(204));
@@ -371,9 +325,8 @@ async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
             ("AKLIGHT_WEBHOOK_URL", &hook_url),
         ];
         let broker = FakeBroker::start_ordered();
-        let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
-        let _consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
-        until("registered", || broker.lock().registrations > 0).await;
+        let args = ["--group-wait", "0s", "--rules", &rules];
+        let _consumer = ConsumerProcess::register(&broker, dir.path(), &args, &env).await;
         broker.sample("web", now_ms(), 90.0);
         until("sent", || {
             broker.lock().partitions[0].iter().any(|record| record.text().contains("delivered"))

@@ -6,7 +6,9 @@ use std::path::Path;
 use aklight_consumer::rules::state_machine::{
     AlertPhase, RuleInput, TopicState, on_sample, on_tick,
 };
-use aklight_consumer::rules::{Audience, ChangeKind, Condition, DEFAULTS, Rule, StateChange, file};
+use aklight_consumer::rules::{
+    ChangeKind, Condition, DEFAULTS, NotifyScope, Rule, RuleSet, StateChange, defaults, file,
+};
 use aklight_consumer::sample::Sample;
 use proptest::prelude::*;
 
@@ -23,27 +25,33 @@ fn rule(conditions: &str) -> Rule {
 /// rule ignores the sample.
 fn evaluate(
     rule: &Rule,
-    state: &TopicState,
+    state: &mut TopicState,
     at_ms: u64,
     fields: &str,
     now_ms: u64,
-) -> (TopicState, Option<StateChange>) {
+) -> Option<StateChange> {
     let payload = format!("{{\"ts\":{at_ms},{fields}}}");
     let sample = Sample::parse(payload.as_bytes()).expect(&payload);
-    match RuleInput::new(rule, &sample, now_ms) {
-        Some(input) => on_sample(rule, state, input, now_ms),
-        None => (state.clone(), None),
-    }
+    let (after, change) = on_sample(rule, state, RuleInput::new(rule, &sample, now_ms)?, now_ms);
+    *state = after;
+    change
 }
 
+/// Evaluates a sample that was measured at `now_ms`.
 fn evaluate_number(
     rule: &Rule,
-    state: &TopicState,
-    at_ms: u64,
+    state: &mut TopicState,
     value: f64,
     now_ms: u64,
-) -> (TopicState, Option<StateChange>) {
-    evaluate(rule, state, at_ms, &format!("\"value\":{value}"), now_ms)
+) -> Option<StateChange> {
+    evaluate(rule, state, now_ms, &format!("\"value\":{value}"), now_ms)
+}
+
+/// Lets the time pass until `now_ms`.
+fn tick(rule: &Rule, state: &mut TopicState, now_ms: u64) -> Option<StateChange> {
+    let (after, change) = on_tick(rule, state, now_ms, START_MS);
+    *state = after;
+    change
 }
 
 fn ms(text: &str) -> u64 {
@@ -66,14 +74,11 @@ fn run_script_with_interval(interval_ms: u64, conditions: &str, script: &str) {
         let parts: Vec<_> = line.split('|').map(str::trim).collect();
         let [time, event, expect] = parts[..] else { panic!("three parts: {line}") };
         let now_ms = START_MS + ms(time);
-        let (after, change) = if event == "tick" {
-            on_tick(&rule, &state, now_ms, START_MS)
+        let change = if event == "tick" {
+            tick(&rule, &mut state, now_ms)
         } else {
             let (value, age) = event.split_once('@').unwrap_or((event, "0s"));
-            let (value, late) = match value.strip_prefix("late ") {
-                Some(value) => (value, true),
-                None => (value, false),
-            };
+            let (late, value) = (value.starts_with("late "), value.trim_start_matches("late "));
             let (age, ahead) = match age.strip_prefix('-') {
                 Some(ahead) => (0, ms(ahead)),
                 None => (ms(age), 0),
@@ -83,27 +88,21 @@ fn run_script_with_interval(interval_ms: u64, conditions: &str, script: &str) {
                 Err(_) => format!("\"value\":1,\"health\":\"{}\"", value.trim()),
             };
             let fields = format!("{fields},\"late\":{late},\"interval_ms\":{interval_ms}");
-            evaluate(&rule, &state, now_ms - age + ahead, &fields, now_ms)
+            evaluate(&rule, &mut state, now_ms - age + ahead, &fields, now_ms)
         };
-        state = after;
-        assert_eq!(change.map_or_else(String::new, |change| describe(&change)), expect, "{line}");
+        assert_eq!(describe(change), expect, "{line}");
     }
 }
 
-fn describe(change: &StateChange) -> String {
-    let kind = match change.kind {
-        ChangeKind::Pending => "pending",
-        ChangeKind::Cancelled => "cancelled",
-        ChangeKind::Fired => "fired",
-        ChangeKind::Reminder => "reminder",
-        ChangeKind::Resolved => "resolved",
+fn describe(change: Option<StateChange>) -> String {
+    let Some(change) = change else { return String::new() };
+    let kind = format!("{:?}", change.kind).to_lowercase();
+    let scope = match change.scope {
+        NotifyScope::AllChannels => "all",
+        NotifyScope::ConsoleOnly => "console",
+        NotifyScope::AllButConsole => "remote",
     };
-    let audience = match change.audience {
-        Audience::AllChannels => "all",
-        Audience::ConsoleOnly => "console",
-        Audience::AllButConsole => "remote",
-    };
-    format!("{kind}, {audience}")
+    format!("{kind}, {scope}")
 }
 
 const CPU: &str = "fire = \"> 80\"\nclear = \"< 70\"\nfor = \"5s\"";
@@ -168,8 +167,7 @@ fn an_hourly_failure_does_not_notify_every_hour() {
     for minute in 0..24 * 60_u64 {
         let value = if minute % 60 == 0 && minute <= 600 { 1.0 } else { 0.0 };
         let now_ms = START_MS + minute * 60_000;
-        let (after, change) = evaluate_number(&rule, &state, now_ms, value, now_ms);
-        state = after;
+        let change = evaluate_number(&rule, &mut state, value, now_ms);
         changes.extend(change.map(|change| (change.kind, minute)));
     }
     // An alert that fires again soon is deliberately harder to end. The pause between the two failures is 59 minutes, so
@@ -372,7 +370,7 @@ fn a_flag_is_a_boolean_or_a_number() {
         ("\"value\":0,\"oom_killed\":false", false),
         ("\"value\":0", false),
     ] {
-        let (_, change) = evaluate(&rule, &TopicState::default(), START_MS, fields, START_MS);
+        let change = evaluate(&rule, &mut TopicState::default(), START_MS, fields, START_MS);
         assert_eq!(change.is_some(), fires, "{fields}");
     }
 }
@@ -387,8 +385,7 @@ fn a_flapping_container_fires_once() {
     for second in 0..600 {
         let failed = if second < 300 { f64::from(second / 20 % 2) } else { 0.0 };
         let now_ms = START_MS + u64::try_from(second).expect("small") * 1000;
-        let (after, change) = evaluate_number(&rule, &state, now_ms, failed, now_ms);
-        state = after;
+        let change = evaluate_number(&rule, &mut state, failed, now_ms);
         changes.extend(change.map(|change| (second, change.kind)));
     }
     // The last failure ended at 280 s. The alert ends a minute later.
@@ -428,25 +425,22 @@ fn an_increase_fires_and_a_counter_reset_is_a_new_baseline() {
 #[test]
 fn no_reminder_is_sent_before_the_firing_notification() {
     let rule = rule("fire = \"> 80\"\nrepeat = \"1m\"");
-    let (mut state, _) = evaluate_number(&rule, &TopicState::default(), START_MS, 90.0, START_MS);
+    let mut state = TopicState::default();
+    evaluate_number(&rule, &mut state, 90.0, START_MS);
     state.firing_notified = false;
     let now_ms = START_MS + 60_000;
-    let (state, reminder) = on_tick(&rule, &state, now_ms, START_MS);
-    assert_eq!(reminder.map(|change| describe(&change)).as_deref(), Some("reminder, console"));
-    let (_, change) = evaluate_number(&rule, &state, now_ms, 90.0, now_ms);
-    assert_eq!(change.map(|change| describe(&change)).as_deref(), Some("fired, remote"));
+    assert_eq!(describe(tick(&rule, &mut state, now_ms)), "reminder, console");
+    assert_eq!(describe(evaluate_number(&rule, &mut state, 90.0, now_ms)), "fired, remote");
 }
 
 #[test]
 fn a_suppressed_absence_alert_is_sent_when_allowed() {
     let rule = rule("absent = \"30s\"");
-    let state = TopicState { last_seen_ms: START_MS, ..TopicState::default() };
-    let (mut state, fired) = on_tick(&rule, &state, START_MS + 30_000, START_MS);
-    assert_eq!(fired.map(|change| describe(&change)).as_deref(), Some("fired, all"));
+    let mut state = TopicState { last_seen_ms: START_MS, ..TopicState::default() };
+    assert_eq!(describe(tick(&rule, &mut state, START_MS + 30_000)), "fired, all");
     state.firing_notified = false;
-    let (state, again) = on_tick(&rule, &state, START_MS + 31_000, START_MS);
-    assert_eq!(again.map(|change| describe(&change)).as_deref(), Some("fired, remote"));
-    assert_eq!(on_tick(&rule, &state, START_MS + 32_000, START_MS).1, None);
+    assert_eq!(describe(tick(&rule, &mut state, START_MS + 31_000)), "fired, remote");
+    assert_eq!(tick(&rule, &mut state, START_MS + 32_000), None);
 }
 
 #[test]
@@ -487,8 +481,7 @@ proptest! {
         let mut changes = 0;
         for (n, value) in values.iter().enumerate() {
             let now_ms = START_MS + 1000 * n as u64;
-            let (after, change) = evaluate_number(&rule, &state, now_ms, *value, now_ms);
-            state = after;
+            let change = evaluate_number(&rule, &mut state, *value, now_ms);
             changes += usize::from(change.is_some_and(|c| matches!(c.kind, ChangeKind::Fired | ChangeKind::Resolved)));
         }
         prop_assert!(changes <= 1, "{changes} changes");
@@ -507,8 +500,7 @@ proptest! {
         for (value, step) in samples {
             now_ms += step;
             let was_firing = matches!(state.phase, AlertPhase::Firing { .. });
-            let (after, change) = evaluate_number(&rule, &state, now_ms, value, now_ms);
-            state = after;
+            let change = evaluate_number(&rule, &mut state, value, now_ms);
             run_from_ms = if value > 80.0 { run_from_ms.or(Some(now_ms)) } else { None };
             let held = run_from_ms.is_some_and(|from| now_ms - from >= 5000);
             let fired = change.is_some_and(|c| c.kind == ChangeKind::Fired);
@@ -534,9 +526,8 @@ proptest! {
         for (value, step, age, late) in samples {
             now_ms += step;
             let fields = format!("\"value\":{value},\"late\":{late}");
-            let (after, change) = evaluate(&rule, &state, now_ms - age, &fields, now_ms);
-            state = after;
-            if let Some(StateChange { kind, audience: Audience::AllChannels | Audience::AllButConsole, late, .. }) = change {
+            let change = evaluate(&rule, &mut state, now_ms - age, &fields, now_ms);
+            if let Some(StateChange { kind, scope: NotifyScope::AllChannels | NotifyScope::AllButConsole, late, .. }) = change {
                 prop_assert!(!late);
                 prop_assert!(kind != last_kind);
                 last_kind = kind;
@@ -596,7 +587,7 @@ name = "container-throttled"
 enabled = false
 "#;
     let rules = file::parse(Path::new("own.toml"), text).expect("valid rules").with_defaults().list;
-    let built_in = aklight_consumer::rules::defaults().list;
+    let built_in = defaults().list;
     assert_eq!(rules.len(), built_in.len());
     let find = |name: &str| rules.iter().find(|rule| rule.name == name);
     assert!(find("orders").is_some() && find("container-failed").is_some());
@@ -613,7 +604,7 @@ fn every_rule_of_the_demonstration_has_the_name_of_a_built_in_one() {
     let demo = file::parse(Path::new("config/demo.toml"), text).expect("valid rules");
     let count = demo.list.len();
     assert!(count > 0);
-    assert_eq!(demo.with_defaults().list.len(), aklight_consumer::rules::defaults().list.len());
+    assert_eq!(demo.with_defaults().list.len(), defaults().list.len());
 }
 
 #[test]
@@ -626,8 +617,5 @@ fn quiet_hours_are_read_with_the_rules() {
 
 #[test]
 fn an_empty_file_has_no_rules() {
-    assert_eq!(
-        file::parse(Path::new("x"), "# none\n"),
-        Ok(aklight_consumer::rules::RuleSet::default())
-    );
+    assert_eq!(file::parse(Path::new("x"), "# none\n"), Ok(RuleSet::default()));
 }

@@ -3,15 +3,18 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use tempfile::TempDir;
 
 use crate::support::certificate::{Certificate, certificate};
 use crate::support::mail::{MailServer, MailServerConfig, TlsMode};
-use crate::support::{ConsumerProcess, FakeBroker, now_ms, until};
+use crate::support::twilio::twilio_env;
+use crate::support::{
+    ConsumerProcess, FIRED, FakeBroker, broker_and_dir, now_ms, until, write_rules,
+};
 
 const RULES: &str = r#"
 [[rule]]
@@ -30,21 +33,19 @@ const STARTTLS: UrlBuilder = |at| format!("smtp://localhost:{}?tls=required", at
 
 /// Starts a consumer that trusts the certificate authority in `pem`, and causes an alert.
 async fn start_with_alert(
-    dir: &Path,
     pem: &str,
     channel: &[(&str, &str)],
-) -> (FakeBroker, ConsumerProcess) {
-    let (rules, roots) = (dir.join("rules.toml"), dir.join("roots.pem"));
-    std::fs::write(&rules, RULES).expect("written");
+) -> (TempDir, FakeBroker, ConsumerProcess) {
+    let (broker, dir) = broker_and_dir();
+    let (rules, roots) = (write_rules(dir.path(), RULES), dir.path().join("roots.pem"));
     std::fs::write(&roots, pem).expect("written");
-    let broker = FakeBroker::start_ordered();
     let mut env = vec![("SSL_CERT_FILE", roots.to_str().expect("text"))];
     env.extend(channel);
-    let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
-    let consumer = ConsumerProcess::start(&broker, &dir.join("offsets"), &args, &env);
-    until("registered", || broker.lock().registrations > 0).await;
+    let args = ["--group-wait", "0s", "--rules", &rules];
+    let offsets = dir.path().join("offsets");
+    let consumer = ConsumerProcess::register(&broker, &offsets, &args, &env).await;
     broker.sample("web", now_ms(), 90.0);
-    (broker, consumer)
+    (dir, broker, consumer)
 }
 
 fn smtp_env(url: &str) -> [(&str, &str); 3] {
@@ -64,12 +65,9 @@ fn tls_modes(certificate: &Certificate) -> [(UrlBuilder, TlsMode); 2] {
 async fn mail_is_sent_over_tls_and_starttls_with_a_private_ca() {
     let certificate = certificate();
     for (address, tls_mode) in tls_modes(&certificate) {
-        let dir = tempfile::tempdir().expect("a directory");
-        let server =
-            MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
+        let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
         let url = address(server.address);
-        let (_broker, consumer) =
-            start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
+        let (_dir, _broker, consumer) = start_with_alert(&certificate.pem, &smtp_env(&url)).await;
         until(&format!("a mail by {url}: {}", consumer.log()), || !server.mails().is_empty()).await;
         assert!(server.mails()[0].contains("FIRING"), "{:?}", server.mails());
     }
@@ -79,15 +77,13 @@ async fn mail_is_sent_over_tls_and_starttls_with_a_private_ca() {
 async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
     let (trusted, other) = (certificate(), certificate());
     for (address, tls_mode) in tls_modes(&other) {
-        let dir = tempfile::tempdir().expect("a directory");
-        let server =
-            MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
+        let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
         let url = address(server.address);
-        let (_broker, consumer) = start_with_alert(dir.path(), &trusted.pem, &smtp_env(&url)).await;
+        let (_dir, _broker, consumer) = start_with_alert(&trusted.pem, &smtp_env(&url)).await;
         consumer.until_line("the mail server shows a certificate that is not trusted").await;
         assert_eq!(consumer.count("SSL_CERT_FILE"), 1, "{:?}", consumer.lines());
         // An alert that no channel can deliver is printed on the console.
-        consumer.until_line("*** THRESHOLD EXCEEDED ***").await;
+        consumer.until_line(FIRED).await;
         assert!(server.mails().is_empty());
     }
 }
@@ -95,11 +91,9 @@ async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
 /// An attacker who removes STARTTLS from the connection must not be able to read the e-mail.
 #[tokio::test]
 async fn a_mail_that_needs_starttls_does_not_go_without_it() {
-    let dir = tempfile::tempdir().expect("a directory");
     let server = MailServer::start(MailServerConfig::default());
     let url = STARTTLS(server.address);
-    let (_broker, consumer) =
-        start_with_alert(dir.path(), &certificate().pem, &smtp_env(&url)).await;
+    let (_dir, _broker, consumer) = start_with_alert(&certificate().pem, &smtp_env(&url)).await;
     consumer.until_line("STARTTLS is not supported").await;
     assert!(server.mails().is_empty());
 }
@@ -114,12 +108,9 @@ async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise
         ("smtp", "?tls=opportunistic", TlsMode::Plain, None),
         ("smtps", "", starttls(), Some("write smtp://")),
     ] {
-        let dir = tempfile::tempdir().expect("a directory");
-        let server =
-            MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
+        let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
         let url = format!("{scheme}://ann:geheim@localhost:{}{query}", server.address.port());
-        let (_broker, consumer) =
-            start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
+        let (_dir, _broker, consumer) = start_with_alert(&certificate.pem, &smtp_env(&url)).await;
         until(&url, || !server.mails().is_empty() || consumer.count("alerts.dead") > 0).await;
         match error {
             None => assert!(server.mails().concat().starts_with("AUTH PLAIN"), "{url}"),
@@ -134,13 +125,7 @@ async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise
 
 #[tokio::test]
 async fn an_invalid_address_is_reported_without_its_credentials() {
-    let twilio = [
-        ("TWILIO_ACCOUNT_SID", "AC1"),
-        ("TWILIO_AUTH_TOKEN", "geheim"),
-        ("TWILIO_FROM_NUMBER", "+14155238886"),
-        ("TWILIO_TO_NUMBER", "+34600000089"),
-        ("TWILIO_BASE_URL", "htps://AC1:geheim@h"),
-    ];
+    let twilio = twilio_env("htps://AC1:geheim@h");
     let webhook = [("AKLIGHT_WEBHOOK_URL", "htps://h/geheim?to=a+https://b")];
     let heartbeat = [("AKLIGHT_HEARTBEAT_URL", "htps://h/geheim")];
     // The slash ends the host, so the rest of the password would be sent in the greeting.
@@ -158,11 +143,10 @@ async fn an_invalid_address_is_reported_without_its_credentials() {
 async fn a_webhook_is_trusted_only_with_the_configured_ca() {
     let (trusted, other) = (certificate(), certificate());
     for (pem, is_trusted) in [(&trusted.pem, true), (&other.pem, false)] {
-        let dir = tempfile::tempdir().expect("a directory");
         let (address, posts) = tls_webhook(Arc::clone(&trusted.config));
         let url = format!("https://localhost:{}/geheim", address.port());
         let channel = [("AKLIGHT_WEBHOOK_URL", url.as_str())];
-        let (_broker, consumer) = start_with_alert(dir.path(), pem, &channel).await;
+        let (_dir, _broker, consumer) = start_with_alert(pem, &channel).await;
         if is_trusted {
             until("a post", || posts.load(Ordering::SeqCst) > 0).await;
         } else {
@@ -175,10 +159,9 @@ async fn a_webhook_is_trusted_only_with_the_configured_ca() {
 /// Root certificates that cannot be read are reported at startup, and not only when the first alert fires.
 #[tokio::test]
 async fn unreadable_root_certificates_are_reported_at_startup() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, dir) = broker_and_dir();
     let env = [("SSL_CERT_FILE", "/nowhere/roots.pem"), ("AKLIGHT_WEBHOOK_URL", "https://h/")];
     let env = [&env[..], &smtp_env("smtps://h")].concat();
-    let broker = FakeBroker::start_ordered();
     let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &[], &env).wait();
     assert!(!status.success());
     for part in ["cannot set up TLS for the mail server", "cannot set up HTTPS", "SSL_CERT_FILE"] {

@@ -3,55 +3,36 @@
 use std::time::{Duration, Instant};
 
 use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::dead_letter::{DeadLetter, DeadLetterFile};
-use aklight_consumer::alerts::{Alert, Destination, PendingNotification};
-use aklight_consumer::notify::notifier::Notifier;
-use aklight_consumer::notify::sender::{
-    DeliveryEvent, NotificationSender, RetryPolicy, SendRequest,
-};
-use aklight_consumer::notify::whatsapp::{Twilio, TwilioArgs, TwilioSettings};
+use aklight_consumer::alerts::{Alert, DeadLetterFile, Destination, PendingNotification};
+use aklight_consumer::notify::ChannelArgs;
+use aklight_consumer::notify::sender::{DeliveryEvent, RetryPolicy};
 use aklight_consumer::retry::resend;
 use serde_json::json;
-use tokio::sync::mpsc;
 use wiremock::matchers::{method, path, path_regex, query_param};
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
-const MESSAGES: &str = "/2010-04-01/Accounts/AC1/Messages.json";
+use crate::support::sender::{
+    dead_letter, failure_reason, fast_policy, resolve, respond_first, send_all,
+};
+use crate::support::twilio::{MESSAGES, form};
+
 const ANNA: &str = "whatsapp:+34600000089";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A timeout that no test reaches unless something hangs, even on a busy host.
-const LONG: Duration = Duration::from_secs(20);
 
 fn test_policy() -> RetryPolicy {
-    RetryPolicy {
-        connect_timeout: Duration::from_secs(2),
-        request_timeout: REQUEST_TIMEOUT,
-        backoff_initial: Duration::from_millis(10),
-        backoff_max: Duration::from_millis(40),
-
-        breaker_failures: 3,
-        breaker_open: Duration::from_millis(400),
-        breaker_open_max: Duration::from_secs(2),
-        status_polls: vec![Duration::from_millis(20); 2],
-        fallback_after: Duration::from_secs(60),
-        age_max: Duration::from_secs(60),
-    }
+    RetryPolicy { request_timeout: REQUEST_TIMEOUT, breaker_failures: 3, ..fast_policy() }
 }
 
-fn settings(base_url: &str, content_sid: Option<&str>) -> TwilioSettings {
-    TwilioArgs {
-        twilio_account_sid: Some("AC1".to_owned()),
-        twilio_auth_token: "geheim".parse().ok(),
-        twilio_from_number: Some("+14155238886".to_owned()),
-        twilio_to_number: Some("+34600000089".to_owned()),
-        twilio_content_sid: content_sid.map(str::to_owned),
-        twilio_base_url: Some(base_url.to_owned()),
-        whatsapp_per_minute: 4800,
-        ..TwilioArgs::default()
-    }
-    .resolve()
-    .expect("valid")
-    .expect("set")
+fn settings(base_url: &str, content_sid: Option<&str>) -> ChannelArgs {
+    let mut args = ChannelArgs::default();
+    args.twilio.twilio_account_sid = Some("AC1".to_owned());
+    args.twilio.twilio_auth_token = "geheim".parse().ok();
+    args.twilio.twilio_from_number = Some("+14155238886".to_owned());
+    args.twilio.twilio_to_number = Some("+34600000089".to_owned());
+    args.twilio.twilio_content_sid = content_sid.map(str::to_owned);
+    args.twilio.twilio_base_url = Some(base_url.to_owned());
+    args.twilio.whatsapp_per_minute = 4800;
+    args
 }
 
 fn new_notification(id: u64) -> PendingNotification {
@@ -69,30 +50,17 @@ fn new_notification(id: u64) -> PendingNotification {
     PendingNotification::new(id, Destination::WhatsApp { to: ANNA.to_owned() }, alert)
 }
 
-/// Passes messages to the task that sends messages. Returns the events that the task reports, in order.
 async fn send(
-    settings: TwilioSettings,
+    settings: ChannelArgs,
     policy: RetryPolicy,
     notifications: Vec<PendingNotification>,
     maybe_sent: bool,
 ) -> Vec<DeliveryEvent> {
-    let clock = SystemClock::shared();
-    let twilio = Notifier::Twilio(Twilio::new(settings, &policy, clock.clone()).expect("a client"));
-    let (requests_tx, queue) = mpsc::channel(16);
-    let (events_in, mut events) = mpsc::channel(16);
-    tokio::spawn(NotificationSender::new("c1", twilio, policy, clock).run(queue, events_in));
-    for notification in notifications {
-        requests_tx.send(SendRequest { notification, maybe_sent }).await.expect("taken");
-    }
-    drop(requests_tx);
-    let mut seen = Vec::new();
-    let all = async {
-        while let Some(event) = events.recv().await {
-            seen.push(event);
-        }
-    };
-    tokio::time::timeout(LONG, all).await.expect("the sender finishes");
-    seen
+    send_all(resolve(&settings, &policy).remove(0), policy, notifications, maybe_sent).await
+}
+
+async fn send_one(server: &MockServer, id: u64) -> Vec<DeliveryEvent> {
+    send(settings(&server.uri(), None), test_policy(), vec![new_notification(id)], false).await
 }
 
 fn accepted() -> ResponseTemplate {
@@ -109,30 +77,18 @@ fn refused(status: u16, code: u32) -> ResponseTemplate {
 /// reports accepted messages as delivered. Its list of messages is empty.
 async fn twilio(responses: Vec<ResponseTemplate>) -> MockServer {
     let server = MockServer::start().await;
-    for (n, response) in responses.into_iter().enumerate() {
-        let priority = u8::try_from(n + 1).expect("few");
-        let post = Mock::given(method("POST")).and(path(MESSAGES)).respond_with(response);
-        post.up_to_n_times(1).with_priority(priority).mount(&server).await;
+    respond_first(&server, responses).await;
+    let ok = |body: serde_json::Value| ResponseTemplate::new(200).set_body_json(body);
+    let delivered = ok(json!({"sid": "SM1", "status": "delivered", "error_code": null}));
+    for mock in [
+        Mock::given(method("POST")).and(path(MESSAGES)).respond_with(accepted()),
+        Mock::given(method("GET"))
+            .and(path_regex("/Messages/SM.*[.]json$"))
+            .respond_with(delivered),
+        Mock::given(method("GET")).and(path(MESSAGES)).respond_with(ok(json!({"messages": []}))),
+    ] {
+        mock.with_priority(100).mount(&server).await;
     }
-    Mock::given(method("POST"))
-        .and(path(MESSAGES))
-        .respond_with(accepted())
-        .with_priority(100)
-        .mount(&server)
-        .await;
-    let delivered = json!({"sid": "SM1", "status": "delivered", "error_code": null});
-    Mock::given(method("GET"))
-        .and(path_regex("/Messages/SM.*[.]json$"))
-        .respond_with(ResponseTemplate::new(200).set_body_json(delivered))
-        .with_priority(100)
-        .mount(&server)
-        .await;
-    Mock::given(method("GET"))
-        .and(path(MESSAGES))
-        .respond_with(ResponseTemplate::new(200).set_body_json(json!({"messages": []})))
-        .with_priority(100)
-        .mount(&server)
-        .await;
     server
 }
 
@@ -149,15 +105,6 @@ async fn lookups(server: &MockServer) -> Vec<Request> {
         .collect()
 }
 
-fn form(request: &Request) -> std::collections::BTreeMap<String, String> {
-    let body = String::from_utf8(request.body.clone()).expect("text");
-    reqwest::Url::parse(&format!("http://x/?{body}"))
-        .expect("a form")
-        .query_pairs()
-        .into_owned()
-        .collect()
-}
-
 fn delivered_events(sid: &str, id: u64) -> Vec<DeliveryEvent> {
     vec![
         DeliveryEvent::Accepted { id, sid: sid.to_owned() },
@@ -168,8 +115,7 @@ fn delivered_events(sid: &str, id: u64) -> Vec<DeliveryEvent> {
 #[tokio::test]
 async fn an_alert_is_one_post_with_the_right_fields() {
     let server = twilio(vec![]).await;
-    let events =
-        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], false).await;
+    let events = send_one(&server, 7).await;
     assert_eq!(events, delivered_events("SM1", 7));
     let posts = posts(&server).await;
     assert_eq!(posts.len(), 1);
@@ -190,8 +136,7 @@ async fn status_429_waits_for_retry_after() {
     let response = refused(429, 20429).insert_header("Retry-After", "1");
     let server = twilio(vec![response]).await;
     let started = Instant::now();
-    let events =
-        send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false).await;
+    let events = send_one(&server, 1).await;
     assert_eq!(events, delivered_events("SM1", 1));
     assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
     assert_eq!(posts(&server).await.len(), 2);
@@ -202,9 +147,7 @@ async fn transient_failures_are_retried() {
     for response in [refused(500, 20500), refused(503, 0), refused(400, 63018), refused(429, 20429)]
     {
         let server = twilio(vec![response]).await;
-        let events =
-            send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false)
-                .await;
+        let events = send_one(&server, 1).await;
         assert_eq!(events, delivered_events("SM1", 1));
         assert_eq!(posts(&server).await.len(), 2);
         assert_eq!(lookups(&server).await.len(), 0, "nothing was in doubt");
@@ -217,9 +160,7 @@ async fn transient_failures_are_retried() {
 async fn a_gateway_timeout_causes_a_lookup() {
     for status in [408, 504] {
         let server = twilio(vec![refused(status, 0)]).await;
-        let events =
-            send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false)
-                .await;
+        let events = send_one(&server, 1).await;
         assert_eq!(events, delivered_events("SM1", 1), "{status}");
         assert_eq!((lookups(&server).await.len(), posts(&server).await.len()), (1, 2), "{status}");
     }
@@ -229,10 +170,8 @@ async fn a_gateway_timeout_causes_a_lookup() {
 async fn a_permanent_failure_is_not_retried() {
     for (status, code) in [(400, 21211), (401, 20003), (400, 63007), (418, 12345)] {
         let server = twilio(vec![refused(status, code)]).await;
-        let events =
-            send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false)
-                .await;
-        let [DeliveryEvent::Failed { id: 1, reason }] = &events[..] else { panic!("{events:?}") };
+        let events = send_one(&server, 1).await;
+        let reason = failure_reason(&events, 1);
         assert!(reason.contains(&code.to_string()), "{reason}");
         assert_eq!(posts(&server).await.len(), 1);
     }
@@ -262,9 +201,8 @@ async fn outside_the_window_the_template_is_used_and_remembered() {
 #[tokio::test]
 async fn outside_the_window_without_a_template_delivery_fails_with_a_hint() {
     let server = twilio(vec![refused(400, 63016)]).await;
-    let events =
-        send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false).await;
-    let [DeliveryEvent::Failed { id: 1, reason }] = &events[..] else { panic!("{events:?}") };
+    let events = send_one(&server, 1).await;
+    let reason = failure_reason(&events, 1);
     assert!(reason.contains("63016") && reason.contains("TWILIO_CONTENT_SID"), "{reason}");
     assert_eq!(posts(&server).await.len(), 1);
 }
@@ -304,8 +242,7 @@ async fn after_a_hang_a_message_that_went_through_is_not_sent_again() {
         .with_priority(1)
         .mount(&server)
         .await;
-    let events =
-        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], false).await;
+    let events = send_one(&server, 7).await;
     assert_eq!(events, delivered_events("SM9", 7));
     assert_eq!(posts(&server).await.len(), 1);
 }
@@ -313,8 +250,7 @@ async fn after_a_hang_a_message_that_went_through_is_not_sent_again() {
 #[tokio::test]
 async fn after_a_hang_a_message_that_was_lost_is_sent_again() {
     let server = twilio(vec![accepted().set_delay(REQUEST_TIMEOUT * 3)]).await;
-    let events =
-        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], false).await;
+    let events = send_one(&server, 7).await;
     assert_eq!(events, delivered_events("SM1", 7));
     assert_eq!(lookups(&server).await.len(), 1);
     assert_eq!(posts(&server).await.len(), 2);
@@ -358,7 +294,7 @@ async fn delivery_to_an_unreachable_twilio_expires() {
     let age_max = Duration::from_millis(200);
     let policy = RetryPolicy { age_max, breaker_failures: 100, ..test_policy() };
     let events = send(settings(&base_url, None), policy, vec![new_notification(1)], false).await;
-    let [DeliveryEvent::Failed { id: 1, reason }] = &events[..] else { panic!("{events:?}") };
+    let reason = failure_reason(&events, 1);
     assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");
 }
 
@@ -368,8 +304,7 @@ async fn delivery_to_an_unreachable_twilio_expires() {
 async fn an_oversized_response_is_not_read_completely() {
     let long = json!({"sid": "SM1", "status": "queued", "filler": "x".repeat(5 << 20)});
     let server = twilio(vec![ResponseTemplate::new(201).set_body_json(long)]).await;
-    let events =
-        send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false).await;
+    let events = send_one(&server, 1).await;
     assert_eq!(events, [DeliveryEvent::Delivered { id: 1, confirmed: false }]);
 }
 
@@ -379,7 +314,7 @@ async fn the_rate_limit_spaces_messages_after_the_first_few() {
     let mut settings = settings(&server.uri(), None);
     // With this limit, the first five messages are sent at once, and then one message every half
     // second.
-    settings.per_minute = 120;
+    settings.twilio.whatsapp_per_minute = 120;
     let started = Instant::now();
     let events =
         send(settings, test_policy(), (1..=7).map(new_notification).collect(), false).await;
@@ -392,20 +327,12 @@ async fn dead_letters_are_sent_again_and_those_that_fail_stay() {
     let dir = tempfile::tempdir().expect("a directory");
     let dead_letter_file = DeadLetterFile::new(dir.path());
     for id in [1, 2] {
-        let dead_letter = DeadLetter {
-            at: "2026-11-21T02:52:07Z".to_owned(),
-            consumer: "c1".to_owned(),
-            reason: "63016".to_owned(),
-            notification: new_notification(id),
-        };
-        dead_letter_file.append(&dead_letter).expect("kept");
+        dead_letter_file.append(&dead_letter(new_notification(id))).expect("kept");
     }
     let server = twilio(vec![accepted(), refused(400, 21211)]).await;
     let dead_letters = dead_letter_file.take().expect("taken");
     let clock = SystemClock::shared();
-    let settings = settings(&server.uri(), None);
-    let twilio = Twilio::new(settings, &test_policy(), clock.clone()).expect("a client");
-    let notifiers = [Notifier::Twilio(twilio)];
+    let notifiers = resolve(&settings(&server.uri(), None), &test_policy());
     let failed =
         resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock.clone()).await;
     assert_eq!(failed.expect("kept"), 1);
@@ -416,12 +343,8 @@ async fn dead_letters_are_sent_again_and_those_that_fail_stay() {
     assert_eq!(dead_letters.len(), 1);
     assert_eq!(dead_letters[0].notification.id, 2);
     assert!(dead_letters[0].reason.contains("21211"), "{}", dead_letters[0].reason);
-    assert_eq!(
-        resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock)
-            .await
-            .expect("sent"),
-        0
-    );
+    let failed = resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock).await;
+    assert_eq!(failed.expect("sent"), 0);
     dead_letter_file.remove_taken().expect("forgotten");
     assert_eq!(dead_letter_file.take().expect("taken"), []);
     assert_eq!(posts(&server).await.len(), 3);

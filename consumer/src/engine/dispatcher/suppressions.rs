@@ -101,7 +101,6 @@ impl Suppressions {
         self.mutes.extend(more.into_iter().take(MUTES_MAX.saturating_sub(self.mutes.len())));
     }
 
-    /// Returns the user who acknowledged an alert.
     pub(super) fn acknowledged_by(&self, alert: &Alert) -> Option<&str> {
         let mut acknowledged = self.acknowledged.iter();
         let found =

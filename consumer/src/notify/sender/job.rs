@@ -70,16 +70,12 @@ pub enum JobOutcome {
         confirmed: bool,
     },
     /// The message is given up, and not tried again automatically.
-    Failed {
-        /// The reason.
-        reason: String,
-    },
+    Failed { reason: String },
 }
 
 /// A message and the state of its delivery.
 #[derive(Debug)]
 pub struct DeliveryJob {
-    /// The message.
     pub notification: PendingNotification,
     /// The next request to the delivery service.
     pub stage: DeliveryStage,
@@ -105,7 +101,6 @@ pub struct DeliveryJob {
 
 impl DeliveryJob {
     /// Creates the job that delivers `notification`. `maybe_sent` is true if the message may have been sent before.
-    #[must_use]
     pub fn new(
         notification: PendingNotification,
         maybe_sent: bool,
@@ -140,21 +135,18 @@ impl DeliveryJob {
     }
 
     /// Returns whether the delivery service has yet to confirm that it accepted the message.
-    #[must_use]
     pub fn is_unaccepted(&self) -> bool {
         !matches!(self.stage, DeliveryStage::Poll { .. })
     }
 
     /// Returns whether the delivery service certainly does not have the message. Only then may the alerts in the
     /// message be changed.
-    #[must_use]
     pub fn is_unsent(&self) -> bool {
         self.stage == DeliveryStage::Send && !self.maybe_sent
     }
 
     /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the delivery service
     /// accepts requests. If an unsent message expires sooner, returns its expiry time, so that it is given up on time.
-    #[must_use]
     pub fn due_from(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);
         if self.is_unaccepted() { due_ms.min(self.deadline_ms) } else { due_ms }
@@ -162,7 +154,6 @@ impl DeliveryJob {
 
     /// Returns the reason for giving up the message if it has reached its maximum age. The current error of the
     /// delivery service is used if the message has no failure of its own.
-    #[must_use]
     pub fn expiry_reason(
         &self,
         service_error: Option<&str>,
@@ -182,17 +173,11 @@ impl DeliveryJob {
     }
 
     /// Returns whether this job's message and `other`'s message share an alert and go to the same recipient.
-    #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        let is_shared = |alert: &crate::alerts::Alert| {
-            let is_same = |a: &crate::alerts::Alert| a.rule == alert.rule && a.topic == alert.topic;
-            other.notification.alerts().any(is_same)
-        };
         self.notification.destination == other.notification.destination
-            && self.notification.alerts().any(is_shared)
+            && self.notification.alerts().any(|alert| other.notification.contains(alert))
     }
 
-    /// Processes the result of an attempt to send the message.
     pub fn on_send_result(
         &mut self,
         result: Result<DeliveryReceipt, DeliveryError>,
@@ -232,14 +217,13 @@ impl DeliveryJob {
                 let wait = self.backoff_in_doubt.next();
                 self.retry(reason, wait, now_ms)
             }
-            Err(DeliveryError::Transient { reason, retry_after: after, .. }) => {
+            Err(DeliveryError::Transient { reason, retry_after, .. }) => {
                 self.stage = DeliveryStage::Send;
-                self.retry(reason, after, now_ms)
+                self.retry(reason, retry_after, now_ms)
             }
         }
     }
 
-    /// Processes the result of a look-up.
     pub fn on_lookup_result(
         &mut self,
         result: Result<Option<Result<DeliveryReceipt, DeliveryError>>, DeliveryError>,
@@ -255,8 +239,8 @@ impl DeliveryJob {
                 self.due_ms = now_ms;
                 JobOutcome::Pending
             }
-            Err(DeliveryError::Transient { reason, retry_after: after, .. }) => {
-                self.retry(reason, after, now_ms)
+            Err(DeliveryError::Transient { reason, retry_after, .. }) => {
+                self.retry(reason, retry_after, now_ms)
             }
             Err(DeliveryError::Unknown { reason }) => self.retry(reason, None, now_ms),
             Err(DeliveryError::OutsideWindow { reason } | DeliveryError::Permanent { reason }) => {
@@ -267,7 +251,6 @@ impl DeliveryJob {
         }
     }
 
-    /// Processes the result of a status request.
     pub fn on_poll_result(
         &mut self,
         result: Result<Result<DeliveryReceipt, DeliveryError>, DeliveryError>,

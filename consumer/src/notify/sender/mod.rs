@@ -6,7 +6,7 @@
 //!    └── Accepted, Delayed, Changed, Delivered, Failed ───┘
 //! ```
 //!
-//! Each message is a [`job`]: a small state machine that decides what to do after each response. The task works on one
+//! Each message is a job: a small state machine that decides what to do after each response. The task works on one
 //! job at a time, and the job that is due first comes first. The processing of records never waits for this task.
 //! Messages about one alert to one recipient are sent in their order.
 //!
@@ -22,22 +22,23 @@
 //! is limited. Nothing is sent while the circuit breaker is open. Before a message is sent, its age, the circuit
 //! breaker and the rate limit are checked. Each request has a timeout.
 
-pub mod job;
-pub mod retry_policy;
+mod job;
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use aklight_app::circuit_breaker::{BreakerPolicy, BreakerState, CircuitBreaker, Outcome, Permit};
+use aklight_app::circuit_breaker::{
+    AttemptOutcome, BreakerPermit, BreakerPolicy, BreakerState, CircuitBreaker,
+};
 use aklight_common::clock::SharedClock;
 use governor::clock::{Clock as _, DefaultClock};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::{SendError, TryRecvError};
 use tracing::{info, warn};
 
 use self::job::{DeliveryJob, DeliveryStage, JobOutcome, milliseconds};
-pub use self::retry_policy::RetryPolicy;
 use super::delivery::{DeliveryError, OutgoingMessage};
 use super::message::link;
 use super::notifier::Notifier;
@@ -50,6 +51,61 @@ const JOBS_MAX: usize = NOTIFICATIONS_MAX;
 
 /// The number of messages that may be sent in a burst before the rate limit delays further messages.
 const BURST: u32 = 5;
+
+/// The timeouts, pauses and limits for requests to a delivery service, such as a mail server. Tests use shorter ones.
+#[derive(Debug, Clone)]
+pub struct RetryPolicy {
+    /// How long it may take to connect to the delivery service.
+    pub connect_timeout: Duration,
+    /// How long the delivery service may take to respond. A mail server has six times as long, because it checks a mail
+    /// before it responds.
+    pub request_timeout: Duration,
+    /// The pause before the second attempt. It doubles with each further attempt.
+    pub backoff_initial: Duration,
+    /// The maximum pause between attempts. Jitter can at most double it.
+    pub backoff_max: Duration,
+    /// The number of consecutive failures that opens the circuit breaker. While the breaker is open, no
+    /// requests are made.
+    pub breaker_failures: u32,
+    /// How long the circuit breaker blocks requests after `breaker_failures` consecutive failures. This time doubles
+    /// whenever the first request after such a pause fails.
+    pub breaker_open: Duration,
+    /// The maximum time for which the circuit breaker stays open. While the breaker is open, no requests are
+    /// made.
+    pub breaker_open_max: Duration,
+    /// The pauses between the status requests for a message that the delivery service has accepted. Each
+    /// element is the pause before one status request, counted from the previous request. After the last
+    /// request, the consumer treats the message as sent.
+    pub status_polls: Vec<Duration>,
+    /// How long a message may stay undelivered before the consumer uses the rule's fallback channel. The
+    /// consumer also keeps trying the original channel.
+    pub fallback_after: Duration,
+    /// How long the consumer tries to send a message. The time starts again if the consumer is restarted.
+    /// Temporary failures are retried for all of this time. After that, the alert is considered out of date,
+    /// and the message is kept as undeliverable (a dead letter).
+    pub age_max: Duration,
+}
+
+impl Default for RetryPolicy {
+    /// Returns timeouts and retry delays that suit alerts to users. An alert should arrive within seconds, or within a
+    /// few minutes by a fallback channel. If a delivery service is down for up to half an hour, the alert should arrive
+    /// within a minute of the service's recovery. It can still arrive later, because Twilio may hold a message for up
+    /// to four hours after accepting it.
+    fn default() -> Self {
+        Self {
+            connect_timeout: Duration::from_secs(5),
+            request_timeout: Duration::from_secs(10),
+            backoff_initial: Duration::from_secs(1),
+            backoff_max: Duration::from_secs(30),
+            breaker_failures: 5,
+            breaker_open: Duration::from_secs(15),
+            breaker_open_max: Duration::from_secs(60),
+            status_polls: [5, 25, 90].map(Duration::from_secs).to_vec(),
+            fallback_after: Duration::from_secs(60),
+            age_max: Duration::from_secs(1800),
+        }
+    }
+}
 
 /// A message to be sent.
 #[derive(Debug)]
@@ -111,7 +167,7 @@ pub struct NotificationSender {
     limiter: DefaultDirectRateLimiter,
     breaker: CircuitBreaker,
     jobs: Vec<DeliveryJob>,
-    /// The events that wait to be sent to the rule engine. Each is an [`DeliveryEvent::Changed`], which indicates that
+    /// The events that wait to be sent to the rule engine. Each is a [`DeliveryEvent::Changed`], which indicates that
     /// the alerts of a message changed before the message was sent.
     changed: Vec<DeliveryEvent>,
     /// The time before which nothing is sent, because of the rate limit or because the delivery service requested a
@@ -127,7 +183,7 @@ pub struct NotificationSender {
 impl NotificationSender {
     /// Sets the web UI to which messages link.
     #[must_use]
-    pub fn with_ui_url(self, ui_url: Option<String>) -> Self {
+    pub(crate) fn with_ui_url(self, ui_url: Option<String>) -> Self {
         Self { ui_url, ..self }
     }
 
@@ -175,12 +231,12 @@ impl NotificationSender {
             while !is_closed && self.jobs.len() < JOBS_MAX {
                 match requests.try_recv() {
                     Ok(request) => self.enqueue(request),
-                    Err(mpsc::error::TryRecvError::Empty) => break,
-                    Err(mpsc::error::TryRecvError::Disconnected) => is_closed = true,
+                    Err(TryRecvError::Empty) => break,
+                    Err(TryRecvError::Disconnected) => is_closed = true,
                 }
             }
             for event in std::mem::take(&mut self.changed) {
-                if emit(&events, event).await.is_err() {
+                if events.send(event).await.is_err() {
                     return;
                 }
             }
@@ -219,11 +275,8 @@ impl NotificationSender {
     }
 
     fn enqueue(&mut self, SendRequest { notification, maybe_sent }: SendRequest) {
-        let Some(notification) =
-            (if maybe_sent { Some(notification) } else { self.coalesce(notification) })
-        else {
-            return;
-        };
+        let remaining = if maybe_sent { Some(notification) } else { self.coalesce(notification) };
+        let Some(notification) = remaining else { return };
         let now_ms = self.clock.monotonic_ms();
         let supports_lookup = self.notifier.supports_lookup();
         let mut job =
@@ -278,21 +331,19 @@ impl NotificationSender {
         &mut self,
         now_ms: u64,
         events: &mpsc::Sender<DeliveryEvent>,
-    ) -> Result<(), ReceiverDropped> {
+    ) -> Result<(), SendError<DeliveryEvent>> {
         for at in 0..self.jobs.len() {
             let job = &self.jobs[at];
             let is_overdue =
                 job.is_unaccepted() && job.fallback_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
             let last_error = || {
-                let mut candidates = std::iter::once(job).chain(self.blockers(job));
-                candidates
-                    .find_map(|job| job.last_error.as_ref())
-                    .or(self.last_error.as_ref())
-                    .cloned()
+                let mut jobs = std::iter::once(job).chain(self.blockers(job));
+                jobs.find_map(|job| job.last_error.clone()).or_else(|| self.last_error.clone())
             };
             if let Some(reason) = is_overdue.then(last_error).flatten() {
                 self.jobs[at].fallback_at_ms = None;
-                emit(events, DeliveryEvent::Delayed { id: self.jobs[at].notification.id, reason })
+                events
+                    .send(DeliveryEvent::Delayed { id: self.jobs[at].notification.id, reason })
                     .await?;
             }
         }
@@ -317,11 +368,11 @@ impl NotificationSender {
         &mut self,
         mut job: DeliveryJob,
         events: &mpsc::Sender<DeliveryEvent>,
-    ) -> Result<(), ReceiverDropped> {
+    ) -> Result<(), SendError<DeliveryEvent>> {
         let now_ms = self.clock.monotonic_ms();
         let id = job.notification.id;
         if let Some(reason) = job.expiry_reason(self.last_error.as_deref(), now_ms, &self.policy) {
-            return emit(events, DeliveryEvent::Failed { id, reason }).await;
+            return events.send(DeliveryEvent::Failed { id, reason }).await;
         }
         if job.stage == DeliveryStage::Send
             && let Err(not_yet) = self.limiter.check()
@@ -346,21 +397,21 @@ impl NotificationSender {
             JobOutcome::Pending => {
                 if let Some(sid) = sid {
                     job.notification.sid = Some(sid.clone());
-                    emit(events, DeliveryEvent::Accepted { id, sid }).await?;
+                    events.send(DeliveryEvent::Accepted { id, sid }).await?;
                 }
                 self.jobs.push(job);
                 Ok(())
             }
             JobOutcome::Delivered { confirmed } => {
-                emit(events, DeliveryEvent::Delivered { id, confirmed }).await
+                events.send(DeliveryEvent::Delivered { id, confirmed }).await
             }
             JobOutcome::Failed { reason } => {
-                emit(events, DeliveryEvent::Failed { id, reason }).await
+                events.send(DeliveryEvent::Failed { id, reason }).await
             }
         }
     }
 
-    async fn request(&mut self, job: &mut DeliveryJob, permit: Permit) -> JobOutcome {
+    async fn request(&mut self, job: &mut DeliveryJob, permit: BreakerPermit) -> JobOutcome {
         let notification = job.notification.clone();
         let to = notification.destination.display_name();
         let reference = notification.reference(&self.consumer);
@@ -370,23 +421,17 @@ impl NotificationSender {
             OutgoingMessage { notification: &notification, consumer, reference: &reference, link };
         let has_template = self.notifier.has_template();
         job.template |= has_template && self.outside_window.contains(&to);
-        let policy = &self.policy;
+        let (policy, now_ms) = (&self.policy, || self.clock.monotonic_ms());
         let (step, failure) = match job.stage.clone() {
             DeliveryStage::Send => {
                 let result = self.notifier.send(outgoing, job.template).await;
                 let failure = result.as_ref().err().cloned();
-                (
-                    job.on_send_result(result, has_template, self.clock.monotonic_ms(), policy),
-                    failure,
-                )
+                (job.on_send_result(result, has_template, now_ms(), policy), failure)
             }
             DeliveryStage::Lookup => {
                 let result = self.notifier.find(outgoing).await;
                 let failure = result.as_ref().err().cloned();
-                (
-                    job.on_lookup_result(result, has_template, self.clock.monotonic_ms(), policy),
-                    failure,
-                )
+                (job.on_lookup_result(result, has_template, now_ms(), policy), failure)
             }
             DeliveryStage::Poll { sid, .. } => {
                 let result = self.notifier.status(&sid).await;
@@ -394,10 +439,7 @@ impl NotificationSender {
                     Ok(status) => status.as_ref().err().cloned(),
                     Err(failure) => Some(failure.clone()),
                 };
-                (
-                    job.on_poll_result(result, has_template, self.clock.monotonic_ms(), policy),
-                    failure,
-                )
+                (job.on_poll_result(result, has_template, now_ms(), policy), failure)
             }
         };
         if job.template {
@@ -411,7 +453,7 @@ impl NotificationSender {
     /// kept in `last_error`, to explain why other messages wait.
     fn record_outcome(
         &mut self,
-        permit: Permit,
+        permit: BreakerPermit,
         to: &str,
         failure: Option<&DeliveryError>,
         step: &JobOutcome,
@@ -435,7 +477,7 @@ impl NotificationSender {
             self.paused_until_ms = now_ms + milliseconds(*after);
         }
         let was_closed = self.breaker.state() == BreakerState::Closed;
-        let outcome = if outage { Outcome::Failure } else { Outcome::Success };
+        let outcome = if outage { AttemptOutcome::Failure } else { AttemptOutcome::Success };
         self.breaker.record(permit, outcome, now_ms);
         let name = self.notifier.name();
         if self.breaker.state() == BreakerState::Open {
@@ -445,14 +487,4 @@ impl NotificationSender {
             info!("{name} responds again");
         }
     }
-}
-
-/// The error returned when the receiver of the event channel was dropped.
-struct ReceiverDropped;
-
-async fn emit(
-    events: &mpsc::Sender<DeliveryEvent>,
-    event: DeliveryEvent,
-) -> Result<(), ReceiverDropped> {
-    events.send(event).await.map_err(|_| ReceiverDropped)
 }

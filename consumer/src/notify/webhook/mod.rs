@@ -9,24 +9,24 @@
 //! `Retry-After`, if it is given). Every other response is final. Redirects are not followed, because the message is
 //! meant only for the configured address.
 
-pub mod services;
-pub mod template;
-
-use std::path::PathBuf;
+mod services;
+mod template;
 
 use aklight_common::clock::SharedClock;
 use reqwest::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use reqwest::{RequestBuilder, StatusCode, Url};
 
 use self::services::detect_service;
-use self::template::{RenderedRequest, Template, TemplateError};
+use self::template::{RenderedRequest, TemplateError, WebhookTemplate};
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
-use super::http::{ROOT_CERTS_HINT, client, retry_after, root_cause, untrusted_certificate};
-use super::secret::{Secret, non_empty, secret};
+use super::http::{
+    HttpClientError, client, parse_url, retry_after, root_cause, untrusted_certificate,
+};
+use super::secret::{Secret, SecretFileError, non_empty, secret};
 use super::sender::RetryPolicy;
 
 /// The maximum number of messages a minute. Chat services usually accept one message a second.
-const PER_MINUTE: u32 = 60;
+pub(super) const PER_MINUTE: u32 = 60;
 
 /// The header by which a receiver recognizes repeated messages. Source: draft-ietf-httpapi-idempotency-key-header.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -49,45 +49,31 @@ pub struct WebhookArgs {
     pub webhook_template: Option<String>,
 }
 
-/// An error in the settings of a webhook.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookError {
-    /// The file with the webhook's address cannot be read.
-    #[error("cannot read the webhook's address from {}", path.display())]
-    UrlFile {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    SecretFile(#[from] SecretFileError),
     /// The value is not an HTTP address. The error message does not show the value, because the value may
     /// contain a token.
     #[error(
         "a webhook's address is not an http:// or https:// address: write AKLIGHT_WEBHOOK_URL=https://host/path"
     )]
     Url,
-    /// The template cannot be used.
     #[error(transparent)]
     Template(#[from] TemplateError),
-    /// The HTTP client cannot be made.
-    #[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
-    Http(#[source] reqwest::Error),
+    #[error(transparent)]
+    Http(#[from] HttpClientError),
 }
 
 impl WebhookArgs {
     /// Returns the webhooks. The list is empty if no address is given.
-    ///
-    /// # Errors
-    /// [`WebhookError`].
     pub fn resolve(
         &self,
         policy: &RetryPolicy,
         clock: &SharedClock,
-    ) -> Result<Vec<Webhook>, WebhookError> {
-        let file = non_empty(&self.webhook_url_file);
-        let urls = secret(self.webhook_url.as_ref(), file.as_deref())
-            .map_err(|(path, source)| WebhookError::UrlFile { path, source })?;
-        let mut webhooks: Vec<Webhook> = Vec::new();
+    ) -> Result<Vec<WebhookClient>, WebhookError> {
+        let urls = secret("the webhook's address", &self.webhook_url, &self.webhook_url_file)?;
+        let mut webhooks: Vec<WebhookClient> = Vec::new();
         for entry in urls.iter().flat_map(|urls| urls.expose().split_whitespace()) {
             let (service_name, url) = match entry.split_once("+http") {
                 // A URL may contain `+http` itself. Its beginning must not become a file name, which errors show.
@@ -96,54 +82,39 @@ impl WebhookArgs {
                 }
                 _ => (non_empty(&self.webhook_template), entry),
             };
-            let url = Url::parse(url).map_err(|_| WebhookError::Url)?;
-            if !matches!(url.scheme(), "http" | "https") {
-                return Err(WebhookError::Url);
-            }
+            let url = parse_url(url).ok_or(WebhookError::Url)?;
             let service = service_name.unwrap_or_else(|| detect_service(&url).to_owned());
-            let template = Template::load(&service, &url)?;
+            let template = WebhookTemplate::load(&service, &url)?;
             let host = url.host_str().unwrap_or_default();
             let same_host = webhooks.iter().filter(|it| it.url.host_str() == Some(host)).count();
             let name =
                 if same_host == 0 { host.to_owned() } else { format!("{host} {}", same_host + 1) };
-            let http = client(policy).map_err(WebhookError::Http)?;
+            let http = client(policy)?;
             let (is_matrix, clock) = (service == "matrix", clock.clone());
-            webhooks.push(Webhook { http, name, url, template, is_matrix, clock });
+            webhooks.push(WebhookClient { http, name, url, template, is_matrix, clock });
         }
         Ok(webhooks)
     }
 }
 
-/// A webhook to which messages are sent.
 #[derive(Clone)]
-pub struct Webhook {
+pub struct WebhookClient {
     http: reqwest::Client,
     /// The host in the webhook's URL, followed by a number if several webhooks have the same host.
     name: String,
     url: Url,
-    template: Template,
+    template: WebhookTemplate,
     is_matrix: bool,
     clock: SharedClock,
 }
 
-impl Webhook {
+impl WebhookClient {
     /// Returns the name that distinguishes this webhook from the others. The name contains no secret, so it
     /// is safe to show.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns the maximum number of messages a minute.
-    #[must_use]
-    pub const fn per_minute(&self) -> u32 {
-        PER_MINUTE
-    }
-
-    /// Sends a message.
-    ///
-    /// # Errors
-    /// A [`DeliveryError`] that says why the message was not delivered.
     pub async fn send(
         &self,
         outgoing: OutgoingMessage<'_>,
@@ -174,20 +145,17 @@ impl Webhook {
         if status.is_success() {
             return Ok(DeliveryReceipt { sid: None, confirmed: true });
         }
-        let after = retry_after(response.headers(), self.clock.wall_ms());
+        let retry_after = retry_after(response.headers(), self.clock.wall_ms());
         let reason = format!("the webhook returned {}", status.as_u16());
         Err(match status {
             StatusCode::TOO_MANY_REQUESTS => {
-                DeliveryError::Transient { reason, retry_after: after, outage: false }
+                DeliveryError::Transient { reason, retry_after, outage: false }
             }
             // A gateway in front of the webhook stopped waiting for the response, so the webhook may have accepted the
             // message.
             StatusCode::GATEWAY_TIMEOUT => DeliveryError::Unknown { reason },
-            StatusCode::REQUEST_TIMEOUT => {
-                DeliveryError::Transient { reason, retry_after: after, outage: true }
-            }
-            status if status.is_server_error() => {
-                DeliveryError::Transient { reason, retry_after: after, outage: true }
+            status if status == StatusCode::REQUEST_TIMEOUT || status.is_server_error() => {
+                DeliveryError::Transient { reason, retry_after, outage: true }
             }
             status if status.is_redirection() => DeliveryError::Permanent {
                 reason: format!(
@@ -197,9 +165,7 @@ impl Webhook {
             _ => DeliveryError::Permanent { reason },
         })
     }
-}
 
-impl Webhook {
     /// Creates the request for the chat service Matrix. The URL ends with the reference, so that Matrix accepts the
     /// message only once.
     fn put(&self, reference: &str) -> RequestBuilder {

@@ -9,12 +9,10 @@
 
 use reqwest::Url;
 
-/// A service that receives webhooks.
 #[derive(Debug)]
 pub struct WebhookService {
     /// The name of the service, as a value of `--webhook-template`.
     pub name: &'static str,
-    /// The template of the body.
     pub template: &'static str,
     /// The query parameters that the webhook's URL must have for this service.
     pub required_params: &'static [&'static str],
@@ -89,26 +87,21 @@ pub const SERVICES: [WebhookService; 9] = [
 ];
 
 /// Returns the name of the service at an address, or `json` if the address is not known.
-#[must_use]
 pub fn detect_service(url: &Url) -> &'static str {
     let (host, path) = (url.host_str().unwrap_or_default(), url.path());
     let is_in_domain = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
-    match () {
-        () if is_in_domain("ntfy.sh") || host.starts_with("ntfy.") => "ntfy",
-        () if is_in_domain("slack.com") => "slack",
-        () if is_in_domain("discord.com") || is_in_domain("discordapp.com") => "discord",
-        () if is_in_domain("telegram.org") => "telegram",
-        () if is_in_domain("pushover.net") => "pushover",
-        () if path.starts_with("/_matrix/") => "matrix",
-        () if host.starts_with("gotify.") => "gotify",
-        () if ["office.com", "logic.azure.com", "powerplatform.com"]
-            .into_iter()
-            .any(is_in_domain) =>
-        {
-            "teams"
-        }
-        () => "json",
-    }
+    let teams_domains = ["office.com", "logic.azure.com", "powerplatform.com"];
+    let services = [
+        ("ntfy", is_in_domain("ntfy.sh") || host.starts_with("ntfy.")),
+        ("slack", is_in_domain("slack.com")),
+        ("discord", is_in_domain("discord.com") || is_in_domain("discordapp.com")),
+        ("telegram", is_in_domain("telegram.org")),
+        ("pushover", is_in_domain("pushover.net")),
+        ("matrix", path.starts_with("/_matrix/")),
+        ("gotify", host.starts_with("gotify.")),
+        ("teams", teams_domains.into_iter().any(is_in_domain)),
+    ];
+    services.into_iter().find(|(_, matches)| *matches).map_or("json", |(name, _)| name)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //!
 //! A template can use `title` (one line), `text` (one line for each alert), `state` (`firing` or `resolved`),
 //! `severity` (the highest of the alerts that fire, or of all alerts if none fires), `priority` (`urgent`, `high`,
-//! `default`, `low`), `consumer`, `reference`, `link` (to the page), `more` (the link on a line of its own, or
+//! `default`, `low`), `consumer`, `reference`, `link` (to the web UI), `more` (the link on a line of its own, or
 //! nothing), `url` (the parameters after the `?` of the webhook's address, by name), and `alerts`: a list, each with
 //! `state`, `rule`, `topic`, `severity`, `value`, `unit`, `limit`, `text`, `since`, `ts`. A body that begins with `{`
 //! or `[` is sent as JSON, any other body as plain text. Filters:
@@ -38,7 +38,7 @@ use crate::rules::Severity;
 
 /// A Jinja template for the body of a webhook request.
 #[derive(Debug, Clone)]
-pub struct Template {
+pub struct WebhookTemplate {
     text: String,
     ntfy: bool,
     /// The parameters after the `?` of the webhook's address.
@@ -48,44 +48,24 @@ pub struct Template {
 /// The content of the HTTP request to a webhook.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RenderedRequest {
-    /// The body.
     pub text: String,
-    /// The additional headers.
     pub headers: Vec<(&'static str, String)>,
 }
 
-/// Why a template is not valid.
 #[derive(Debug, thiserror::Error)]
 pub enum TemplateError {
-    /// The file cannot be read.
     #[error("the webhook's template '{}' is neither one of {} nor a file that can be read", path.display(), names())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    File { path: PathBuf, source: std::io::Error },
     /// The address lacks a parameter that the service needs.
     #[error("the address of a {name} webhook needs {missing}=… after the '?': write {example}")]
-    Parameter {
-        /// The name of the service that receives the webhook.
-        name: &'static str,
-        /// The missing parameter.
-        missing: &'static str,
-        /// An example of a complete address.
-        example: &'static str,
-    },
-    /// The template has an error.
+    Parameter { name: &'static str, missing: &'static str, example: &'static str },
     #[error("the webhook's template is invalid: {0:#}")]
     Render(#[source] minijinja::Error),
 }
 
-impl Template {
+impl WebhookTemplate {
     /// Returns the template for the webhook at `url`. `name` is either the name of a service with a built-in
     /// template or the path of a template file.
-    ///
-    /// # Errors
-    /// [`TemplateError`].
     pub fn load(name: &str, url: &Url) -> Result<Self, TemplateError> {
         let parameters: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
         let text = match SERVICES.iter().find(|service| service.name == name) {
@@ -103,20 +83,11 @@ impl Template {
         };
         let template = Self { text, ntfy: name == "ntfy", parameters };
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
-        let (notification, reference) = (&notification, "[consumer1-1]");
-        template.render(OutgoingMessage {
-            notification,
-            consumer: "consumer1",
-            reference,
-            link: None,
-        })?;
+        let (notification, consumer, reference) = (&notification, "consumer1", "[consumer1-1]");
+        template.render(OutgoingMessage { notification, consumer, reference, link: None })?;
         Ok(template)
     }
 
-    /// Fills in the template.
-    ///
-    /// # Errors
-    /// [`TemplateError::Render`].
     pub fn render(&self, outgoing: OutgoingMessage<'_>) -> Result<RenderedRequest, TemplateError> {
         let OutgoingMessage { notification, consumer, reference, link } = outgoing;
         let alerts: Vec<Value> =
@@ -222,7 +193,7 @@ fn alert_json(alert: &Alert) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::notify::message::tests::alert;
+    use crate::notify::message::tests::{alert, notification_of};
     use crate::rules::ChangeKind;
 
     const LINK: &str = "https://mon.example.org/#/alerts";
@@ -232,10 +203,10 @@ mod tests {
     }
 
     /// Returns the built-in template of the service `name`, created for that service's example address.
-    fn built_in(name: &str) -> Template {
+    fn built_in(name: &str) -> WebhookTemplate {
         let service = SERVICES.iter().find(|service| service.name == name).expect(name);
         let url = service.example.parse().unwrap_or_else(|_| any_url());
-        Template::load(name, &url).expect(name)
+        WebhookTemplate::load(name, &url).expect(name)
     }
 
     fn any_url() -> Url {
@@ -243,11 +214,8 @@ mod tests {
     }
 
     fn rendered(name: &str) -> RenderedRequest {
-        let mut notification =
-            PendingNotification::new(7, Destination::Console, alert(ChangeKind::Fired));
-        notification
-            .more
-            .push(Alert { rule: "quote \" and é".to_owned(), ..alert(ChangeKind::Resolved) });
+        let quoted = Alert { rule: "quote \" and é".to_owned(), ..alert(ChangeKind::Resolved) };
+        let notification = notification_of([alert(ChangeKind::Fired), quoted]);
         built_in(name).render(outgoing(&notification)).expect(name)
     }
 
@@ -275,7 +243,7 @@ mod tests {
         assert_eq!(body_of("telegram")["chat_id"], "ID");
         let pushover = body_of("pushover");
         assert_eq!((&pushover["user"], &pushover["priority"]), (&json!("KEY"), &json!(1)));
-        let error = Template::load("telegram", &any_url()).expect_err("nobody to write to");
+        let error = WebhookTemplate::load("telegram", &any_url()).expect_err("nobody to write to");
         assert!(error.to_string().contains("needs chat_id=…"), "{error}");
     }
 
@@ -295,8 +263,7 @@ mod tests {
             topic: format!("metrics/docker/vm/café{n}/cpu"),
             ..alert(ChangeKind::Fired)
         };
-        let mut notification = PendingNotification::new(7, Destination::Console, one(0));
-        notification.more = (1..30).map(one).collect();
+        let notification = notification_of((0..30).map(one));
         let headers = built_in("ntfy").render(outgoing(&notification)).expect("valid").headers;
         let word = headers[0].1.strip_prefix("=?UTF-8?B?").and_then(|it| it.strip_suffix("?="));
         let decoded = BASE64_STANDARD.decode(word.expect(&headers[0].1)).expect("base64");
@@ -308,36 +275,32 @@ mod tests {
     fn a_template_error_is_reported_on_load() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("mine.jinja");
-        let read = || Template::load(path.to_str().expect("text"), &any_url());
+        let read = || WebhookTemplate::load(path.to_str().expect("text"), &any_url());
         std::fs::write(&path, "{{ tilte }}").expect("written");
         let error = read().expect_err("misspelt");
         assert!(error.to_string().contains("is invalid"), "{error}");
         std::fs::write(&path, "{{ title }}: {{ alerts|length }}").expect("written");
-        let notification =
-            PendingNotification::new(1, Destination::Console, alert(ChangeKind::Fired));
+        let notification = notification_of([alert(ChangeKind::Fired)]);
         let body = read().expect("valid").render(outgoing(&notification)).expect("filled in");
         assert!(body.text.ends_with(": 1"));
-        let error = Template::load("slakc", &any_url()).expect_err("no such service");
+        let error = WebhookTemplate::load("slakc", &any_url()).expect_err("no such service");
         assert!(error.to_string().contains("telegram"), "{error}");
     }
 
     /// Renders a message that contains the given number of alerts. Each alert has the unit `unit`.
-    fn render_many(template: &Template, alerts: usize, unit: &str) -> String {
+    fn render_many(template: &WebhookTemplate, alerts: usize, unit: &str) -> String {
         let one = |n: usize| Alert {
             topic: format!("metrics/docker/t{n}/cpu"),
             unit: unit.to_owned(),
             ..alert(ChangeKind::Fired)
         };
-        let mut notification = PendingNotification::new(7, Destination::Console, one(1));
-        notification.more = (2..=alerts).map(one).collect();
-        template
-            .render(OutgoingMessage { link: None, ..outgoing(&notification) })
-            .expect("valid")
-            .text
+        let notification = notification_of((1..=alerts).map(one));
+        let outgoing = OutgoingMessage { link: None, ..outgoing(&notification) };
+        template.render(outgoing).expect("valid").text
     }
 
-    fn custom(text: &str) -> Template {
-        Template { text: text.to_owned(), ntfy: false, parameters: BTreeMap::new() }
+    fn custom(text: &str) -> WebhookTemplate {
+        WebhookTemplate { text: text.to_owned(), ntfy: false, parameters: BTreeMap::new() }
     }
 
     #[test]
@@ -379,9 +342,7 @@ mod tests {
 
     #[test]
     fn an_ntfy_body_stays_within_its_size_limit() {
-        let mut notification =
-            PendingNotification::new(7, Destination::Console, alert(ChangeKind::Fired));
-        notification.more = vec![alert(ChangeKind::Fired); 79];
+        let notification = notification_of(vec![alert(ChangeKind::Fired); 80]);
         let text = built_in("ntfy").render(outgoing(&notification)).expect("valid").text;
         let shown = text.matches("FIRING").count();
         assert!(text.len() <= 4096 && shown > 30, "{} bytes", text.len());

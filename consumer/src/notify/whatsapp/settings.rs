@@ -1,9 +1,7 @@
 //! The settings for Twilio.
 
-use std::path::PathBuf;
-
-use crate::notify::http::ROOT_CERTS_HINT;
-use crate::notify::secret::{Secret, non_empty, secret};
+use crate::notify::http::{HttpClientError, parse_url};
+use crate::notify::secret::{Secret, SecretFileError, all_or_none, non_empty, secret};
 
 /// The Twilio settings, as given on the command line or in the environment. Empty values count as absent, because
 /// Docker Compose files pass on variables that are not set.
@@ -47,9 +45,7 @@ const BASE_URL_DEFAULT: &str = "https://api.twilio.com";
 /// The checked settings for Twilio.
 #[derive(Debug, Clone)]
 pub struct TwilioSettings {
-    /// The SID of the Twilio account.
     pub account_sid: String,
-    /// The account's authentication token.
     pub auth_token: Secret,
     /// The sender, as `whatsapp:+…`.
     pub from: String,
@@ -64,66 +60,37 @@ pub struct TwilioSettings {
     pub per_minute: u32,
 }
 
-/// An error in the WhatsApp settings.
 #[derive(Debug, thiserror::Error)]
 pub enum TwilioSettingsError {
-    /// Some of the required variables are set and others are not.
     #[error("WhatsApp is only partly set up: set {0} too, or none of the TWILIO_ variables")]
     Missing(String),
-    /// A value is not a phone number.
     #[error("{variable} holds '{masked}', which is not a phone number: write +34600000000")]
-    Number {
-        /// The name of the variable.
-        variable: &'static str,
-        /// The value of the variable, masked.
-        masked: String,
-    },
-    /// The file with the token cannot be read.
-    #[error("cannot read the Twilio token from {}", path.display())]
-    TokenFile {
-        /// The path of the file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    Number { variable: &'static str, masked: String },
+    #[error(transparent)]
+    SecretFile(#[from] SecretFileError),
     /// The base URL is not an HTTP or HTTPS address. It is not shown, because it may contain a password.
     #[error("TWILIO_BASE_URL is not an http:// or https:// address")]
     Url,
-    /// The HTTP client cannot be created.
-    #[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
-    Http(#[source] reqwest::Error),
+    #[error(transparent)]
+    Http(#[from] HttpClientError),
 }
 
 impl TwilioArgs {
     /// Returns the checked settings, or `None` if no required variable is set.
-    ///
-    /// # Errors
-    /// [`TwilioSettingsError`].
     pub fn resolve(&self) -> Result<Option<TwilioSettings>, TwilioSettingsError> {
-        let file = non_empty(&self.twilio_auth_token_file);
-        let token = secret(self.twilio_auth_token.as_ref(), file.as_deref())
-            .map_err(|(path, source)| TwilioSettingsError::TokenFile { path, source })?;
+        let token =
+            secret("the Twilio token", &self.twilio_auth_token, &self.twilio_auth_token_file)?;
         let required = [
             ("TWILIO_ACCOUNT_SID", non_empty(&self.twilio_account_sid)),
             ("TWILIO_AUTH_TOKEN", token.map(|secret| secret.expose().to_owned())),
             ("TWILIO_FROM_NUMBER", non_empty(&self.twilio_from_number)),
             ("TWILIO_TO_NUMBER", non_empty(&self.twilio_to_number)),
         ];
-        let missing: Vec<_> =
-            required.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
-        if missing.len() == required.len() {
-            return Ok(None);
-        }
-        let [Some(account_sid), Some(token), Some(from), Some(to)] = required.map(|(_, v)| v)
-        else {
-            return Err(TwilioSettingsError::Missing(missing.join(" and ")));
-        };
+        let required = all_or_none(required).map_err(TwilioSettingsError::Missing)?;
+        let Some([account_sid, token, from, to]) = required else { return Ok(None) };
         let base_url =
             non_empty(&self.twilio_base_url).unwrap_or_else(|| BASE_URL_DEFAULT.to_owned());
-        let url = reqwest::Url::parse(&base_url).ok();
-        if !url.is_some_and(|url| matches!(url.scheme(), "http" | "https")) {
-            return Err(TwilioSettingsError::Url);
-        }
+        parse_url(&base_url).ok_or(TwilioSettingsError::Url)?;
         Ok(Some(TwilioSettings {
             account_sid,
             auth_token: Secret::new(token),
@@ -148,7 +115,6 @@ fn address(variable: &'static str, text: &str) -> Result<String, TwilioSettingsE
 }
 
 /// Masks an address for logs: `whatsapp:+34******89`.
-#[must_use]
 pub fn masked(address: &str) -> String {
     const SHOWN_AT_END: usize = 2;
     let (channel, number) = match address.rsplit_once(':') {

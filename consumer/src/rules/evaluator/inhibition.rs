@@ -11,10 +11,10 @@ use std::ops::Bound;
 
 use aklight_common::Topic;
 
-use super::{AlertTransition, RuleEvaluator, new_transition};
+use super::{AlertTransition, RuleEvaluator};
 use crate::rules::condition::FieldValue;
-use crate::rules::state_machine::{AlertPhase, Audience, ChangeKind, StateChange, end};
-use crate::rules::{Channel, Condition, Rule, Subject, labels};
+use crate::rules::state_machine::{AlertPhase, ChangeKind, NotifyScope, StateChange, end};
+use crate::rules::{Channel, Condition, Rule, TopicSubject, labels};
 
 /// The aspects of a container (see [`labels::aspect`]) whose alerts are inhibited.
 const SYMPTOMS: [&str; 3] = ["restarts", "health", "memory"];
@@ -25,19 +25,20 @@ impl RuleEvaluator {
         let failure_end = transitions.iter().find(|AlertTransition { rule, change, .. }| {
             is_failure(rule)
                 && change.kind == ChangeKind::Resolved
-                && change.audience != Audience::ConsoleOnly
+                && change.scope != NotifyScope::ConsoleOnly
         });
         if let Some(AlertTransition { topic, change, .. }) = failure_end.cloned() {
             self.release(&topic, change.at_ms, transitions);
         }
         transitions.retain_mut(|AlertTransition { rule, topic, change }| {
             let notifies = matches!(change.kind, ChangeKind::Fired | ChangeKind::Resolved)
-                && change.audience != Audience::ConsoleOnly;
+                && change.scope != NotifyScope::ConsoleOnly;
             if !notifies || !self.is_inhibited(rule, topic) {
                 return true;
             }
             self.mark_suppressed(&rule.name, topic);
-            std::mem::replace(&mut change.audience, Audience::ConsoleOnly) == Audience::AllChannels
+            std::mem::replace(&mut change.scope, NotifyScope::ConsoleOnly)
+                == NotifyScope::AllChannels
         });
     }
 
@@ -48,7 +49,9 @@ impl RuleEvaluator {
         now_ms: u64,
         transitions: &mut Vec<AlertTransition>,
     ) {
-        let Some(Subject::Sample(container, _)) = Subject::from_topic(state_topic) else { return };
+        let Some(TopicSubject::Sample(container, _)) = TopicSubject::from_topic(state_topic) else {
+            return;
+        };
         let prefix = container.topic_of("");
         let range = (Bound::Included(prefix.as_str()), Bound::Unbounded);
         let topics = self.topics.range_mut::<str, _>(range);
@@ -61,18 +64,17 @@ impl RuleEvaluator {
                     && let Some(change) = end(state, "", now_ms)
                 {
                     state.firing_notified = false;
-                    transitions.push(new_transition(
-                        rule,
-                        topic,
-                        StateChange { reason: None, ..change },
-                    ));
+                    let change = StateChange { reason: None, ..change };
+                    transitions.push(AlertTransition::new(rule, topic, change));
                 }
             }
         }
     }
 
     fn is_inhibited(&self, rule: &Rule, topic: &Topic) -> bool {
-        let Some(Subject::Sample(container, _)) = Subject::from_topic(topic) else { return false };
+        let Some(TopicSubject::Sample(container, _)) = TopicSubject::from_topic(topic) else {
+            return false;
+        };
         if !is_symptom(rule, topic) {
             return false;
         }
@@ -90,7 +92,7 @@ impl RuleEvaluator {
 }
 
 fn is_failure(rule: &Rule) -> bool {
-    matches!(&rule.condition, Condition::Value(measured) if measured.field == "failed")
+    rule.field() == Some("failed")
 }
 
 fn is_symptom(rule: &Rule, topic: &Topic) -> bool {

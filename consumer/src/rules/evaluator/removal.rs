@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use aklight_common::Topic;
 
-use super::{AlertTransition, RuleEvaluator, new_transition};
+use super::{AlertTransition, RuleEvaluator};
 use crate::rules::state_machine::{TopicState, end};
 use crate::rules::{Condition, Container, Rule};
 
@@ -28,7 +28,7 @@ const RETENTION_MS: u64 = 3_600_000;
 
 impl RuleEvaluator {
     /// Removes a container with its labels and alert states. Returns the alerts that end because of that.
-    pub fn remove(&mut self, container: &Container, now_ms: u64) -> Vec<AlertTransition> {
+    pub(crate) fn remove(&mut self, container: &Container, now_ms: u64) -> Vec<AlertTransition> {
         self.containers.remove(container);
         let mut transitions = Vec::new();
         for topic in self.topics_of(container) {
@@ -38,7 +38,7 @@ impl RuleEvaluator {
                     state.removed_ms = now_ms;
                 } else {
                     let change = end(&std::mem::take(state), REMOVED, now_ms);
-                    transitions.extend(change.map(|change| new_transition(rule, &topic, change)));
+                    transitions.extend(change.map(|it| AlertTransition::new(rule, &topic, it)));
                 }
             }
             if !end_after_grace(&topic, states, now_ms, &mut transitions) {
@@ -73,7 +73,7 @@ pub(super) fn end_after_grace(
         if removed_for_ms >= grace_ms
             && let Some(change) = end(state, REMOVED, now_ms)
         {
-            transitions.push(new_transition(rule, topic, change));
+            transitions.push(AlertTransition::new(rule, topic, change));
             let TopicState { removed_ms, sample_ms, .. } = *state;
             *state = TopicState { removed_ms, ended_ms: sample_ms, ..TopicState::default() };
         }
@@ -84,7 +84,7 @@ pub(super) fn end_after_grace(
 
 fn clear_for_ms(rule: &Rule) -> u64 {
     match &rule.condition {
-        Condition::Value(measured) => measured.clear_for_ms,
+        Condition::Value(condition) => condition.clear_for_ms,
         Condition::Absent { .. } => 0,
     }
 }

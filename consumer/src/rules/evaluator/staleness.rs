@@ -11,7 +11,7 @@ use std::ops::Bound;
 
 use aklight_common::{Topic, series};
 
-use super::{AlertTransition, RuleEvaluator, is_absence_rule, new_transition};
+use super::{AlertTransition, RuleEvaluator};
 use crate::rules::container::{dependent_prefix, source_prefix};
 use crate::rules::state_machine::{AlertPhase, TopicState, end};
 
@@ -34,7 +34,7 @@ const RARE_SERIES_STALE_AFTER_MS: u64 = 25 * 3_600_000;
 
 impl RuleEvaluator {
     /// Notes that the source has ended a series, so that the series is no longer taken for a rare one.
-    pub fn mark_stale(&mut self, topic: &Topic) {
+    pub(crate) fn mark_stale(&mut self, topic: &Topic) {
         for (_, state) in self.topics.get_mut(topic).into_iter().flatten() {
             state.irregular = false;
         }
@@ -64,7 +64,7 @@ impl RuleEvaluator {
         transitions: &mut Vec<AlertTransition>,
     ) {
         let firing = self.topics.iter().filter(|(_, states)| {
-            states.iter().any(|(rule, state)| is_absence_rule(rule) && state.is_firing())
+            states.iter().any(|(rule, state)| rule.is_absence() && state.is_firing())
         });
         let silent: BTreeSet<_> =
             firing.map(|(topic, _)| source_prefix(topic).to_owned()).collect();
@@ -82,7 +82,7 @@ impl RuleEvaluator {
     /// Called when `topic` receives a sample. If a related topic no longer receives samples, ends that topic's
     /// threshold alerts. The topics related to a container's `state` topic are the container's other metrics. Those
     /// related to a host's `disk` topic are the host's file systems.
-    pub fn resolve_stale(&mut self, topic: &Topic, now_ms: u64) -> Vec<AlertTransition> {
+    pub(crate) fn resolve_stale(&mut self, topic: &Topic, now_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = Vec::new();
         if let Some(prefix) = dependent_prefix(topic) {
             let is_stale = |state: &mut TopicState| {
@@ -109,13 +109,13 @@ impl RuleEvaluator {
         let topics = self.topics.range_mut::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let topics = topics.take_while(|(topic, _)| topic.as_str().starts_with(prefix));
         for (topic, states) in topics.filter(|(topic, _)| filter(topic)) {
-            for (rule, state) in states.iter_mut().filter(|(rule, _)| !is_absence_rule(rule)) {
+            for (rule, state) in states.iter_mut().filter(|(rule, _)| !rule.is_absence()) {
                 if is_stale(state) {
                     let change = end(state, STALE_REASON, now_ms);
                     // The last value no longer holds either, so time alone cannot fire the rule again.
                     (state.phase, state.firing_notified, state.irregular) =
                         (AlertPhase::Ok, false, false);
-                    transitions.extend(change.map(|change| new_transition(rule, topic, change)));
+                    transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
                 }
             }
         }

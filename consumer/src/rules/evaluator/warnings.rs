@@ -52,8 +52,7 @@ struct RuleMatches<'a> {
 
 impl Rule {
     /// Returns an explanation if the rule matches only topics to which rules never apply.
-    #[must_use]
-    pub fn pattern_error(&self) -> Option<String> {
+    pub(crate) fn pattern_error(&self) -> Option<String> {
         let covers = |text: &&str| Pattern::new(text).is_ok_and(|it| it.covers(&self.pattern));
         let excluded = EXCLUDED.into_iter().find(covers)?;
         Some(format!(
@@ -67,19 +66,11 @@ impl Rule {
     pub fn has_built_in_pattern(&self) -> bool {
         BUILT_IN.iter().any(|built_in| built_in.pattern == self.pattern)
     }
-
-    fn field(&self) -> Option<&str> {
-        match &self.condition {
-            Condition::Value(measured) => Some(&measured.field),
-            Condition::Absent { .. } => None,
-        }
-    }
 }
 
 impl RuleEvaluator {
     /// Returns the warnings about the rules in effect, errors first.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<RuleWarning> {
+    pub(crate) fn warnings(&self) -> Vec<RuleWarning> {
         let unmatched = |rule| RuleMatches { rule, count: 0, skipped: Vec::new() };
         let mut by_name: BTreeMap<_, _> =
             self.rules.iter().map(|rule| (rule.name.as_str(), unmatched(&**rule))).collect();
@@ -114,18 +105,22 @@ impl RuleMatches<'_> {
                 (text, false)
             })
         } else {
-            let (Condition::Value(measured), Some(topic)) = (condition, skipped.first()) else {
+            let (Condition::Value(value_condition), Some(topic)) = (condition, skipped.first())
+            else {
                 return None;
             };
             if BUILT_IN.iter().any(|it| it.pattern == *pattern && it.field() == rule.field()) {
                 return None;
             }
-            let kind =
-                if matches!(measured.fire, Predicate::Number(_)) { "number" } else { "text" };
+            let kind = if matches!(value_condition.fire, Predicate::Number(_)) {
+                "number"
+            } else {
+                "text"
+            };
             let text = format!(
                 "rule {name} cannot evaluate {} of {count} topics: {topic} has no {kind} in the field \"{}\". Correct the rule's 'field' or 'match'",
                 skipped.len(),
-                measured.field
+                value_condition.field
             );
             (text, skipped.len() == *count)
         };

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_label_rule_applies_only_to_its_container_while_it_exists() {
-    let mut harness = Harness::new(GENERAL);
+    let mut harness = TestEngine::new(GENERAL);
     let labels = r#","aklight.alert.memory":"> 50 clear < 40","aklight.alert.notify":"email""#;
     harness.payload("info/docker/p/web", &info(labels));
     harness.sample(WEB, 60.0);
@@ -24,8 +24,7 @@ fn a_label_rule_applies_only_to_its_container_while_it_exists() {
     );
     harness.remove_web();
     harness.engine.commit(NOW_MS);
-    let file =
-        std::fs::read_to_string(harness.setup.dir.path().join("c1.offsets")).expect("a file");
+    let file = state_file(harness.setup.dir.path());
     let listed: Vec<_> = file.lines().filter(|line| line.starts_with("topic|")).collect();
     assert_eq!(listed, ["topic|metrics/docker/p/db/memory|0|2"]);
     let requests = harness.expect_requests(1);
@@ -48,7 +47,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
     let last = ("info/docker/p/web", last);
     let first = ("info/docker/p/shop", info(r#","formerly":"web""#));
     for infos in [[&last, &first], [&first, &last]] {
-        let mut harness = Harness::new(GENERAL);
+        let mut harness = TestEngine::new(GENERAL);
         harness.payload("info/docker/p/web", &info(""));
         harness.feed(WEB, 99.0);
         assert_eq!(harness.deliver(NOW_MS), 2);
@@ -71,7 +70,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
         let renamed = last(SHOP).expect("its new topic");
         assert_eq!((&renamed["state"], &renamed["told"]), (&"firing".into(), &true.into()));
         assert_eq!(renamed["acknowledged_by"], "anna");
-        assert_eq!(harness.printed().lines().count(), 1, "{}", harness.printed());
+        harness.assert_line_count(1);
         // When the renamed container's alert ends, users are notified as for any other alert.
         harness.feed(SHOP, 5.0);
         assert_eq!(harness.deliver(NOW_MS), 2);
@@ -83,7 +82,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
 #[test]
 fn severity_and_channel_labels_apply_to_general_rules() {
     let rules = GENERAL.replace("critical", "info");
-    let mut harness = Harness::new(&rules);
+    let mut harness = TestEngine::new(&rules);
     let labels = r#","aklight.alert.severity":"critical","aklight.alert.notify":"email""#;
     // The test covers both orders: the labels of `web` arrive before its first sample, and those of `db` after it. The
     // container `other` has no labels, so it must keep the settings of the rule.
@@ -119,7 +118,7 @@ fn severity_and_channel_labels_apply_to_general_rules() {
 
 #[test]
 fn an_off_label_disables_the_general_rule_and_an_invalid_one_does_not() {
-    let mut harness = Harness::new(GENERAL);
+    let mut harness = TestEngine::new(GENERAL);
     harness.payload("info/docker/p/web", &info(r#","aklight.alert.memory":"off""#));
     harness.payload("info/docker/p/db", &info(r#","aklight.alert.memory":"90""#));
     harness.sample(WEB, 99.0);
@@ -136,7 +135,7 @@ fn an_off_label_disables_the_general_rule_and_an_invalid_one_does_not() {
 #[test]
 fn an_oom_kill_fires_with_restarts_and_recent_usage() {
     let rules = &rule("container-failed", "+/+/state", "field = 'failed'\nfire = '== 1'");
-    let mut harness = Harness::new(rules);
+    let mut harness = TestEngine::new(rules);
     let die = r#"{"ts":1795229527000,"value":1,"unit":"event","event":"die","image":"x","restarts":2,
         "exit_code":137,"oom_killed":1,"failed":1,"last_cpu":[1,50,99],"last_memory":[20,60,99.6],"last_ts":1795229526000}"#;
     harness.payload("events/docker/p/web", die);
@@ -155,7 +154,7 @@ fn an_oom_kill_fires_with_restarts_and_recent_usage() {
 #[test]
 fn an_absence_label_counts_from_the_last_sample() {
     let general = GENERAL.replace("/memory", "/state").replace("> 95", "== 5");
-    let mut harness = Harness::new(&general);
+    let mut harness = TestEngine::new(&general);
     harness.engine.set_receiving_since(Some(NOW_MS - 600_000));
     harness.sample("metrics/docker/p/web/state", 1.0);
     harness.payload("info/docker/p/web", &info(r#","aklight.alert.absent":"5s""#));
@@ -171,7 +170,7 @@ fn an_absence_label_counts_from_the_last_sample() {
 fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
     let rules =
         GENERAL.replace("/memory", "/state").replace("> 95\"", "== 1\"\nfield = \"failed\"");
-    let mut harness = Harness::new(&rules);
+    let mut harness = TestEngine::new(&rules);
     let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
     harness.payload("metrics/docker/p/web/state", state);
     harness.act("acknowledge", "+", "#", 0);
@@ -189,7 +188,7 @@ fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
 /// reported, because it is unknown whether the value is still so high.
 #[test]
 fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
-    let mut harness = Harness::new(STALENESS_RULES).connected();
+    let mut harness = TestEngine::new(STALENESS_RULES).connected();
     harness.sample(CPU, 95.0);
     harness.sample("metrics/docker/web/db/memory", 95.0);
     harness.feed("metrics/docker/other/cpu", 95.0);
@@ -219,11 +218,11 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
 /// the container and the alert about the file system end.
 #[test]
 fn alerts_of_stale_containers_and_file_systems_resolve() {
-    let mut harness = Harness::new(&rule("full", "#", "fire = '> 80'"));
+    let mut harness = TestEngine::new(&rule("full", "#", "fire = '> 80'"));
     let parts = ["metrics/docker/web/db/memory", "metrics/docker/web/disk/fs/%2Fdata"];
     let others = ["metrics/docker/web/memory", "metrics/docker/web/db-2/memory"];
     let reporting = ["metrics/docker/web/db/state", "metrics/docker/web/disk"];
-    let send = |harness: &mut Harness, topics: [&str; 2], second: u64, value: f64| {
+    let send = |harness: &mut TestEngine, topics: [&str; 2], second: u64, value: f64| {
         for topic in topics {
             harness.sample_at(topic, NOW_MS + second * 1000, value);
         }
@@ -253,8 +252,8 @@ fn alerts_of_stale_containers_and_file_systems_resolve() {
 #[test]
 fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
     const RULES: &str = "[[rule]]\nname = 'high'\nmatch = 'metrics/#'\nfire = '> 80'";
-    let mut harness = Harness::new(RULES).connected();
-    // Users's own numbers may be rare, so the alert of the second topic must stay.
+    let mut harness = TestEngine::new(RULES).connected();
+    // Users' own numbers may be rare, so the alert of the second topic must stay.
     harness.sample("metrics/series/shop/web1/orders/0", 95.0);
     harness.feed("metrics/shop/orders", 95.0);
     assert_eq!(harness.deliver(NOW_MS), 4);
@@ -271,7 +270,7 @@ fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
 
 #[test]
 fn a_removed_host_has_no_alerts_until_it_reports_again() {
-    let mut harness = Harness::new(STALENESS_RULES).connected();
+    let mut harness = TestEngine::new(STALENESS_RULES).connected();
     for topic in [CPU, "metrics/docker/web/db/memory", "metrics/docker/web2/cpu"] {
         harness.sample(topic, 95.0);
     }
@@ -304,7 +303,7 @@ fn a_removed_host_has_no_alerts_until_it_reports_again() {
 #[test]
 fn a_container_that_is_renamed_while_no_consumer_runs_keeps_its_alert() {
     const SHOP: &str = "metrics/docker/p/shop/memory";
-    let mut harness = Harness::new(GENERAL);
+    let mut harness = TestEngine::new(GENERAL);
     harness.payload("info/docker/p/web", &info(""));
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 2);
@@ -320,7 +319,7 @@ fn a_container_that_is_renamed_while_no_consumer_runs_keeps_its_alert() {
 /// after this record, because they are in other partitions. The consumer must ignore these samples.
 #[test]
 fn earlier_samples_of_a_removed_host_are_ignored() {
-    let mut harness = Harness::new(GENERAL);
+    let mut harness = TestEngine::new(GENERAL);
     harness.engine.set_backlog(&[(PartitionId(0), Offset(2))]);
     harness.payload("info/docker/p", r#"{"ts":1,"value":0}"#);
     harness.feed(WEB, 99.0);

@@ -7,7 +7,7 @@ use super::*;
 /// samples from them.
 #[test]
 fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
-    let mut harness = Harness::new(ABSENT);
+    let mut harness = TestEngine::new(ABSENT);
     let absent = ",\"aklight.alert.absent\":\"10s\"";
     let removal = info(absent).replace("\"value\":1", "\"value\":0");
     let firing_record = |topic: &str| {
@@ -45,8 +45,8 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
 
 /// Lets a second consumer take over from `first`, and gives it a sample above the rule's limit at the time `later`.
 /// Returns whether the second consumer then sends a message. Assumes that all messages of `first` were delivered.
-fn notifies_after_takeover(first: &mut Harness, rules: &str, later: u64) -> bool {
-    let mut second = Harness::new(rules);
+fn notifies_after_takeover(first: &mut TestEngine, rules: &str, later: u64) -> bool {
+    let mut second = TestEngine::new(rules);
     second.engine.take_over(&first.take_records(), NOW_MS);
     second.feed_at(CPU, later, 91.0);
     !second.take_requests().is_empty()
@@ -58,7 +58,7 @@ fn a_successor_sends_only_suppressed_notifications() {
     // The quiet hours are chosen to include `NOW_MS` (02:52:07 UTC), the time of the first sample, and to end before
     // `later`.
     let quiet = format!("[quiet]\nfrom = \"02:00\"\nto = \"02:53\"\nzone = \"UTC\"\n{RULES}");
-    let mut harness = Harness::new(&quiet);
+    let mut harness = TestEngine::new(&quiet);
     harness.feed(CPU, 90.0);
     harness.assert_sent(0, "suppressed in quiet hours");
     assert!(
@@ -69,7 +69,7 @@ fn a_successor_sends_only_suppressed_notifications() {
     assert_eq!(harness.deliver(later), 2, "sent after the quiet hours");
     assert!(!notifies_after_takeover(&mut harness, &quiet, later), "sent only once");
 
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
     let until = NOW_MS + 50_000;
     harness.act("mute", "+", "#", until);
@@ -82,7 +82,7 @@ fn a_successor_sends_only_suppressed_notifications() {
 /// takes over. It sends every message that the broker's records do not show as sent.
 #[test]
 fn a_successor_resends_unconfirmed_notifications() {
-    let mut first = Harness::grouping(RULES, 5_000);
+    let mut first = TestEngine::grouping(RULES, 5_000);
     first.sample(CPU, 90.0);
     first.sample("metrics/docker/db/cpu", 90.0);
     first.engine.commit(NOW_MS + 5_000);
@@ -95,7 +95,7 @@ fn a_successor_resends_unconfirmed_notifications() {
     let predecessor = first.take_records();
     assert_eq!(predecessor.alerts.len(), 2);
 
-    let mut second = Harness::grouping(RULES, 5_000);
+    let mut second = TestEngine::grouping(RULES, 5_000);
     second.take_over(&predecessor, NOW_MS + 30_000);
     let requests = second.take_requests();
     let notified: Vec<_> = requests
@@ -135,7 +135,7 @@ fn a_successor_resends_unconfirmed_notifications() {
     let mut all = second.take_records();
     all.alerts.extend(predecessor.alerts);
     all.deliveries.extend(predecessor.deliveries);
-    let mut third = Harness::grouping(RULES, 5_000);
+    let mut third = TestEngine::grouping(RULES, 5_000);
     third.take_over(&all, NOW_MS + 60_000);
     assert_eq!(third.take_requests().len(), 0);
 }
@@ -146,11 +146,11 @@ fn a_successor_resends_unconfirmed_notifications() {
 fn a_successor_resolves_without_the_value_of_the_next_alert() {
     let rules = RULES.replace("fire = \"> 80\"", "fire = \"> 80\"\nfor = \"10s\"");
     assert_ne!(rules, RULES);
-    let mut first = Harness::new(&rules);
+    let mut first = TestEngine::new(&rules);
     for (at, value) in [(0, 90.0), (10_000, 91.0), (11_000, 10.0), (12_000, 93.0)] {
         first.feed_at(CPU, NOW_MS + at, value);
     }
-    let mut second = Harness::new(&rules);
+    let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
     let notified = second.take_alerts(|alert| describe(&alert));
     assert_eq!(notified.first().map(String::as_str), Some("web: the previous alert is over"));
@@ -163,7 +163,7 @@ fn a_successor_resolves_without_the_value_of_the_next_alert() {
 /// started again, and must send nothing.
 #[test]
 fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
-    let mut first = Harness::new(BY_MAIL);
+    let mut first = TestEngine::new(BY_MAIL);
     first.sample(CPU, 90.0);
     first.feed("metrics/docker/db/cpu", 90.0);
     assert_eq!(first.take_requests().len(), 2);
@@ -173,7 +173,7 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
     predecessor.alerts.pop();
     predecessor.deliveries.pop();
     let stopped = first.stop();
-    let mut second = Harness::new(BY_MAIL);
+    let mut second = TestEngine::new(BY_MAIL);
     second.engine.take_over(&predecessor, NOW_MS + 30_000);
     second.sample_at(CPU, NOW_MS + 30_000, 10.0);
     for _ in 0..2 {
@@ -213,12 +213,12 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
 /// takes over receives these samples again, but does not repeat the messages that they caused.
 #[test]
 fn samples_redelivered_after_a_takeover_do_not_notify_again() {
-    let mut first = Harness::new(RULES);
+    let mut first = TestEngine::new(RULES);
     for value in [90.0, 50.0] {
         first.feed(CPU, value);
         assert_eq!(first.deliver(NOW_MS), 2);
     }
-    let mut second = Harness::new(RULES);
+    let mut second = TestEngine::new(RULES);
     second.engine.take_over(&first.take_records(), NOW_MS);
     for value in [90.0, 50.0] {
         second.sample(CPU, value);
@@ -232,12 +232,12 @@ fn samples_redelivered_after_a_takeover_do_not_notify_again() {
 #[test]
 fn a_successor_sends_a_pending_fallback_notification() {
     let rules = RULES.replace("notify", "fallback = [\"email\"]\nnotify");
-    let mut first = Harness::new(&rules);
+    let mut first = TestEngine::new(&rules);
     first.feed("metrics/docker/web/memory", 90.0);
     let id = first.take_ids()[0];
     first.fail(id, "code 63016");
     first.engine.commit(NOW_MS);
-    let mut second = Harness::new(&rules);
+    let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
     let requests = second.expect_requests(1);
     assert_eq!(requests[0].notification.destination, anna());
@@ -248,7 +248,7 @@ fn a_successor_sends_a_pending_fallback_notification() {
 #[test]
 fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
     let rules = RULES.replace("notify", "fallback = [\"email\"]\nnotify");
-    let mut first = Harness::new(&rules);
+    let mut first = TestEngine::new(&rules);
     first.feed("metrics/docker/web/memory", 90.0);
     let late = first.take_ids()[0];
     first.delay(late, "429", NOW_MS);
@@ -256,7 +256,7 @@ fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
     let by_mail = first.take_ids()[0];
     first.confirm(by_mail, NOW_MS + 1);
     first.engine.commit(NOW_MS + 1);
-    let mut second = Harness::new(&rules);
+    let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
     let requests = second.expect_requests(1);
     assert_eq!(requests[0].notification.destination.channel(), Channel::WhatsApp);
@@ -267,7 +267,7 @@ fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
 
 #[test]
 fn a_successor_sends_the_resolution_to_the_fallback_channel() {
-    let mut first = Harness::new(BY_MAIL);
+    let mut first = TestEngine::new(BY_MAIL);
     first.feed(CPU, 90.0);
     let mail = first.take_ids()[0];
     first.delay(mail, "refused", NOW_MS);
@@ -289,7 +289,7 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
         }
         let deliveries = stored.deliveries.clone();
         let predecessor = PredecessorState { alerts, deliveries, ..PredecessorState::default() };
-        let mut second = Harness::new(BY_MAIL);
+        let mut second = TestEngine::new(BY_MAIL);
         second.take_over(&predecessor, NOW_MS + 30_000);
         assert_eq!(second.take_whatsapp_kinds(), []);
         second.feed_at(CPU, NOW_MS + 40_000, 10.0);
@@ -303,10 +303,10 @@ fn a_successor_continues_pending_durations_by_the_source_clock() {
     for slow_ms in [-600_000, 0, 600_000] {
         let source = |now_ms: u64| now_ms.saturating_add_signed(slow_ms);
         let sample = |now_ms| format!(r#"{{"ts":{},"value":95}}"#, source(now_ms));
-        let mut first = Harness::new(&rules);
+        let mut first = TestEngine::new(&rules);
         first.payload(CPU, &sample(NOW_MS));
         first.engine.commit(NOW_MS);
-        let mut second = Harness::new(&rules);
+        let mut second = TestEngine::new(&rules);
         second.engine.take_over(&first.take_records(), NOW_MS);
         for after_ms in [30_000, 59_000, 60_000] {
             let now_ms = NOW_MS + after_ms;
@@ -336,7 +336,7 @@ fn a_successor_applies_mutes_to_a_renamed_container() {
         actions: vec![message("actions/alerts", &mute)],
         ..PredecessorState::default()
     };
-    let mut harness = Harness::new(GENERAL);
+    let mut harness = TestEngine::new(GENERAL);
     harness.engine.take_over(&predecessor, NOW_MS);
     harness.feed("metrics/docker/p/shop/memory", 99.0);
     assert!(harness.take_requests().is_empty());

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn an_undeliverable_notification_is_dead_lettered_and_falls_back() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     harness.feed("metrics/docker/web/memory", 90.0);
     assert_eq!(harness.printed(), "", "this rule notifies WhatsApp only");
     let id = harness.take_ids()[0];
@@ -26,7 +26,7 @@ fn a_channel_that_fails_falls_back_to_the_next_that_is_set_up() {
         "+/cpu",
         "fire = '> 80'\nnotify = ['whatsapp']\nfallback = ['webhook', 'email']",
     );
-    let mut harness = Harness::new(rules);
+    let mut harness = TestEngine::new(rules);
     harness.feed(CPU, 90.0);
     let id = harness.take_ids()[0];
     harness.fail(id, "code 63016");
@@ -49,7 +49,7 @@ fn a_channel_that_fails_falls_back_to_the_next_that_is_set_up() {
 /// delivers its messages or gives them up.
 #[test]
 fn a_delayed_channel_falls_back_once_and_is_retried() {
-    let mut harness = Harness::with_two_recipients(BY_MAIL);
+    let mut harness = TestEngine::with_two_recipients(BY_MAIL);
     harness.feed(CPU, 90.0);
     let mail_ids = harness.take_ids();
     assert_eq!(mail_ids.len(), 2);
@@ -88,7 +88,7 @@ fn without_repeats(mut all: Vec<String>) -> Vec<String> {
 /// fall back to WhatsApp. WhatsApp must then report the end only once, even if the e-mail about the end is delayed too.
 #[test]
 fn a_fallback_channel_also_gets_the_resolution() {
-    let mut harness = Harness::new(BY_MAIL);
+    let mut harness = TestEngine::new(BY_MAIL);
     harness.feed(CPU, 90.0);
     let mail = harness.take_ids()[0];
     harness.delay(mail, "refused", NOW_MS);
@@ -102,12 +102,8 @@ fn a_fallback_channel_also_gets_the_resolution() {
     let mut harness = harness.restart();
     harness.feed(CPU, 10.0);
     let requests = harness.take_requests();
-    let notified: Vec<_> = requests
-        .iter()
-        .map(|request| {
-            (request.notification.destination.channel(), request.notification.alert.kind)
-        })
-        .collect();
+    let sent = requests.iter().map(|request| &request.notification);
+    let notified: Vec<_> = sent.map(|it| (it.destination.channel(), it.alert.kind)).collect();
     assert_eq!(
         notified,
         [(Channel::Email, ChangeKind::Resolved), (Channel::WhatsApp, ChangeKind::Resolved)]
@@ -120,19 +116,15 @@ fn a_fallback_channel_also_gets_the_resolution() {
     // WhatsApp is not used.
     harness.feed(CPU, 90.0);
     harness.feed(CPU, 10.0);
-    assert!(
-        harness
-            .take_requests()
-            .iter()
-            .all(|it| it.notification.destination.channel() == Channel::Email)
-    );
+    let requests = harness.take_requests();
+    assert!(requests.iter().all(|it| it.notification.destination.channel() == Channel::Email));
 }
 
 /// An alert ends before the e-mail about it is known to be delayed, so the fallback channel reports
 /// nothing.
 #[test]
 fn an_already_resolved_alert_does_not_fall_back() {
-    let mut harness = Harness::new(BY_MAIL);
+    let mut harness = TestEngine::new(BY_MAIL);
     harness.feed(CPU, 90.0);
     harness.feed(CPU, 10.0);
     let mail_ids = harness.take_ids();
@@ -149,7 +141,7 @@ fn an_already_resolved_alert_does_not_fall_back() {
 /// time. The fallback channel must report this end.
 #[test]
 fn a_fallback_channel_gets_the_resolution_after_a_mute() {
-    let mut harness = Harness::new(BY_MAIL);
+    let mut harness = TestEngine::new(BY_MAIL);
     harness.feed(CPU, 90.0);
     let id = harness.take_ids()[0];
     harness.delay(id, "refused", NOW_MS);
@@ -178,7 +170,7 @@ fn a_fallback_channel_gets_the_resolution_after_a_mute() {
 #[test]
 fn a_delayed_alert_without_a_fallback_is_printed() {
     let rules = BY_MAIL.replace("fallback", "# fallback");
-    let mut harness = Harness::with_two_recipients(&rules);
+    let mut harness = TestEngine::with_two_recipients(&rules);
     harness.feed(CPU, 90.0);
     for id in harness.take_ids() {
         harness.delay(id, "refused", NOW_MS);
@@ -194,7 +186,7 @@ fn a_delayed_alert_without_a_fallback_is_printed() {
 #[test]
 fn a_fallback_notifies_no_channel_twice() {
     let by_all = BY_MAIL.replace("notify = [\"email\"]", "");
-    let mut harness = Harness::new(&by_all);
+    let mut harness = TestEngine::new(&by_all);
     harness.feed(CPU, 90.0);
     let ids = harness.take_ids();
     let (whatsapp, mail) = (ids[0], ids[1]);
@@ -206,7 +198,7 @@ fn a_fallback_notifies_no_channel_twice() {
     // In the second case, both channels of a rule fail, and no other channel is left as a fallback. The console must
     // show the alert only once.
     let both = BY_MAIL.replace("[\"email\"]", "[\"email\", \"whatsapp\"]");
-    let mut harness = Harness::new(&both);
+    let mut harness = TestEngine::new(&both);
     harness.feed(CPU, 90.0);
     for id in harness.take_ids() {
         harness.fail(id, "refused");
@@ -219,7 +211,8 @@ fn a_fallback_notifies_no_channel_twice() {
 
 #[test]
 fn a_full_channel_queue_does_not_block_other_channels() {
-    let mut harness = Setup { is_persistent: false, ..Setup::new(BY_MAIL) }.start(NOW_MS);
+    let mut harness =
+        EngineSetup { is_persistent: false, ..EngineSetup::new(BY_MAIL) }.start(NOW_MS);
     // Fill the queue of the e-mail channel to its limit, with one message for each alert. The full queue must not block
     // the message that the fallback channel, WhatsApp, sends below.
     for n in 0..256 {

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::dead_letter::DeadLetterFile;
-use aklight_consumer::alerts::store::StateFile;
-use aklight_consumer::alerts::{Alert, AlertEvent, ConsumerState, Destination, describe};
+use aklight_consumer::alerts::{
+    Alert, AlertEvent, ConsumerState, DeadLetterFile, Destination, StateFile, describe,
+};
 use aklight_consumer::engine::failover::PredecessorState;
 use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
 use aklight_consumer::notify::console::{Console, OutputFormat};
@@ -33,7 +33,7 @@ impl Write for SharedBuffer {
 }
 
 /// The settings and the directory of a consumer, which remain when it is stopped.
-pub struct Setup {
+pub struct EngineSetup {
     pub dir: TempDir,
     pub is_persistent: bool,
     pub rules: String,
@@ -44,7 +44,7 @@ pub struct Setup {
     pub next_offset: u64,
 }
 
-impl Setup {
+impl EngineSetup {
     pub fn new(rules: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let (rules, recipients) = (rules.to_owned(), vec![anna()]);
@@ -59,14 +59,14 @@ impl Setup {
         self
     }
 
-    pub fn start(self, now_ms: u64) -> Harness {
+    pub fn start(self, now_ms: u64) -> TestEngine {
         let mut harness = self.standby(now_ms);
         harness.engine.activate(now_ms);
         harness
     }
 
     /// Creates a rule engine that must not send messages yet, because another consumer with the same id may be active.
-    pub fn standby(self, now_ms: u64) -> Harness {
+    pub fn standby(self, now_ms: u64) -> TestEngine {
         let (store, state) = StateFile::open(self.dir.path(), "c1", now_ms).expect("opened");
         let rules = parse_rules(&self.rules);
         let out = SharedBuffer::default();
@@ -92,31 +92,31 @@ impl Setup {
             notifiers: notifiers.into(),
             alert_events: alert_events_tx,
         };
-        Harness { engine: Engine::new(parts, now_ms), setup: self, out, requests, alert_events }
+        TestEngine { engine: Engine::new(parts, now_ms), setup: self, out, requests, alert_events }
     }
 }
 
 /// A rule engine for tests. Its console output, its notifications and its records for the broker are captured. Methods
 /// that take no time act at `NOW_MS`.
-pub struct Harness {
+pub struct TestEngine {
     pub engine: Engine,
-    pub setup: Setup,
+    pub setup: EngineSetup,
     out: SharedBuffer,
     requests: mpsc::Receiver<SendRequest>,
     pub alert_events: mpsc::Receiver<AlertEvent>,
 }
 
-impl Harness {
+impl TestEngine {
     pub fn new(rules: &str) -> Self {
-        Setup::new(rules).start(NOW_MS)
+        EngineSetup::new(rules).start(NOW_MS)
     }
 
     pub fn grouping(rules: &str, group_wait_ms: u64) -> Self {
-        Setup { group_wait_ms, ..Setup::new(rules) }.start(NOW_MS)
+        EngineSetup { group_wait_ms, ..EngineSetup::new(rules) }.start(NOW_MS)
     }
 
     pub fn with_two_recipients(rules: &str) -> Self {
-        Setup { recipients: vec![anna(), ben()], ..Setup::new(rules) }.start(NOW_MS)
+        EngineSetup { recipients: vec![anna(), ben()], ..EngineSetup::new(rules) }.start(NOW_MS)
     }
 
     pub fn connected(mut self) -> Self {
@@ -125,7 +125,7 @@ impl Harness {
     }
 
     /// Ends the consumer without a final commit, as `kill -9` does.
-    pub fn stop(self) -> Setup {
+    pub fn stop(self) -> EngineSetup {
         self.setup
     }
 
@@ -198,6 +198,11 @@ impl Harness {
 
     pub fn count_printed(&self, text: &str) -> usize {
         self.printed().matches(text).count()
+    }
+
+    #[track_caller]
+    pub fn assert_line_count(&self, count: usize) {
+        assert_eq!(self.printed().lines().count(), count, "{}", self.printed());
     }
 
     #[track_caller]

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn an_acknowledged_alert_sends_no_reminders() {
-    let mut harness = Harness::new(RULES).connected();
+    let mut harness = TestEngine::new(RULES).connected();
     harness.feed(CPU, 90.0);
     harness.take_requests();
     let ack = r#"{"ts":1,"action":"acknowledge","rule":"hot","match":"metrics/docker/web/#","by":"anna"}"#;
@@ -29,7 +29,7 @@ fn an_acknowledged_alert_sends_no_reminders() {
 
 #[test]
 fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
     let mute = format!(
         r#"{{"ts":{NOW_MS},"action":"mute","rule":"+","match":"metrics/docker/#","by":"anna","until":{until}}}"#
@@ -51,7 +51,7 @@ fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
 
 #[test]
 fn a_resolution_without_further_samples_is_sent_after_the_mute() {
-    let mut harness = Harness::new(GENERAL);
+    let mut harness = TestEngine::new(GENERAL);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.take_requests().len(), 2);
     let until = NOW_MS + 60_000;
@@ -69,7 +69,7 @@ fn a_resolution_without_further_samples_is_sent_after_the_mute() {
 /// are then sent without waiting for the rest of the hour.
 #[test]
 fn an_unmute_releases_a_deferred_resolution_and_reminder() {
-    let mut harness = Harness::new(&format!("{RULES}{GENERAL}")).connected();
+    let mut harness = TestEngine::new(&format!("{RULES}{GENERAL}")).connected();
     harness.sample(CPU, 90.0);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 4);
@@ -105,7 +105,7 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
 
 #[test]
 fn an_unmute_removes_the_mute() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
     harness.act("mute", "hot", "#", until);
     harness.act("unmute", "hot", "#", 0);
@@ -118,27 +118,13 @@ fn an_unmute_removes_the_mute() {
 fn quiet_hours_defer_and_group_all_but_exempt_severities() {
     // `NOW_MS` is 02:52:07 UTC. The quiet hours are chosen so that the first samples fall within them, and the samples
     // a minute later do not.
-    let rules = r#"
-[quiet]
-from = "02:00"
-to = "02:53"
-zone = "UTC"
-except = ["critical"]
-
-[[rule]]
-name = "bad"
-match = "metrics/docker/+/cpu"
-fire = "> 80"
-notify = ["whatsapp"]
-
-[[rule]]
-name = "worst"
-match = "metrics/docker/+/memory"
-fire = "> 80"
-severity = "critical"
-notify = ["whatsapp"]
-"#;
-    let mut harness = Harness::grouping(rules, 5_000);
+    let rules = &[
+        "[quiet]\nfrom = '02:00'\nto = '02:53'\nzone = 'UTC'\nexcept = ['critical']\n".to_owned(),
+        rule("bad", "+/cpu", "fire = '> 80'\nnotify = ['whatsapp']"),
+        rule("worst", "+/memory", "fire = '> 80'\nseverity = 'critical'\nnotify = ['whatsapp']"),
+    ]
+    .concat();
+    let mut harness = TestEngine::grouping(rules, 5_000);
     harness.sample("metrics/docker/a/cpu", 90.0);
     harness.sample("metrics/docker/b/cpu", 90.0);
     harness.feed("metrics/docker/a/memory", 90.0);
@@ -157,27 +143,22 @@ notify = ["whatsapp"]
 /// requested it is waiting.
 #[test]
 fn a_test_notification_uses_every_channel_at_once_despite_mutes() {
-    let mut harness = Harness::grouping(GENERAL, 5_000);
+    let mut harness = TestEngine::grouping(GENERAL, 5_000);
     let until = NOW_MS + 60_000;
     harness.act("mute", "+", "#", until);
     harness.act("test", "+", "#", 0);
     harness.engine.commit(NOW_MS);
     let requests = harness.take_requests();
     assert_eq!(requests.len(), 2, "by WhatsApp and e-mail");
-    assert!(
-        requests.iter().all(|request| request
-            .notification
-            .alert
-            .custom_text
-            .contains("requested by anna"))
-    );
+    let mut texts = requests.iter().map(|request| &request.notification.alert.custom_text);
+    assert!(texts.all(|text| text.contains("requested by anna")));
     harness.assert_printed("requested by anna");
     assert_eq!(harness.take_events("deliveries/").len(), 2);
 }
 
 #[test]
 fn an_alert_acknowledged_during_a_mute_is_not_sent_afterwards() {
-    let mut harness = Harness::new(RULES);
+    let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
     for action in ["mute", "acknowledge"] {
         harness.act(action, "+", "#", until);
@@ -190,7 +171,7 @@ fn an_alert_acknowledged_during_a_mute_is_not_sent_afterwards() {
 
 #[test]
 fn an_acknowledged_absence_is_recorded_with_its_current_duration() {
-    let mut harness = Harness::new(ABSENT).connected();
+    let mut harness = TestEngine::new(ABSENT).connected();
     harness.sample(CPU, 37.5);
     harness.engine.on_tick(NOW_MS + 30_000);
     let ack = r##"{"action":"acknowledge","rule":"+","match":"#","by":"anna"}"##;
@@ -214,7 +195,7 @@ fn a_pending_notification_is_withdrawn_when_suppressed() {
         ("at night", None, &night, vec![ChangeKind::Fired]),
         ("without a rule", None, "", vec![]),
     ] {
-        let mut harness = Harness::grouping(BY_MAIL, 5_000).connected();
+        let mut harness = TestEngine::grouping(BY_MAIL, 5_000).connected();
         harness.feed(CPU, 90.0);
         if let Some(action) = action {
             harness.act(action, "+", "#", NOW_MS + 60_000);
@@ -240,7 +221,7 @@ fn a_pending_notification_is_withdrawn_when_suppressed() {
 /// notified of it when the mute ends.
 #[test]
 fn a_suppressed_resolution_is_sent_after_the_container_is_removed() {
-    let mut harness = Harness::new(GENERAL);
+    let mut harness = TestEngine::new(GENERAL);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 2);
     let until = NOW_MS + 60_000;

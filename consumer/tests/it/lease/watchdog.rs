@@ -27,23 +27,24 @@ const LONGER: (&str, &str) = ("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
 
 /// The requests that the webhook and the heartbeat URL have received.
 #[derive(Default)]
-struct Received {
+struct ReceivedRequests {
     notifications: Vec<Value>,
     heartbeats: usize,
     webhook_is_down: bool,
 }
 
 /// A broker, a webhook, a heartbeat URL and the directory of a consumer.
-struct Fixture {
+struct WatchdogFixture {
     broker: FakeBroker,
     server: MockServer,
-    received: Arc<Mutex<Received>>,
+    received: Arc<Mutex<ReceivedRequests>>,
     directory: TempDir,
 }
 
-impl Fixture {
+impl WatchdogFixture {
     async fn new() -> Self {
-        let (server, received) = (MockServer::start().await, Arc::<Mutex<Received>>::default());
+        let (server, received) =
+            (MockServer::start().await, Arc::<Mutex<ReceivedRequests>>::default());
         let shared = Arc::clone(&received);
         let respond = move |request: &Request| {
             let mut received = shared.lock().unwrap();
@@ -113,7 +114,7 @@ impl Fixture {
 
 /// The broker fails before the consumer starts.
 async fn fault_from_the_start(fault: Fault, cause: &str) {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     fixture.broker.set_fault(Some(fault));
     // An attempt to store the lease takes 8 s to fail.
     let env: &[_] = if fault == Fault::DiskFull { &[LONGER] } else { &[] };
@@ -129,7 +130,7 @@ async fn fault_from_the_start(fault: Fault, cause: &str) {
 
 /// The broker fails while the consumer evaluates rules, and all alerts are muted.
 async fn fault_while_muted(fault: Fault, cause: &str) {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     let _consumer = fixture.start();
     until("registered", || fixture.broker.lock().registrations > 0).await;
     let mute = serde_json::json!({
@@ -150,7 +151,7 @@ async fn fault_while_muted(fault: Fault, cause: &str) {
 
 /// The main loop blocks in a read of the rules file, which has become a pipe.
 async fn blocked_main_loop() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     let consumer = fixture.start_evaluating().await;
     let rules = fixture.path("rules.toml");
     std::fs::remove_file(&rules).unwrap();
@@ -163,7 +164,7 @@ async fn blocked_main_loop() {
 
 /// The lease is renewed, but the samples of the other partition are refused.
 async fn one_full_partition() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     let _consumer = fixture.start_evaluating().await;
     fixture.broker.set_fault(Some(Fault::OnePartitionFull));
     fixture.until_firing("partition 0 stores no records").await;
@@ -172,7 +173,7 @@ async fn one_full_partition() {
 }
 
 async fn state_that_cannot_be_written() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     std::fs::write(fixture.path("offsets"), "a file instead of the directory").unwrap();
     let _consumer = fixture.start();
     fixture.until_firing("cannot create the directory").await;
@@ -182,7 +183,7 @@ async fn state_that_cannot_be_written() {
 
 /// The settings of one channel are wrong. After they are corrected, the consumer is restarted.
 async fn wrong_settings_and_a_restart() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     let first = fixture.start_with("offsets", &[("TWILIO_ACCOUNT_SID", "AC1")]);
     fixture.until_firing("only partly set up").await;
     let saved = || std::fs::read_to_string(fixture.path("offsets/c1.offsets.watchdog"));
@@ -196,7 +197,7 @@ async fn wrong_settings_and_a_restart() {
 
 /// The webhook refuses requests until the incident is over.
 async fn unreachable_channel() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     fixture.received.lock().unwrap().webhook_is_down = true;
     fixture.broker.set_fault(Some(Fault::Down));
     let consumer = fixture.start();
@@ -209,7 +210,7 @@ async fn unreachable_channel() {
 
 /// No samples arrive. One consumer is active, one is its standby, and one keeps no state.
 async fn quiet_system() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     let active = fixture.start_with("offsets", &[LONGER]);
     until("registered", || fixture.broker.lock().registrations > 0).await;
     let standby = fixture.start_with("standby", &[LONGER, ("AKLIGHT_HEARTBEAT_URL", "")]);
@@ -224,7 +225,7 @@ async fn quiet_system() {
 
 /// A broker dies, and is later removed from the cluster.
 async fn dead_broker() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     fixture.broker.lock().peers = vec!["alive", "dead"];
     let _consumer = fixture.start_with("offsets", &[LONGER]);
     fixture.until_firing("broker 3 is dead").await;
@@ -234,7 +235,7 @@ async fn dead_broker() {
 }
 
 async fn lost_majority() {
-    let fixture = Fixture::new().await;
+    let fixture = WatchdogFixture::new().await;
     let _consumer = fixture.start_evaluating().await;
     let set = |is_lost: bool| {
         let mut log = fixture.broker.lock();

@@ -2,20 +2,40 @@
 
 pub mod certificate;
 pub mod mail;
+pub mod sender;
 pub mod twilio;
 
 use std::ops::Deref;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::{SystemTime, UNIX_EPOCH};
 
+use aklight_common::clock::SystemClock;
 pub use aklight_testkit::fake_broker::{FakeBroker, Fault};
 use aklight_testkit::process::RunningProcess;
 pub use aklight_testkit::{TIMEOUT, until};
+use tempfile::TempDir;
+
+pub const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
+pub const RESOLVED: &str = "--- RESOLVED ---";
 
 pub fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    u64::try_from(since.as_millis()).expect("soon enough")
+    SystemClock::shared().wall_ms()
+}
+
+pub fn broker_and_dir() -> (FakeBroker, TempDir) {
+    (FakeBroker::start_ordered(), tempfile::tempdir().expect("a directory"))
+}
+
+/// Writes a rules file into `dir`, and returns its path.
+pub fn write_rules(dir: &Path, rules: &str) -> String {
+    let path = dir.join("rules.toml");
+    std::fs::write(&path, rules).expect("written");
+    path.display().to_string()
+}
+
+/// Returns the content of the consumer's state file, which is empty if there is none.
+pub fn state_file(dir: &Path) -> String {
+    std::fs::read_to_string(dir.join("c1.offsets")).unwrap_or_default()
 }
 
 /// A running consumer, whose output is collected.
@@ -32,6 +52,19 @@ impl ConsumerProcess {
             .args(args)
             .stderr(Stdio::piped());
         Self(RunningProcess::start(command))
+    }
+
+    /// Starts a consumer, and waits until it has registered with the broker.
+    pub async fn register(
+        broker: &FakeBroker,
+        dir: &Path,
+        args: &[&str],
+        env: &[(&str, &str)],
+    ) -> Self {
+        let before = broker.lock().registrations;
+        let consumer = Self::start(broker, dir, args, env);
+        until("registered", || broker.lock().registrations > before).await;
+        consumer
     }
 
     pub fn count(&self, text: &str) -> usize {

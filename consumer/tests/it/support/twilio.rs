@@ -1,11 +1,14 @@
 //! A fake Twilio server.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
 use wiremock::matchers::{method, path, path_regex};
-use wiremock::{Mock, MockServer, Request, Respond, ResponseTemplate};
+use wiremock::{Mock, MockServer, Request, ResponseTemplate};
+
+pub const MESSAGES: &str = "/2010-04-01/Accounts/AC1/Messages.json";
 
 /// The texts of all messages that the fake Twilio server accepted.
 #[derive(Clone, Default)]
@@ -21,52 +24,44 @@ impl MessageBodies {
     }
 }
 
-struct CreateResponder(MessageBodies, Duration, Duration);
-
-impl Respond for CreateResponder {
-    fn respond(&self, request: &Request) -> ResponseTemplate {
-        let form = String::from_utf8_lossy(&request.body).into_owned();
-        let url = reqwest::Url::parse(&format!("http://x/?{form}")).expect("a form");
-        let body = url.query_pairs().find(|(key, _)| key == "Body").expect("a body").1.into_owned();
-        let mut bodies = self.0.0.lock().expect("a lock");
-        bodies.push(body);
-        let sid = format!("SM{}", bodies.len());
-        let delay = if bodies.len() == 1 { self.1 } else { self.2 };
-        ResponseTemplate::new(201)
-            .set_body_json(json!({"sid": sid, "status": "queued"}))
-            .set_delay(delay)
-    }
+/// Returns the variables that make a consumer use the server at `base_url`.
+pub fn twilio_env(base_url: &str) -> [(&'static str, &str); 5] {
+    [
+        ("TWILIO_ACCOUNT_SID", "AC1"),
+        ("TWILIO_AUTH_TOKEN", "geheim"),
+        ("TWILIO_FROM_NUMBER", "+14155238886"),
+        ("TWILIO_TO_NUMBER", "+34600000089"),
+        ("TWILIO_BASE_URL", base_url),
+    ]
 }
 
-struct ListResponder(MessageBodies);
-
-impl Respond for ListResponder {
-    fn respond(&self, _: &Request) -> ResponseTemplate {
-        let bodies = self.0.0.lock().expect("a lock").clone();
-        let messages: Vec<_> = bodies
-            .iter()
-            .map(|body| json!({"sid": "SM1", "status": "sent", "body": body}))
-            .collect();
-        ResponseTemplate::new(200).set_body_json(json!({ "messages": messages }))
-    }
+/// Returns the fields of the form in the body of a request.
+pub fn form(request: &Request) -> BTreeMap<String, String> {
+    let body = str::from_utf8(&request.body).expect("text");
+    let url = reqwest::Url::parse(&format!("http://x/?{body}")).expect("a form");
+    url.query_pairs().into_owned().collect()
 }
 
 pub async fn twilio(first_delay: Duration, other_delay: Duration) -> (MockServer, MessageBodies) {
     let (server, bodies) = (MockServer::start().await, MessageBodies::default());
-    let messages = "/2010-04-01/Accounts/AC1/Messages.json";
-    let create = CreateResponder(bodies.clone(), first_delay, other_delay);
-    Mock::given(method("POST")).and(path(messages)).respond_with(create).mount(&server).await;
-    Mock::given(method("GET"))
-        .and(path(messages))
-        .respond_with(ListResponder(bodies.clone()))
-        .mount(&server)
-        .await;
+    let (created, listed) = (bodies.clone(), bodies.clone());
+    let create = move |request: &Request| {
+        let mut bodies = created.0.lock().expect("a lock");
+        bodies.push(form(request).remove("Body").expect("a body"));
+        let message = json!({"sid": format!("SM{}", bodies.len()), "status": "queued"});
+        let delay = if bodies.len() == 1 { first_delay } else { other_delay };
+        ResponseTemplate::new(201).set_body_json(message).set_delay(delay)
+    };
+    let list = move |_: &Request| {
+        let message = |body: String| json!({"sid": "SM1", "status": "sent", "body": body});
+        let messages: Vec<_> = listed.all().into_iter().map(message).collect();
+        ResponseTemplate::new(200).set_body_json(json!({ "messages": messages }))
+    };
+    Mock::given(method("POST")).and(path(MESSAGES)).respond_with(create).mount(&server).await;
+    Mock::given(method("GET")).and(path(MESSAGES)).respond_with(list).mount(&server).await;
     let delivered =
         ResponseTemplate::new(200).set_body_json(json!({"sid": "SM1", "status": "delivered"}));
-    Mock::given(method("GET"))
-        .and(path_regex("Messages/SM"))
-        .respond_with(delivered)
-        .mount(&server)
-        .await;
+    let status = Mock::given(method("GET")).and(path_regex("Messages/SM"));
+    status.respond_with(delivered).mount(&server).await;
     (server, bodies)
 }

@@ -16,7 +16,7 @@ use aklight_common::text::shorten;
 use crate::alerts::Alert;
 use crate::notify::fields::FAILED;
 use crate::notify::sparkline::sparkline;
-use crate::rules::{ChangeKind, Container, Subject};
+use crate::rules::{ChangeKind, Container, TopicSubject};
 use crate::sample::Sample;
 
 /// The maximum number of containers about which details are kept. Each takes a kilobyte of memory.
@@ -88,17 +88,16 @@ struct ContainerDetails {
 
 impl AlertContext {
     /// Keeps a sample of a container, to be added to later alerts.
-    pub fn record_sample(&mut self, container: Container, metric: &str, record_sample: &Sample) {
+    pub fn record_sample(&mut self, container: Container, metric: &str, sample: &Sample) {
         if metric == "state" {
             if let Some(history) = self.history_mut(container) {
-                history.failed = (record_sample.flag("failed") == Some(true)).then(|| ExitEvent {
-                    exit_code: record_sample.number("exit_code"),
-                    oom_killed: record_sample.flag("oom_killed") == Some(true),
+                history.failed = (sample.flag("failed") == Some(true)).then(|| ExitEvent {
+                    exit_code: sample.number("exit_code"),
+                    oom_killed: sample.flag("oom_killed") == Some(true),
                     ..ExitEvent::default()
                 });
-                if record_sample.text("health") == Some(UNHEALTHY) {
-                    history.health_output =
-                        last_lines(record_sample.text("health_output").unwrap_or(""));
+                if sample.text("health") == Some(UNHEALTHY) {
+                    history.health_output = last_lines(sample.text("health_output").unwrap_or(""));
                 }
             }
             return;
@@ -111,7 +110,7 @@ impl AlertContext {
         if series.len() == SAMPLES_MAX {
             series.pop_front();
         }
-        series.push_back(record_sample.value);
+        series.push_back(sample.value);
     }
 
     /// Keeps the field `error` of a topic's newest record, to be added to later alerts. `sample` is `None` if the
@@ -186,7 +185,9 @@ impl AlertContext {
         if let Some(error) = self.errors.get(&topic) {
             alert.context.clone_from(error);
         }
-        let Some(Subject::Sample(container, _)) = Subject::from_topic(&topic) else { return };
+        let Some(TopicSubject::Sample(container, _)) = TopicSubject::from_topic(&topic) else {
+            return;
+        };
         let ContainerDetails { mut exit, extra } = self.details(&container, alert, now_ms);
         if alert.measure == FAILED
             && let Some(exit) = exit.take()
@@ -288,7 +289,7 @@ mod tests {
     }
 
     fn web() -> Container {
-        Container { producer: "p".to_owned(), name: "web".to_owned() }
+        Container::new("p", "web")
     }
 
     /// Creates an alert about the container `web`, and lets `AlertContext::enrich` add what is known about that
@@ -310,11 +311,8 @@ mod tests {
         let die = r#"{"ts":2,"value":1,"event":"die","exit_code":7,"restarts":3,
             "last_cpu":[0,100],"last_memory":[50.5,98],"last_output":"a\nb\nloading\nno such file"}"#;
         context.record_event(web(), &sample(die), 9);
-        context.record_event(
-            web(),
-            &sample(r#"{"ts":3,"value":1,"event":"start","restarts":3}"#),
-            9,
-        );
+        let start = r#"{"ts":3,"value":1,"event":"start","restarts":3}"#;
+        context.record_event(web(), &sample(start), 9);
         let details = "3 restarts; last log lines: b / loading / no such file; cpu ▁█ 100.0 %, memory ▅█ 98.0 % (peak)";
         let exit = "stopped with exit code 7";
         assert_eq!(enriched(&context, FAILED, 9), pair(exit, details));

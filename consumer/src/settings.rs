@@ -9,23 +9,23 @@ use tracing::warn;
 
 use crate::ConsumerArgs;
 use crate::load::load_rules;
-use crate::notify::heartbeat::Heartbeat;
-use crate::notify::notifier::Notifier;
+use crate::notify::Notifier;
+use crate::notify::heartbeat::HeartbeatClient;
 use crate::notify::sender::RetryPolicy;
 use crate::rules::{Channel, Rule, RuleSet, defaults};
 
 /// The checked settings of the consumer.
-pub(crate) struct Setup {
+pub(crate) struct ConsumerSettings {
     pub(crate) args: ConsumerArgs,
     pub(crate) config: ClientConfig,
     pub(crate) rules: RuleSet,
     pub(crate) notifiers: Vec<Notifier>,
-    pub(crate) heartbeat: Option<Heartbeat>,
+    pub(crate) heartbeat: Option<HeartbeatClient>,
     pub(crate) policy: RetryPolicy,
     pub(crate) clock: SharedClock,
 }
 
-impl Setup {
+impl ConsumerSettings {
     /// Checks everything that can be checked before the start, and reports all errors at once.
     pub(crate) fn resolve(args: ConsumerArgs, clock: SharedClock) -> anyhow::Result<Self> {
         let policy = RetryPolicy::default();

@@ -20,7 +20,6 @@
 //! the next server does with the mail.
 
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use lettre::message::Mailbox;
@@ -32,11 +31,10 @@ use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use super::http::{ROOT_CERTS_HINT, untrusted_certificate};
 use super::message::{lines, title};
-use super::secret::{Secret, non_empty, secret};
+use super::secret::{Secret, SecretFileError, all_or_none, non_empty, secret};
 use super::sender::RetryPolicy;
 use crate::alerts::Destination;
 
-/// Why a mail cannot be composed.
 type MailError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The maximum number of mails per minute to each recipient. Nobody would read more mails, and mail
@@ -75,17 +73,10 @@ pub struct EmailArgs {
 /// Why e-mail cannot be used as it is set up.
 #[derive(Debug, thiserror::Error)]
 pub enum EmailError {
-    /// Some settings are missing.
     #[error("e-mail is only partly set up: set {0} too, or none of the AKLIGHT_SMTP_ variables")]
     Missing(String),
-    /// The file with the server's address cannot be read.
-    #[error("cannot read the mail server's address from {}", path.display())]
-    UrlFile {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    SecretFile(#[from] SecretFileError),
     /// The value is not a server's address. It is not shown, because it contains a password.
     #[error(
         "AKLIGHT_SMTP_URL is not a mail server's address: write smtps://user:password@host, smtp://user:password@host:587, or smtp://host"
@@ -99,40 +90,23 @@ pub enum EmailError {
     /// TLS cannot be set up, because there are no root certificates.
     #[error("cannot set up TLS for the mail server: {ROOT_CERTS_HINT}")]
     Tls(#[source] lettre::transport::smtp::Error),
-    /// The value is not a mail address.
     #[error("{variable} holds '{value}', which is not a mail address: write alerts@example.org")]
-    Address {
-        /// The name of the environment variable.
-        variable: &'static str,
-        /// The value of the environment variable.
-        value: String,
-    },
-    /// The value is not a host name for the greeting (EHLO).
+    Address { variable: &'static str, value: String },
     #[error("AKLIGHT_SMTP_HELLO is '{0}', which is not a host name: write mon.example.org")]
     Hello(String),
 }
 
 impl EmailArgs {
     /// Returns the client for the mail server, or `None` if e-mail is not set up.
-    ///
-    /// # Errors
-    /// [`EmailError`].
     pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<EmailClient>, EmailError> {
-        let file = non_empty(&self.smtp_url_file);
-        let url = secret(self.smtp_url.as_ref(), file.as_deref())
-            .map_err(|(path, source)| EmailError::UrlFile { path, source })?;
+        let url = secret("the mail server's address", &self.smtp_url, &self.smtp_url_file)?;
         let required = [
             ("AKLIGHT_SMTP_URL", url.map(|url| url.expose().to_owned())),
             ("AKLIGHT_SMTP_FROM", non_empty(&self.smtp_from)),
             ("AKLIGHT_SMTP_TO", non_empty(&self.smtp_to)),
         ];
-        let missing: Vec<_> =
-            required.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
-        if missing.len() == required.len() {
+        let Some([url, from, to]) = all_or_none(required).map_err(EmailError::Missing)? else {
             return Ok(None);
-        }
-        let [Some(url), Some(from), Some(to)] = required.map(|(_, value)| value) else {
-            return Err(EmailError::Missing(missing.join(" and ")));
         };
         let from = address("AKLIGHT_SMTP_FROM", &from)?;
         let url = with_starttls(url)?;
@@ -153,12 +127,10 @@ impl EmailArgs {
                 recipients.push(to);
             }
         }
-        let policy = policy.request_timeout * TIMEOUT_FACTOR;
-        Ok(Some(EmailClient { transport, from, recipients, timeout: policy }))
+        let timeout = policy.request_timeout * TIMEOUT_FACTOR;
+        Ok(Some(EmailClient { transport, from, recipients, timeout }))
     }
-}
 
-impl EmailArgs {
     /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the URL contains the name
     /// (`smtp://server/name`), because the mail library then takes the name from the URL.
     fn ehlo_name(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
@@ -227,23 +199,15 @@ pub struct EmailClient {
 }
 
 impl EmailClient {
-    /// Returns the maximum number of mails a minute.
-    #[must_use]
     pub fn per_minute(&self) -> u32 {
         let recipients = u32::try_from(self.recipients.len()).unwrap_or(u32::MAX);
         PER_MINUTE.saturating_mul(recipients)
     }
 
-    /// Returns the recipients.
-    #[must_use]
     pub fn recipients(&self) -> &[Mailbox] {
         &self.recipients
     }
 
-    /// Sends a mail.
-    ///
-    /// # Errors
-    /// [`DeliveryError`].
     pub async fn send(
         &self,
         outgoing: OutgoingMessage<'_>,

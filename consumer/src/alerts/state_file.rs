@@ -15,67 +15,29 @@ use super::encoding::{DecodeError, decode, encode};
 /// Why the state file of a consumer cannot be opened or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StateFileError {
-    /// The directory cannot be created.
     #[error("cannot create the directory {}: choose another with --offsets-dir, or let this user write there", path.display())]
-    CreateDir {
-        /// The directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The file exists but cannot be read.
+    CreateDir { path: PathBuf, source: io::Error },
     #[error("cannot read {}: let this user read it, or choose another directory with --offsets-dir", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The file cannot be written.
+    Read { path: PathBuf, source: io::Error },
     #[error("cannot write {}: is the disk full, or the directory not writable for this user?", path.display())]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The file is corrupt.
+    Write { path: PathBuf, source: io::Error },
     #[error(
         "{} is corrupt ({source}) and was moved to {}. Start again to continue at the \
          position that the broker knows, which may repeat alerts of the last seconds; or repair \
          the file, end it with the line 'end|edited', and move it back", path.display(), moved_to.display()
     )]
-    Corrupt {
-        /// The file.
-        path: PathBuf,
-        /// The new path of the corrupt file.
-        moved_to: PathBuf,
-        /// The corruption that was found in the file.
-        source: DecodeError,
-    },
-    /// Another process uses the file.
+    Corrupt { path: PathBuf, moved_to: PathBuf, source: DecodeError },
+    /// Another process holds the lock file `path`.
     #[error("another consumer '{consumer}' already uses {}: give this one another --id", path.display())]
-    InUse {
-        /// The id of the consumer.
-        consumer: String,
-        /// The path of the lock file.
-        path: PathBuf,
-    },
-    /// The file belongs to another consumer.
+    InUse { consumer: String, path: PathBuf },
     #[error("{} belongs to the consumer '{owner}': use --id {owner}, or another --offsets-dir", path.display())]
-    WrongOwner {
-        /// The file.
-        path: PathBuf,
-        /// The id of the consumer that the file belongs to.
-        owner: String,
-    },
+    WrongOwner { path: PathBuf, owner: String },
 }
 
 /// Whether the file `name` in `dir` was created by a consumer. A consumer creates a state file (which is renamed if it
 /// is found corrupt), a lock file, and a file of undelivered messages. Other programs have files named `*.lock` too, so
 /// a lock file is accepted only if the matching state file is in the directory.
-#[must_use]
-pub fn is_consumer_file(dir: &Path, name: &str) -> bool {
+pub(crate) fn is_consumer_file(dir: &Path, name: &str) -> bool {
     let consumer = name.strip_suffix(".lock");
     name.starts_with("alerts.dead")
         || name.split('.').skip(1).any(|part| part == "offsets")
@@ -83,8 +45,7 @@ pub fn is_consumer_file(dir: &Path, name: &str) -> bool {
 }
 
 /// Reads the stored state of a consumer without locking its file; `None` if the file cannot be read.
-#[must_use]
-pub fn read_unlocked(dir: &Path, consumer: &str) -> Option<ConsumerState> {
+pub(crate) fn read_unlocked(dir: &Path, consumer: &str) -> Option<ConsumerState> {
     decode(&std::fs::read(path(dir, consumer)).ok()?).ok()
 }
 
@@ -97,7 +58,6 @@ pub(crate) fn watchdog_path(dir: &Path, consumer: &str) -> PathBuf {
     dir.join(format!("{consumer}.offsets.watchdog"))
 }
 
-/// Reads the watchdog's file.
 pub(crate) fn read_watchdog(path: &Path) -> io::Result<Vec<u8>> {
     std::fs::read(path)
 }
@@ -125,7 +85,7 @@ impl StateFile {
     /// do not exist. As a result, an unwritable directory is noticed at startup instead of at the first alert.
     ///
     /// # Errors
-    /// [`StateFileError`].
+    /// If the file cannot be read or created, is corrupt, is in use, or belongs to another consumer.
     pub fn open(
         dir: &Path,
         consumer: &str,
@@ -156,7 +116,7 @@ impl StateFile {
     /// Replaces the state file, durably.
     ///
     /// # Errors
-    /// [`StateFileError::Write`]; the old file is then still there.
+    /// If the file cannot be written. The old file is then still there.
     pub fn write(&self, state: &ConsumerState) -> Result<(), StateFileError> {
         aklight_app::atomic_file::write(&self.path, &encode(state))
             .map_err(|source| StateFileError::Write { path: self.path.clone(), source })

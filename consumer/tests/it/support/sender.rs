@@ -1,0 +1,82 @@
+//! Runs the task that sends notifications.
+
+use std::time::Duration;
+
+use aklight_common::clock::SystemClock;
+use aklight_consumer::alerts::{DeadLetter, PendingNotification};
+use aklight_consumer::notify::sender::{
+    DeliveryEvent, NotificationSender, RetryPolicy, SendRequest,
+};
+use aklight_consumer::notify::{ChannelArgs, Notifier};
+use tokio::sync::mpsc;
+use wiremock::matchers::method;
+use wiremock::{Mock, MockServer, ResponseTemplate};
+
+/// A timeout that no test reaches unless something hangs, even on a busy host.
+pub const LONG: Duration = Duration::from_secs(20);
+
+pub fn fast_policy() -> RetryPolicy {
+    RetryPolicy {
+        connect_timeout: Duration::from_secs(2),
+        request_timeout: Duration::from_millis(500),
+        backoff_initial: Duration::from_millis(10),
+        backoff_max: Duration::from_millis(40),
+        breaker_failures: 100,
+        breaker_open: Duration::from_millis(400),
+        breaker_open_max: Duration::from_secs(2),
+        status_polls: vec![Duration::from_millis(20); 2],
+        fallback_after: Duration::from_secs(60),
+        age_max: Duration::from_secs(60),
+    }
+}
+
+pub fn resolve(args: &ChannelArgs, policy: &RetryPolicy) -> Vec<Notifier> {
+    args.resolve(policy, &SystemClock::shared()).expect("valid")
+}
+
+/// Passes messages to the task that sends messages. Returns the events that the task reports, in order.
+pub async fn send_all(
+    notifier: Notifier,
+    policy: RetryPolicy,
+    notifications: Vec<PendingNotification>,
+    maybe_sent: bool,
+) -> Vec<DeliveryEvent> {
+    let (requests_tx, queue) = mpsc::channel(16);
+    let (events_in, mut events) = mpsc::channel(16);
+    let sender = NotificationSender::new("c1", notifier, policy, SystemClock::shared());
+    tokio::spawn(sender.run(queue, events_in));
+    for notification in notifications {
+        requests_tx.send(SendRequest { notification, maybe_sent }).await.expect("taken");
+    }
+    drop(requests_tx);
+    let mut seen = Vec::new();
+    let all = async {
+        while let Some(event) = events.recv().await {
+            seen.push(event);
+        }
+    };
+    tokio::time::timeout(LONG, all).await.expect("the sender finishes");
+    seen
+}
+
+/// Asserts that the only event is the failure of the message `id`. Returns the reason.
+#[track_caller]
+pub fn failure_reason(events: &[DeliveryEvent], id: u64) -> &str {
+    match events {
+        [DeliveryEvent::Failed { id: failed, reason }] if *failed == id => reason,
+        _ => panic!("{events:?}"),
+    }
+}
+
+pub fn dead_letter(notification: PendingNotification) -> DeadLetter {
+    let (at, consumer) = ("2026-11-21T02:52:07Z".to_owned(), "c1".to_owned());
+    DeadLetter { at, consumer, reason: "503".to_owned(), notification }
+}
+
+/// Lets `server` send `responses` to the first POSTs, one each.
+pub async fn respond_first(server: &MockServer, responses: Vec<ResponseTemplate>) {
+    for (priority, response) in (1..100).zip(responses) {
+        let post = Mock::given(method("POST")).respond_with(response);
+        post.up_to_n_times(1).with_priority(priority).mount(server).await;
+    }
+}
