@@ -9,9 +9,13 @@
 //!
 //! Browsers revalidate every file each time they load the web UI, and get status 304 if the file has not
 //! changed. So a page never mixes files of two versions.
+//!
+//! `GET /docs` shows `/openapi.json` in a browser, with Swagger UI. Its script and styles are part of the binary, so
+//! the page needs no other host. They come from the crate `utoipa-swagger-ui`, and LICENSE has their notice. The HTML
+//! page and its startup script are our own, because they must also work under the path prefix of a reverse proxy.
 
 use std::borrow::Cow;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use aklight_common::metrics::Metric;
 use axum::extract::{Path, State};
@@ -19,11 +23,13 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use rust_embed::Embed;
 use serde_json::json;
+use utoipa_swagger_ui::Config;
 
 use super::SharedState;
+use super::body::header_text;
 use super::problem::Problem;
 
-pub(super) const HTML: &str = "text/html; charset=utf-8";
+const HTML: &str = "text/html; charset=utf-8";
 
 /// The web UI may load scripts, styles and data only from this broker, and no site may show it in a frame.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; manifest-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -76,12 +82,12 @@ pub(super) async fn asset(
     Ok(file_response(content_type(&name)?, bytes, CONTENT_SECURITY_POLICY, &headers))
 }
 
-pub(super) fn not_found() -> Problem {
+fn not_found() -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "the web UI has no such file")
 }
 
 /// Returns the content type of a script, style sheet or image. Other files, such as type declarations, are not found.
-pub(super) fn content_type(name: &str) -> Result<&'static str, Problem> {
+fn content_type(name: &str) -> Result<&'static str, Problem> {
     match name.rsplit_once('.') {
         Some((_, "js")) => Ok("text/javascript; charset=utf-8"),
         Some((_, "css")) => Ok("text/css; charset=utf-8"),
@@ -91,17 +97,15 @@ pub(super) fn content_type(name: &str) -> Result<&'static str, Problem> {
 }
 
 /// Returns a file with its security headers, or status 304 if the request shows that the browser has it.
-pub(super) fn file_response(
+fn file_response(
     content_type: &str,
     bytes: Cow<'static, [u8]>,
     policy: &str,
     request_headers: &HeaderMap,
 ) -> Response {
     let etag = format!("\"{:08x}-{}\"", crc32c::crc32c(&bytes), bytes.len());
-    let if_none_match = request_headers
-        .get(header::IF_NONE_MATCH)
-        .and_then(|if_none_match| if_none_match.to_str().ok());
-    let is_unmodified = if_none_match.is_some_and(|if_none_match| if_none_match.contains(&etag));
+    let if_none_match = header_text(request_headers, header::IF_NONE_MATCH);
+    let is_unmodified = if_none_match.is_some_and(|etags| etags.contains(&etag));
     let headers = [
         (header::CONTENT_TYPE, content_type),
         (header::CACHE_CONTROL, "no-cache"),
@@ -115,4 +119,33 @@ pub(super) fn file_response(
         return (StatusCode::NOT_MODIFIED, headers).into_response();
     }
     (headers, bytes).into_response()
+}
+
+/// The web UI's content security policy, but with `data:` images allowed. Swagger UI embeds its icons in its styles.
+const DOCS_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// Shows this description in a browser.
+#[utoipa::path(get, path = "/docs",
+    responses((status = 200, description = "HTML", body = String, content_type = "text/html")))]
+pub(super) async fn docs_index(headers: HeaderMap) -> Response {
+    let bytes = include_bytes!("docs/index.html");
+    file_response(HTML, bytes.into(), DOCS_POLICY, &headers)
+}
+
+/// Returns a file of `/docs`.
+#[utoipa::path(get, path = "/docs/{name}", params(("name" = String, Path, example = "main.js")),
+    responses((status = 200, description = "The file", body = String, content_type = "*/*")))]
+pub(super) async fn docs_asset(
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let bytes = match name.as_str() {
+        "main.js" => include_bytes!("docs/main.js").into(),
+        "swagger-ui-bundle.js" | "swagger-ui.css" => {
+            let file = utoipa_swagger_ui::serve(&name, Arc::new(Config::default()));
+            file.ok().flatten().ok_or_else(not_found)?.bytes
+        }
+        _ => return Err(not_found()),
+    };
+    Ok(file_response(content_type(&name)?, bytes, DOCS_POLICY, &headers))
 }

@@ -104,12 +104,8 @@ impl AuthLayer {
         let origin_check = origin_check
             .and_then(|()| if accepts_forms { csrf::check_form(&head.headers) } else { Ok(()) });
         origin_check.inspect_err(|_| {
-            let text = "cross-site request, or unknown host name";
-            self.state.authenticator.record_denial(
-                conn.peer_ip(),
-                &self.action,
-                &AuthError::Forbidden(text.to_owned()),
-            );
+            let error = AuthError::Forbidden("cross-site request, or unknown host name".into());
+            self.state.authenticator.record_denial(conn.peer_ip(), &self.action, &error);
         })?;
         if self.policy == RoutePolicy::Login {
             return body::read(content).await.map(drop);
@@ -118,7 +114,7 @@ impl AuthLayer {
         self.check_permission(&principal)?;
         let limits = &self.state.limits;
         limits.assign_pool(self.class, conn)?;
-        conn.mark_authenticated(&principal, &self.state.authenticated_pool)?;
+        conn.mark_authenticated(&principal, &limits.authenticated)?;
         principal.try_request(limits.read_body(self.class, conn, content).await?.len() as u64)?;
         if head.method == Method::GET {
             // The body of a GET is dropped, so that it stops counting towards the limit on buffered bodies. No handler
@@ -142,9 +138,8 @@ impl AuthLayer {
                 Ok(Some(Authorization::Bearer(text))) => Credential::parse(text),
                 _ => Credential::None,
             };
-            return Ok(state
-                .authenticate(&AuthRequest { credential, from: peer_ip, action })
-                .await?);
+            let request = AuthRequest { credential, from: peer_ip, action };
+            return Ok(state.authenticate(&request).await?);
         }
         let audit_failure =
             |auth_error: &AuthError| state.authenticator.record_denial(peer_ip, action, auth_error);

@@ -6,7 +6,9 @@
 
 use axum::Json;
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::extract::{FromRequest, Request};
+use axum::http::header::{AsHeaderName, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
 use futures_util::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,11 +30,6 @@ pub(super) const QUERY_BYTES_MAX: usize = 64 << 10;
 /// Waits for the whole body and returns it. `body` can be read again afterwards.
 pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {
     read_up_to(body, BODY_BYTES_MAX).await
-}
-
-/// Like [`read`], for a body that holds messages.
-pub(super) async fn read_messages(body: &mut Body) -> Result<Bytes, Problem> {
-    read_up_to(body, MESSAGES_BYTES_MAX).await
 }
 
 /// Like [`read`], but accepts a body of up to `bytes_max` bytes.
@@ -67,13 +64,18 @@ pub(super) async fn discard(body: Body) {
     }
 }
 
-/// Parses a JSON body.
-pub(super) fn read_json<T: DeserializeOwned>(
-    headers: &HeaderMap,
-    body: &[u8],
-) -> Result<T, Problem> {
-    check_content_type(headers)?;
-    serde_json::from_slice(body).map_err(|error| Problem::bad_request(error.to_string()))
+/// Extracts a JSON body. Unlike with [`Json`], a field of the wrong type gets status 400.
+pub(crate) struct JsonBody<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
+        let (head, mut body) = request.into_parts();
+        check_content_type(&head.headers)?;
+        let bytes = read(&mut body).await?;
+        serde_json::from_slice(&bytes).map(Self).map_err(Problem::bad_request)
+    }
 }
 
 /// Parses a JSON body that may contain a secret. The parser's own errors quote the body, so the error names the
@@ -92,12 +94,18 @@ pub(super) fn read_secret_json<T: DeserializeOwned>(
     })
 }
 
+/// Returns the value of a header, if it is present and consists of visible ASCII characters.
+pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Returns the `Content-Type` without its parameters.
+pub(super) fn media_type(headers: &HeaderMap) -> &str {
+    header_text(headers, CONTENT_TYPE).and_then(|it| it.split(';').next()).unwrap_or("").trim()
+}
+
 fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
-    let content_type =
-        headers.get(header::CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
-    let content_type =
-        content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
-    if content_type.eq_ignore_ascii_case("application/json") {
+    if media_type(headers).eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
     let text = "send JSON, with the header Content-Type: application/json";

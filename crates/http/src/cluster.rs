@@ -7,32 +7,30 @@ use aklight_common::BrokerId;
 use aklight_protocol::api::ClusterView;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
-use axum::body::Bytes;
-use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::AuthenticatedStore;
-use super::body::{DoneResponse, read_json};
+use super::body::{DoneResponse, JsonBody};
 use super::problem::Problem;
 
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct AddBrokerRequest {
+pub(crate) struct AddBrokerRequest {
     id: u64,
     peer: String,
 }
 
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct RemoveBrokerRequest {
+pub(crate) struct RemoveBrokerRequest {
     id: u64,
 }
 
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct ReplaceBrokerRequest {
+pub(crate) struct ReplaceBrokerRequest {
     dead: u64,
     id: u64,
     peer: String,
@@ -40,14 +38,14 @@ struct ReplaceBrokerRequest {
 
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct TransferLeaderRequest {
+pub(crate) struct TransferLeaderRequest {
     group: String,
     to: u64,
 }
 
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct FaultRequest {
+pub(crate) struct FaultRequest {
     broker: u64,
     fault: String,
     ms: Option<u64>,
@@ -78,10 +76,8 @@ async fn apply_change(store: StoreHandle, change: ClusterChange) -> Result<Respo
         (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn add(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(AddBrokerRequest { id, peer }): JsonBody<AddBrokerRequest>,
 ) -> Result<Response, Problem> {
-    let AddBrokerRequest { id, peer } = read_json(&headers, &body)?;
     apply_change(store, ClusterChange::AddBroker { broker: BrokerId(id), peer }).await
 }
 
@@ -91,10 +87,8 @@ pub(super) async fn add(
         (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn remove(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(RemoveBrokerRequest { id }): JsonBody<RemoveBrokerRequest>,
 ) -> Result<Response, Problem> {
-    let RemoveBrokerRequest { id } = read_json(&headers, &body)?;
     apply_change(store, ClusterChange::RemoveBroker(BrokerId(id))).await
 }
 
@@ -104,10 +98,8 @@ pub(super) async fn remove(
         (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn replace(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(ReplaceBrokerRequest { dead, id, peer }): JsonBody<ReplaceBrokerRequest>,
 ) -> Result<Response, Problem> {
-    let ReplaceBrokerRequest { dead, id, peer } = read_json(&headers, &body)?;
     let (dead, broker) = (BrokerId(dead), BrokerId(id));
     apply_change(store, ClusterChange::ReplaceBroker { dead, broker, peer }).await
 }
@@ -118,10 +110,8 @@ pub(super) async fn replace(
         (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn transfer_leader(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(TransferLeaderRequest { group, to }): JsonBody<TransferLeaderRequest>,
 ) -> Result<Response, Problem> {
-    let TransferLeaderRequest { group, to } = read_json(&headers, &body)?;
     apply_change(store, ClusterChange::TransferLeader { group, to: BrokerId(to) }).await
 }
 
@@ -131,9 +121,7 @@ pub(super) async fn transfer_leader(
         (status = 409, description = "The state of the cluster does not allow this")))]
 pub(super) async fn fault(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(FaultRequest { broker, fault, ms }): JsonBody<FaultRequest>,
 ) -> Result<Response, Problem> {
-    let FaultRequest { broker, fault, ms } = read_json(&headers, &body)?;
     apply_change(store, ClusterChange::InjectFault { broker: BrokerId(broker), fault, ms }).await
 }

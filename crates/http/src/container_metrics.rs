@@ -135,23 +135,15 @@ const CADVISOR: &[ContainerMetric] = &[
 ];
 
 const fn network_io(field: &'static str, direction: &'static str) -> ContainerMetric {
-    metric(
-        "container_network_io_bytes_total",
-        "network",
-        Field(field, 1.0),
-        "Bytes received and transmitted.",
-    )
-    .with_label("network_io_direction", direction)
+    let help = "Bytes received and transmitted.";
+    metric("container_network_io_bytes_total", "network", Field(field, 1.0), help)
+        .with_label("network_io_direction", direction)
 }
 
 const fn disk_io(field: &'static str, direction: &'static str) -> ContainerMetric {
-    metric(
-        "container_disk_io_bytes_total",
-        "disk",
-        Field(field, 1.0),
-        "Bytes read from and written to disks.",
-    )
-    .with_label("disk_io_direction", direction)
+    let help = "Bytes read from and written to disks.";
+    metric("container_disk_io_bytes_total", "disk", Field(field, 1.0), help)
+        .with_label("disk_io_direction", direction)
 }
 
 fn healthy(record: &ContainerRecord<'_>) -> Option<f64> {

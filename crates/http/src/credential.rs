@@ -14,7 +14,7 @@
 use std::sync::Arc;
 
 use aklight_auth::{
-    AuthError, Credential, SESSION_SECONDS, SIGV4_SCHEME, Signature, SignedRequest,
+    AuthError, Credential, RequestSignature, SESSION_SECONDS, SIGV4_SCHEME, SignedRequest,
 };
 use aklight_store::Store;
 use axum::http::request::Parts;
@@ -22,6 +22,7 @@ use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
+use super::body::header_text;
 use super::problem::Problem;
 
 const COOKIE_PREFIX: &str = "aklight_";
@@ -61,7 +62,11 @@ impl<'a> Authorization<'a> {
 }
 
 /// Reads the signature of a request. `fields` comes from [`Authorization::Signed`].
-pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signature, AuthError> {
+pub(super) fn signature(
+    fields: &str,
+    head: &Parts,
+    body: &[u8],
+) -> Result<RequestSignature, AuthError> {
     // A header value that is not UTF-8 is replaced by U+FFFD. If it were left out, an attacker could add such a value
     // to a signed header without breaking the signature.
     let text = |value| std::str::from_utf8(value).unwrap_or("\u{fffd}");
@@ -69,7 +74,7 @@ pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signa
         head.headers.iter().map(|(name, value)| (name.as_str(), text(value.as_bytes()))).collect();
     let (method, path) = (head.method.as_str(), head.uri.path());
     let query = head.uri.query().unwrap_or_default();
-    Signature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
+    RequestSignature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
 }
 
 /// Returns the session of a request that has both the cookie and the header. A starting broker does not know the
@@ -88,9 +93,7 @@ pub(super) fn session<'a>(
     let Some(store) = store else {
         return own_cookies.next().map_or(Ok(None), |_| Err(Problem::starting()));
     };
-    let Some(value) = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok()) else {
-        return Ok(None);
-    };
+    let Some(value) = header_text(headers, SESSION_HEADER) else { return Ok(None) };
     let (secret, port) =
         value.split_once('.').map_or((value, None), |(secret, port)| (secret, port.parse().ok()));
     let name = cookie_name(store, port);
@@ -110,7 +113,7 @@ fn cookie_name(store: &Store, port: Option<u16>) -> String {
 
 /// Returns the port in the `Origin` of a POST. `Host` is not used, because a proxy may replace it.
 fn origin_port(request: &HeaderMap) -> Option<u16> {
-    request.get(header::ORIGIN)?.to_str().ok()?.rsplit_once(':')?.1.parse().ok()
+    header_text(request, header::ORIGIN)?.rsplit_once(':')?.1.parse().ok()
 }
 
 /// Returns the value for [`SESSION_HEADER`]. `request` holds the headers of the login.

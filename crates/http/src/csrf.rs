@@ -31,10 +31,11 @@
 use std::net::IpAddr;
 
 use aklight_common::tls::BROKER_NAME;
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderMap, header};
 
-use super::StoreCell;
+use super::body::header_text;
 use super::problem::Problem;
+use super::{HttpConfig, StoreCell};
 
 /// The domains that nobody can register. They are the reserved domains of RFC 6761, RFC 6762 and RFC 8375, ICANN's
 /// `.internal`, and `.lan` and `.home`, which routers use and the public DNS does not have.
@@ -52,31 +53,22 @@ pub(super) struct OriginPolicy {
 }
 
 impl OriginPolicy {
-    /// Creates a policy that also accepts the names in `hosts`, and the host of `public_url`.
-    pub(super) fn new(
-        store_cell: StoreCell,
-        hosts: &[String],
-        public_url: Option<&str>,
-        is_auth_disabled: bool,
-    ) -> Self {
-        let public_host = public_url.and_then(|url| url.split_once("://")?.1.split('/').next());
-        Self {
-            store_cell,
-            hosts: hosts.to_vec(),
-            public_host: public_host.map(str::to_owned),
-            is_auth_disabled,
-        }
+    pub(super) fn new(store_cell: StoreCell, config: &HttpConfig, is_auth_disabled: bool) -> Self {
+        let url = config.public_url.as_deref();
+        let public_host = url.and_then(|url| url.split_once("://")?.1.split('/').next());
+        let (hosts, public_host) = (config.hosts.clone(), public_host.map(str::to_owned));
+        Self { store_cell, hosts, public_host, is_auth_disabled }
     }
 
     /// Checks whether a request may read and change data. If not, returns the reason.
     pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), Problem> {
-        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let host = text(header::HOST).unwrap_or_default();
-        let site = text(HeaderName::from_static("sec-fetch-site"));
+        let text = |name: &str| header_text(headers, name);
+        let host = text("host").unwrap_or_default();
+        let site = text("sec-fetch-site");
         if !matches!(site, None | Some("same-origin" | "none")) {
             return Err(Problem::forbidden("refused: cross-site request"));
         }
-        if let Some(origin) = text(header::ORIGIN) {
+        if let Some(origin) = text("origin") {
             let authority = origin.split_once("://").map_or("", |(_, authority)| authority);
             let name = host_name(authority);
             // `Origin` normally equals `Host`, but a proxy may have changed `Host`. So two other kinds of origin are
@@ -88,10 +80,7 @@ impl OriginPolicy {
                 && host_name(host) != host
                 && host_name(host).eq_ignore_ascii_case(name);
             let is_own = authority.eq_ignore_ascii_case(host)
-                || self
-                    .public_host
-                    .as_ref()
-                    .is_some_and(|public_host| authority.eq_ignore_ascii_case(public_host))
+                || self.public_host.as_ref().is_some_and(|it| authority.eq_ignore_ascii_case(it))
                 || self.is_listed(name) && !is_other_port
                 || site.is_some() && self.is_trusted_host(name);
             if authority.is_empty() || !is_own {
@@ -137,15 +126,12 @@ impl OriginPolicy {
 /// from another program's page on the same host. In case of doubt, this function requires JSON, which such a page
 /// cannot send without a preflight request.
 pub(super) fn check_form(headers: &HeaderMap) -> Result<(), Problem> {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let text = |name: &str| header_text(headers, name);
     let authority = text("origin").and_then(|origin| Some(origin.split_once("://")?.1));
     let is_own = authority.is_none_or(|authority| {
         text("host").is_some_and(|host| host.eq_ignore_ascii_case(authority))
     }) || text("sec-fetch-site").is_some();
-    if is_own
-        || text("content-type")
-            .is_some_and(|content_type| content_type.starts_with("application/json"))
-    {
+    if is_own || text("content-type").is_some_and(|it| it.starts_with("application/json")) {
         return Ok(());
     }
     Err(Problem::forbidden(
@@ -185,22 +171,21 @@ fn host_name(host: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::StatusCode;
+    use axum::http::{HeaderName, StatusCode};
 
     use super::*;
 
+    fn header_map(headers: &[(&'static str, &str)]) -> HeaderMap {
+        let all = headers.iter();
+        all.map(|(name, it)| (HeaderName::from_static(name), it.parse().expect("text"))).collect()
+    }
+
     fn status(headers: &[(&'static str, &str)]) -> Option<StatusCode> {
-        let policy = OriginPolicy::new(
-            StoreCell::default(),
-            &["mon.example.com".into()],
-            Some("http://localhost:7070"),
-            true,
-        );
-        let mut map = HeaderMap::new();
-        for (name, value) in headers {
-            map.insert(*name, value.parse().expect("a header"));
-        }
-        policy.check(&map).err().map(|problem| problem.status)
+        let hosts = vec!["mon.example.com".into()];
+        let public_url = Some("http://localhost:7070".into());
+        let config = HttpConfig { hosts, public_url, ..HttpConfig::default() };
+        let policy = OriginPolicy::new(StoreCell::default(), &config, true);
+        policy.check(&header_map(headers)).err().map(|problem| problem.status)
     }
 
     #[test]
@@ -238,12 +223,7 @@ mod tests {
 
     #[test]
     fn browser_receive_needs_proof_of_intent() {
-        let is_allowed = |headers: &[(&'static str, &'static str)]| {
-            let all = headers.iter();
-            let all = all
-                .map(|(name, value)| (HeaderName::from_static(name), value.parse().expect("text")));
-            check_receive(&all.collect()).is_ok()
-        };
+        let is_allowed = |all: &[(&'static str, &str)]| check_receive(&header_map(all)).is_ok();
         let browser = ("user-agent", "Mozilla/5.0");
         assert!(is_allowed(&[("user-agent", "curl/8")]) && !is_allowed(&[browser]));
         for (header, is_proof) in [

@@ -1,6 +1,6 @@
 //! Serves health checks and recent events.
 
-use aklight_store::events::Event;
+use aklight_store::events::BrokerEvent;
 use aklight_store::{AlertingCheck, ReadinessFailure};
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
@@ -23,16 +23,12 @@ pub(super) struct EventResponse {
     text: String,
 }
 
-impl From<Event> for EventResponse {
-    fn from(event: Event) -> Self {
-        let Event { at_ms, level, kind, text } = event;
+impl From<BrokerEvent> for EventResponse {
+    fn from(event: BrokerEvent) -> Self {
+        let BrokerEvent { at_ms, level, kind, text } = event;
         let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-        Self {
-            at: at.map_or_else(String::new, |at| at.to_string()),
-            level: level.as_str(),
-            kind,
-            text,
-        }
+        let at = at.map_or_else(String::new, |at| at.to_string());
+        Self { at, level: level.as_str(), kind, text }
     }
 }
 

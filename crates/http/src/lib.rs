@@ -12,7 +12,7 @@
 //! - `POST /`: the API of Amazon SQS: `sqs`
 //! - `/`, `/page/…`: the web UI: `assets`
 //! - `/openapi.json`: the description of all of these, generated from the code: `routes`
-//! - `/docs`: that description in a browser: `docs`
+//! - `/docs`: that description in a browser: `assets`
 //!
 //! The table in `routes` lists every route and its access policy. `auth_layer` enforces the policy before a handler
 //! runs.
@@ -29,13 +29,11 @@ mod config;
 mod container_metrics;
 mod credential;
 mod csrf;
-mod docs;
 mod health;
 mod ingest;
 mod limits;
 mod messages;
 mod metrics;
-mod plaintext;
 mod problem;
 mod prometheus;
 mod routes;
@@ -51,10 +49,10 @@ use std::time::Duration;
 
 use aklight_auth::{AuthError, AuthRequest, Authenticator, Principal};
 use aklight_common::clock::SharedClock;
-use aklight_net::accept::{AcceptLoop, AcceptedConnection, Admission, ConnectionHandler};
+use aklight_net::accept::{AcceptLoop, AcceptedConnection, AdmissionPolicy, ConnectionHandler};
 use aklight_net::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use aklight_net::response_budget::ResponseBudget;
-use aklight_net::tls::Acceptor;
+use aklight_net::tls::MaybeTlsAcceptor;
 use aklight_store::events::EventLog;
 use aklight_store::{Store, StoreHandle, Telemetry};
 use api::ApiLimits;
@@ -70,9 +68,8 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use ingest::IngestState;
-use limits::connection::{LimitedConnection, set_socket_options};
 pub use limits::{CONNECTIONS_MAX, MESSAGING_MAX};
-use limits::{ConcurrencyLimits, ConnectionContext};
+use limits::{ConcurrencyLimits, ConnectionContext, LimitedConnection, set_socket_options};
 use messages::stream::SseState;
 use metrics::MetricsState;
 use problem::Problem;
@@ -92,8 +89,6 @@ pub(crate) struct AppState {
     authenticator: Arc<Authenticator>,
     config: HttpConfig,
     origin_policy: OriginPolicy,
-    /// The pool of connection permits for authenticated clients.
-    authenticated_pool: Arc<ConnectionLimiter>,
     limits: ConcurrencyLimits,
     events: Arc<EventLog>,
     api: ApiLimits,
@@ -163,18 +158,9 @@ impl HttpServer {
         shutdown: CancellationToken,
         authenticator: Arc<Authenticator>,
     ) -> Self {
+        let is_auth_disabled = authenticator.allows_anonymous();
         let state = Arc::new(AppState {
-            origin_policy: OriginPolicy::new(
-                store.clone(),
-                &config.hosts,
-                config.public_url.as_deref(),
-                authenticator.allows_anonymous(),
-            ),
-            authenticated_pool: ConnectionLimiter::new(
-                limits::AUTHENTICATED_MAX,
-                Duration::ZERO,
-                clock.clone(),
-            ),
+            origin_policy: OriginPolicy::new(store.clone(), &config, is_auth_disabled),
             limits: ConcurrencyLimits::new(&clock),
             api: ApiLimits::new(clock),
             streams: SseState::default(),
@@ -184,15 +170,10 @@ impl HttpServer {
             sqs: SqsState::default(),
             events: telemetry.events,
             store_cell: store,
-            authenticator: authenticator.clone(),
+            authenticator,
             config,
         });
-        let plaintext_router = state.config.requires_tls.then(|| {
-            plaintext::routes(
-                routes::router(&state, |path| matches!(path, "/livez" | "/readyz")),
-                authenticator,
-            )
-        });
+        let plaintext_router = state.config.requires_tls.then(|| routes::plaintext_router(&state));
         Self { router: routes::router(&state, |_| true), plaintext_router, state, shutdown }
     }
 
@@ -205,23 +186,23 @@ impl HttpServer {
 /// Accepts and serves connections until the broker shuts down.
 pub async fn serve(
     listener: TcpListener,
-    acceptor: Acceptor,
+    acceptor: MaybeTlsAcceptor,
     server: HttpServer,
     clock: SharedClock,
 ) {
     let limiter = ConnectionLimiter::per_address(limits::UNAUTHENTICATED_MAX, clock);
     let accept_loop = AcceptLoop {
         listeners: vec![Arc::new(listener)],
-        admission: Admission::Wait(limiter),
+        admission: AdmissionPolicy::Wait(limiter),
         stopping: server.shutdown.clone(),
         // The caller limits the time of the shutdown.
-        drain_timeout: std::time::Duration::MAX,
+        drain_timeout: Duration::MAX,
     };
     accept_loop.run(HttpHandler { acceptor, server }).await;
 }
 
 struct HttpHandler {
-    acceptor: Acceptor,
+    acceptor: MaybeTlsAcceptor,
     server: HttpServer,
 }
 

@@ -15,23 +15,30 @@
 //! occupy all connections, so health checks are always served. Messaging requests are exempt from these limits, because
 //! thousands of them may wait at once.
 //!
-//! `connection` limits how long a connection may last.
+//! A connection is closed after [`MAX_LIFETIME`], even if it is active. For an event stream and for a messaging
+//! client, the time limit restarts with each byte that the client reads. It does not apply while the broker works on
+//! a request for messages, which has a time limit of its own.
 
-pub(super) mod connection;
-
+use std::io::{self, IoSlice};
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use aklight_auth::{AuthError, ConnectionGuard, Principal};
 use aklight_common::clock::SharedClock;
 use aklight_net::account_semaphore::{AccountPermit, AccountSemaphore};
-use aklight_net::connection_limit::{ConnectionLimiter, ConnectionPermit};
+use aklight_net::connection_limit::{ActivityTracker, ConnectionLimiter, ConnectionPermit};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::response::{IntoResponse, Response};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Sleep, sleep, timeout};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::body;
 use super::problem::Problem;
@@ -41,7 +48,7 @@ use super::problem::Problem;
 pub(super) const UNAUTHENTICATED_MAX: usize = 64;
 
 /// The maximum number of authenticated connections, not counting event streams. A browser opens up to six.
-pub(super) const AUTHENTICATED_MAX: usize = 256;
+const AUTHENTICATED_MAX: usize = 256;
 
 /// The maximum number of event streams (`/api/live`) at once.
 pub(super) const STREAMS_MAX: usize = 32;
@@ -88,7 +95,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The part of a connection's state that is available to request handlers.
 #[derive(Clone)]
 pub(crate) struct ConnectionContext {
-    /// Whether the connection is encrypted.
     pub(super) is_tls: bool,
     permits: Arc<ConnectionPermits>,
 }
@@ -114,11 +120,8 @@ struct ConnectionPermits {
 impl ConnectionContext {
     /// Returns the connection's current permit.
     pub(super) fn permit(&self) -> &Arc<ConnectionPermit> {
-        self.permits
-            .messaging
-            .get()
-            .or(self.permits.authenticated.get())
-            .unwrap_or(&self.permits.initial)
+        let ConnectionPermits { messaging, authenticated, initial, .. } = &*self.permits;
+        messaging.get().or(authenticated.get()).unwrap_or(initial)
     }
 
     /// Whether the connection is still one of the [`UNAUTHENTICATED_MAX`] new connections.
@@ -126,7 +129,6 @@ impl ConnectionContext {
         Arc::ptr_eq(self.permit(), &self.permits.initial)
     }
 
-    /// Returns the address of the client.
     pub(super) fn peer_ip(&self) -> IpAddr {
         self.permit().peer_ip()
     }
@@ -149,7 +151,7 @@ impl ConnectionContext {
         Ok(())
     }
 
-    /// Moves the connection to `places`, and stores the new permit in `slot`. Does nothing if no permit is available.
+    /// Moves the connection to `pool`, and stores the new permit in `slot`. Does nothing if no permit is available.
     fn move_to(&self, pool: &Arc<ConnectionLimiter>, slot: &OnceLock<Arc<ConnectionPermit>>) {
         let Some(permit) = pool.try_acquire(self.peer_ip()) else { return };
         self.permit().release();
@@ -215,6 +217,7 @@ const _: () = {
 pub(super) struct ConcurrencyLimits {
     pools: [Arc<ConnectionLimiter>; CONCURRENCY_MAX.len()],
     account_interactive: AccountSemaphore,
+    pub(super) authenticated: Arc<ConnectionLimiter>,
     messaging: Arc<ConnectionLimiter>,
     long_bodies: Arc<ConnectionLimiter>,
     pre_auth_bodies: Arc<ConnectionLimiter>,
@@ -226,21 +229,17 @@ fn busy() -> Problem {
 
 impl ConcurrencyLimits {
     pub(super) fn new(clock: &SharedClock) -> Self {
+        let pool = |max, grace| ConnectionLimiter::new(max, grace, clock.clone());
         Self {
-            pools: CONCURRENCY_MAX
-                .map(|max| ConnectionLimiter::new(max, Duration::ZERO, clock.clone())),
+            pools: CONCURRENCY_MAX.map(|max| pool(max, Duration::ZERO)),
             account_interactive: AccountSemaphore::new(AUTHENTICATED_MAX, ACCOUNT_INTERACTIVE_MAX),
-            messaging: ConnectionLimiter::new(MESSAGING_MIN, Duration::ZERO, clock.clone()),
-            long_bodies: ConnectionLimiter::new(LONG_BODIES_MAX, LONG_BODY_GRACE, clock.clone()),
-            pre_auth_bodies: ConnectionLimiter::new(
-                PRE_AUTH_BODIES_MAX,
-                PRE_AUTH_BODY_GRACE,
-                clock.clone(),
-            ),
+            authenticated: pool(AUTHENTICATED_MAX, Duration::ZERO),
+            messaging: pool(MESSAGING_MIN, Duration::ZERO),
+            long_bodies: pool(LONG_BODIES_MAX, LONG_BODY_GRACE),
+            pre_auth_bodies: pool(PRE_AUTH_BODIES_MAX, PRE_AUTH_BODY_GRACE),
         }
     }
 
-    /// Lets messaging clients use `files` open files in addition to [`CONNECTIONS_MAX`].
     pub(super) fn set_messaging_fd_budget(&self, files: usize) {
         self.messaging.set_limit((MESSAGING_MIN + files).min(MESSAGING_MAX));
     }
@@ -281,15 +280,15 @@ impl ConcurrencyLimits {
         }
         let is_short = content.size_hint().upper().is_some_and(|bytes| bytes <= SHORT_BODY_BYTES);
         if is_short || conn.permits.long_body.lock().is_some() {
-            return body::read_messages(content).await;
+            return body::read_up_to(content, body::MESSAGES_BYTES_MAX).await;
         }
         let bodies =
             if conn.is_unauthenticated() { &self.pre_auth_bodies } else { &self.long_bodies };
         let permit = timeout(QUEUE_TIMEOUT, bodies.acquire(conn.peer_ip())).await;
         let permit = permit.map_err(|_| busy())?;
         permit.set_busy(false);
-        let bytes = permit.evicted().run_until_cancelled(body::read_messages(content)).await;
-        let bytes = bytes.ok_or_else(busy)??;
+        let read = body::read_up_to(content, body::MESSAGES_BYTES_MAX);
+        let bytes = permit.evicted().run_until_cancelled(read).await.ok_or_else(busy)??;
         permit.set_busy(true);
         *conn.permits.long_body.lock() = Some(permit);
         Ok(bytes)
@@ -346,5 +345,115 @@ impl ConcurrencyLimits {
         };
         conn_permit.set_busy(conn.permits.is_stream.load(Ordering::Relaxed));
         response
+    }
+}
+
+/// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
+/// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
+/// its client reads nothing for this long.
+const MAX_LIFETIME: Duration = Duration::from_secs(60);
+
+/// A connection that fails when it has lasted too long, or when the broker evicts it.
+pub(crate) struct LimitedConnection<S> {
+    socket: ActivityTracker<S>,
+    deadline: Pin<Box<Sleep>>,
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    pub(crate) conn: ConnectionContext,
+}
+
+pub(crate) fn set_socket_options(socket: &TcpStream) {
+    // Without `TCP_NODELAY`, a server-sent event could be delayed until TCP has acknowledged the previous one.
+    let _ = socket.set_nodelay(true);
+    // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for
+    // a quarter of an hour. If the option cannot be set, that default applies.
+    let _ = SockRef::from(socket).set_tcp_user_timeout(Some(MAX_LIFETIME));
+}
+
+impl<S> LimitedConnection<S> {
+    pub(crate) fn new(socket: S, permit: Arc<ConnectionPermit>, is_tls: bool) -> Self {
+        let permits = Arc::new(ConnectionPermits {
+            initial: permit.clone(),
+            authenticated: OnceLock::new(),
+            messaging: OnceLock::new(),
+            long_body: Mutex::default(),
+            account: Mutex::default(),
+            is_stream: AtomicBool::new(false),
+            is_response_pending: AtomicBool::new(false),
+        });
+        Self {
+            evicted: Box::pin(permit.evicted().clone().cancelled_owned()),
+            socket: ActivityTracker { inner: socket, permit },
+            deadline: Box::pin(sleep(MAX_LIFETIME)),
+            conn: ConnectionContext { is_tls, permits },
+        }
+    }
+
+    /// Fails when the connection has lasted too long, or when the broker evicts it.
+    /// Otherwise, makes sure that the current task is woken when either happens.
+    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let permit = self.conn.permit();
+        if !Arc::ptr_eq(permit, &self.socket.permit) {
+            self.evicted.set(permit.evicted().clone().cancelled_owned());
+            self.socket.permit = permit.clone();
+        }
+        let is_timed = !self.conn.permits.is_response_pending.load(Ordering::Relaxed);
+        let is_expired = is_timed && self.deadline.as_mut().poll(context).is_ready()
+            || self.evicted.as_mut().poll(context).is_ready();
+        if is_expired { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LimitedConnection<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.check(context)?;
+        Pin::new(&mut self.socket).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffers: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.conn.permits.is_response_pending.swap(false, Ordering::Relaxed) {
+            self.deadline.set(sleep(MAX_LIFETIME));
+        }
+        self.check(context)?;
+        let written = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
+        let ConnectionPermits { is_stream, messaging, .. } = &*self.conn.permits;
+        if written.is_ready() && (is_stream.load(Ordering::Relaxed) || messaging.get().is_some()) {
+            self.deadline.set(sleep(MAX_LIFETIME));
+        }
+        written
+    }
+
+    /// Always true. Otherwise hyper would copy each response into a buffer, which does not shrink until the connection
+    /// ends.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // The time limit is checked here too. With TLS, a flush or a shutdown can block if the client does not read.
+        self.check(context)?;
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(context)?;
+        Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }

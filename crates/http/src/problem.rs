@@ -51,8 +51,8 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), retry_after: None }
+    pub(super) fn new(status: StatusCode, text: impl ToString) -> Self {
+        Self { status, text: text.to_string(), retry_after: None }
     }
 
     /// Returns a response with the status and the headers of this error, and with another body.
@@ -69,22 +69,27 @@ impl Problem {
         response
     }
 
-    /// Creates the error for an invalid request.
-    pub(super) fn bad_request(text: impl Into<String>) -> Self {
+    pub(super) fn bad_request(text: impl ToString) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
     /// Creates the error for a temporary failure: the request may succeed later.
-    pub(super) fn unavailable(text: impl Into<String>) -> Self {
+    pub(super) fn unavailable(text: impl ToString) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
-    /// Creates the error for a request that the client is not allowed to make.
-    pub(super) fn forbidden(text: impl Into<String>) -> Self {
+    pub(super) fn forbidden(text: impl ToString) -> Self {
         Self::new(StatusCode::FORBIDDEN, text)
     }
 
-    /// Creates the error for a request that arrives while the broker is still starting.
+    pub(super) fn internal(text: impl ToString) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+    }
+
+    pub(super) fn shutting_down() -> Self {
+        Self::unavailable("this broker is shutting down")
+    }
+
     pub(super) fn starting() -> Self {
         Self::unavailable(
             "this broker is starting and does not belong to a cluster yet: see /debug/events for progress",
@@ -107,7 +112,7 @@ impl From<StoreError> for Problem {
             }
             StoreError::Gap(_) | StoreError::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::new(status, error.to_string())
+        Self::new(status, error)
     }
 }
 
@@ -145,10 +150,8 @@ impl IntoResponse for Problem {
 /// are not JSON. Their body is empty for an unknown path or method, and plain text for an invalid parameter.
 pub(super) async fn standardize(response: Response) -> Response {
     let content_type = response.headers().get(header::CONTENT_TYPE);
-    let is_plain = || {
-        content_type.is_none_or(|content_type| content_type.as_bytes().starts_with(b"text/plain"))
-    };
-    if !(response.status().is_client_error() && is_plain()) {
+    let is_plain = content_type.is_none_or(|it| it.as_bytes().starts_with(b"text/plain"));
+    if !(response.status().is_client_error() && is_plain) {
         return response;
     }
     let (mut head, body) = response.into_parts();

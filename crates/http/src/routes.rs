@@ -6,24 +6,27 @@
 //! A row does not compile unless its handler has a `#[utoipa::path]`. `openapi` builds `/openapi.json` from these
 //! descriptions and from the rows.
 //!
-//! `broker/tests/auth_http.rs` sends invalid credentials to every row.
+//! `broker/tests/it/auth_http.rs` sends invalid credentials to every row.
 
 mod openapi;
 
+use aklight_auth::AuthError;
 use aklight_auth::Permission::{Admin, Consume, Read, Write};
 use axum::Router;
+use axum::extract::ConnectInfo;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 use utoipa::OpenApi;
 
 use super::api::{actions, custom_metrics, forget, history, last, live, records};
-use super::auth::{accounts, login, oauth, public_keys, sessions};
+use super::auth::{accounts, login, oauth, sessions};
 use super::auth_layer::{self, AuthLayer, RoutePolicy};
 use super::ingest::{otlp, remote_write};
-use super::limits::RequestClass;
+use super::limits::{ConnectionContext, RequestClass};
 use super::messages::{consumers, queue_messages, queues, stream, topics};
+use super::problem::Problem;
 use super::prometheus::{alerts, labels, query};
-use super::{SharedState, assets, cluster, docs, health, metrics, sqs};
+use super::{SharedState, assets, auth, cluster, health, metrics, sqs};
 
 /// One route of the HTTP interface.
 pub struct Route {
@@ -43,8 +46,8 @@ macro_rules! row {
     ($route:ident, $method:literal, $path:literal, $policy:expr, $module:ident::$name:ident) => {{
         #[derive(OpenApi)]
         #[openapi(paths($module::$name))]
-        struct Described;
-        let (handler, describe) = (routing::$route($module::$name), Described::openapi);
+        struct RouteDoc;
+        let (handler, describe) = (routing::$route($module::$name), RouteDoc::openapi);
         Route { method: $method, path: $path, policy: $policy, class: None, handler, describe }
     }};
 }
@@ -131,12 +134,12 @@ fn broker_routes() -> Vec<Route> {
         get!("/", Public, assets::index),
         get!("/page/{*name}", Public, assets::asset),
         get!("/openapi.json", Public, openapi::handler),
-        get!("/docs", Public, docs::index),
-        get!("/docs/{name}", Public, docs::asset),
+        get!("/docs", Public, assets::docs_index),
+        get!("/docs/{name}", Public, assets::docs_asset),
         get!("/livez", Public, health::livez),
         get!("/readyz", Public, health::readyz),
-        get!("/.well-known/jwks.json", Public, public_keys::jwks),
-        get!("/auth/ca.pem", Public, public_keys::ca_certificates),
+        get!("/.well-known/jwks.json", Public, auth::jwks),
+        get!("/auth/ca.pem", Public, auth::ca_certificates),
         get!("/debug/events", AllTopics(Read, "#"), health::events),
         get!("/metrics", AnyTopic(Read), metrics::handler).with_class(Scrapes),
         get!("/api/last", AnyTopic(Read), last::handler).with_class(Interactive),
@@ -191,8 +194,23 @@ pub(super) fn router(state: &SharedState, include: impl Fn(&str) -> bool) -> Rou
     router.with_state(state.clone())
 }
 
+/// Builds the router for clients that send plain text to a broker with `--tls required`.
+///
+/// `/livez` and `/readyz` work, because a health check often cannot speak TLS, and they reveal nothing. Every other
+/// request is rejected before its credential is read.
+pub(super) fn plaintext_router(state: &SharedState) -> Router {
+    const TLS_REQUIRED: &str =
+        "this broker accepts only TLS (--tls required): use https://, or give the program --ca";
+    let authenticator = state.authenticator.clone();
+    let health = router(state, |path| matches!(path, "/livez" | "/readyz"));
+    health.fallback(move |ConnectInfo(conn): ConnectInfo<ConnectionContext>| {
+        let error = AuthError::Forbidden(TLS_REQUIRED.to_owned());
+        authenticator.record_denial(conn.peer_ip(), "HTTP in plain text", &error);
+        std::future::ready(Problem::forbidden(TLS_REQUIRED))
+    })
+}
+
 impl Route {
-    /// Applies the concurrency limit of a request class to this route.
     fn with_class(self, class: RequestClass) -> Self {
         Self { class: Some(class), ..self }
     }

@@ -40,14 +40,8 @@ impl SseWaiter {
     ) -> Self {
         let mut subscriptions = SubscriptionSet::default();
         patterns.iter().for_each(|pattern| subscriptions.subscribe(pattern, start.to_vec()));
-        let shutdown = store.stopping();
-        Self {
-            store,
-            subscriptions,
-            shutdown,
-            idle_timer: Box::pin(sleep(keepalive_interval)),
-            keepalive_interval,
-        }
+        let (shutdown, idle_timer) = (store.stopping(), Box::pin(sleep(keepalive_interval)));
+        Self { store, subscriptions, shutdown, idle_timer, keepalive_interval }
     }
 
     /// Must be called after the stream has sent an event.

@@ -10,8 +10,8 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::engine::FileAccess;
-use crate::programs::Programs;
-use crate::workers::Balance;
+use crate::programs::ProgramDir;
+use crate::workers::BalancePolicy;
 
 /// The settings that a server and a worker share.
 #[derive(Debug, Args)]
@@ -47,7 +47,7 @@ pub struct ServerArgs {
     advertise: Option<String>,
     /// Which of the free workers gets a task
     #[arg(long, env = "AKLIGHT_BALANCE", value_enum, default_value = "score")]
-    pub balance: Balance,
+    pub balance: BalancePolicy,
 }
 
 /// The settings of `aklight-jobs worker`.
@@ -94,7 +94,6 @@ fn host_name() -> String {
 }
 
 impl SharedArgs {
-    /// Returns the settings with which this process connects to the brokers.
     pub fn config(&self) -> ClientConfig {
         ClientConfig {
             login: self.login.login(),
@@ -102,19 +101,16 @@ impl SharedArgs {
         }
     }
 
-    /// Returns the name under which this process is shown: `--id`, or else the host name.
     pub fn name(&self) -> String {
         self.id.clone().unwrap_or_else(host_name)
     }
 
-    /// Returns the programs that jobs may run.
-    pub fn programs(&self) -> Programs {
-        Programs(self.programs.clone())
+    pub fn programs(&self) -> ProgramDir {
+        ProgramDir(self.programs.clone())
     }
 }
 
 impl ServerArgs {
-    /// Returns the files that jobs may use.
     pub fn files(&self) -> FileAccess {
         self.files.clone().map_or(FileAccess::Denied, FileAccess::Within)
     }

@@ -6,6 +6,7 @@
 use aklight_client::ClientError;
 use aklight_client::journal::JournalError;
 use aklight_protocol::wire::ErrorCode;
+use datafusion::error::DataFusionError;
 
 /// The marker in the text of an error that will go away when the brokers or workers are available again.
 pub const TEMPORARY: &str = "temporary failure";
@@ -41,13 +42,18 @@ pub fn error_text(error: &anyhow::Error) -> String {
     })
 }
 
+/// Converts an error for DataFusion, which passes on only its text.
+pub fn execution_error(error: anyhow::Error) -> DataFusionError {
+    DataFusionError::Execution(error_text(&error))
+}
+
 /// Whether the text of an error says that it is temporary.
 pub fn is_temporary(text: &str) -> bool {
     text.contains(TEMPORARY)
 }
 
 /// Returns the message in an error from Ballista, which formats the error of a task with `Debug`, as in
-/// `Job failed …: ProgramTask failed due to …: DataFusionError(Execution("the message"))`.
+/// `Job failed …: Task failed due to …: DataFusionError(Execution("the message"))`.
 pub fn without_debug_format(error: &str) -> String {
     let task = error.split_once("Task failed due to ").and_then(|(_, task)| task.split_once(": "));
     // If several tasks have failed, each has a line.

@@ -10,17 +10,17 @@ use std::sync::Arc;
 use aklight_client::journal::LocalJobInput;
 use aklight_client::{ClientConfig, ConnectionPool};
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_protocol::jobs::{Job, Status, Work};
+use aklight_protocol::jobs::{Computation, Job, JobStatus};
 use anyhow::{Context, Result, bail};
 use futures::TryStreamExt;
 use parking_lot::Mutex;
 
 use crate::args::LocalArgs;
 use crate::engine::{Engine, FileAccess, Query, RunInput};
-use crate::log::Window;
+use crate::log::OffsetWindow;
 use crate::output;
-use crate::programs::Programs;
-use crate::runner::Runner;
+use crate::programs::ProgramDir;
+use crate::runner::JobRunner;
 use crate::server::commands;
 
 /// Reads a job, as JSON, from standard input and runs it.
@@ -30,23 +30,24 @@ pub async fn run(args: LocalArgs) -> Result<()> {
         local_input.context("aklight and aklight-jobs must be of the same release")?;
     let pool = ConnectionPool::new(ClientConfig { login, ..ClientConfig::new(brokers, "jobs") });
     let files = FileAccess::All(Arc::new(Mutex::new(args.files.into_iter().collect())));
-    let engine = Engine::new(pool, files, Programs(Some(job.dir.clone())));
+    let engine = Engine::new(pool, files, ProgramDir(Some(job.dir.clone())));
     let Some((offset, action)) = command else { return print_query(&engine, &job).await };
     let stored = engine.journal.jobs().await?.into_iter().find(|it| it.job.name == job.name);
     let status = commands::apply(stored.clone(), offset, action, job.clone());
     // `apply` returns `None` if a jobs server has already applied the command. The stored status is then used.
     let status =
         status.or(stored.filter(|it| it.job.id == job.id)).context("the job was replaced")?;
-    Runner::new(engine, Status { job, ..status }, None).run().await
+    JobRunner::new(engine, JobStatus { job, ..status }, None).run().await
 }
 
 /// Writes the result of a query to standard output as it is computed.
 async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
-    let Work::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
+    let Computation::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
     // `--verify` computes the query twice over the same records, so the end offsets are fixed here. An error is
     // ignored, because a query over files needs no broker.
     let to = if *verify { engine.journal.ends().await.unwrap_or_default() } else { Vec::new() };
-    let (window, now_ms) = (Window { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
+    let (window, now_ms) =
+        (OffsetWindow { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
     let input = RunInput { dir: &job.dir, window, now_ms, progress: Arc::default() };
     let rows =
         engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;

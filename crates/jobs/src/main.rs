@@ -82,19 +82,10 @@ fn main() -> ExitCode {
     }
     log.init_quiet();
     let name = if matches!(command, Command::Local(_)) { "aklight" } else { "aklight-jobs" };
-    run(command).map_or_else(
-        |error| {
-            let text =
-                failure::error_text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
-            // The text may quote a record, so control characters are replaced before it reaches the terminal.
-            eprintln!(
-                "{name}: {}",
-                text.replace(|c| c != '\n' && aklight_common::text::is_control_char(c), "\u{fffd}")
-            );
-            ExitCode::FAILURE
-        },
-        |()| ExitCode::SUCCESS,
-    )
+    let Err(error) = run(command) else { return ExitCode::SUCCESS };
+    let text = failure::error_text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
+    eprintln!("{name}: {}", output::printable(&text));
+    ExitCode::FAILURE
 }
 
 fn run(command: Command) -> anyhow::Result<()> {

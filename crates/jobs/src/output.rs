@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use aklight_common::text::is_control_char;
-use aklight_protocol::jobs::Format;
+use aklight_protocol::jobs::RowFormat;
 use anyhow::Result;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
@@ -21,26 +21,23 @@ const TABLE_ROWS_MAX: usize = 1_000;
 /// Writes all rows, and returns their number. A result without columns, such as that of `DROP TABLE`, writes nothing.
 pub async fn write(
     (schema, mut rows): (SchemaRef, impl Stream<Item = Result<RecordBatch>> + Unpin),
-    (format, has_header): (Format, bool),
+    (format, has_header): (RowFormat, bool),
     out: &mut (impl Write + Send),
 ) -> Result<u64> {
     let mut writer = match format {
         _ if schema.fields().is_empty() => return Ok(0),
-        Format::Table => OutputWriter::Table(Vec::new(), out),
-        Format::Csv => OutputWriter::Csv(Box::new(
+        RowFormat::Table => OutputWriter::Table(Vec::new(), out),
+        RowFormat::Csv => OutputWriter::Csv(Box::new(
             csv::WriterBuilder::new().with_header(has_header).build(out),
         )),
-        Format::Json => {
+        RowFormat::Json => {
             OutputWriter::Json(json::WriterBuilder::new().with_explicit_nulls(true).build(out))
         }
-        Format::Parquet => {
+        RowFormat::Parquet => {
             let properties =
                 WriterProperties::builder().set_compression(Compression::ZSTD(Default::default()));
-            OutputWriter::Parquet(Box::new(ArrowWriter::try_new(
-                out,
-                schema.clone(),
-                Some(properties.build()),
-            )?))
+            let writer = ArrowWriter::try_new(out, schema.clone(), Some(properties.build()))?;
+            OutputWriter::Parquet(Box::new(writer))
         }
     };
     let mut count = 0;
@@ -79,12 +76,7 @@ impl<W: Write + Send> OutputWriter<W> {
             Self::Table(batches, mut out) => {
                 let schema = batches.first().map_or(schema, RecordBatch::schema);
                 let table = pretty_format_batches_with_schema(schema, &batches)?.to_string();
-                // Anybody may have written the records, so control characters are replaced to protect the terminal.
-                writeln!(
-                    out,
-                    "{}",
-                    table.replace(|c| c != '\n' && is_control_char(c), "\u{fffd}")
-                )?;
+                writeln!(out, "{}", printable(&table))?;
                 if count > TABLE_ROWS_MAX {
                     writeln!(
                         out,
@@ -99,6 +91,12 @@ impl<W: Write + Send> OutputWriter<W> {
         }
         Ok(())
     }
+}
+
+/// Replaces control characters to protect the terminal, because anybody may have written the records that a text
+/// quotes.
+pub fn printable(text: &str) -> String {
+    text.replace(|c| c != '\n' && is_control_char(c), "\u{fffd}")
 }
 
 /// Splits text into one payload for each line. In CSV, a line break between quotes does not end the line.

@@ -22,7 +22,7 @@ use ballista_executor::executor_process::{ExecutorProcessConfig, start_executor_
 use tokio::time::sleep;
 
 use crate::args::{WorkerArgs, shutdown_signal};
-use crate::programs::Codec;
+use crate::programs::ProgramCodec;
 use crate::workers::{HEARTBEAT_S, MESSAGE_BYTES_MAX};
 use crate::{engine, failure};
 
@@ -33,10 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn run(args: &WorkerArgs) -> Result<()> {
     file_mode::set_private_umask();
     let (dir, _lock) = work_dir(&args.work_dir).with_context(|| {
-        format!(
-            "{} cannot be used: choose another directory with --work-dir",
-            args.work_dir.display()
-        )
+        let dir = args.work_dir.display();
+        format!("{dir} cannot be used: choose another directory with --work-dir")
     })?;
     let journal = Journal { pool: ConnectionPool::new(args.shared.config()) };
     let is_shutdown = tokio::select! {
@@ -133,7 +131,7 @@ async fn config(args: &WorkerArgs, server: &str, dir: &Path) -> Result<ExecutorP
         grpc_max_encoding_message_size: MESSAGE_BYTES_MAX,
         executor_heartbeat_interval_seconds: HEARTBEAT_S,
         override_runtime_producer: Some(Arc::new(runtime)),
-        override_physical_codec: Some(Codec::new_shared(args.shared.programs())),
+        override_physical_codec: Some(ProgramCodec::new_shared(args.shared.programs())),
         ..ExecutorProcessConfig::default()
     })
 }

@@ -56,7 +56,7 @@ pub enum RejectReason {
 }
 
 /// The limits of a port, and what happens to a new connection if no other can be evicted for it.
-pub enum Admission {
+pub enum AdmissionPolicy {
     /// The connection waits for a permit. Later connections wait in the kernel's accept queue.
     Wait(Arc<ConnectionLimiter>),
     /// The connection is passed to [`ConnectionHandler::reject`].
@@ -68,7 +68,7 @@ pub enum Admission {
     },
 }
 
-impl Admission {
+impl AdmissionPolicy {
     /// Returns the permit and the pre-auth permit for a new connection.
     async fn admit(
         &self,
@@ -99,7 +99,7 @@ pub struct AcceptLoop {
     /// The listeners. There must be at least one.
     pub listeners: Vec<Arc<TcpListener>>,
     /// The limits that the connections of all listeners share.
-    pub admission: Admission,
+    pub admission: AdmissionPolicy,
     /// Ends the loop when it is cancelled.
     pub stopping: CancellationToken,
     /// How long the connections may take to end after the loop has ended.

@@ -10,13 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
-use aklight_store::{Fault, Store};
+use aklight_store::{InjectedFault, Store};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::accept::{AcceptLoop, AcceptedConnection, Admission, ConnectionHandler, RejectReason};
+use crate::accept::{
+    AcceptLoop, AcceptedConnection, AdmissionPolicy, ConnectionHandler, RejectReason,
+};
 use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
-use crate::tls::{Acceptor, MaybeTlsStream};
+use crate::tls::{MaybeTlsAcceptor, MaybeTlsStream};
 
 /// The maximum number of connections of a protocol that have not logged in yet, if authentication is required. Each
 /// takes up to 30 KiB for TLS, and as much for its first message.
@@ -35,7 +37,7 @@ pub struct ClientListener {
     /// The listeners. If the list is empty, the protocol is disabled.
     pub listeners: Vec<Arc<TcpListener>>,
     /// Detects whether a client uses TLS or plain text.
-    pub acceptor: Acceptor,
+    pub acceptor: MaybeTlsAcceptor,
     /// The maximum number of connections.
     pub connections_max: usize,
     /// The clock that measures how long connections have been idle.
@@ -70,7 +72,7 @@ impl ClientListener {
         let limiter = ConnectionLimiter::new(connections_max, timeouts.idle, clock);
         let accept_loop = AcceptLoop {
             listeners,
-            admission: Admission::Reject { limiter, pre_auth },
+            admission: AdmissionPolicy::Reject { limiter, pre_auth },
             stopping: store.stopping().clone(),
             drain_timeout: DRAIN_TIMEOUT,
         };
@@ -89,7 +91,7 @@ impl ClientListener {
 pub async fn open_stream(
     socket: TcpStream,
     permit: &ConnectionPermit,
-    acceptor: &Acceptor,
+    acceptor: &MaybeTlsAcceptor,
     store: &Store,
     login_timeout: Duration,
 ) -> io::Result<MaybeTlsStream> {
@@ -109,7 +111,7 @@ struct CountingHandler<H> {
 
 impl<H> CountingHandler<H> {
     fn is_dead(&self) -> bool {
-        *self.store.fault().borrow() == Some(Fault::Dead)
+        *self.store.fault().borrow() == Some(InjectedFault::Dead)
     }
 }
 

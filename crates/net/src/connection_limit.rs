@@ -86,14 +86,8 @@ impl ConnectionLimiter {
     #[must_use]
     pub fn new(max: usize, idle_timeout: Duration, clock: SharedClock) -> Arc<Self> {
         let idle_timeout_us = u64::try_from(idle_timeout.as_micros()).unwrap_or(u64::MAX);
-        let max = AtomicUsize::new(max);
-        Arc::new(Self {
-            max,
-            idle_timeout_us,
-            is_by_address: false,
-            clock,
-            state: Mutex::default(),
-        })
+        let (max, state) = (AtomicUsize::new(max), Mutex::default());
+        Arc::new(Self { max, idle_timeout_us, is_by_address: false, clock, state })
     }
 
     /// Creates a limiter with `max` permits for unauthenticated clients. When all are taken, a new connection evicts an
@@ -101,14 +95,8 @@ impl ConnectionLimiter {
     /// of a client that is about to send its credential.
     #[must_use]
     pub fn per_address(max: usize, clock: SharedClock) -> Arc<Self> {
-        let max = AtomicUsize::new(max);
-        Arc::new(Self {
-            max,
-            idle_timeout_us: 0,
-            is_by_address: true,
-            clock,
-            state: Mutex::default(),
-        })
+        let (max, state) = (AtomicUsize::new(max), Mutex::default());
+        Arc::new(Self { max, idle_timeout_us: 0, is_by_address: true, clock, state })
     }
 
     /// Returns the maximum number of permits.
@@ -122,17 +110,14 @@ impl ConnectionLimiter {
         self.max.store(max, Ordering::Relaxed);
     }
 
-    /// Returns a permit for a client with the address `from`, or `None` if all permits are taken and no connection can
-    /// be evicted.
+    /// Returns a permit for a client with the address `peer_ip`, or `None` if all permits are taken and no connection
+    /// can be evicted.
     pub fn try_acquire(self: &Arc<Self>, peer_ip: IpAddr) -> Option<ConnectionPermit> {
         let peer_ip = network(peer_ip);
         let now_us = self.clock.monotonic_us();
         let mut state = self.state.lock();
         if state.connections.len() >= self.limit() {
-            if state
-                .last_rejection
-                .is_some_and(|(last, until_us)| last == peer_ip && now_us < until_us)
-            {
+            if state.last_rejection.is_some_and(|(ip, until)| ip == peer_ip && now_us < until) {
                 return None;
             }
             let eviction_candidate = self.eviction_candidate(&state.connections, now_us);
@@ -170,11 +155,8 @@ impl ConnectionLimiter {
         now_us: u64,
     ) -> Option<u64> {
         let has_timed_out = |connection: &ConnectionState| {
-            let factor = if connection.is_producer.load(Ordering::Relaxed) {
-                PRODUCER_IDLE_FACTOR
-            } else {
-                1
-            };
+            let is_producer = connection.is_producer.load(Ordering::Relaxed);
+            let factor = if is_producer { PRODUCER_IDLE_FACTOR } else { 1 };
             connection.last_active_us().saturating_add(factor * self.idle_timeout_us) <= now_us
         };
         let idle = connections
@@ -195,9 +177,9 @@ fn counts(connections: &HashMap<u64, Arc<ConnectionState>>) -> HashMap<IpAddr, u
     counts
 }
 
-/// Chooses a connection to close in favour of a new one from the address `from`. Finds the address with the most
+/// Chooses a connection to close in favour of a new one from the address `peer_ip`. Finds the address with the most
 /// connections, and returns the id of its least useful one. Returns `None` unless that address has at least two
-/// connections more than `from`.
+/// connections more than `peer_ip`.
 fn candidate_of_top_address(
     connections: &HashMap<u64, Arc<ConnectionState>>,
     peer_ip: IpAddr,
@@ -205,9 +187,7 @@ fn candidate_of_top_address(
     let counts = counts(connections);
     let own = counts.get(&peer_ip).copied().unwrap_or_default();
     let (largest, most) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    // A connection of the address `largest` is evicted only if that address has at least two more connections than
-    // `from`, the new client's address. With a difference of one, the two addresses would keep evicting each other's
-    // connections.
+    // With a difference of one, the two addresses would keep evicting each other's connections.
     let candidates = connections
         .iter()
         .filter(|(_, connection)| connection.peer_ip == largest && most > own + 1);
@@ -253,10 +233,8 @@ impl ConnectionPermit {
     /// Creates a permit that does not count towards a limit and is never evicted.
     #[must_use]
     pub fn unlimited() -> Self {
-        Self {
-            connection: Arc::new(ConnectionState::new(Ipv6Addr::LOCALHOST.into(), 0)),
-            owner: None,
-        }
+        let connection = Arc::new(ConnectionState::new(Ipv6Addr::LOCALHOST.into(), 0));
+        Self { connection, owner: None }
     }
 
     /// Returns a token that is cancelled when the connection is evicted. The connection must then end.

@@ -168,8 +168,9 @@ impl FanoutCache {
         SubscriberGuard(self.clone())
     }
 
-    /// Returns the lines of a committed batch for event streams. `put` writes the line of a record, given its offset
-    /// and its topic. Returns `None` if the batch is not shared. The stream then encodes the records that it wants.
+    /// Returns the lines of a committed batch for event streams. `encode_line` writes the line of a record, given its
+    /// offset and its topic. Returns `None` if the batch is not shared. The stream then encodes the records that it
+    /// wants.
     ///
     /// # Errors
     /// When the stored data cannot be decoded.
@@ -182,10 +183,8 @@ impl FanoutCache {
         let header = &batch.header;
         let cache_key = (pending.partition, header.index, header.term, true);
         let mut state = self.state.lock();
-        if let Some(cached) =
-            state.batches.iter().rev().find(|cached| cached.cache_key == cache_key)
-        {
-            return Ok(Some(cached.clone()));
+        if let Some(cached) = state.get(cache_key) {
+            return Ok(Some(cached));
         }
         // A stream reads a long batch in several steps, and only the first step may encode the whole batch. Otherwise a
         // batch that drops out of the cache would be encoded again at every step.
@@ -222,10 +221,8 @@ impl FanoutCache {
         }
         own_ids.clear();
         let mut state = self.state.lock();
-        if let Some(cached) =
-            state.batches.iter().rev().find(|cached| cached.cache_key == cache_key)
-        {
-            return Ok(cached.clone());
+        if let Some(cached) = state.get(cache_key) {
+            return Ok(cached);
         }
         // The lines are encoded while the lock is held. Other subscribers that need the same batch must wait, but that
         // takes less time than if each of them encoded the batch again.
@@ -238,6 +235,10 @@ impl FanoutCache {
 }
 
 impl CacheState {
+    fn get(&self, cache_key: CacheKey) -> Option<Arc<BatchLines>> {
+        self.batches.iter().rev().find(|cached| cached.cache_key == cache_key).cloned()
+    }
+
     fn insert(&mut self, lines: Arc<BatchLines>, bytes_max: usize) {
         self.cached_bytes += lines.memory_bytes;
         self.batches.push_back(lines);
@@ -308,8 +309,7 @@ impl TopicIds {
         batch: &Batch,
         mut encode_line: impl FnMut(&mut Vec<u8>, Offset, &[u8], &RecordWithTopicId<'_>),
     ) -> Result<BatchLines, BatchDecodeError> {
-        // `self.of` maps each topic to a numeric id. When it is full, it is cleared only here, between batches, because
-        // a topic's id must not change within a batch.
+        // A full table is cleared only here, between batches, because a topic's id must not change within a batch.
         if self.ids.len() >= TOPIC_IDS_MAX {
             self.clear();
         }
@@ -412,7 +412,7 @@ mod tests {
         assert_eq!(text(&first), "MESSAGE|a/b|7|0||old\n");
         assert_eq!(text(&lookup(0, &one(4, 2, "new"))), "MESSAGE|a/b|7|0||new\n");
         assert_eq!(text(&lookup(0, &one(5, 1, "next"))), "MESSAGE|a/b|7|0||next\n");
-        assert_eq!(text(&lookup(1, &one(4, 1, "beside"))), "MESSAGE|a/b|7|1||beside\n");
+        assert_eq!(text(&lookup(1, &one(4, 1, "other"))), "MESSAGE|a/b|7|1||other\n");
     }
 
     #[test]

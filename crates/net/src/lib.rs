@@ -25,7 +25,7 @@ use std::time::Duration;
 
 /// The limits for clients.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct ClientLimits {
     /// The maximum length of a line that a client sends, in bytes.
     pub line_bytes_max: usize,
     /// The maximum number of connections.

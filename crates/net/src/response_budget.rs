@@ -82,9 +82,9 @@ impl ResponseBudget {
             let permit = self.reserve(expected, connection).await?;
             // This request does not wait, because memory must not stay reserved during a wait. It may find nothing if
             // another worker has taken the messages first.
-            let tasks = queue.receive(ReceiveRequest { wait_ms: 0, ..request.clone() }).await?;
-            if !tasks.is_empty() || request.wait_ms == 0 {
-                return Ok((tasks, permit));
+            let messages = queue.receive(ReceiveRequest { wait_ms: 0, ..request.clone() }).await?;
+            if !messages.is_empty() || request.wait_ms == 0 {
+                return Ok((messages, permit));
             }
         }
         Ok((queue.receive(request).await?, self.add(0, connection)))
@@ -102,11 +102,8 @@ impl ResponseBudget {
     ) -> Result<BudgetPermit, StoreError> {
         let reserving = async {
             let _guard = self.wait_lock.lock().await;
-            while !self
-                .state
-                .lock()
-                .shrink_to(SOFT_LIMIT_BYTES.saturating_sub(bytes), STALL_TIMEOUT)
-            {
+            let target = SOFT_LIMIT_BYTES.saturating_sub(bytes);
+            while !self.state.lock().shrink_to(target, STALL_TIMEOUT) {
                 let _ = timeout(POLL_INTERVAL, self.freed.notified()).await;
             }
             self.add(bytes, connection)

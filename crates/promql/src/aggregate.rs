@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use crate::ast::Grouping;
-use crate::data::{Error, ResultSeries};
+use crate::data::{Error, Labels, ResultSeries};
 use crate::functions::{ChargeFn, check_label, values_at};
-use crate::labels::Labels;
 use crate::statistics::ranking;
 
 fn groups(vector: Vec<ResultSeries>, grouping: &Grouping) -> BTreeMap<Labels, Vec<ResultSeries>> {

@@ -1,9 +1,10 @@
 //! The tree of a query. The parser builds only trees whose types are valid.
 
+use std::fmt;
+
+use crate::data::{Labels, NAME};
 use crate::functions::Function;
-use crate::labels::{Labels, NAME};
 use crate::matcher::Matcher;
-use crate::types::Type;
 
 #[derive(Debug)]
 pub enum Expr {
@@ -82,14 +83,14 @@ pub enum Operator {
 }
 
 impl Expr {
-    pub fn kind(&self) -> Type {
+    pub fn kind(&self) -> ValueType {
         match self {
-            Self::Number(_) => Type::Scalar,
-            Self::Text(_) => Type::Text,
-            Self::Range { .. } | Self::Subquery { .. } => Type::Range,
-            Self::Call(Function::Time | Function::Scalar | Function::Pi, _) => Type::Scalar,
-            Self::Binary(it) if it.left.kind() == Type::Scalar => it.right.kind(),
-            _ => Type::Vector,
+            Self::Number(_) => ValueType::Scalar,
+            Self::Text(_) => ValueType::Text,
+            Self::Range { .. } | Self::Subquery { .. } => ValueType::Range,
+            Self::Call(Function::Time | Function::Scalar | Function::Pi, _) => ValueType::Scalar,
+            Self::Binary(it) if it.left.kind() == ValueType::Scalar => it.right.kind(),
+            _ => ValueType::Vector,
         }
     }
 
@@ -108,5 +109,24 @@ impl Grouping {
         };
         let included = labels.iter().filter(|(name, _)| is_included(name));
         included.map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ValueType {
+    Scalar,
+    Vector,
+    Range,
+    Text,
+}
+
+impl fmt::Display for ValueType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Scalar => "a scalar",
+            Self::Vector => "an instant vector",
+            Self::Range => "a range vector",
+            Self::Text => "a string",
+        })
     }
 }

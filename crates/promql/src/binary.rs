@@ -8,9 +8,8 @@ use std::collections::btree_map::Entry;
 
 use crate::ast::Grouping::{Only, Without};
 use crate::ast::{BinaryExpr, Operator};
-use crate::data::{Error, ResultSeries};
+use crate::data::{Error, Labels, NAME, ResultSeries, label_value, set_label};
 use crate::functions::ChargeFn;
-use crate::labels::{Labels, NAME, get, set};
 
 /// The series of one operand that agree in the labels by which the operands are matched. `by_step` records for each
 /// time step which of these series has a value.
@@ -168,7 +167,10 @@ impl BinaryExpr {
         self.drop_name(&mut labels);
         match (&self.group_modifier, &self.matching) {
             (Some(modifier), _) => {
-                modifier.copied.iter().for_each(|name| set(&mut labels, name, get(matched, name)));
+                modifier
+                    .copied
+                    .iter()
+                    .for_each(|name| set_label(&mut labels, name, label_value(matched, name)));
             }
             (None, Only(names)) => labels.retain(|name, _| names.contains(name)),
             (None, Without(names)) => labels.retain(|name, _| !names.contains(name)),

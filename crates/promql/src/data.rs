@@ -1,6 +1,7 @@
-//! The input and output types of the evaluator: samples, steps, result series and errors.
+//! The input and output types of the evaluator: labels, samples, steps, result series and errors.
 
-use crate::labels::Labels;
+use std::collections::BTreeMap;
+
 use crate::matcher::Matcher;
 
 /// The maximum number of time steps in a query. Prometheus has the same limit, and Grafana stays within it.
@@ -195,4 +196,24 @@ pub enum QueryResult {
     Range(Vec<Series>),
     /// A string.
     Text(String),
+}
+
+/// The label that holds the name of a metric.
+pub const NAME: &str = "__name__";
+
+/// The names and the values of labels. No value is empty: such a label is omitted.
+pub type Labels = BTreeMap<String, String>;
+
+/// Sets a label, or removes it if the value is empty.
+pub(crate) fn set_label(labels: &mut Labels, name: &str, value: &str) {
+    if value.is_empty() {
+        labels.remove(name);
+    } else {
+        labels.insert(name.to_owned(), value.to_owned());
+    }
+}
+
+/// Returns the value of a label, which is empty if there is no such label.
+pub(crate) fn label_value<'a>(labels: &'a Labels, name: &str) -> &'a str {
+    labels.get(name).map_or("", String::as_str)
 }

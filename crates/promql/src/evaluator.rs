@@ -6,15 +6,14 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use crate::ast::{Aggregation, BinaryExpr, Expr, Grouping};
+use crate::ast::{Aggregation, BinaryExpr, Expr, Grouping, ValueType};
 use crate::data::{
-    Error, Querier, QueryResult, ResultSeries, Sample, SelectHints, SelectRequest, Series, Steps,
+    Error, Labels, NAME, Querier, QueryResult, ResultSeries, Sample, SelectHints, SelectRequest,
+    Series, Steps, set_label,
 };
 use crate::functions::{self, Function, map, values_at};
-use crate::labels::{Labels, NAME, set};
 use crate::matcher::Matcher;
-use crate::range_functions::{LOOKBACK_MS, RangeFunction, Window, seconds, valid_at};
-use crate::types::Type;
+use crate::range_functions::{LOOKBACK_MS, RangeFunction, SampleWindow, seconds, valid_at};
 use crate::{aggregate, statistics};
 
 /// The maximum size in bytes of all series that a query computes. It is enough for 1,000 series of 8,000 time steps.
@@ -48,10 +47,10 @@ pub fn evaluate(
 ) -> Result<QueryResult, Error> {
     let mut evaluator = Evaluator { querier, bytes: 0, reads: 0 };
     Ok(match expr.kind() {
-        Type::Text => QueryResult::Text(expr.text().to_owned()),
-        Type::Scalar => QueryResult::Scalar(unlabelled(evaluator.scalar(expr, steps)?)),
-        Type::Vector => QueryResult::Vector(evaluator.vector(expr, steps)?),
-        Type::Range => {
+        ValueType::Text => QueryResult::Text(expr.text().to_owned()),
+        ValueType::Scalar => QueryResult::Scalar(unlabelled(evaluator.scalar(expr, steps)?)),
+        ValueType::Vector => QueryResult::Vector(evaluator.vector(expr, steps)?),
+        ValueType::Range => {
             let RangeVector { mut series, ends, range_ms } =
                 evaluator.ranges(expr, steps, SelectHints::All)?;
             let span = ends.first_ms() - range_ms..=ends.first_ms();
@@ -235,7 +234,7 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: Steps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let range = usize::from(args[0].kind() != Type::Range);
+        let range = usize::from(args[0].kind() != ValueType::Range);
         let parameters = self.scalar(args.get(1 - range).unwrap_or(&Expr::Number(0.0)), steps)?;
         let RangeVector { series, ends, range_ms } =
             self.ranges(&args[range], steps, function.hints())?;
@@ -247,7 +246,7 @@ impl Evaluator<'_> {
             }
             let mut values = Vec::with_capacity(steps.count());
             for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
-                let window = Window::new(&samples, end_ms, range_ms);
+                let window = SampleWindow::new(&samples, end_ms, range_ms);
                 self.reads += function.cost(&window);
                 if self.reads > READS_MAX {
                     let text = "the query takes too long: use a shorter range, or a longer step";
@@ -283,42 +282,37 @@ impl Evaluator<'_> {
             }
             (_, []) => vec![unlabelled(times())],
         };
-        let scalars = args.iter().filter(|arg| arg.kind() == Type::Scalar);
+        let scalars = args.iter().filter(|arg| arg.kind() == ValueType::Scalar);
         let scalars: Vec<_> =
             scalars.map(|arg| self.scalar(arg, steps)).collect::<Result<_, _>>()?;
         let scalar = |nth: usize, step: usize| scalars.get(nth).map_or(1.0, |values| values[step]);
         let texts: Vec<_> = args.iter().skip(1).map(Expr::text).collect();
-        match function {
-            Function::Math { apply: of, .. } => {
-                results =
-                    map(results, |step, value| of(value, &[scalar(0, step), scalar(1, step)]));
+        Ok(match function {
+            Function::Math { apply, .. } => {
+                map(results, |step, value| apply(value, &[scalar(0, step), scalar(1, step)]))
             }
-            Function::Round => {
-                results = map(results, |step, it| Some(functions::round(it, scalar(0, step))))
-            }
-            Function::Date(part) => {
-                results = map(results, |_, time| Some(functions::date(part, time)))
-            }
+            Function::Round => map(results, |step, it| Some(functions::round(it, scalar(0, step)))),
+            Function::Date(part) => map(results, |_, time| Some(functions::date(part, time))),
             Function::Timestamp => {
                 let times = times();
-                results = map(results, |step, _| Some(times[step]));
+                map(results, |step, _| Some(times[step]))
             }
-            Function::Absent | Function::AbsentOverTime => {
-                results = vec![absent(&args[0], &results, steps)]
-            }
-            Function::HistogramQuantile => {
-                results = functions::histogram_quantile(&scalars[0], results)
-            }
+            Function::Absent | Function::AbsentOverTime => vec![absent(&args[0], &results, steps)],
+            Function::HistogramQuantile => functions::histogram_quantile(&scalars[0], results),
             Function::LabelJoin => {
-                functions::label_join(&mut results, &texts, |it| self.charge(it, steps))?
+                functions::label_join(&mut results, &texts, |it| self.charge(it, steps))?;
+                results
             }
             Function::LabelReplace => {
-                functions::label_replace(&mut results, &texts, |it| self.charge(it, steps))?
+                functions::label_replace(&mut results, &texts, |it| self.charge(it, steps))?;
+                results
             }
-            Function::Sort { is_descending } => aggregate::sort(&mut results, is_descending),
-            _ => {}
-        }
-        Ok(results)
+            Function::Sort { is_descending } => {
+                aggregate::sort(&mut results, is_descending);
+                results
+            }
+            _ => results,
+        })
     }
 
     fn aggregate(
@@ -352,15 +346,12 @@ impl Evaluator<'_> {
 
     fn binary(&mut self, binary: &BinaryExpr, steps: Steps) -> Result<Vec<ResultSeries>, Error> {
         let BinaryExpr { left, right, .. } = binary;
-        if left.kind() == Type::Scalar {
-            return Ok(binary.with_scalar(
-                self.vector(right, steps)?,
-                &self.scalar(left, steps)?,
-                true,
-            ));
+        if left.kind() == ValueType::Scalar {
+            let results = self.vector(right, steps)?;
+            return Ok(binary.with_scalar(results, &self.scalar(left, steps)?, true));
         }
         let results = self.vector(left, steps)?;
-        if right.kind() == Type::Scalar {
+        if right.kind() == ValueType::Scalar {
             return Ok(binary.with_scalar(results, &self.scalar(right, steps)?, false));
         }
         binary
@@ -375,7 +366,7 @@ fn absent(expr: &Expr, results: &[ResultSeries], steps: Steps) -> ResultSeries {
     if let Expr::Selector { matchers, .. } | Expr::Range { matchers, .. } = expr {
         for matcher in matchers.iter().filter(|it| it.name != NAME) {
             if matchers.iter().filter(|other| other.name == matcher.name).count() == 1 {
-                set(&mut labels, &matcher.name, matcher.written_value().unwrap_or_default());
+                set_label(&mut labels, &matcher.name, matcher.written_value().unwrap_or_default());
             }
         }
     }

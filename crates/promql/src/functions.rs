@@ -6,12 +6,11 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::data::{Error, ResultSeries};
-use crate::labels::{Labels, NAME, get, set};
+use crate::ast::ValueType;
+use crate::data::{Error, Labels, NAME, ResultSeries, label_value, set_label};
 use crate::matcher::anchored;
 use crate::range_functions::RangeFunction;
 use crate::statistics;
-use crate::types::Type;
 
 /// The maximum length of a label that a function builds. Nested calls could otherwise double it again and again.
 const LABEL_BYTES_MAX: usize = 16 << 10;
@@ -97,8 +96,8 @@ impl Function {
 
     /// Returns the types of the function's parameters, and how many of them are required. `arg_count` is the number of
     /// arguments in the call. It matters only for `label_join`, which takes any number of labels.
-    pub fn arguments(self, arg_count: usize) -> (Vec<Type>, usize) {
-        use Type::{Range, Scalar, Text, Vector};
+    pub fn arguments(self, arg_count: usize) -> (Vec<ValueType>, usize) {
+        use ValueType::{Range, Scalar, Text, Vector};
         let types = match self {
             Self::Round => return (vec![Vector, Scalar], 1),
             Self::Date(_) => return (vec![Vector], 0),
@@ -170,7 +169,7 @@ pub fn label_replace(
     let regex = anchored(regex).map_err(Error::Failed)?;
     let groups = replacement.matches('$').count();
     relabel(vector, target, charge, |labels| {
-        let text = get(labels, source);
+        let text = label_value(labels, source);
         if regex_bytes * text.len() > MATCH_COST_MAX {
             let reason =
                 "the regular expression is too long for such a long label: shorten one of them";
@@ -193,7 +192,7 @@ pub fn label_join(
 ) -> Result<(), Error> {
     let [target, separator, sources @ ..] = texts else { return Ok(()) };
     relabel(vector, target, charge, |labels| {
-        let parts: Vec<_> = sources.iter().map(|name| get(labels, name)).collect();
+        let parts: Vec<_> = sources.iter().map(|name| label_value(labels, name)).collect();
         check_length(parts.iter().map(|part| part.len() + separator.len()).sum())?;
         Ok(Some(parts.join(separator)))
     })
@@ -208,7 +207,7 @@ fn relabel(
     check_label(target)?;
     for series in vector {
         if let Some(value) = value(&series.labels)? {
-            set(&mut series.labels, target, &value);
+            set_label(&mut series.labels, target, &value);
         }
         charge(&series.labels)?;
     }

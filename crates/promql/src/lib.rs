@@ -23,22 +23,19 @@ mod binary;
 mod data;
 mod evaluator;
 mod functions;
-mod labels;
 mod lexer;
 mod matcher;
 mod parser;
 mod range_functions;
 mod statistics;
-mod types;
 
-use ast::Expr;
+use ast::{Expr, ValueType};
 pub use data::{
-    Error, Querier, QueryResult, ResultSeries, Sample, SelectHints, SelectRequest, Series, Steps,
+    Error, Labels, NAME, Querier, QueryResult, ResultSeries, Sample, SelectHints, SelectRequest,
+    Series, Steps,
 };
-pub use labels::{Labels, NAME};
 pub use lexer::duration_ms;
 pub use matcher::Matcher;
-use types::Type;
 
 /// A query whose syntax and types are valid.
 #[derive(Debug)]
@@ -81,8 +78,10 @@ impl Query {
     ) -> Result<Vec<ResultSeries>, Error> {
         let kind = self.0.kind();
         let result = match kind {
-            Type::Scalar | Type::Vector => Some(evaluator::evaluate(&self.0, steps, querier)?),
-            Type::Range | Type::Text => None,
+            ValueType::Scalar | ValueType::Vector => {
+                Some(evaluator::evaluate(&self.0, steps, querier)?)
+            }
+            ValueType::Range | ValueType::Text => None,
         };
         let mut vector = match result {
             Some(QueryResult::Scalar(series)) => vec![series],

@@ -2,7 +2,7 @@
 
 use regex_lite::{Regex, RegexBuilder};
 
-use crate::labels::{Labels, get};
+use crate::data::{Labels, label_value};
 
 /// The size limit of a compiled regular expression is this number of bytes plus `REGEX_GROWTH` times the length of its
 /// text. So a repetition such as `a{100000}` cannot make a short query expensive.
@@ -72,7 +72,7 @@ impl Matcher {
     /// Whether a series with these labels satisfies the condition.
     #[must_use]
     pub fn matches(&self, labels: &Labels) -> bool {
-        self.accepts(get(labels, &self.name))
+        self.accepts(label_value(labels, &self.name))
     }
 }
 

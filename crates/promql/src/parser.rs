@@ -1,13 +1,11 @@
 //! Builds the tree of a query by precedence climbing, and checks its types.
 
-use crate::ast::{Aggregation, BinaryExpr, Expr, GroupModifier, Grouping, Operator};
-use crate::data::Error;
+use crate::ast::{Aggregation, BinaryExpr, Expr, GroupModifier, Grouping, Operator, ValueType};
+use crate::data::{Error, NAME};
 use crate::functions::Function;
-use crate::labels::NAME;
 use crate::lexer::{Token, tokens};
 use crate::matcher::Matcher;
 use crate::statistics;
-use crate::types::Type;
 
 /// The maximum number of operands in a query. It also limits the depth of the recursion, here and in the evaluator. For
 /// comparison, the longest query of Grafana's dashboard "Node Exporter Full" has fewer than 30.
@@ -76,8 +74,8 @@ fn operator(token: &Token<'_>) -> Option<(Operator, u8)> {
 }
 
 /// Returns the aggregation with this name, and the types of its arguments.
-fn aggregation(name: &str) -> Option<(Aggregation, &'static [Type])> {
-    use Type::{Scalar, Text, Vector};
+fn aggregation(name: &str) -> Option<(Aggregation, &'static [ValueType])> {
+    use ValueType::{Scalar, Text, Vector};
     Some(match name.to_ascii_lowercase().as_str() {
         "topk" => (Aggregation::TopK { is_top: true }, &[Scalar, Vector]),
         "bottomk" => (Aggregation::TopK { is_top: false }, &[Scalar, Vector]),
@@ -224,7 +222,7 @@ impl<'a> Parser<'a> {
 
     fn signed(&mut self, at: usize, is_negative: bool) -> Result<Expr, Error> {
         let right = self.expression(POWER)?;
-        if !matches!(right.kind(), Type::Scalar | Type::Vector) {
+        if !matches!(right.kind(), ValueType::Scalar | ValueType::Vector) {
             return self.fail(at, "a sign needs a scalar or an instant vector");
         }
         if !is_negative {
@@ -232,14 +230,8 @@ impl<'a> Parser<'a> {
         }
         let (operator, left) = (Operator::Arithmetic(|_, value| -value), Expr::Number(0.0));
         let (is_bool, matching, group_modifier) = (false, Grouping::Without(Vec::new()), None);
-        Ok(Expr::Binary(Box::new(BinaryExpr {
-            operator,
-            left,
-            right,
-            is_bool,
-            matching,
-            group_modifier,
-        })))
+        let binary = BinaryExpr { operator, left, right, is_bool, matching, group_modifier };
+        Ok(Expr::Binary(Box::new(binary)))
     }
 
     /// Parses an operand that begins with a word: a number, an aggregation, a call or a selector.
@@ -274,14 +266,14 @@ impl<'a> Parser<'a> {
         at: usize,
         name: &str,
         args: &[Expr],
-        types: &[Type],
+        types: &[ValueType],
         required: usize,
     ) -> Result<(), Error> {
         let fit = args.iter().zip(types).all(|(arg, kind)| arg.kind() == *kind);
         if fit && (required..=types.len()).contains(&args.len()) {
             return Ok(());
         }
-        let types: Vec<_> = types.iter().map(Type::to_string).collect();
+        let types: Vec<_> = types.iter().map(ValueType::to_string).collect();
         let types = if types.is_empty() { "no argument".to_owned() } else { types.join(", ") };
         self.fail(at, &format!("{name} takes {types}"))
     }
@@ -346,7 +338,7 @@ impl<'a> Parser<'a> {
             (Expr::Selector { matchers, offset_ms: 0 }, None) => {
                 Ok(Expr::Range { matchers, range_ms, offset_ms: 0 })
             }
-            (inner, Some(step_ms)) if inner.kind() == Type::Vector => {
+            (inner, Some(step_ms)) if inner.kind() == ValueType::Vector => {
                 Ok(Expr::Subquery { inner: Box::new(inner), range_ms, step_ms, offset_ms: 0 })
             }
             _ => self.fail(at, "[5m] must follow a selector, and [5m:1m] an instant vector"),
@@ -369,13 +361,13 @@ fn type_error(binary: &BinaryExpr, has_matching: bool) -> Option<&'static str> {
     let kinds = [binary.left.kind(), binary.right.kind()];
     let is_comparison = matches!(binary.operator, Operator::Comparison(_));
     let is_set = matches!(binary.operator, Operator::And | Operator::Or | Operator::Unless);
-    Some(if kinds.iter().any(|kind| matches!(kind, Type::Range | Type::Text)) {
+    Some(if kinds.iter().any(|kind| matches!(kind, ValueType::Range | ValueType::Text)) {
         "an operator needs scalars or instant vectors: apply a function such as rate to a range"
     } else if binary.is_bool && !is_comparison {
         "bool must follow a comparison"
-    } else if is_comparison && !binary.is_bool && kinds == [Type::Scalar; 2] {
+    } else if is_comparison && !binary.is_bool && kinds == [ValueType::Scalar; 2] {
         "a comparison of two scalars needs bool, as in 1 > bool 2"
-    } else if (is_set || has_matching) && kinds != [Type::Vector; 2] {
+    } else if (is_set || has_matching) && kinds != [ValueType::Vector; 2] {
         "and, or, unless, on and ignoring need instant vectors on both sides"
     } else if is_set && binary.group_modifier.is_some() {
         "and, or and unless take no group_left or group_right"

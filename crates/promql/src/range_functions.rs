@@ -32,7 +32,7 @@ pub enum RangeFunction {
 }
 
 /// The samples within the `range_ms` before `end_ms`.
-pub struct Window<'a> {
+pub struct SampleWindow<'a> {
     pub samples: &'a [Sample],
     pub end_ms: i64,
     pub range_ms: i64,
@@ -50,7 +50,7 @@ fn validity_ms(sample: &Sample) -> i64 {
     2 * i64::from(sample.spacing_ms)
 }
 
-impl<'a> Window<'a> {
+impl<'a> SampleWindow<'a> {
     /// Selects the samples of a window. If the querier has omitted samples, the window is widened to hold two samples.
     pub fn new(all: &'a [Sample], end_ms: i64, range_ms: i64) -> Self {
         let end = all.partition_point(|it| it.ms <= end_ms);
@@ -82,11 +82,8 @@ impl<'a> Window<'a> {
             before = before.min(covered * (first.value / delta));
         }
         let extrapolate = |gap: f64| if gap < interval * 1.1 { gap } else { interval / 2.0 };
-        Some(
-            delta
-                * ((covered + extrapolate(before) + extrapolate(seconds(self.end_ms - last.ms)))
-                    / covered),
-        )
+        let after = seconds(self.end_ms - last.ms);
+        Some(delta * ((covered + extrapolate(before) + extrapolate(after)) / covered))
     }
 
     /// Fits a straight line by least squares. Returns its slope per second, and its value at `ms`.
@@ -137,14 +134,14 @@ impl RangeFunction {
     }
 
     /// Estimates the cost of computing the function for a window, as a number of samples read.
-    pub fn cost(self, window: &Window<'_>) -> usize {
+    pub fn cost(self, window: &SampleWindow<'_>) -> usize {
         // Sorting reads each sample several times.
         window.samples.len() * if matches!(self, Self::Quantile) { 16 } else { 1 }
     }
 
     /// Computes the function. `parameter` is its scalar argument, if it has one. `now_ms` is the evaluation time. It
     /// differs from the window's end if the query has an `offset` modifier.
-    pub fn evaluate(self, window: &Window<'_>, parameter: f64, now_ms: i64) -> Option<f64> {
+    pub fn evaluate(self, window: &SampleWindow<'_>, parameter: f64, now_ms: i64) -> Option<f64> {
         let last = window.samples.last()?;
         let values = || window.samples.iter().map(|it| it.value).collect::<Vec<_>>();
         Some(match self {

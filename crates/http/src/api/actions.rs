@@ -7,13 +7,11 @@ use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
 use aklight_protocol::api::Severity;
 use axum::Json;
-use axum::body::Bytes;
-use axum::http::HeaderMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{AuthenticatedStore, UnixMillis};
-use crate::body::{DoneResponse, read_json};
+use crate::body::{DoneResponse, JsonBody};
 use crate::problem::Problem;
 
 pub(crate) const TOPIC: &str = "actions/alerts";
@@ -21,9 +19,6 @@ const KEY: &[u8] = b"alerts";
 
 /// The maximum length of an alert rule's name that consumers accept, in bytes.
 const RULE_BYTES_MAX: usize = 64;
-
-/// The user name stored with an action when authentication is off and the request names no user.
-const DEFAULT_USER: &str = "page";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -39,7 +34,7 @@ enum AlertAction {
 /// An action on alerts. With the field `ts` added, it is also the payload of the record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Action {
+pub(crate) struct Action {
     #[serde(skip_deserializing)]
     ts: u64,
     #[schema(inline)]
@@ -69,70 +64,61 @@ struct Action {
     severity: Option<Severity>,
 }
 
+/// The user name stored with an action when authentication is off and the request names no user.
 fn default_user() -> String {
-    DEFAULT_USER.to_owned()
+    "page".to_owned()
 }
 
 impl Action {
-    fn check(&self) -> Result<(), Problem> {
+    fn check(&self) -> Result<(), String> {
         self.check_rule()?;
         if self.rule != "+"
             && (self.rule.contains('/') || check_topic(self.rule.as_bytes()).is_err())
         {
-            return Err(Problem::bad_request(
-                "rule must be the name of a rule, or + for all rules",
-            ));
+            return Err("rule must be the name of a rule, or + for all rules".into());
         }
-        Pattern::new(&self.r#match)
-            .map_err(|error| Problem::bad_request(format!("match is not a pattern: {error}")))?;
-        match (self.action, self.until) {
-            (AlertAction::Mute, None) => {
-                Err(Problem::bad_request("a mute needs an end: set until, in Unix milliseconds"))
-            }
-            (AlertAction::Mute, Some(UnixMillis(until))) if until <= self.ts => {
-                Err(Problem::bad_request("until is in the past"))
-            }
-            (AlertAction::Mute, Some(_)) | (_, None) => Ok(()),
-            (_, Some(_)) => Err(Problem::bad_request("until is only for mutes")),
-        }
+        Pattern::new(&self.r#match).map_err(|error| format!("match is not a pattern: {error}"))?;
+        let reason = match (self.action, self.until) {
+            (AlertAction::Mute, None) => "a mute needs an end: set until, in Unix milliseconds",
+            (AlertAction::Mute, Some(until)) if until.0 <= self.ts => "until is in the past",
+            (AlertAction::Mute, Some(_)) | (_, None) => return Ok(()),
+            (_, Some(_)) => "until is only for mutes",
+        };
+        Err(reason.into())
     }
 
     /// Validates the fields of an alert rule from a form. Otherwise the user would not see the errors, because
     /// consumers only log them.
-    fn check_rule(&self) -> Result<(), Problem> {
+    fn check_rule(&self) -> Result<(), String> {
         let Self { action, rule, fire, r#for, severity, .. } = self;
         let Some(fire) = fire else {
             return match (action, r#for, severity) {
                 (AlertAction::AddRule, ..) => {
-                    Err(Problem::bad_request("a rule needs a condition: set fire, as in > 80"))
+                    Err("a rule needs a condition: set fire, as in > 80".into())
                 }
                 (_, None, None) => Ok(()),
-                _ => {
-                    Err(Problem::bad_request("for and severity are only for rules that are added"))
-                }
+                _ => Err("for and severity are only for rules that are added".into()),
             };
         };
         if *action != AlertAction::AddRule {
-            return Err(Problem::bad_request("fire is only for rules that are added"));
+            return Err("fire is only for rules that are added".into());
         }
         if rule.len() > RULE_BYTES_MAX {
-            return Err(Problem::bad_request(format!(
+            return Err(format!(
                 "a rule's name has at most {RULE_BYTES_MAX} bytes: write this rule into a rules file, with a shorter name"
-            )));
+            ));
         }
         if rule == "+" {
-            return Err(Problem::bad_request("a rule that is added needs a name, not +"));
+            return Err("a rule that is added needs a name, not +".into());
         }
         let mut operators = [">=", "<=", "==", "!=", ">", "<"].into_iter();
         let number = operators.find_map(|operator| fire.trim_start().strip_prefix(operator));
         if !number.is_some_and(|number| number.trim().parse().is_ok_and(f64::is_finite)) {
-            return Err(Problem::bad_request(
-                "fire must be a comparison with a number, as in > 80",
-            ));
+            return Err("fire must be a comparison with a number, as in > 80".into());
         }
         let is_duration = |text| humantime::parse_duration(text).is_ok_and(|it| it.as_millis() > 0);
         if !r#for.as_deref().is_none_or(is_duration) {
-            return Err(Problem::bad_request("for must be a duration above 0, as in 5m"));
+            return Err("for must be a duration above 0, as in 5m".into());
         }
         Ok(())
     }
@@ -158,13 +144,11 @@ impl Action {
     responses((status = 200, description = "Done", body = DoneResponse)))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(mut action): JsonBody<Action>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let mut action: Action = read_json(&headers, &body)?;
     action.ts = store.now_us() / 1000;
-    action.check()?;
-    let payload = serde_json::to_vec(&action).map_err(|e| Problem::bad_request(e.to_string()))?;
+    action.check().map_err(Problem::bad_request)?;
+    let payload = serde_json::to_vec(&action).map_err(Problem::bad_request)?;
     store.write(TOPIC, KEY, &payload).await?;
     Ok(DoneResponse::json(action.summary()))
 }
@@ -176,19 +160,19 @@ mod tests {
     fn check(body: &str) -> Result<(), String> {
         let mut action: Action = serde_json::from_str(body).map_err(|error| error.to_string())?;
         action.ts = 1000;
-        action.check().map_err(|problem| problem.text)
+        action.check()
     }
 
     #[test]
     fn invalid_actions_are_rejected() {
-        assert_eq!(
-            check(r#"{"action":"acknowledge","rule":"cpu-high","match":"metrics/#"}"#),
-            Ok(())
-        );
-        assert_eq!(check(r#"{"action":"mute","rule":"+","match":"a/b","until":1001}"#), Ok(()));
-        let rule = r#"{"action":"add_rule","rule":"a","match":"a/b","fire":"> 1.5","for":"5m"}"#;
-        assert_eq!(check(rule), Ok(()));
-        assert_eq!(check(r#"{"action":"remove_rule","rule":"a","match":"a/b"}"#), Ok(()));
+        for valid in [
+            r#"{"action":"acknowledge","rule":"cpu-high","match":"metrics/#"}"#,
+            r#"{"action":"mute","rule":"+","match":"a/b","until":1001}"#,
+            r#"{"action":"add_rule","rule":"a","match":"a/b","fire":"> 1.5","for":"5m"}"#,
+            r#"{"action":"remove_rule","rule":"a","match":"a/b"}"#,
+        ] {
+            assert_eq!(check(valid), Ok(()), "{valid}");
+        }
         for (invalid, expected) in [
             (r#"{"action":"add_rule","rule":"a","match":"a"}"#, "set fire"),
             (r#"{"action":"add_rule","rule":"+","match":"a","fire":"> 1"}"#, "needs a name"),

@@ -29,7 +29,7 @@ pub(crate) async fn handler(
     body: Bytes,
 ) -> Result<Response, Problem> {
     let topic = format!("metrics/{name}");
-    check_topic(topic.as_bytes()).map_err(|error| Problem::bad_request(error.to_string()))?;
+    check_topic(topic.as_bytes()).map_err(Problem::bad_request)?;
     store.authorize_write(&topic)?;
     let (payload, value) = sample(&body, store.now_us() / 1000).ok_or_else(|| {
         Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}")

@@ -7,20 +7,18 @@ use aklight_common::Pattern;
 use aklight_protocol::wire::command::check_client_id;
 use aklight_store::{ClusterChange, StoreError};
 use axum::Json;
-use axum::body::Bytes;
-use axum::http::HeaderMap;
 use serde::Deserialize;
 use serde_json::json;
 use utoipa::ToSchema;
 
 use super::AuthenticatedStore;
-use crate::body::{DoneResponse, read_json};
+use crate::body::{DoneResponse, JsonBody};
 use crate::problem::Problem;
 
 /// Either `{"producer": "…"}` or `{"consumer": "…"}`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-enum Forget {
+pub(crate) enum Forget {
     /// A host, by the name of its producer.
     Producer(String),
     /// A consumer.
@@ -35,10 +33,8 @@ enum Forget {
         (status = 409, description = "The consumer cannot be forgotten now")))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(forget): JsonBody<Forget>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let forget: Forget = read_json(&headers, &body)?;
     let (Forget::Producer(name) | Forget::Consumer(name)) = &forget;
     check_client_id(name.as_bytes())
         .map_err(|rule| Problem::bad_request(format!("'{name}' is not a valid name: {rule}")))?;
@@ -68,8 +64,7 @@ pub(crate) async fn handler(
     }
     // The new record states that the host or consumer is gone, so it must come after that sender's last record.
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
-    let pattern =
-        Pattern::new(&pattern).map_err(|error| Problem::bad_request(error.to_string()))?;
+    let pattern = Pattern::new(&pattern).map_err(Problem::bad_request)?;
     store.write_after(&pattern, &topic, key.as_bytes(), tombstone.to_string().as_bytes()).await?;
     Ok(DoneResponse::json(format!("forgotten: {name}")))
 }

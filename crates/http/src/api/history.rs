@@ -6,14 +6,13 @@
 //! records are read.
 
 use aklight_store::history;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::json;
 use utoipa::IntoParams;
 
-use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, UnixMillis, parameters};
-use crate::limits::ConnectionContext;
+use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
 use crate::schemas::History;
 
@@ -65,13 +64,10 @@ pub(crate) struct HistoryQuery {
 #[utoipa::path(get, path = "/api/history", params(HistoryQuery),
     responses((status = 200, description = "A series for each topic and field", body = History)))]
 pub(crate) async fn handler(
-    State(api): State<ApiLimits>,
-    AuthenticatedStore(store): AuthenticatedStore,
-    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
-    params: QueryResult<HistoryQuery>,
+    context: ReadContext,
+    Query(query): Query<HistoryQuery>,
 ) -> Result<Response, Problem> {
-    let query = parameters(params)?;
-    let now_ms = store.now_us() / 1000;
+    let now_ms = context.store.now_us() / 1000;
     let to = query.to.map_or(now_ms, |UnixMillis(ms)| ms);
     let from = query.from.map_or(to.saturating_sub(SPAN_MS), |UnixMillis(ms)| ms);
     if from >= to {
@@ -90,7 +86,7 @@ pub(crate) async fn handler(
     }
     let Patterns(patterns) = query.r#match;
     let behind_ms = query.behind.unwrap_or_default();
-    let read = api.read(store, &conn, move |store, _| {
+    let read = context.read(move |store, _| {
         let series_count = store.history_series_count(&patterns, from)? * fields.len();
         if series_count > SERIES_MAX {
             return Err(Problem::bad_request(format!(

@@ -10,15 +10,14 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use aklight_common::record::Record;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
-use super::record_json::{Page, RecordList};
-use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, UnixMillis, parameters};
-use crate::limits::ConnectionContext;
+use super::record_json::{RecordList, RecordPage};
+use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
 use crate::schemas::Records;
 
@@ -86,15 +85,12 @@ fn has_words(record: &Record<'_>, words: &str) -> bool {
 #[utoipa::path(get, path = "/api/last", params(LastQuery),
     responses((status = 200, description = "The records", body = Records)))]
 pub(crate) async fn handler(
-    State(api): State<ApiLimits>,
-    AuthenticatedStore(store): AuthenticatedStore,
-    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
-    params: QueryResult<LastQuery>,
+    context: ReadContext,
+    Query(query): Query<LastQuery>,
 ) -> Result<Response, Problem> {
-    let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } =
-        parameters(params)?;
+    let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } = query;
     let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
-    let read = api.read(store, &conn, move |store, cancelled| {
+    let read = context.read(move |store, cancelled| {
         let mut all = store.latest(&patterns)?;
         let is_included = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         all.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
@@ -106,7 +102,7 @@ pub(crate) async fn handler(
         let words = search.as_deref().unwrap_or_default().to_lowercase();
         let is_filtered = r#where.is_some() || !words.is_empty();
         // The key of a record is the index of its topic in `all`.
-        let (mut page, mut matching) = (Page::new(limit.unwrap_or(usize::MAX)), 0);
+        let (mut page, mut matching) = (RecordPage::new(limit.unwrap_or(usize::MAX)), 0);
         for (start, chunk) in (0..).step_by(TOPICS_PER_READ).zip(all.chunks(TOPICS_PER_READ)) {
             if cancelled.is_cancelled() || (page.is_full() && !is_filtered) {
                 matching += chunk.len();
@@ -127,7 +123,7 @@ pub(crate) async fn handler(
             store.read_latest(chunk, &mut add)?;
         }
         let (mut listing, mut records) = (RecordList::default(), page.into_json(matching));
-        listing.add_omitted(matching - records.len());
+        listing.omitted += matching - records.len();
         records.sort_unstable_by_key(|(index, _)| &all[*index].topic);
         records.into_iter().for_each(|(_, json)| listing.push_json(&json));
         Ok(listing.into_response_body(store.now_us() / 1000))

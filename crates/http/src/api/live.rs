@@ -20,7 +20,7 @@ use std::time::Duration;
 use aklight_common::record::Record;
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_store::StoreError;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::Query;
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
@@ -31,9 +31,9 @@ use tokio::time::sleep;
 use utoipa::IntoParams;
 
 use super::record_json::RecordList;
-use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, parameters};
+use super::{Patterns, ReadContext};
 use crate::assets;
-use crate::limits::{ConnectionContext, STREAMS_MAX};
+use crate::limits::STREAMS_MAX;
 use crate::problem::Problem;
 use crate::sse_wait::{SseWaiter, WakeReason};
 
@@ -64,14 +64,12 @@ pub(crate) struct LiveQuery {
 #[utoipa::path(get, path = "/api/live", params(LiveQuery),
     responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
 pub(crate) async fn handler(
-    State(api): State<ApiLimits>,
-    AuthenticatedStore(store): AuthenticatedStore,
-    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
-    params: QueryResult<LiveQuery>,
+    ReadContext { state, store, conn }: ReadContext,
+    Query(query): Query<LiveQuery>,
 ) -> Result<Response, Problem> {
-    let Patterns(patterns) = parameters(params)?.r#match;
+    let Patterns(patterns) = query.r#match;
     store.authorize_read(&patterns)?;
-    let permit = api.streams.try_acquire(conn.peer_ip()).ok_or_else(|| {
+    let permit = state.api.streams.try_acquire(conn.peer_ip()).ok_or_else(|| {
         Problem::unavailable(format!("{STREAMS_MAX} streams are open already: try again later"))
     })?;
     conn.move_to_stream_pool();

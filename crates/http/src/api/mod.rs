@@ -31,9 +31,9 @@ use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_net::connection_limit::ConnectionLimiter;
 use aklight_net::response_budget::ResponseBudget;
 use aklight_store::StoreHandle;
-use axum::extract::rejection::QueryRejection;
-use axum::extract::{FromRef, Query};
+use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::header;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -58,42 +58,48 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The limits that all API requests share: on concurrent reads of the log, on responses that clients have not read
 /// yet, and on open event streams.
-#[derive(Clone)]
 pub(crate) struct ApiLimits {
-    reads: Arc<AccountSemaphore>,
+    reads: AccountSemaphore,
     pub(super) response_budget: Arc<ResponseBudget>,
     streams: Arc<ConnectionLimiter>,
-}
-
-/// The parameters of a query, or the reason why they cannot be read.
-type QueryResult<T> = Result<Query<T>, QueryRejection>;
-
-impl FromRef<SharedState> for ApiLimits {
-    fn from_ref(state: &SharedState) -> Self {
-        state.api.clone()
-    }
 }
 
 impl ApiLimits {
     pub(super) fn new(clock: SharedClock) -> Self {
         let streams = ConnectionLimiter::new(STREAMS_MAX, Duration::ZERO, clock);
-        let reads = Arc::new(AccountSemaphore::new(CONCURRENT_READS_MAX, ACCOUNT_READS_MAX));
+        let reads = AccountSemaphore::new(CONCURRENT_READS_MAX, ACCOUNT_READS_MAX);
         Self { reads, response_budget: Arc::default(), streams }
     }
+}
 
+/// What a request needs to read the log on behalf of its client.
+pub(crate) struct ReadContext {
+    state: SharedState,
+    store: StoreHandle,
+    conn: ConnectionContext,
+}
+
+impl FromRequestParts<SharedState> for ReadContext {
+    type Rejection = Problem;
+
+    async fn from_request_parts(head: &mut Parts, state: &SharedState) -> Result<Self, Problem> {
+        let AuthenticatedStore(store) = AuthenticatedStore::from_request_parts(head, state).await?;
+        let conn = ConnectInfo::<ConnectionContext>::from_request_parts(head, state).await;
+        let ConnectInfo(conn) = conn.map_err(Problem::internal)?;
+        Ok(Self { state: state.clone(), store, conn })
+    }
+}
+
+impl ReadContext {
     /// Responds with the JSON that `read` returns. `read` runs on a thread of its own, and sees all records that were
     /// acknowledged before the request. Its token is cancelled when the client leaves, and it should then return early.
-    pub(super) async fn read<F>(
-        &self,
-        store: StoreHandle,
-        conn: &ConnectionContext,
-        read: F,
-    ) -> Result<Response, Problem>
+    pub(super) async fn read<F>(self, read: F) -> Result<Response, Problem>
     where
         F: FnOnce(&StoreHandle, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
     {
+        let Self { state, store, conn } = self;
         store.read_barrier(None).await;
-        let permit = self.reads.acquire(store.principal().name()).await;
+        let permit = state.api.reads.acquire(store.principal().name()).await;
         // This future is dropped when the connection ends.
         let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
@@ -102,18 +108,10 @@ impl ApiLimits {
             let _permit = permit;
             read(&store, &cancelled)
         });
-        let bytes =
-            task.await.map_err(|_| Problem::unavailable("this broker is shutting down"))??;
-        let body = self.response_budget.track(bytes.into(), conn.permit());
+        let bytes = task.await.map_err(|_| Problem::shutting_down())??;
+        let body = state.api.response_budget.track(bytes.into(), conn.permit());
         Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
     }
-}
-
-/// Returns the query parameters, or an error that says why they are invalid.
-fn parameters<T>(params: QueryResult<T>) -> Result<T, Problem> {
-    params
-        .map(|Query(params)| params)
-        .map_err(|rejection| Problem::bad_request(rejection.body_text()))
 }
 
 /// A time in a request, in Unix milliseconds.

@@ -21,11 +21,11 @@ const DEPTH_MAX: usize = 64;
 #[derive(Default)]
 pub(super) struct RecordList {
     bytes: Vec<u8>,
+    /// The number of records that do not fit into the response.
     pub(super) omitted: usize,
 }
 
 impl RecordList {
-    /// Adds a record to the response, as JSON.
     pub(super) fn push(&mut self, record: &Record<'_>) {
         self.add(|bytes| put_record(bytes, record));
     }
@@ -36,22 +36,14 @@ impl RecordList {
     }
 
     fn add(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
-        if self.is_full() {
-            return self.add_omitted(1);
+        if self.bytes.len() >= RESPONSE_BYTES_MAX {
+            self.omitted += 1;
+            return;
         }
         if !self.bytes.is_empty() {
             self.bytes.push(b',');
         }
         put(&mut self.bytes);
-    }
-
-    /// Increases the count of records that were omitted because they do not fit into the response.
-    pub(super) fn add_omitted(&mut self, records: usize) {
-        self.omitted += records;
-    }
-
-    fn is_full(&self) -> bool {
-        self.bytes.len() >= RESPONSE_BYTES_MAX
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -74,7 +66,7 @@ impl RecordList {
 
 /// Selects the records with the smallest keys that fit into a response, from records that arrive in any order. Its
 /// memory is bounded by the size of a response, and only the selected records are converted to JSON.
-pub(super) struct Page<K> {
+pub(super) struct RecordPage<K> {
     records: BTreeMap<K, OwnedRecord>,
     limit: usize,
     bytes: usize,
@@ -96,8 +88,7 @@ impl OwnedRecord {
     }
 }
 
-impl<K: Ord> Page<K> {
-    /// Creates a page of at most `limit` records.
+impl<K: Ord> RecordPage<K> {
     pub(super) const fn new(limit: usize) -> Self {
         Self { records: BTreeMap::new(), limit, bytes: 0, end: None }
     }
@@ -151,7 +142,6 @@ impl<K: Ord> Page<K> {
     }
 }
 
-/// Writes a record as JSON.
 fn put_record(out: &mut Vec<u8>, record: &Record<'_>) {
     out.extend_from_slice(b"{\"topic\":");
     put_json(out, &Value::from(record.topic));

@@ -18,15 +18,14 @@ use std::cmp::Reverse;
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
 use aklight_store::StoreHandle;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 use utoipa::IntoParams;
 
-use super::record_json::{Page, RecordList};
-use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, UnixMillis, parameters};
-use crate::limits::ConnectionContext;
+use super::record_json::{RecordList, RecordPage};
+use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
 use crate::schemas::Records;
 
@@ -96,16 +95,13 @@ impl TryFrom<String> for RecordPosition {
 #[utoipa::path(get, path = "/api/records", params(RecordsQuery),
     responses((status = 200, description = "The records", body = Records)))]
 pub(crate) async fn handler(
-    State(api): State<ApiLimits>,
-    AuthenticatedStore(store): AuthenticatedStore,
-    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
-    params: QueryResult<RecordsQuery>,
+    context: ReadContext,
+    Query(query): Query<RecordsQuery>,
 ) -> Result<Response, Problem> {
-    let query = parameters(params)?;
     if !query.limit.is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit)) {
         return Err(Problem::bad_request(format!("limit must be a number from 1 to {LIMIT_MAX}")));
     }
-    api.read(store, &conn, move |store, cancelled| read(store, &query, cancelled)).await
+    context.read(move |store, cancelled| read(store, &query, cancelled)).await
 }
 
 fn read(
@@ -122,7 +118,7 @@ fn read(
     let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
     let mut spans = store.time_range_reader(&query.r#match.0, from, READ_BYTES_MAX)?;
     let (mut end, mut length) = (to, FIRST_WINDOW_US);
-    let (mut page, mut found) = (Page::new(limit), 0);
+    let (mut page, mut found) = (RecordPage::new(limit), 0);
     let mut is_complete = true;
     while end > from && found < limit && is_complete {
         let start = end.min(now_us).saturating_sub(length).max(from);
@@ -144,7 +140,7 @@ fn read(
     // The records of an incomplete window are the oldest ones, and `found` does not count them.
     let (mut listing, records) = (RecordList::default(), page.into_json(found));
     records.iter().for_each(|(_, json)| listing.push_json(json));
-    listing.add_omitted(found - records.len());
+    listing.omitted += found - records.len();
     let has_more = !is_complete || found == limit || listing.omitted > 0;
     let mut response = listing.into_response_body(now_us / 1000);
     response.pop();

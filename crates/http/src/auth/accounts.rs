@@ -3,7 +3,9 @@
 //! Responses describe an account with [`AccountResponse`]. They never contain the stored account, which holds the
 //! password's hash.
 
-use aklight_auth::{Account, AccountEdit, AccountKind, AccountLimits, Grant, LINK_SECONDS, ROOT};
+use aklight_auth::{
+    Account, AccountEdit, AccountKind, AccountLimits, LINK_SECONDS, PermissionGrant, ROOT,
+};
 use aklight_store::StoreHandle;
 use axum::Json;
 use axum::body::Bytes;
@@ -12,7 +14,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::body::{DoneResponse, read_json, read_secret_json};
+use crate::body::{DoneResponse, JsonBody, header_text, read_secret_json};
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
 use crate::schemas::Permissions;
@@ -37,13 +39,13 @@ struct NewUser {
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct NewKey {
+pub(crate) struct NewKey {
     #[schema(example = "shop")]
     id: String,
     /// The old name `rights` is also accepted.
     #[serde(alias = "rights")]
     #[schema(value_type = Permissions)]
-    permissions: Vec<Grant>,
+    permissions: Vec<PermissionGrant>,
     limits: Option<AccountLimits>,
 }
 
@@ -65,7 +67,7 @@ struct AccountUpdate {
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct NewLink {
+pub(crate) struct NewLink {
     /// The user. The default is the current user.
     username: Option<String>,
 }
@@ -85,11 +87,11 @@ pub(crate) struct AccountResponse {
     #[schema(inline)]
     kind: AccountKind,
     #[schema(value_type = Permissions)]
-    permissions: Vec<Grant>,
+    permissions: Vec<PermissionGrant>,
     /// The old name of `permissions`.
     #[serde(rename = "rights")]
     #[schema(value_type = Vec<String>, deprecated)]
-    legacy_permissions: Vec<Grant>,
+    legacy_permissions: Vec<PermissionGrant>,
     limits: AccountLimits,
     has_password: bool,
     /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
@@ -116,14 +118,11 @@ pub(crate) async fn register(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
-    let NewUser { username, password, permissions, limits } = read_secret_json(
-        &headers,
-        &body,
-        "username, and optionally password, permissions and limits",
-    )?;
-    let permissions =
-        Some(parse_grants(&permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]))?);
-    let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: false };
+    let fields = "username, and optionally password, permissions and limits";
+    let NewUser { username, password, permissions, limits } =
+        read_secret_json(&headers, &body, fields)?;
+    let grants = Some(parse_grants(&permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]))?);
+    let edit = AccountEdit { grants, limits, password, rotate_credentials: false };
     let user = store.create_account(AccountKind::User, &username, edit).await?;
     Ok((StatusCode::CREATED, Json(account_response(&user))))
 }
@@ -134,10 +133,8 @@ pub(crate) async fn register(
         (status = 409, description = "The name is taken, or no account can be created now")))]
 pub(crate) async fn create_key(
     AuthenticatedStore(store): AuthenticatedStore,
-    headers: HeaderMap,
-    body: Bytes,
+    JsonBody(NewKey { id, permissions, limits }): JsonBody<NewKey>,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
-    let NewKey { id, permissions, limits } = read_json(&headers, &body)?;
     let edit = AccountEdit { grants: Some(permissions), limits, ..AccountEdit::default() };
     store.create_account(AccountKind::Key, &id, edit).await?;
     let (account, key) = store.reveal_key(&id).await?;
@@ -261,12 +258,11 @@ pub(crate) async fn link(
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
     AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
-    body: Bytes,
+    JsonBody(NewLink { username }): JsonBody<NewLink>,
 ) -> Result<Json<LoginLink>, Problem> {
-    let NewLink { username } = read_json(&headers, &body)?;
     let name = username.as_deref().or(store.principal().account_name()).unwrap_or(ROOT);
     let url = state.config.public_url.clone().unwrap_or_else(|| {
-        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+        let host = header_text(&headers, header::HOST);
         // The link uses https only if TLS is required or the user has supplied a certificate. This request may use TLS
         // in other cases too, but a browser does not trust the cluster's own certificate authority.
         let is_for_browsers = state.config.requires_tls || state.config.has_own_certificate;
@@ -278,7 +274,7 @@ pub(crate) async fn link(
 
 /// Parses the permissions in a request. They are parsed separately from the JSON, so that the error can name the
 /// invalid one.
-fn parse_grants(permissions: &[String]) -> Result<Vec<Grant>, Problem> {
+fn parse_grants(permissions: &[String]) -> Result<Vec<PermissionGrant>, Problem> {
     Ok(permissions.iter().map(|permission| permission.parse()).collect::<Result<_, _>>()?)
 }
 

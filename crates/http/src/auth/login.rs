@@ -103,12 +103,11 @@ pub(crate) async fn change_password(
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Response, Problem> {
+) -> Result<Json<DoneResponse>, Problem> {
     let ChangePasswordRequest { username, password, new_password } =
         read_secret_json(&headers, &body, "username, password and new_password")?;
     let store = state.store()?;
     let principal = store.log_in(conn.peer_ip(), &username, &password).await?;
     store.handle(principal).set_own_password(new_password).await?;
-    Ok(DoneResponse::json("the password is changed, and all sessions are ended: log in again")
-        .into_response())
+    Ok(DoneResponse::json("the password is changed, and all sessions are ended: log in again"))
 }

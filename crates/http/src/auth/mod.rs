@@ -4,18 +4,22 @@
 //! - `POST /oauth/token`: programs exchange a key for a token (`oauth`)
 //! - `/auth/me`, `/auth/logout`, `/auth/sessions`: who is logged in (`sessions`)
 //! - `/auth/register`, `/auth/users`, `/auth/keys`, `/auth/links`: administrators manage accounts (`accounts`)
-//! - `/.well-known/jwks.json`, `/auth/ca.pem`: the cluster's public keys (`public_keys`)
+//! - `/.well-known/jwks.json`, `/auth/ca.pem`: the cluster's public keys
 
 pub(super) mod accounts;
 pub(super) mod login;
 pub(super) mod oauth;
-pub(super) mod public_keys;
 pub(super) mod sessions;
 
 use aklight_auth::{ACCESS_SECONDS, AuthError, Principal};
 use axum::Json;
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
+
+use crate::SharedState;
 
 /// An access token, in the form of RFC 6749, section 5.1.
 #[derive(Serialize, ToSchema)]
@@ -31,13 +35,24 @@ struct Token {
     session_secret: Option<String>,
 }
 
-/// Returns a new access token for a principal.
 fn token_for(principal: &Principal) -> Result<Json<Token>, AuthError> {
-    let access_token = principal.access_token()?;
-    Ok(Json(Token {
-        access_token,
-        token_type: "Bearer",
-        expires_in: ACCESS_SECONDS,
-        session_secret: None,
-    }))
+    let (access_token, expires_in) = (principal.access_token()?, ACCESS_SECONDS);
+    Ok(Json(Token { access_token, token_type: "Bearer", expires_in, session_secret: None }))
+}
+
+/// Returns the public keys that verify access tokens.
+///
+/// The algorithm is EdDSA. `iss` and `aud` of a token are `aklight`.
+#[utoipa::path(get, path = "/.well-known/jwks.json",
+    responses((status = 200, description = "A JSON Web Key Set", body = Object)))]
+pub(crate) async fn jwks(State(state): State<SharedState>) -> Response {
+    Json(state.authenticator.secrets().jwks()).into_response()
+}
+
+/// Returns the certificates of the cluster's authority, one for each secret.
+#[utoipa::path(get, path = "/auth/ca.pem",
+    responses((status = 200, description = "PEM", body = String, content_type = "application/x-pem-file")))]
+pub(crate) async fn ca_certificates(State(state): State<SharedState>) -> Response {
+    let pem = state.authenticator.secrets().ca_certificates_pem();
+    ([(CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }

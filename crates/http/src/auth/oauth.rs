@@ -93,7 +93,6 @@ fn error(code: &'static str, problem: &Problem) -> Response {
     problem.with_body(Json(OAuthError { error: code, error_description: problem.text.clone() }))
 }
 
-/// Decodes a value of a form.
 fn form_decode(value: &str) -> String {
     percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned()
 }

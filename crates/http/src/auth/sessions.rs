@@ -1,6 +1,6 @@
 //! Returns the current account, and lists and ends sessions.
 
-use aklight_auth::{Grant, Principal, Session};
+use aklight_auth::{PermissionGrant, Principal, Session};
 use axum::Json;
 use axum::extract::{ConnectInfo, Extension, Path, State};
 use axum::http::HeaderMap;
@@ -18,11 +18,11 @@ use crate::{AuthenticatedStore, SharedState, schemas};
 pub(crate) struct CurrentAccount {
     name: String,
     #[schema(value_type = schemas::Permissions)]
-    permissions: Vec<Grant>,
+    permissions: Vec<PermissionGrant>,
     /// The old name of `permissions`.
     #[serde(rename = "rights")]
     #[schema(value_type = Vec<String>, deprecated)]
-    legacy_permissions: Vec<Grant>,
+    legacy_permissions: Vec<PermissionGrant>,
     /// True for root, and when authentication is off.
     unlimited: bool,
     /// Whether the broker serves clients without a login.
@@ -71,11 +71,8 @@ pub(crate) async fn log_out(
         Some(id) => store.end_session(id).await.map(|()| "logged out")?,
         None => "there is no session to end: a key or a token stays valid",
     };
-    Ok((
-        set_cookie(state.store()?, &headers, None, state.is_https(&conn)),
-        DoneResponse::json(text),
-    )
-        .into_response())
+    let cookie = set_cookie(state.store()?, &headers, None, state.is_https(&conn));
+    Ok((cookie, DoneResponse::json(text)).into_response())
 }
 
 /// Lists the current account's sessions. With the permission `admin #`, lists all sessions.

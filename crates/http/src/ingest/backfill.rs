@@ -10,7 +10,7 @@ const MS_MAX: i64 = 1_000_000_000_000_000;
 
 /// The out-of-order samples of a series. All times are Unix milliseconds.
 #[derive(Clone, Copy)]
-pub(crate) struct Backfill {
+pub(crate) struct BackfillMarker {
     /// The greatest time of any sample of the series.
     pub(crate) max_ms: i64,
     /// The time of the oldest out-of-order sample.
@@ -19,7 +19,7 @@ pub(crate) struct Backfill {
     pub(crate) received_ms: i64,
 }
 
-impl Backfill {
+impl BackfillMarker {
     /// Reads the field from a payload. Returns `None` if it is missing or not valid.
     pub(crate) fn from_payload(payload: &[u8]) -> Option<Self> {
         let text = payload.starts_with(b"{\"backfill\"").then(|| field(payload, "backfill"))??;

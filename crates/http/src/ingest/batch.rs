@@ -10,7 +10,7 @@ use aklight_common::series::{self, MetricFamily, MetricType, Series};
 use aklight_store::StoreHandle;
 use foldhash::fast::RandomState;
 
-use super::{Backfill, too_large};
+use super::{BackfillMarker, too_large};
 use crate::problem::Problem;
 
 /// The maximum size of all records of a request. A batch of 8,192 histograms, which is the default of OpenTelemetry's
@@ -92,14 +92,13 @@ struct StoredSamples {
 struct StoredRecord {
     ts_ms: u64,
     received_ms: u64,
-    backfill: Option<Backfill>,
+    backfill: Option<BackfillMarker>,
     interval_ms: u64,
     value: Option<f64>,
     /// The ids of the last deltas that were added to the value, the newest last.
     deltas: Vec<u32>,
 }
 
-/// One sample.
 #[derive(Clone, Copy)]
 pub(super) struct Point {
     pub(super) ts_ms: u64,
@@ -149,11 +148,8 @@ impl SampleBatch {
             }
             Err(error) => {
                 self.bytes += series::DESCRIPTION_BYTES_MAX;
-                self.rejections.add(
-                    &error.to_string(),
-                    family.name,
-                    samples.iter().map(|it| it.number),
-                );
+                let numbers = samples.iter().map(|it| it.number);
+                self.rejections.add(&error.to_string(), family.name, numbers);
             }
         }
         if self.bytes > RECORDS_BYTES_MAX { Err(too_large()) } else { Ok(()) }
@@ -267,7 +263,7 @@ impl StoredRecord {
         Self {
             ts_ms: ms("ts"),
             received_ms: record.time_us / 1000,
-            backfill: Backfill::from_payload(payload),
+            backfill: BackfillMarker::from_payload(payload),
             interval_ms: ms("interval_ms"),
             value: series::value(payload).flatten(),
             deltas: deltas.filter_map(|id| u32::from_str_radix(id, 16).ok()).collect(),
@@ -373,11 +369,8 @@ impl SeriesSamples {
         let mut max_ms = self.last.as_ref().map_or(0, StoredRecord::max_ms);
         self.samples.iter().map(move |point| {
             let interval_ms = last.map_or(INITIAL_INTERVAL_MS, |(last_ms, interval_ms)| {
-                point
-                    .ts_ms
-                    .saturating_sub(last_ms)
-                    .max(interval_ms - interval_ms / 8)
-                    .min(INTERVAL_MS_MAX)
+                let gap_ms = point.ts_ms.saturating_sub(last_ms);
+                gap_ms.max(interval_ms - interval_ms / 8).min(INTERVAL_MS_MAX)
             });
             let interval_ms = interval_ms.max(point.delta.map_or(0, |_| DELTA_INTERVAL_MS_MIN));
             last = Some((point.ts_ms, interval_ms));
@@ -395,7 +388,7 @@ impl SeriesSamples {
                 out.splice(start + 1..start + 1, field.into_bytes());
             } else if backfill.is_some() || point.ts_ms < max_ms {
                 let [ts_ms, now_ms] = [point.ts_ms, now_ms].map(u64::cast_signed);
-                let first = Backfill { max_ms: ts_ms, from_ms: ts_ms, received_ms: now_ms };
+                let first = BackfillMarker { max_ms: ts_ms, from_ms: ts_ms, received_ms: now_ms };
                 let marker = backfill.get_or_insert(first);
                 if point.ts_ms < max_ms {
                     (marker.from_ms, marker.received_ms) = (marker.from_ms.min(ts_ms), now_ms);
@@ -429,7 +422,6 @@ impl Rejections {
         }
     }
 
-    /// Returns the number of rejected points.
     pub(super) fn count(&self) -> usize {
         self.points.len()
     }
@@ -440,11 +432,8 @@ impl fmt::Display for Rejections {
         write!(f, "{} points were refused, and the others are stored.", self.count())?;
         for (reason, names) in &self.names_by_reason {
             let more = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
-            write!(
-                f,
-                " Refused because {reason}: {}{more}.",
-                names[..names.len().min(LISTED_NAMES_MAX)].join(", ")
-            )?;
+            let names = names[..names.len().min(LISTED_NAMES_MAX)].join(", ");
+            write!(f, " Refused because {reason}: {names}{more}.")?;
         }
         Ok(())
     }

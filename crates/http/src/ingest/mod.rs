@@ -22,8 +22,8 @@ use aklight_common::record::Record;
 use aklight_common::series;
 use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_store::StoreHandle;
-use axum::http::{HeaderMap, HeaderName, StatusCode};
-pub(super) use backfill::Backfill;
+use axum::http::StatusCode;
+pub(super) use backfill::BackfillMarker;
 use batch::{Rejections, SampleBatch, SeriesSamples};
 use bytes::{Buf, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -125,11 +125,7 @@ async fn store(
         let _permit = permit;
         state.ingest.store(&store, decode).await
     });
-    task.await.map_err(|_| shutting_down())?
-}
-
-fn shutting_down() -> Problem {
-    Problem::unavailable("this broker is shutting down")
+    task.await.map_err(|_| Problem::shutting_down())?
 }
 
 /// Runs `work` on a thread of its own.
@@ -138,7 +134,7 @@ async fn blocking(
     work: impl FnOnce(&StoreHandle) -> Result<SampleBatch, Problem> + Send + 'static,
 ) -> Result<SampleBatch, Problem> {
     let store = store.clone();
-    tokio::task::spawn_blocking(move || work(&store)).await.map_err(|_| shutting_down())?
+    tokio::task::spawn_blocking(move || work(&store)).await.map_err(|_| Problem::shutting_down())?
 }
 
 /// Rejects the new series that exceed a limit.
@@ -191,10 +187,6 @@ async fn write(store: &StoreHandle, all: &[SeriesSamples]) -> Result<(), Problem
     Ok(())
 }
 
-fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
-    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
-}
-
 fn too_large() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large: send smaller batches")
 }
@@ -211,7 +203,7 @@ fn decode_request<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Proble
 }
 
 fn decode<M: prost::Message + Default>(bytes: impl Buf) -> Result<M, Problem> {
-    M::decode(bytes).map_err(|error| Problem::bad_request(error.to_string()))
+    M::decode(bytes).map_err(Problem::bad_request)
 }
 
 /// Returns an upper bound for the number of messages and strings in Protocol Buffers data. The encoding does not

@@ -12,7 +12,8 @@ use axum::http::{HeaderMap, StatusCode};
 use prost::Message;
 
 use super::batch::{Point, SampleBatch};
-use super::{DECODED_BYTES_MAX, decode, decode_request, header, too_large};
+use super::{DECODED_BYTES_MAX, decode, decode_request, too_large};
+use crate::body::header_text;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
@@ -67,17 +68,15 @@ pub(crate) async fn write(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<StatusCode, Problem> {
-    let content_type = header(&headers, &CONTENT_TYPE).replace([' ', '"'], "");
-    if !["", ";proto=prometheus.WriteRequest"]
-        .map(Some)
-        .contains(&content_type.strip_prefix("application/x-protobuf"))
-    {
+    let content_type = header_text(&headers, CONTENT_TYPE).unwrap_or("").replace([' ', '"'], "");
+    let parameters = content_type.strip_prefix("application/x-protobuf");
+    if !matches!(parameters, Some("" | ";proto=prometheus.WriteRequest")) {
         let text = "send remote write 1.0, with the header Content-Type: application/x-protobuf";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
     let rejections = super::store(state, store, move |batch| add(&body, batch)).await?;
     if rejections.count() > 0 {
-        return Err(Problem::bad_request(rejections.to_string()));
+        return Err(Problem::bad_request(rejections));
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -106,19 +105,13 @@ fn add(body: &[u8], batch: &mut SampleBatch) -> Result<(), Problem> {
         let mut names: Vec<_> = labels.iter().map(|label| &label.name).collect();
         names.sort_unstable();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
-            batch.rejections.add(
-                "two labels have the same name",
-                name,
-                points.iter().map(|it| it.number),
-            );
+            let rejected = points.iter().map(|it| it.number);
+            batch.rejections.add("two labels have the same name", name, rejected);
         } else if !points.is_empty() {
             let labels =
                 labels.iter().filter(|it| it.name != NAME).map(|it| (&*it.name, &*it.value));
-            batch.add(
-                MetricFamily { name, kind: MetricType::Unknown, unit: "" },
-                labels.collect(),
-                points,
-            )?;
+            let family = MetricFamily { name, kind: MetricType::Unknown, unit: "" };
+            batch.add(family, labels.collect(), points)?;
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Reads the bodies of requests, and converts between the bytes of a message and JSON.
 //!
-//! A body is read as JSON whatever its `MessageContent-Type` is, so that `curl -d` works. `csrf` explains why that is
+//! A body is read as JSON whatever its `Content-Type` is, so that `curl -d` works. `csrf` explains why that is
 //! safe.
 //!
 //! JSON cannot hold bytes that are not UTF-8. A message with such bytes has the field `"encoding": "base64"`. Its data,

@@ -152,10 +152,8 @@ impl SseBuffer {
         let filter = |topic| {
             let subscribed =
                 std::str::from_utf8(topic).ok().filter(|topic| pending.is_subscribed(topic));
-            Some(
-                subscribed
-                    .map(|name| (topic, store.deleted_before(name, partition).max(pending.from))),
-            )
+            let from = subscribed.map(|name| store.deleted_before(name, partition));
+            Some(from.map(|from| (topic, from.max(pending.from))))
         };
         // `lines` is filled only when the first subscribed record is found. So a batch that no stream wants is never
         // encoded.

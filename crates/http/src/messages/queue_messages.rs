@@ -218,10 +218,8 @@ pub(crate) async fn receive(
         deliveries.iter().for_each(|delivery| delivery.receipt.add_to(&mut receipts));
         queue.ack(&receipts).await?;
     }
-    let json = serde_json::to_vec(&ReceiveResponse {
-        messages: deliveries.iter().map(Into::into).collect(),
-    })
-    .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    let response = ReceiveResponse { messages: deliveries.iter().map(Into::into).collect() };
+    let json = serde_json::to_vec(&response).map_err(Problem::internal)?;
     Ok(([(CONTENT_TYPE, "application/json")], budget_permit.attach(json.into())).into_response())
 }
 

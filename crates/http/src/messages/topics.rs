@@ -37,11 +37,11 @@ fn topic(name: &str) -> Result<Topic, Problem> {
             "topics that begin with '$' are the broker's own: for a queue, use /messages/messages/queue/NAME",
         ));
     }
-    Topic::new(name).map_err(|error| Problem::bad_request(error.to_string()))
+    Topic::new(name).map_err(Problem::bad_request)
 }
 
 pub(super) fn pattern(text: &str) -> Result<Pattern, Problem> {
-    Pattern::new(text).map_err(|error| Problem::bad_request(error.to_string()))
+    Pattern::new(text).map_err(Problem::bad_request)
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -103,10 +103,8 @@ pub(crate) async fn create(
 ) -> Result<(StatusCode, Json<ListedTopic>), Problem> {
     let NewTopic { name } = parse_object(&body)?;
     if !store.create_topic(&topic(&name)?).await? {
-        return Err(Problem::new(
-            StatusCode::CONFLICT,
-            format!("the topic '{name}' exists already"),
-        ));
+        let text = format!("the topic '{name}' exists already");
+        return Err(Problem::new(StatusCode::CONFLICT, text));
     }
     Ok((StatusCode::CREATED, Json(ListedTopic { name, records: 0 })))
 }

@@ -37,7 +37,7 @@ pub(super) const SAMPLES: &str = "metrics/docker/+/+/+";
 
 /// The newest records of one container. The key is the kind of record, such as `cpu` or `info`. The value is the time
 /// at which the record was received, and its payload.
-type Container = BTreeMap<String, (u64, Vec<u8>)>;
+type LatestRecords = BTreeMap<String, (u64, Vec<u8>)>;
 
 /// Adds the newest metrics of the containers that the principal may read.
 pub(super) fn collect(
@@ -63,7 +63,7 @@ pub(super) fn collect(
     infos.retain(|info| name_of(&info.topic).is_some_and(|name| active.contains(&name)));
     selected.append(&mut infos);
     selected.append(&mut find("info/docker/+")?);
-    let mut containers: BTreeMap<ContainerKey, Container> = BTreeMap::new();
+    let mut containers: BTreeMap<ContainerKey, LatestRecords> = BTreeMap::new();
     let mut forgotten: BTreeMap<String, u64> = BTreeMap::new();
     let mut bytes = 0;
     let mut visit = |_, _, record: &Record<'_>| {
@@ -105,7 +105,7 @@ fn is_stale(record: &Record<'_>, now_us: u64) -> bool {
 }
 
 /// Adds the values of a container, unless it was removed.
-fn expose(name: &ContainerKey, container: &Container, scheme: MetricNames, all: &mut Snapshot) {
+fn expose(name: &ContainerKey, container: &LatestRecords, scheme: MetricNames, all: &mut Snapshot) {
     let info = container.get(INFO).map(|(_, payload)| parse_payload(payload, &mut 0));
     let info: &Value = &info.unwrap_or_default();
     if info["value"] == 0 {

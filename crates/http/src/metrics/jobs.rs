@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use aklight_auth::Acl;
 use aklight_common::record::Record;
-use aklight_protocol::jobs::{JobState, Lease, SERVER, STATUS, Stage, Status};
+use aklight_protocol::jobs::{JobState, JobStatus, Lease, SERVER, STATUS, StageProgress};
 use aklight_store::{StoreError, StoreHandle};
 
 use super::snapshot::{Family, Labels, Snapshot};
@@ -73,7 +73,7 @@ pub(super) fn collect(store: &StoreHandle, all: &mut Snapshot) -> Result<(), Sto
 }
 
 fn add_job(all: &mut Snapshot, record: &Record<'_>) {
-    let status = serde_json::from_slice::<Status>(record.payload).ok();
+    let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
     // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
     let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
     let labels = Labels::new([("job_name", name)]);
@@ -82,11 +82,12 @@ fn add_job(all: &mut Snapshot, record: &Record<'_>) {
         all.add(STATE, &labels.with(("state", state.as_str())), Some(value));
     }
     // The counts are added as floats, because huge counts in a record could overflow an integer sum.
-    let sum =
-        |count: fn(&Stage) -> u64| status.stages.iter().fold(0.0, |sum, it| sum + count(it) as f64);
+    let sum = |count: fn(&StageProgress) -> u64| {
+        status.stages.iter().fold(0.0, |sum, it| sum + count(it) as f64)
+    };
     all.add(TASKS, &labels, Some(sum(|stage| stage.tasks)));
     all.add(FINISHED, &labels, Some(sum(|stage| stage.done)));
-    let Status { runs, rows, retries, dead, .. } = status;
+    let JobStatus { runs, rows, retries, dead, .. } = status;
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
         all.add(family, &labels, Some(count as f64));
     }

@@ -23,7 +23,7 @@ use aklight_common::Pattern;
 use aklight_store::StoreHandle;
 use aklight_store::stats::Stats;
 use axum::extract::{ConnectInfo, State};
-use axum::http::{StatusCode, header};
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode_registry;
@@ -68,22 +68,12 @@ impl MetricsState {
         let mut registry = Registry::with_prefix("aklight");
         stats.register(&mut registry);
         let (offsets, starts, bytes) = (Gauges::default(), Gauges::default(), Gauges::default());
-        registry.register(
-            "partition_end_offset",
-            "The next offset that readers will see",
-            offsets.clone(),
-        );
-        registry.register(
-            "partition_start_offset",
-            "The first offset that is kept",
-            starts.clone(),
-        );
-        registry.register_with_unit(
-            "partition_size",
-            "Size of the partition's log on disk",
-            Unit::Bytes,
-            bytes.clone(),
-        );
+        let help = "The next offset that readers will see";
+        registry.register("partition_end_offset", help, offsets.clone());
+        let help = "The first offset that is kept";
+        registry.register("partition_start_offset", help, starts.clone());
+        let help = "Size of the partition's log on disk";
+        registry.register_with_unit("partition_size", help, Unit::Bytes, bytes.clone());
         let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "The broker's version", build);
         let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
@@ -137,7 +127,7 @@ pub(super) async fn handler(
         registry.register_collector(Box::new(snapshot));
         to_text(&registry)
     });
-    let others = task.await.map_err(|_| Problem::unavailable("this broker is shutting down"))??;
+    let others = task.await.map_err(|_| Problem::shutting_down())??;
     let body = state.api.response_budget.track((broker_metrics + &others).into(), conn.permit());
     Ok((kind, body).into_response())
 }
@@ -151,8 +141,7 @@ pub(super) async fn handler(
 /// * The older format has no `# UNIT` lines. They are omitted.
 fn to_text(registry: &Registry) -> Result<String, Problem> {
     let mut openmetrics = String::new();
-    encode_registry(&mut openmetrics, registry)
-        .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    encode_registry(&mut openmetrics, registry).map_err(Problem::internal)?;
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = None;
     for line in openmetrics.lines() {

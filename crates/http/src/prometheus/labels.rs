@@ -42,10 +42,8 @@ fn matching_labels(
     selectors.resize_with(selectors.len().max(1), Vec::new);
     let (mut all, mut bytes) = (BTreeSet::new(), 0);
     for matchers in &selectors {
-        let catalog = Catalog::find(
-            deadline.store,
-            SeriesFilter { matchers, from_ms, is_one_per_name, deadline },
-        )?;
+        let filter = SeriesFilter { matchers, from_ms, is_one_per_name, deadline };
+        let catalog = Catalog::find(deadline.store, filter)?;
         for found in catalog {
             let size = labels_bytes(&found.labels);
             bytes += if all.insert(found.labels) { size } else { 0 };
@@ -84,11 +82,8 @@ fn all_values(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let name = params.all("name").next().unwrap_or_default();
-    put_sorted(
-        out,
-        matching_labels(deadline, params, name == NAME)?.iter().filter_map(|it| it.get(name)),
-        params,
-    )
+    let all = matching_labels(deadline, params, name == NAME)?;
+    put_sorted(out, all.iter().filter_map(|it| it.get(name)), params)
 }
 
 fn all_metadata(
@@ -96,18 +91,14 @@ fn all_metadata(
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    let catalog = Catalog::find(
-        deadline.store,
-        SeriesFilter { matchers: &[], from_ms: 0, is_one_per_name: true, deadline },
-    )?;
+    let filter = SeriesFilter { matchers: &[], from_ms: 0, is_one_per_name: true, deadline };
+    let catalog = Catalog::find(deadline.store, filter)?;
     let (metric, limit, mut all) = (params.all("metric").next(), params.limit()?, BTreeMap::new());
     for found in &catalog {
         let name = found.family();
         if metric.is_none_or(|metric| metric == name) && all.len() < limit {
-            all.insert(
-                name,
-                json!([{"type": found.kind, "unit": found.unit, "help": found.help()}]),
-            );
+            let metadata = json!([{"type": found.kind, "unit": found.unit, "help": found.help()}]);
+            all.insert(name, metadata);
         }
     }
     put(out, &all);

@@ -13,15 +13,15 @@
 /// Defines the two handlers of a route: GET with the parameters in the query string, and POST with them in a form. Both
 /// call the given function, which writes the field `data` of the JSON response.
 macro_rules! endpoint {
-    ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $answer:ident $(, $name:literal)?) => {
+    ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $data:ident $(, $name:literal)?) => {
         $(#[$doc])*
         #[utoipa::path(get, path = $path,
             params($fields $(, ($name = String, Path, description = "The name of a label", example = "job"))?),
             responses((status = 200, description = "The result", body = super::Success),
                 (status = 400, description = "The request is not valid", body = super::Failure),
                 (status = 422, description = "The query cannot be computed", body = super::Failure)))]
-        pub(crate) async fn $get(request: super::Request) -> axum::response::Response {
-            request.respond($answer).await
+        pub(crate) async fn $get(request: super::PrometheusRequest) -> axum::response::Response {
+            request.respond($data).await
         }
 
         $(#[$doc])*
@@ -31,8 +31,8 @@ macro_rules! endpoint {
             responses((status = 200, description = "The result", body = super::Success),
                 (status = 400, description = "The request is not valid", body = super::Failure),
                 (status = 422, description = "The query cannot be computed", body = super::Failure)))]
-        pub(crate) async fn $post(request: super::Request) -> axum::response::Response {
-            request.respond($answer).await
+        pub(crate) async fn $post(request: super::PrometheusRequest) -> axum::response::Response {
+            request.respond($data).await
         }
     };
 }
@@ -49,7 +49,7 @@ use std::io::{self, Write};
 use aklight_promql::Error;
 use aklight_store::StoreHandle;
 use axum::Json;
-use axum::extract::{ConnectInfo, FromRef, FromRequest, FromRequestParts, RawPathParams};
+use axum::extract::{FromRequest, FromRequestParts, RawPathParams, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use params::QueryParams;
@@ -58,10 +58,9 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
-use super::api::ApiLimits;
-use super::limits::ConnectionContext;
+use super::api::ReadContext;
 use super::problem::Problem;
-use super::{AuthenticatedStore, SharedState, body};
+use super::{SharedState, body};
 
 /// The maximum time of a request in seconds. It equals Grafana's default timeout. A limit is needed because only a few
 /// requests may read the log at a time.
@@ -127,26 +126,17 @@ struct Failure {
 }
 
 /// A request with its parameters, collected from the path, the query string and the form in the body.
-pub(crate) struct Request {
-    api: ApiLimits,
-    store: StoreHandle,
-    conn: ConnectionContext,
+pub(crate) struct PrometheusRequest {
+    context: ReadContext,
     params: QueryParams,
 }
 
-impl FromRequest<SharedState> for Request {
+impl FromRequest<SharedState> for PrometheusRequest {
     type Rejection = Problem;
 
-    async fn from_request(
-        request: axum::extract::Request,
-        state: &SharedState,
-    ) -> Result<Self, Problem> {
+    async fn from_request(request: Request, state: &SharedState) -> Result<Self, Problem> {
         let (mut head, mut content) = request.into_parts();
-        let AuthenticatedStore(store) =
-            AuthenticatedStore::from_request_parts(&mut head, state).await?;
-        let conn = ConnectInfo::<ConnectionContext>::from_request_parts(&mut head, state).await;
-        let ConnectInfo(conn) =
-            conn.map_err(|error| Problem::new(error.status(), error.body_text()))?;
+        let context = ReadContext::from_request_parts(&mut head, state).await?;
         let path = RawPathParams::from_request_parts(&mut head, state).await;
         let path = path.map_err(|error| Problem::bad_request(error.body_text()))?;
         let form = body::read_up_to(&mut content, body::QUERY_BYTES_MAX).await?;
@@ -154,23 +144,18 @@ impl FromRequest<SharedState> for Request {
         let decoded = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
         let pairs =
             path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(decoded);
-        Ok(Self {
-            api: ApiLimits::from_ref(state),
-            store,
-            conn,
-            params: QueryParams(pairs.collect()),
-        })
+        Ok(Self { context, params: QueryParams(pairs.collect()) })
     }
 }
 
-impl Request {
+impl PrometheusRequest {
     /// Responds with a success object whose field `data` is written by the function `data`, or with an error.
     async fn respond(
         self,
         data: fn(Deadline<'_>, &QueryParams, &mut Vec<u8>) -> Result<(), Error>,
     ) -> Response {
-        let Self { api, store, conn, params } = self;
-        let read = api.read(store, &conn, move |store, cancelled| {
+        let Self { context, params } = self;
+        let read = context.read(move |store, cancelled| {
             let mut out = br#"{"status":"success","data":"#.to_vec();
             data(Deadline::new(store, cancelled), &params, &mut out).map_err(problem)?;
             if is_too_large(&out) {
@@ -203,7 +188,7 @@ fn problem(error: Error) -> Problem {
         }
         Error::Querier(error) => match error.downcast::<aklight_store::StoreError>() {
             Ok(error) => (*error).into(),
-            Err(error) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+            Err(error) => Problem::internal(error),
         },
     }
 }

@@ -46,10 +46,8 @@ impl QueryParams {
     /// Returns `limit`. Zero and negative numbers stand for no limit.
     pub(super) fn limit(&self) -> Result<usize, Error> {
         let limit = self.read("limit", "a whole number", |text| text.parse::<i64>().ok())?;
-        Ok(limit
-            .and_then(|limit| limit.try_into().ok())
-            .filter(|limit| *limit > 0)
-            .unwrap_or(usize::MAX))
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok());
+        Ok(limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX))
     }
 
     /// Returns the matchers of each `match[]`.
@@ -73,10 +71,8 @@ pub(super) fn required<T>(name: &str, value: Option<T>) -> Result<T, Error> {
 
 /// Parses seconds into milliseconds.
 fn seconds(text: &str) -> Option<i64> {
-    text.parse::<f64>()
-        .ok()
-        .filter(|seconds| seconds.is_finite())
-        .map(|it| (it * 1000.0).round() as i64)
+    let seconds: f64 = text.parse().ok()?;
+    seconds.is_finite().then(|| (seconds * 1000.0).round() as i64)
 }
 
 /// Defines a struct that only documents request parameters for OpenAPI. `QueryParams` does the actual parsing.
@@ -84,7 +80,7 @@ macro_rules! described {
     ($name:ident { $($fields:tt)* }) => {
         #[derive(IntoParams, ToSchema)]
         #[into_params(parameter_in = Query)]
-        #[expect(dead_code, reason = "it describes parameters that `Fields` reads")]
+        #[expect(dead_code, reason = "it describes parameters that `QueryParams` reads")]
         pub(super) struct $name { $($fields)* }
     };
 }

@@ -52,10 +52,8 @@ fn instant_query(
             });
         }),
         QueryResult::Range(series) => {
-            matrix(
-                out,
-                series.iter().map(|it| (&it.labels, it.samples.iter().map(|it| (it.ms, it.value)))),
-            );
+            let points = series.iter().map(|it| it.samples.iter().map(|it| (it.ms, it.value)));
+            matrix(out, series.iter().map(|it| &it.labels).zip(points));
         }
     }
     write_infos(out, &querier);
@@ -72,12 +70,8 @@ fn range_query(
     let mut querier = LogQuerier::new(deadline);
     let series_list = params.query()?.range_query(steps, &mut querier)?;
     let present = |(ms, value): (i64, &Option<f64>)| Some((ms, (*value)?));
-    matrix(
-        out,
-        series_list
-            .iter()
-            .map(|it| (&it.labels, steps.times().zip(&it.values).filter_map(present))),
-    );
+    let points = series_list.iter().map(|it| steps.times().zip(&it.values).filter_map(present));
+    matrix(out, series_list.iter().map(|it| &it.labels).zip(points));
     write_infos(out, &querier);
     Ok(())
 }

@@ -111,25 +111,21 @@ fn complete(operation: &mut Value, route: &Route) {
 
 /// Returns the status and the meaning of each error that a route can return independently of its handler.
 fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)> {
+    let needs =
+        |names: String| format!("The request is not allowed. It needs the permission {names}");
     let forbidden = match route.policy {
         RoutePolicy::Public => None,
         RoutePolicy::Login | RoutePolicy::Authenticated => {
             Some("The request is not allowed".to_owned())
         }
-        RoutePolicy::AnyTopic(permission) => Some(format!(
-            "The request is not allowed. It needs the permission `{permission} PATTERN`"
-        )),
+        RoutePolicy::AnyTopic(permission) => Some(needs(format!("`{permission} PATTERN`"))),
         RoutePolicy::AnyPermission(permissions) => {
-            let names: Vec<_> =
-                permissions.iter().map(|permission| format!("`{permission} PATTERN`")).collect();
-            Some(format!(
-                "The request is not allowed. It needs the permission {}",
-                names.join(" or ")
-            ))
+            let names: Vec<_> = permissions.iter().map(|it| format!("`{it} PATTERN`")).collect();
+            Some(needs(names.join(" or ")))
         }
-        RoutePolicy::AllTopics(permission, topics) => Some(format!(
-            "The request is not allowed. It needs the permission `{permission} {topics}`"
-        )),
+        RoutePolicy::AllTopics(permission, topics) => {
+            Some(needs(format!("`{permission} {topics}`")))
+        }
     };
     let (is_checked, has_name) = (forbidden.is_some(), route.path.contains('{'));
     // The routes for topics and queues read JSON whatever the body's type is.

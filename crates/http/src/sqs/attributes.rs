@@ -134,7 +134,7 @@ impl<'a> Attributes<'a> {
 
     /// Returns the checksum that SDKs verify, if there are attributes. Its input is described in "Calculating the MD5
     /// message digest for message attributes" in the Amazon SQS Developer Guide.
-    pub(super) fn md5(&self) -> Option<Checksum> {
+    pub(super) fn md5(&self) -> Option<Md5Digest> {
         if self.is_empty() {
             return None;
         }
@@ -149,7 +149,7 @@ impl<'a> Attributes<'a> {
             md5.update([if attribute.is_binary() { 2_u8 } else { 1 }]);
             add(&mut md5, &attribute.value);
         }
-        Some(Checksum(md5.finalize().into()))
+        Some(Md5Digest(md5.finalize().into()))
     }
 }
 
@@ -239,15 +239,15 @@ pub(super) fn is_allowed_text(text: &str) -> bool {
 
 /// An MD5. In JSON it is hexadecimal.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Checksum([u8; 16]);
+pub(super) struct Md5Digest([u8; 16]);
 
-impl Checksum {
+impl Md5Digest {
     pub(super) fn compute(bytes: &[u8]) -> Self {
         Self(Md5::digest(bytes).into())
     }
 }
 
-impl Serialize for Checksum {
+impl Serialize for Md5Digest {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{:032x}", u128::from_be_bytes(self.0)))
     }
@@ -276,7 +276,7 @@ mod tests {
         let input = parse_attributes(&all_types());
         let md5 = Attributes::check(&input).expect("valid").md5();
         assert_eq!(json!(md5), "1c44ddea726929239c4168744e05dfdd");
-        assert_eq!(json!(Checksum::compute(b"a")), "0cc175b9c0f1b6a831c399e269772661");
+        assert_eq!(json!(Md5Digest::compute(b"a")), "0cc175b9c0f1b6a831c399e269772661");
     }
 
     #[test]

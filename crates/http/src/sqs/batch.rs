@@ -7,7 +7,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::error::{SqsError, SqsErrorCode};
 use super::names;
-use super::request::{SqsResult, json_response};
 
 /// The maximum number of entries of a batch, and of messages in a response. Amazon SQS has the same limit.
 pub(super) const ENTRIES_MAX: u32 = 10;
@@ -26,9 +25,9 @@ pub(super) struct BatchRequest<T> {
 const PARSED_MAX: usize = 1000;
 
 fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
-    struct Entries<T>(Vec<T>);
+    struct EntriesVisitor<T>(Vec<T>);
 
-    impl<'de, T: Deserialize<'de>> Visitor<'de> for Entries<T> {
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for EntriesVisitor<T> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -46,7 +45,7 @@ fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Ve
         }
     }
 
-    from.deserialize_seq(Entries(Vec::new()))
+    from.deserialize_seq(EntriesVisitor(Vec::new()))
 }
 
 impl<T> BatchRequest<T> {
@@ -69,10 +68,8 @@ impl<T> BatchRequest<T> {
                 return Err(SqsError::new(SqsErrorCode::InvalidBatchEntryId, text));
             }
             if self.entries[..index].iter().any(|earlier| id(earlier) == entry_id) {
-                return Err(SqsError::new(
-                    SqsErrorCode::BatchEntryIdsNotDistinct,
-                    format!("Id {entry_id} repeated."),
-                ));
+                let text = format!("Id {entry_id} repeated.");
+                return Err(SqsError::new(SqsErrorCode::BatchEntryIdsNotDistinct, text));
             }
         }
         Ok(())
@@ -110,9 +107,5 @@ impl<'a, T: Serialize> BatchResults<'a, T> {
     pub(super) fn fail(&mut self, id: &'a str, error: SqsError) {
         let (code, message) = (error.code.query_name(), error.text);
         self.failed.push(BatchErrorEntry { id, sender_fault: true, code, message });
-    }
-
-    pub(super) fn to_response(&self) -> SqsResult {
-        json_response(self)
     }
 }

@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use super::batch::{BatchRequest, BatchResults};
 use super::error::{SqsError, SqsErrorCode, check_range};
 use super::names;
-use super::request::{SqsRequest, SqsResult, empty_response};
+use super::request::{SqsRequest, SqsResult, empty_response, json_response};
 use super::settings::VISIBILITY_TIMEOUT_SECONDS;
 
 /// A receipt handle as a client sends it. A single request has a queue URL, and an entry of a batch has an id.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Entry<'a> {
+struct ReceiptEntry<'a> {
     queue_url: Option<String>,
     #[serde(default, borrow)]
     id: Cow<'a, str>,
@@ -34,13 +34,15 @@ struct SuccessEntry<'a> {
     id: &'a str,
 }
 
-impl Entry<'_> {
+impl ReceiptEntry<'_> {
     /// Returns the queue and the receipt of a request that is not a batch.
     async fn single(&self, call: &SqsRequest<'_>) -> Result<(QueueHandle, Receipt), SqsError> {
         let url = self.queue_url.as_deref().ok_or_else(|| SqsError::missing("QueueUrl"))?;
         let (queue, _) = call.existing_queue(url).await?;
         let receipt = names::parse_receipt_handle(queue.name(), &self.receipt_handle);
-        Ok((queue, receipt.ok_or_else(names::invalid_handle)?))
+        let text = "The input receipt handle is invalid.";
+        let invalid = || SqsError::new(SqsErrorCode::ReceiptHandleIsInvalid, text);
+        Ok((queue, receipt.ok_or_else(invalid)?))
     }
 
     /// Returns the receipt of an entry of a batch.
@@ -62,26 +64,26 @@ impl Entry<'_> {
 
 /// Handles `DeleteMessage`, which removes a received message from its queue.
 pub(super) async fn delete(call: &SqsRequest<'_>) -> SqsResult {
-    let entry: Entry<'_> = call.read()?;
+    let entry: ReceiptEntry<'_> = call.read()?;
     let (queue, receipt) = entry.single(call).await?;
     if queue.ack(&[receipt]).await? == [true] { empty_response() } else { Err(not_deleted()) }
 }
 
 /// Handles `DeleteMessageBatch`, which removes several received messages from their queue.
 pub(super) async fn delete_batch(call: &SqsRequest<'_>) -> SqsResult {
-    let batch: BatchRequest<Entry<'_>> = call.read()?;
+    let batch: BatchRequest<ReceiptEntry<'_>> = call.read()?;
     batch.check("DeleteMessageBatch", |entry| &entry.id)?;
     let (queue, _) = call.existing_queue(&batch.queue_url).await?;
     let mut results = BatchResults::new();
     for (ids, receipts) in group(&batch.entries, &queue, &mut results, |_| Ok(())).into_values() {
         record_results(&mut results, ids, queue.ack(&receipts).await?, not_deleted);
     }
-    results.to_response()
+    json_response(&results)
 }
 
 /// Handles `ChangeMessageVisibility`, which sets how long a received message stays hidden from other workers.
 pub(super) async fn change_visibility(call: &SqsRequest<'_>) -> SqsResult {
-    let entry: Entry<'_> = call.read()?;
+    let entry: ReceiptEntry<'_> = call.read()?;
     let (queue, receipt) = entry.single(call).await?;
     let changed = queue.set_visibility_timeout_any_attempt(&[receipt], entry.timeout_ms()?).await?;
     if changed == [true] { empty_response() } else { Err(not_in_flight()) }
@@ -89,29 +91,24 @@ pub(super) async fn change_visibility(call: &SqsRequest<'_>) -> SqsResult {
 
 /// Handles `ChangeMessageVisibilityBatch`. Entries with the same timeout share a request to the store.
 pub(super) async fn change_visibility_batch(call: &SqsRequest<'_>) -> SqsResult {
-    let batch: BatchRequest<Entry<'_>> = call.read()?;
+    let batch: BatchRequest<ReceiptEntry<'_>> = call.read()?;
     batch.check("ChangeMessageVisibilityBatch", |entry| &entry.id)?;
     let (queue, _) = call.existing_queue(&batch.queue_url).await?;
     let mut results = BatchResults::new();
-    for (timeout_ms, (ids, receipts)) in
-        group(&batch.entries, &queue, &mut results, Entry::timeout_ms)
-    {
-        record_results(
-            &mut results,
-            ids,
-            queue.set_visibility_timeout_any_attempt(&receipts, timeout_ms).await?,
-            not_in_flight,
-        );
+    let groups = group(&batch.entries, &queue, &mut results, ReceiptEntry::timeout_ms);
+    for (timeout_ms, (ids, receipts)) in groups {
+        let changed = queue.set_visibility_timeout_any_attempt(&receipts, timeout_ms).await?;
+        record_results(&mut results, ids, changed, not_in_flight);
     }
-    results.to_response()
+    json_response(&results)
 }
 
 /// Returns the ids and the receipts of the valid entries, grouped by `key`. Adds the other entries to the results.
 fn group<'a, 'e, K: Ord>(
-    entries: &'a [Entry<'e>],
+    entries: &'a [ReceiptEntry<'e>],
     queue: &QueueHandle,
     results: &mut BatchResults<'a, SuccessEntry<'a>>,
-    key: impl Fn(&Entry<'e>) -> Result<K, SqsError>,
+    key: impl Fn(&ReceiptEntry<'e>) -> Result<K, SqsError>,
 ) -> BTreeMap<K, (Vec<&'a str>, Vec<Receipt>)> {
     let mut groups: BTreeMap<K, (Vec<&str>, Vec<Receipt>)> = BTreeMap::new();
     for entry in entries {

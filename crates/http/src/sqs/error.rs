@@ -94,7 +94,6 @@ impl SqsError {
         Self::new(SqsErrorCode::InvalidParameterValue, text)
     }
 
-    /// Creates the error for a parameter whose value is not allowed.
     pub(super) fn invalid_value(
         parameter: &str,
         value: impl Display,
@@ -122,7 +121,6 @@ impl SqsError {
     }
 }
 
-/// Checks that a parameter is in its range.
 pub(super) fn check_range(
     parameter: &str,
     value: i64,
@@ -130,11 +128,8 @@ pub(super) fn check_range(
 ) -> Result<u32, SqsError> {
     u32::try_from(value).ok().filter(|value| range.contains(value)).ok_or_else(|| {
         let (min, max) = range.into_inner();
-        SqsError::invalid_value(
-            parameter,
-            value,
-            format_args!("{parameter} must be >= {min} and <= {max}"),
-        )
+        let reason = format!("{parameter} must be >= {min} and <= {max}");
+        SqsError::invalid_value(parameter, value, reason)
     })
 }
 

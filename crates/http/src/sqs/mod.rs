@@ -4,8 +4,7 @@
 //!
 //! | actions | file |
 //! |---|---|
-//! | create, find, list, change, purge and delete queues | `queues`, with their attributes in `settings` |
-//! | tags | `tags` |
+//! | create, find, list, change, tag, purge and delete queues | `queues`, with their attributes in `settings` |
 //! | send | `send`, with the attributes of messages in `attributes` |
 //! | receive | `receive` |
 //! | delete, change the visibility timeout | `delete` |
@@ -24,7 +23,6 @@ mod receive;
 mod request;
 mod send;
 mod settings;
-mod tags;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -160,12 +158,15 @@ async fn dispatch_admin(sqs: &SqsState, action: &str, call: &SqsRequest<'_>) -> 
         "ListDeadLetterSourceQueues" => queues::list_sources(call).await,
         "GetQueueAttributes" => queues::describe(call).await,
         "SetQueueAttributes" => queues::change(call).await,
-        "TagQueue" => tags::add(call).await,
-        "UntagQueue" => tags::remove(call).await,
-        "ListQueueTags" => tags::list(call).await,
+        "TagQueue" => queues::tag(call).await,
+        "UntagQueue" => queues::untag(call).await,
+        "ListQueueTags" => queues::list_tags(call).await,
         "StartMessageMoveTask" => moves::start(call).await,
         "ListMessageMoveTasks" => moves::list(call).await,
-        "CancelMessageMoveTask" => Err(moves::cancel_unsupported()),
+        "CancelMessageMoveTask" => Err(SqsError::new(
+            SqsErrorCode::UnsupportedOperation,
+            "A move task moves all of its messages at once, and cannot be cancelled.",
+        )),
         "AddPermission" | "RemovePermission" => Err(SqsError::policies_unsupported()),
         _ => Err(SqsError::new(
             SqsErrorCode::InvalidAction,

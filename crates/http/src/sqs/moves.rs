@@ -87,22 +87,12 @@ pub(super) async fn list(call: &SqsRequest<'_>) -> SqsResult {
     json_response(&json!({"Results": results.as_slice()}))
 }
 
-/// Returns the response to `CancelMessageMoveTask`.
-pub(super) fn cancel_unsupported() -> SqsError {
-    SqsError::new(
-        SqsErrorCode::UnsupportedOperation,
-        "A move task moves all of its messages at once, and cannot be cancelled.",
-    )
-}
-
 async fn find(call: &SqsRequest<'_>, parameter: &str, arn: &str) -> Result<QueueView, SqsError> {
     let name = names::parse_queue_arn(arn);
     let name = name
         .ok_or_else(|| SqsError::invalid_value(parameter, arn, "It must be the ARN of a queue"))?;
     call.store.queue(name).view().await?.ok_or_else(|| {
-        SqsError::new(
-            SqsErrorCode::ResourceNotFoundException,
-            format!("The queue in {parameter} does not exist."),
-        )
+        let text = format!("The queue in {parameter} does not exist.");
+        SqsError::new(SqsErrorCode::ResourceNotFoundException, text)
     })
 }

@@ -14,7 +14,7 @@ use std::fmt;
 use aklight_common::queue::{NAME_BYTES_MAX, QueueName, Receipt};
 use serde::{Serialize, Serializer};
 
-use super::error::{SqsError, SqsErrorCode};
+use super::error::SqsError;
 
 /// The account in every URL and ARN. The documentation of AWS uses this number in its examples.
 pub(super) const ACCOUNT: &str = "123456789012";
@@ -47,7 +47,6 @@ pub(super) fn parse_queue_url(url: &str) -> Option<QueueName> {
     url.trim_end_matches('/').rsplit('/').next()?.parse().ok()
 }
 
-/// Returns the name in a queue's ARN.
 pub(super) fn parse_queue_arn(arn: &str) -> Option<QueueName> {
     arn.strip_prefix("arn:")?.rsplit_once(':')?.1.parse().ok()
 }
@@ -82,11 +81,6 @@ impl Serialize for ReceiptHandle<'_> {
 pub(super) fn parse_receipt_handle(queue: &QueueName, handle: &str) -> Option<Receipt> {
     let receipt = handle.strip_prefix(queue.as_str())?.strip_prefix('/')?;
     receipt.parse::<Receipt>().ok().filter(|receipt| receipt.count == 1)
-}
-
-/// Returns the error for a receipt handle that is not valid.
-pub(super) fn invalid_handle() -> SqsError {
-    SqsError::new(SqsErrorCode::ReceiptHandleIsInvalid, "The input receipt handle is invalid.")
 }
 
 /// Returns the sequence number of a message. All have the same length, so they can be compared as texts too.

@@ -1,4 +1,4 @@
-//! The actions that create, find, list, describe, change, purge and delete queues.
+//! The actions that create, find, list, describe, change, tag, purge and delete queues.
 //!
 //! They query the leader of the queue's partition, so a client sees its own changes through every broker.
 
@@ -11,9 +11,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::error::{SqsError, SqsErrorCode, check_range};
+use super::names;
 use super::request::{QueueParams, SqsRequest, SqsResult, empty_response, json_response};
-use super::settings::{self, Pairs};
-use super::{names, tags};
+use super::settings::{self, StringMap};
 
 /// The maximum number of queues in one response. Amazon SQS has the same limit.
 const PAGE_MAX: u32 = 1000;
@@ -39,9 +39,9 @@ impl RecentPurges {
 struct CreateQueueRequest {
     queue_name: String,
     #[serde(default)]
-    attributes: Pairs,
+    attributes: StringMap,
     #[serde(default, rename = "tags")]
-    tags: Pairs,
+    tags: StringMap,
 }
 
 /// Handles `CreateQueue`. If the queue exists already, the request succeeds only if its attributes match the queue's.
@@ -55,13 +55,11 @@ pub(super) async fn create(call: &SqsRequest<'_>) -> SqsResult {
         ));
     }
     let mut new = validated_settings(call, name, &attributes).await?;
-    tags::apply(name, &tags, &mut new)?;
+    apply_tags(name, &tags, &mut new)?;
     if !queue.create(new).await? {
         let mut view = queue.view().await?.ok_or_else(|| {
-            SqsError::new(
-                SqsErrorCode::ServiceUnavailable,
-                "The queue was deleted just now. Try again.",
-            )
+            let text = "The queue was deleted just now. Try again.";
+            SqsError::new(SqsErrorCode::ServiceUnavailable, text)
         })?;
         let current = settings::describe(&view, str::to_owned);
         settings::apply(name, &attributes, &mut view.settings)?;
@@ -80,7 +78,7 @@ pub(super) async fn create(call: &SqsRequest<'_>) -> SqsResult {
 async fn validated_settings(
     call: &SqsRequest<'_>,
     name: &QueueName,
-    attributes: &Pairs,
+    attributes: &StringMap,
 ) -> Result<QueueSettings, SqsError> {
     let mut new = settings::initial();
     settings::apply(name, attributes, &mut new)?;
@@ -98,7 +96,7 @@ async fn validated_settings(
 #[serde(rename_all = "PascalCase")]
 struct SetAttributesRequest {
     queue_url: String,
-    attributes: Pairs,
+    attributes: StringMap,
 }
 
 /// Handles `SetQueueAttributes`, which changes a queue's settings.
@@ -229,4 +227,91 @@ fn reply_with_token(mut response: Value, next: Option<QueueName>) -> SqsResult {
         response["NextToken"] = next.as_str().into();
     }
     json_response(&response)
+}
+
+/// A tag is stored as a label whose name is this prefix and the tag's key.
+const TAG_PREFIX: &str = "tag:";
+
+// These limits are those of Amazon SQS.
+const TAGS_MAX: usize = 50;
+const KEY_CHARS_MAX: usize = 128;
+const VALUE_CHARS_MAX: usize = 256;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TagRequest {
+    queue_url: String,
+    #[serde(default)]
+    tags: StringMap,
+    #[serde(default)]
+    tag_keys: Vec<String>,
+}
+
+/// Handles `TagQueue`, which adds tags to a queue or replaces their values.
+pub(super) async fn tag(call: &SqsRequest<'_>) -> SqsResult {
+    let TagRequest { queue_url, tags, .. } = call.read()?;
+    let queue = call.queue(&queue_url)?;
+    if tags.is_empty() {
+        return Err(SqsError::missing("Tags"));
+    }
+    queue.configure(|settings| apply_tags(queue.name(), &tags, settings)).await?;
+    empty_response()
+}
+
+/// Handles `UntagQueue`, which removes tags from a queue.
+pub(super) async fn untag(call: &SqsRequest<'_>) -> SqsResult {
+    let TagRequest { queue_url, tag_keys, .. } = call.read()?;
+    let queue = call.queue(&queue_url)?;
+    if tag_keys.is_empty() {
+        return Err(invalid_key().into());
+    }
+    let change = |settings: &mut QueueSettings| {
+        for key in &tag_keys {
+            settings.labels.remove(&format!("{TAG_PREFIX}{key}"));
+        }
+        Ok(())
+    };
+    queue.configure(change).await?;
+    empty_response()
+}
+
+/// Handles `ListQueueTags`, which returns all tags of a queue.
+pub(super) async fn list_tags(call: &SqsRequest<'_>) -> SqsResult {
+    let view = call.view(&call.read::<QueueParams>()?.queue_url).await?;
+    let tags: StringMap =
+        tags_of(&view.settings).map(|(key, value)| (key.into(), value.into())).collect();
+    if tags.is_empty() { empty_response() } else { json_response(&json!({ "Tags": tags })) }
+}
+
+/// Checks tags, and adds them to the settings of `queue`.
+fn apply_tags(
+    queue: &QueueName,
+    tags: &StringMap,
+    to: &mut QueueSettings,
+) -> Result<(), StoreError> {
+    for (key, value) in tags {
+        if !(1..=KEY_CHARS_MAX).contains(&key.chars().count()) {
+            return Err(invalid_key());
+        }
+        if value.chars().count() > VALUE_CHARS_MAX {
+            let text = format!("The value of a tag has at most {VALUE_CHARS_MAX} characters.");
+            return Err(StoreError::Invalid(text));
+        }
+        to.labels.insert(format!("{TAG_PREFIX}{key}"), value.clone());
+    }
+    if tags_of(to).count() > TAGS_MAX {
+        return Err(StoreError::Invalid(format!("Too many tags added for queue {queue}.")));
+    }
+    Ok(())
+}
+
+fn tags_of(settings: &QueueSettings) -> impl Iterator<Item = (&str, &str)> {
+    let labels = settings.labels.iter();
+    labels.filter_map(|(label, value)| Some((label.strip_prefix(TAG_PREFIX)?, value.as_str())))
+}
+
+fn invalid_key() -> StoreError {
+    StoreError::Invalid(format!(
+        "Tag keys must be between 1 and {KEY_CHARS_MAX} characters in length."
+    ))
 }

@@ -12,7 +12,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::attributes::{self, Attributes, Checksum, TRACE_NAME};
+use super::attributes::{self, Attributes, Md5Digest, TRACE_NAME};
 use super::batch::ENTRIES_MAX;
 use super::error::{SqsError, check_range};
 use super::names::{self, MessageId, ReceiptHandle};
@@ -52,12 +52,12 @@ struct Message<'a> {
     message_id: MessageId<'a>,
     receipt_handle: ReceiptHandle<'a>,
     #[serde(rename = "MD5OfBody")]
-    body_md5: Checksum,
+    body_md5: Md5Digest,
     body: Cow<'a, str>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     attributes: BTreeMap<&'static str, Cow<'a, str>>,
     #[serde(rename = "MD5OfMessageAttributes", skip_serializing_if = "Option::is_none")]
-    attributes_md5: Option<Checksum>,
+    attributes_md5: Option<Md5Digest>,
     #[serde(skip_serializing_if = "Attributes::is_empty")]
     message_attributes: Attributes<'a>,
 }
@@ -116,7 +116,7 @@ impl ReceiveMessageRequest<'_> {
         Message {
             message_id: MessageId(queue, delivery.receipt.id),
             receipt_handle: ReceiptHandle(queue, delivery.receipt),
-            body_md5: Checksum::compute(body.as_bytes()),
+            body_md5: Md5Digest::compute(body.as_bytes()),
             body,
             attributes: system,
             attributes_md5: user_attributes.md5(),
@@ -125,7 +125,7 @@ impl ReceiveMessageRequest<'_> {
     }
 }
 
-/// Whether a selector matches an attribute. A selector is `Complete`, a name, or a prefix followed by `.*`.
+/// Whether a selector matches an attribute. A selector is `All`, a name, or a prefix followed by `.*`.
 fn selects(selector: &str, name: &str) -> bool {
     selector == name
         || matches!(selector, "All" | "*")

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use aklight_common::queue::{QueueName, QueueSettings, QueueView};
 use aklight_net::response_budget::ResponseBudget;
 use aklight_store::{QueueHandle, StoreHandle};
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::error::{SqsError, SqsErrorCode};
 use super::names::{self, ACCOUNT};
+use crate::body::header_text;
 use crate::limits::ConnectionContext;
 
 /// The region of a request that is not signed. Most examples of AWS use it.
@@ -80,7 +81,7 @@ impl<'a> SqsRequest<'a> {
 
     /// Returns the URL of a queue. It has the host that the client used, because some SDKs send their requests there.
     pub(super) fn url(&self, name: &QueueName) -> String {
-        let host = self.header(header::HOST).unwrap_or("localhost");
+        let host = header_text(self.headers, header::HOST).unwrap_or("localhost");
         let public = self.public_url.and_then(|url| url.strip_prefix("https://"));
         let is_behind_proxy = public.is_some_and(|url| url.split('/').next() == Some(host));
         let scheme = if self.conn.is_tls || is_behind_proxy { "https" } else { "http" };
@@ -90,25 +91,19 @@ impl<'a> SqsRequest<'a> {
     /// Returns the ARN of a queue. All regions have the same queues, so the region is copied from the signature of the
     /// request.
     pub(super) fn arn(&self, name: &str) -> String {
-        let scope =
-            self.header(header::AUTHORIZATION).and_then(|all| all.split_once("Credential="));
+        let scope = header_text(self.headers, header::AUTHORIZATION)
+            .and_then(|all| all.split_once("Credential="));
         let region = scope.and_then(|(_, scope)| scope.split('/').nth(2));
         format!("arn:aws:sqs:{}:{ACCOUNT}:{name}", region.unwrap_or(REGION_DEFAULT))
     }
-
-    fn header(&self, name: HeaderName) -> Option<&'a str> {
-        self.headers.get(name)?.to_str().ok()
-    }
 }
 
-/// Returns a response with this content.
 pub(super) fn json_response(content: &impl Serialize) -> SqsResult {
     serde_json::to_vec(content)
         .map(Bytes::from)
         .map_err(|error| SqsError::new(SqsErrorCode::InternalFailure, error.to_string()))
 }
 
-/// Returns the response of an action that has no result.
 pub(super) fn empty_response() -> SqsResult {
     Ok(Bytes::from_static(b"{}"))
 }

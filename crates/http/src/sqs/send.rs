@@ -18,7 +18,7 @@ use aklight_store::{OutgoingMessage, QueueHandle};
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::attributes::{self, Attributes, Checksum, MessageAttributeValue, TRACE_NAME};
+use super::attributes::{self, Attributes, Md5Digest, MessageAttributeValue, TRACE_NAME};
 use super::batch::{BatchRequest, BatchResults};
 use super::error::{SqsError, SqsErrorCode, check_range};
 use super::names::{self, MessageId};
@@ -48,13 +48,12 @@ struct SendEntry<'a> {
     message_system_attributes: BTreeMap<String, MessageAttributeValue>,
 }
 
-/// A message that was checked.
 struct ValidatedMessage<'a> {
     entry: &'a SendEntry<'a>,
     group: &'a str,
     record_attributes: RecordAttributesBuf,
-    attributes_md5: Option<Checksum>,
-    system_md5: Option<Checksum>,
+    attributes_md5: Option<Md5Digest>,
+    system_md5: Option<Md5Digest>,
 }
 
 #[derive(Serialize)]
@@ -64,11 +63,11 @@ struct SendResult<'a> {
     id: &'a str,
     message_id: MessageId<'a>,
     #[serde(rename = "MD5OfMessageBody")]
-    body_md5: Checksum,
+    body_md5: Md5Digest,
     #[serde(rename = "MD5OfMessageAttributes", skip_serializing_if = "Option::is_none")]
-    attributes_md5: Option<Checksum>,
+    attributes_md5: Option<Md5Digest>,
     #[serde(rename = "MD5OfMessageSystemAttributes", skip_serializing_if = "Option::is_none")]
-    system_md5: Option<Checksum>,
+    system_md5: Option<Md5Digest>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sequence_number: Option<String>,
 }
@@ -108,7 +107,7 @@ pub(super) async fn batch(call: &SqsRequest<'_>) -> SqsResult {
     if !valid.is_empty() {
         store(&queue, &valid).await?.for_each(|sent| results.succeed(sent));
     }
-    results.to_response()
+    json_response(&results)
 }
 
 async fn store<'a>(
@@ -120,7 +119,7 @@ async fn store<'a>(
     Ok(all.iter().zip(ids).map(move |(validated, id)| SendResult {
         id: &validated.entry.id,
         message_id: MessageId(name, id),
-        body_md5: Checksum::compute(validated.entry.message_body.as_bytes()),
+        body_md5: Md5Digest::compute(validated.entry.message_body.as_bytes()),
         attributes_md5: validated.attributes_md5,
         system_md5: validated.system_md5,
         sequence_number: names::is_fifo(name).then(|| names::sequence_number(id)),
@@ -201,11 +200,12 @@ impl SendEntry<'_> {
         }
     }
 
-    /// Adds the message's trace header to `extras`, if it has one. Returns the checksum of the system attributes.
+    /// Adds the message's trace header to `record_attributes`, if it has one. Returns the checksum of the system
+    /// attributes.
     fn write_trace(
         &self,
         record_attributes: &mut RecordAttributesBuf,
-    ) -> Result<Option<Checksum>, SqsError> {
+    ) -> Result<Option<Md5Digest>, SqsError> {
         let system = Attributes::check(&self.message_system_attributes)?;
         match (self.message_system_attributes.len(), system.text(TRACE_NAME)) {
             (0, _) => {}

@@ -48,14 +48,13 @@ pub(super) const OPTIONAL: [&str; 9] = [
 ];
 
 /// Names and values, as SQS has them for attributes and tags.
-pub(super) type Pairs = BTreeMap<String, String>;
+pub(super) type StringMap = BTreeMap<String, String>;
 
 /// Returns the settings of a queue that is created without attributes.
 pub(super) fn initial() -> QueueSettings {
     QueueSettings { max_attempts: None, ..QueueSettings::default() }
 }
 
-/// Returns the maximum size of a message in bytes.
 pub(super) fn message_bytes_max(settings: &QueueSettings) -> u32 {
     number(settings, "sqs:MaximumMessageSize").unwrap_or(MESSAGE_BYTES_MAX)
 }
@@ -77,7 +76,6 @@ fn number(settings: &QueueSettings, label: &str) -> Option<u32> {
     settings.labels.get(label)?.parse().ok()
 }
 
-/// Whether the value of an attribute means yes.
 pub(super) fn is_true(value: &str) -> bool {
     value.eq_ignore_ascii_case("true")
 }
@@ -85,7 +83,7 @@ pub(super) fn is_true(value: &str) -> bool {
 /// Checks attributes, and writes them to the settings of `queue`.
 pub(super) fn apply(
     queue: &QueueName,
-    attributes: &Pairs,
+    attributes: &StringMap,
     settings: &mut QueueSettings,
 ) -> Result<(), SqsError> {
     attributes.iter().try_for_each(|(name, value)| apply_one(queue, name, value, settings))
@@ -169,7 +167,7 @@ fn redrive_policy(queue: &QueueName, text: &str) -> Result<Option<(QueueName, u3
 }
 
 /// Returns all attributes of a queue. `arn` returns the ARN for a queue's name.
-pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> Pairs {
+pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> StringMap {
     let QueueView { name, settings, counts, .. } = view;
     let retention = settings.ttl_ms.map_or(RETENTION_SECONDS_DEFAULT, |ms| ms.div_ceil(1000));
     let numbers = [
@@ -184,7 +182,8 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> Pairs 
         ("MaximumMessageSize", MESSAGE_BYTES_MAX.into()),
         ("ReceiveMessageWaitTimeSeconds", 0),
     ];
-    let mut all = Pairs::from(numbers.map(|(name, value)| (name.to_owned(), value.to_string())));
+    let mut all =
+        StringMap::from(numbers.map(|(name, value)| (name.to_owned(), value.to_string())));
     let mut set = |name: &str, value: &str| all.insert(name.to_owned(), value.to_owned());
     set("QueueArn", &arn(name.as_str()));
     set("SqsManagedSseEnabled", "false");

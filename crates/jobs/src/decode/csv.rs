@@ -21,7 +21,6 @@ use object_store::ObjectStore;
 
 use super::value::{exact, mismatch};
 
-/// Opens CSV files.
 pub struct CsvOpener {
     /// Reads the selected columns as text.
     rows: Arc<dyn FileOpener>,
@@ -114,13 +113,10 @@ fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> 
 fn convert(texts: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
     let columns = texts.columns().iter().zip(schema.fields());
     let columns = columns.map(|(texts, column)| convert_column(texts, column));
+    let columns = columns.collect::<Result<_>>()?;
     // A batch of `count(*)` has no columns.
     let options = RecordBatchOptions::new().with_row_count(Some(texts.num_rows()));
-    Ok(RecordBatch::try_new_with_options(
-        schema.clone(),
-        columns.collect::<Result<_>>()?,
-        &options,
-    )?)
+    Ok(RecordBatch::try_new_with_options(schema.clone(), columns, &options)?)
 }
 
 fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {

@@ -24,20 +24,15 @@ use serde_json::value::RawValue;
 use super::value::{check_time_unit, exact};
 
 /// The fields of an object, with their values as JSON text.
-type Object<'a> = BTreeMap<String, &'a RawValue>;
+type JsonObject<'a> = BTreeMap<String, &'a RawValue>;
 
-/// Opens JSON files.
 #[derive(Clone)]
 pub struct JsonOpener {
-    /// Holds the files.
     pub store: Arc<dyn ObjectStore>,
-    /// How the files are compressed.
     pub compression: FileCompressionType,
-    /// All columns of the table.
     pub all_columns: Fields,
     /// The selected columns.
     pub schema: SchemaRef,
-    /// The number of rows in a batch.
     pub batch_rows: usize,
     /// Whether the objects may be in an array, as in a file with the option `newline_delimited` off.
     pub allows_arrays: bool,
@@ -102,7 +97,7 @@ impl JsonReader {
         let mut rest = self.input[..end].trim_ascii_start();
         while !rest.is_empty() {
             let parsed = match *allows_arrays && rest.starts_with(b"[") {
-                true => first_value::<Vec<Object<'_>>>(rest),
+                true => first_value::<Vec<JsonObject<'_>>>(rest),
                 false => first_value(rest).map(|(object, rest)| (vec![object], rest)),
             };
             let (objects, after) = match parsed {
@@ -145,7 +140,7 @@ fn invalid(error: serde_json::Error) -> DataFusionError {
 /// Writes the fields of an object that belong to the `selected` columns. `all` holds every column.
 fn write_object(
     out: &mut Vec<u8>,
-    object: &Object<'_>,
+    object: &JsonObject<'_>,
     selected: &Fields,
     all: &Fields,
 ) -> Result<()> {
@@ -154,17 +149,18 @@ fn write_object(
         out.extend((index > 0).then_some(b','));
         write_string(out, column.name())?;
         out.push(b':');
-        write_value(
-            out,
-            field_of(object, column.name(), all)?.map_or("null", RawValue::get),
-            column,
-        )?;
+        let json = field_of(object, column.name(), all)?.map_or("null", RawValue::get);
+        write_value(out, json, column)?;
     }
     out.push(b'}');
     Ok(())
 }
 
-fn field_of<'a>(object: &Object<'a>, column: &str, all: &Fields) -> Result<Option<&'a RawValue>> {
+fn field_of<'a>(
+    object: &JsonObject<'a>,
+    column: &str,
+    all: &Fields,
+) -> Result<Option<&'a RawValue>> {
     if let Some(value) = object.get(column) {
         return Ok(Some(value));
     }

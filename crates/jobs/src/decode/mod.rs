@@ -48,7 +48,8 @@ pub fn with_exact_scans(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn Executio
 fn needs_exact_reader(config: &FileScanConfig) -> bool {
     let mut files = config.file_groups.iter().flat_map(|group| group.files());
     let split = files.next().and_then(|file| LogSplit::from_path(file.path().as_ref()));
-    let is_built_in = reads_log(config) && split.is_some_and(|it| it.shape == LineFormat::Labelled);
+    let is_built_in =
+        reads_log(config) && split.is_some_and(|it| it.format == LineFormat::Labelled);
     let source = &config.file_source;
     source.downcast_ref::<CsvSource>().is_some()
         || source.downcast_ref::<JsonSource>().is_some() && !is_built_in

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use aklight_client::FetchRequest;
 use aklight_common::{Offset, PartitionId, Pattern};
-use aklight_protocol::jobs::{Format, KEY, TABLES, Target, check_name};
+use aklight_protocol::jobs::{KEY, OutputTarget, RowFormat, TABLES, check_name};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use datafusion::arrow::array::{ArrayRef, RecordBatch, StringArray};
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::inference;
 use super::session::Session;
-use crate::log::{Encoding, TopicTable, builtin};
+use crate::log::{PayloadFormat, TopicTable, builtin};
 
 /// To infer the columns of a JSON table, up to this many records are read from each partition.
 const SAMPLE_RECORDS: u64 = 1_000;
@@ -88,10 +88,10 @@ impl Session {
         if let Some(table) = builtin::table(name, &self.snapshot).await? {
             return Ok(Arc::new(table));
         }
-        let definition = match Target::from_location(name) {
-            Target::File(location) => {
+        let definition = match OutputTarget::from_location(name) {
+            OutputTarget::File(location) => {
                 // The default is Parquet, because a path without an extension is most likely an exported directory.
-                let format = Format::from_extension(&location).unwrap_or(Format::Parquet);
+                let format = RowFormat::from_extension(&location).unwrap_or(RowFormat::Parquet);
                 let format = format!("{format:?}").to_uppercase();
                 TableDefinition { location, format, ..TableDefinition::default() }
             }
@@ -157,25 +157,19 @@ impl Session {
             };
         };
         let encoding = match definition.format.as_str() {
-            "JSON" if definition.options.is_empty() => Encoding::Json,
+            "JSON" if definition.options.is_empty() => PayloadFormat::Json,
             "CSV" => {
                 let mut options = CsvOptions::default();
                 for (key, value) in &definition.options {
                     options.set(key.strip_prefix("format.").unwrap_or(key), value)?;
                 }
                 ensure!(options.has_header != Some(true), "a topic has no header line");
-                Encoding::Csv(Box::new(options.with_has_header(false)))
+                PayloadFormat::Csv(Box::new(options.with_has_header(false)))
             }
             _ => bail!("a table over topics is STORED AS CSV, or STORED AS JSON without options"),
         };
-        let (patterns, snapshot) = (vec![pattern?], self.snapshot.clone());
-        Ok(Arc::new(TopicTable {
-            patterns,
-            encoding,
-            schema: schema.into(),
-            snapshot,
-            only_new: false,
-        }))
+        let (patterns, schema, snapshot) = (vec![pattern?], schema.into(), self.snapshot.clone());
+        Ok(Arc::new(TopicTable { patterns, encoding, schema, snapshot, only_new: false }))
     }
 
     /// Executes `CREATE EXTERNAL TABLE`. The same definition may be given again, because a job may be repeated.
@@ -274,11 +268,8 @@ impl Session {
             if let Ok(TableDefinition { location, format, .. }) =
                 serde_json::from_slice(&record.payload)
             {
-                rows.push([
-                    record.topic.levels().last().unwrap_or_default().into(),
-                    format,
-                    location,
-                ]);
+                let name = record.topic.levels().last().unwrap_or_default();
+                rows.push([name.into(), format, location]);
             }
         }
         let column = |at: usize| -> ArrayRef {

@@ -29,6 +29,7 @@ use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::execution::{SendableRecordBatchStream, SessionStateBuilder};
 use datafusion::logical_expr::{ColumnarValue, ScalarUDF, Volatility, create_udf};
 use datafusion::physical_plan::common::collect;
+use datafusion::physical_plan::execute_stream;
 use datafusion::physical_plan::memory::MemoryStream;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion::sql::parser::Statement;
@@ -36,20 +37,17 @@ pub use session::Session;
 pub use stores::FileAccess;
 
 use crate::decode::with_exact_scans;
-use crate::log::{LogStore, Snapshot, Window, builtin};
-use crate::programs::Programs;
-use crate::progress::Progress;
+use crate::log::{LogSnapshot, LogStore, OffsetWindow, builtin};
+use crate::programs::ProgramDir;
+use crate::progress::RunProgress;
 use crate::workers::Scheduler;
 
 /// The state that all runs of a process share.
 #[derive(Clone)]
 pub struct Engine {
-    /// The client that reads and writes the records about jobs at the brokers.
     pub journal: Journal,
-    /// The local files that jobs may use.
     pub files: FileAccess,
-    /// The programs that jobs may run.
-    pub programs: Programs,
+    pub programs: ProgramDir,
     /// Runs plans on workers. It is `None` if this process accepts no workers.
     pub scheduler: Option<Arc<Scheduler>>,
     memory: Arc<dyn MemoryPool>,
@@ -59,12 +57,10 @@ pub struct Engine {
 pub struct RunInput<'a> {
     /// The directory from which relative paths start.
     pub dir: &'a Path,
-    /// The range of offsets that the run reads in each partition.
-    pub window: Window,
+    pub window: OffsetWindow,
     /// The value of `now()`, in Unix milliseconds.
     pub now_ms: u64,
-    /// The counters in which the run records its progress.
-    pub progress: Arc<Progress>,
+    pub progress: Arc<RunProgress>,
 }
 
 /// The SQL of a run.
@@ -91,14 +87,14 @@ pub enum Placement {
 }
 
 /// Returns a builder for a DataFusion runtime that can access the log, S3 and local files.
-pub fn runtime(pool: ConnectionPool, progress: Arc<Progress>) -> RuntimeEnvBuilder {
+pub fn runtime(pool: ConnectionPool, progress: Arc<RunProgress>) -> RuntimeEnvBuilder {
     let stores = stores::StoreRegistry(Arc::new(LogStore { pool, progress }));
     RuntimeEnvBuilder::new().with_object_store_registry(Arc::new(stores))
 }
 
 impl Engine {
     /// Creates an engine without workers. Sorting and grouping spill to disk when they would take half of the memory.
-    pub fn new(pool: ConnectionPool, files: FileAccess, programs: Programs) -> Self {
+    pub fn new(pool: ConnectionPool, files: FileAccess, programs: ProgramDir) -> Self {
         let mut system = sysinfo::System::new();
         system.refresh_memory();
         let bytes = system.cgroup_limits().map_or(system.total_memory(), |it| it.total_memory);
@@ -134,13 +130,9 @@ impl Engine {
         for catalog in context.catalog_names().iter().filter_map(|name| context.catalog(name)) {
             catalog.register_schema(builtin::METRICS, Arc::new(MemorySchemaProvider::new()))?;
         }
-        let snapshot = Snapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
-        Ok(Session {
-            context,
-            snapshot: snapshot.into(),
-            engine: self.clone(),
-            dir: input.dir.to_owned(),
-        })
+        let snapshot = LogSnapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
+        let (snapshot, dir) = (Arc::new(snapshot), input.dir.to_owned());
+        Ok(Session { context, snapshot, engine: self.clone(), dir })
     }
 
     /// Executes the statements, and returns the result of the last one.
@@ -210,10 +202,7 @@ impl Engine {
             }
             SubmitPlan::Physical(plan) => plan,
         };
-        Ok(datafusion::physical_plan::execute_stream(
-            with_exact_scans(plan)?,
-            session.context.task_ctx(),
-        )?)
+        Ok(execute_stream(with_exact_scans(plan)?, session.context.task_ctx())?)
     }
 }
 

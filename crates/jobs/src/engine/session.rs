@@ -18,14 +18,12 @@ use datafusion::sql::sqlparser::ast;
 use futures::StreamExt;
 
 use super::{Engine, limits};
-use crate::log::{Snapshot, TopicTable};
+use crate::log::{LogSnapshot, TopicTable};
 
 /// The tables, functions and settings of one run.
 pub struct Session {
-    /// DataFusion's session.
     pub context: SessionContext,
-    /// The offsets that the run reads.
-    pub snapshot: Arc<Snapshot>,
+    pub snapshot: Arc<LogSnapshot>,
     pub(super) engine: Engine,
     pub(super) dir: PathBuf,
 }

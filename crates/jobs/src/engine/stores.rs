@@ -62,7 +62,6 @@ pub enum FileAccess {
     All(Arc<Mutex<Vec<PathBuf>>>),
     /// The files in one directory. The directory's path is canonical.
     Within(PathBuf),
-    /// No file.
     Denied,
 }
 
@@ -111,11 +110,8 @@ impl FileAccess {
         }
         let path = path.to_str().context("a path must be UTF-8")?;
         // A final slash is kept, because it signals to DataFusion that the path is a directory.
-        Ok(format!(
-            "{}{}",
-            path.trim_end_matches('/'),
-            if location.ends_with('/') { "/" } else { "" }
-        ))
+        let slash = if location.ends_with('/') { "/" } else { "" };
+        Ok(format!("{}{slash}", path.trim_end_matches('/')))
     }
 }
 

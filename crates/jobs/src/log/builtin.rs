@@ -9,9 +9,9 @@ use anyhow::Result;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use serde_json::{Map, Value};
 
-use super::snapshot::Snapshot;
+use super::snapshot::LogSnapshot;
 use super::split::label_column;
-use super::table::{Encoding, TopicTable};
+use super::table::{PayloadFormat, TopicTable};
 
 /// The name of the SQL schema that holds the tables of metrics, as in `metrics.cpu`.
 pub const METRICS: &str = "metrics";
@@ -53,7 +53,7 @@ pub fn names() -> impl Iterator<Item = (String, String)> {
 
 /// Returns the built-in table with this name, if there is one. Users' own samples have tables too: for example,
 /// `metrics.shop` reads the topics below `metrics/shop`.
-pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicTable>> {
+pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<TopicTable>> {
     let level = name.strip_prefix(METRICS).and_then(|rest| rest.strip_prefix('.'));
     let (patterns, extra): (_, Vec<_>) = if let Some(metric) = level.and_then(Metric::from_name) {
         let host_pattern = format!("metrics/docker/+/{}", metric.name());
@@ -81,7 +81,7 @@ pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicT
     }
     Ok(Some(TopicTable {
         patterns: patterns.iter().map(|it| Pattern::new(it)).collect::<Result<_, _>>()?,
-        encoding: Encoding::Samples,
+        encoding: PayloadFormat::Samples,
         schema: Arc::new(Schema::new(columns)),
         snapshot: snapshot.clone(),
         only_new: false,

@@ -1,9 +1,9 @@
 //! Shows the log to the SQL engine as a directory of immutable files.
 //!
 //! A file is a [`LogSplit`]: the records of some topics in a range of offsets of one partition. Its path encodes all of
-//! this, so a worker needs only the path to read it. [`LogStore`] reads splits. [`Snapshot`] fixes the offsets of a run
-//! and divides them into splits. [`TopicTable`] is a table over splits, and [`builtin`] defines the tables of metrics,
-//! events and alerts. `pushdown` uses the filters of a query to reduce the topics and offsets that are read.
+//! this, so a worker needs only the path to read it. [`LogStore`] reads splits. [`LogSnapshot`] fixes the offsets of a
+//! run and divides them into splits. [`TopicTable`] is a table over splits, and [`builtin`] defines the tables of
+//! metrics, events and alerts. `pushdown` uses the filters of a query to reduce the topics and offsets that are read.
 
 pub mod builtin;
 mod pushdown;
@@ -12,7 +12,7 @@ mod split;
 mod store;
 mod table;
 
-pub use snapshot::{Snapshot, Window};
+pub use snapshot::{LogSnapshot, OffsetWindow};
 pub use split::{LineFormat, LogSplit};
 pub use store::{LOG_URL, LogStore};
-pub use table::{Encoding, TopicTable};
+pub use table::{PayloadFormat, TopicTable};

@@ -21,7 +21,7 @@ use datafusion::logical_expr::expr_rewriter::unnormalize_col;
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 
-use super::split::{Labels, Sample};
+use super::split::{Sample, TopicLabels};
 
 /// How far a host's clock may be ahead of the broker's, in milliseconds.
 const AHEAD_MS: u64 = 5 * 60_000;
@@ -46,8 +46,8 @@ pub fn topics(
     pattern: &Pattern,
     all: Vec<TopicCount>,
 ) -> Result<(Vec<Pattern>, Vec<TopicCount>)> {
-    let labels: Vec<_> = all.iter().map(|it| Labels::from_topic(it.topic.as_str())).collect();
-    let column = |label: for<'a> fn(&Labels<'a>) -> Option<&'a str>| -> ArrayRef {
+    let labels: Vec<_> = all.iter().map(|it| TopicLabels::from_topic(it.topic.as_str())).collect();
+    let column = |label: for<'a> fn(&TopicLabels<'a>) -> Option<&'a str>| -> ArrayRef {
         Arc::new(labels.iter().map(label).collect::<StringArray>())
     };
     let batch = RecordBatch::try_from_iter_with_nullable([
@@ -80,7 +80,7 @@ pub async fn offsets(
     mut offsets: Vec<Range<u64>>,
 ) -> Result<Vec<Range<u64>>> {
     // The offsets are not narrowed for a user's own samples, which may be imported in any order and with any time.
-    if topics.iter().any(|it| Labels::from_topic(it.topic.as_str()).producer.is_none()) {
+    if topics.iter().any(|it| TopicLabels::from_topic(it.topic.as_str()).producer.is_none()) {
         return Ok(offsets);
     }
     let bounds = || filters.iter().filter_map(bound);

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use tokio::sync::OnceCell;
 
 use super::split::{LineFormat, LogSplit};
-use crate::progress::Progress;
+use crate::progress::RunProgress;
 
 /// The minimum number of offsets in a split. The SQL engine reads each split as a file.
 const SPLIT_OFFSETS_MIN: u64 = 50_000;
@@ -20,7 +20,7 @@ const SPLITS_PER_TASK: u64 = 8;
 
 /// The range of offsets that one run of a job reads. Each list has one offset per partition.
 #[derive(Debug, Clone, Default)]
-pub struct Window {
+pub struct OffsetWindow {
     /// The first offsets that the job's previous run did not read. If the list is empty, all records count as new.
     pub from: Vec<u64>,
     /// The end offsets. If the list is empty, the run uses the ends of the log at the time of its first read.
@@ -29,19 +29,16 @@ pub struct Window {
 
 /// A view of the log with fixed end offsets, so that all tables of one run read up to the same point.
 #[derive(Debug)]
-pub struct Snapshot {
-    /// The connections to the brokers.
+pub struct LogSnapshot {
     pub pool: ConnectionPool,
-    /// The progress of the run.
-    pub progress: Arc<Progress>,
-    window: Window,
+    pub progress: Arc<RunProgress>,
+    window: OffsetWindow,
     /// The partitions. They are requested only when a topic is read, so that a query over files needs no broker.
     partitions: OnceCell<Vec<PartitionInfo>>,
 }
 
-impl Snapshot {
-    /// Creates a snapshot that is limited to the offsets in `window`.
-    pub fn new(pool: ConnectionPool, window: Window, progress: Arc<Progress>) -> Self {
+impl LogSnapshot {
+    pub fn new(pool: ConnectionPool, window: OffsetWindow, progress: Arc<RunProgress>) -> Self {
         Self { pool, progress, window, partitions: OnceCell::new() }
     }
 
@@ -65,22 +62,16 @@ impl Snapshot {
     /// of splits per task, and always at least one list.
     pub fn assign_splits(
         &self,
-        shape: LineFormat,
+        format: LineFormat,
         ranges: &[(Pattern, u32, Range<u64>)],
         tasks: usize,
     ) -> Vec<Vec<LogSplit>> {
-        let splits = ranges.iter().flat_map(|(pattern, partition, offsets)| {
-            let split = |offsets| LogSplit {
-                shape,
-                pattern: pattern.clone(),
-                partition: *partition,
-                offsets,
-            };
-            split_range(offsets.clone(), tasks as u64 * SPLITS_PER_TASK)
-                .map(split)
-                .collect::<Vec<_>>()
-        });
-        let splits: Vec<_> = splits.collect();
+        let mut splits = Vec::new();
+        for &(ref pattern, partition, ref offsets) in ranges {
+            for offsets in split_range(offsets.clone(), tasks as u64 * SPLITS_PER_TASK) {
+                splits.push(LogSplit { format, pattern: pattern.clone(), partition, offsets });
+            }
+        }
         self.progress.add_splits(splits.len());
         let mut assigned = vec![Vec::new(); tasks.min(splits.len()).max(1)];
         for (task, split) in (0..assigned.len()).cycle().zip(splits) {

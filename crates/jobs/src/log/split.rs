@@ -1,6 +1,6 @@
 //! Presents a range of records (a split) as a file. The path says which records it holds, and each record is a line.
 //!
-//! The path is `SHAPE/PATTERN/PARTITION/FROM-TO`. In the pattern, each byte other than a letter or a digit is written
+//! The path is `FORMAT/PATTERN/PARTITION/FROM-TO`. In the pattern, each byte other than a letter or a digit is written
 //! as `_` and two hexadecimal digits, because the libraries on the way to a worker treat `%` and `/` specially.
 
 use std::io::Write;
@@ -16,13 +16,9 @@ use serde_json::Value;
 /// only the records whose topics match a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSplit {
-    /// How a record becomes a line.
-    pub shape: LineFormat,
-    /// The pattern of the topics whose records are included.
+    pub format: LineFormat,
     pub pattern: Pattern,
-    /// The partition that holds the records.
     pub partition: u32,
-    /// The range of offsets within the partition.
     pub offsets: Range<u64>,
 }
 
@@ -34,32 +30,32 @@ pub enum LineFormat {
     /// The payload is CSV with this delimiter and this quote. An unclosed quote is closed, because later records
     /// would otherwise become part of the quoted field.
     Csv(u8, u8),
-    /// The payload is a JSON object, to which `time` and the [`Labels`] are added. Other payloads are left out.
+    /// The payload is a JSON object, to which `time` and the [`TopicLabels`] are added. Other payloads are left out.
     Labelled,
 }
 
 impl LogSplit {
     /// Returns the file path under which the SQL engine reads this split. The path encodes all of its fields.
     pub fn path(&self) -> String {
-        let shape = match self.shape {
+        let format = match self.format {
             LineFormat::Plain => "plain".to_owned(),
             LineFormat::Csv(delimiter, quote) => format!("csv-{delimiter}-{quote}"),
             LineFormat::Labelled => "labelled".to_owned(),
         };
         let pattern = utf8_percent_encode(self.pattern.as_str(), NON_ALPHANUMERIC).to_string();
         let Range { start, end } = self.offsets;
-        format!("{shape}/{}/{}/{start}-{end}", pattern.replace('%', "_"), self.partition)
+        format!("{format}/{}/{}/{start}-{end}", pattern.replace('%', "_"), self.partition)
     }
 
     /// Parses a path that [`Self::path`] has returned.
     pub fn from_path(path: &str) -> Option<Self> {
-        let [shape, pattern, partition, offsets] = path.split('/').collect::<Vec<_>>()[..] else {
+        let [format, pattern, partition, offsets] = path.split('/').collect::<Vec<_>>()[..] else {
             return None;
         };
         let pattern = pattern.replace('_', "%");
         let (start, end) = offsets.split_once('-')?;
         Some(Self {
-            shape: match shape.split('-').collect::<Vec<_>>()[..] {
+            format: match format.split('-').collect::<Vec<_>>()[..] {
                 ["plain"] => LineFormat::Plain,
                 ["csv", delimiter, quote] => {
                     LineFormat::Csv(delimiter.parse().ok()?, quote.parse().ok()?)
@@ -93,7 +89,7 @@ impl LineFormat {
                 if topic.starts_with(series::PREFIX) {
                     write_labels(out, payload);
                 }
-                let Labels { topic, producer, container } = Labels::from_topic(topic);
+                let TopicLabels { topic, producer, container } = TopicLabels::from_topic(topic);
                 // Writing to a vector cannot fail.
                 for (name, label) in
                     [("topic", Some(topic)), ("producer", producer), ("container", container)]
@@ -165,7 +161,7 @@ impl Sample {
 
 /// The columns that come from the topic of a record. docs/reference/monitoring.md describes the topics.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Labels<'a> {
+pub struct TopicLabels<'a> {
     /// The record's topic. For an alert, this is the topic that the alert is about, without `alerts/{rule}/`.
     pub topic: &'a str,
     /// The name of the producer, if the topic belongs to an AKLight producer.
@@ -174,8 +170,7 @@ pub struct Labels<'a> {
     pub container: Option<&'a str>,
 }
 
-impl<'a> Labels<'a> {
-    /// Derives the columns from the name of a topic.
+impl<'a> TopicLabels<'a> {
     pub fn from_topic(topic: &'a str) -> Self {
         let alert_topic = topic.strip_prefix("alerts/").and_then(|rest| rest.split_once('/'));
         let topic = alert_topic.map_or(topic, |(_rule, sample)| sample);
@@ -198,12 +193,8 @@ mod tests {
     fn a_split_round_trips_through_its_path() {
         for pattern in ["#", "$queue/a_b", "a/+/%2F ü._5F/#"] {
             let pattern = Pattern::new(pattern).expect("valid");
-            let split = LogSplit {
-                shape: LineFormat::Csv(b';', b'"'),
-                pattern,
-                partition: 3,
-                offsets: 7..90,
-            };
+            let format = LineFormat::Csv(b';', b'"');
+            let split = LogSplit { format, pattern, partition: 3, offsets: 7..90 };
             let path = object_store::path::Path::from(split.path());
             assert_eq!(LogSplit::from_path(path.as_ref()), Some(split));
         }
@@ -229,7 +220,7 @@ mod tests {
             ("alerts/hot/metrics/docker/host/web/cpu", Some("host"), Some("web")),
             ("metrics/shop/orders", None, None),
         ] {
-            let labels = Labels::from_topic(topic);
+            let labels = TopicLabels::from_topic(topic);
             assert_eq!((labels.producer, labels.container), (producer, container), "{topic}");
         }
     }

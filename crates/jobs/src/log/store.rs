@@ -18,7 +18,7 @@ use object_store::{
 
 use super::split::LogSplit;
 use crate::failure;
-use crate::progress::Progress;
+use crate::progress::RunProgress;
 
 /// The URL by which query plans refer to the log as an object store.
 pub const LOG_URL: &str = "aklight://log";
@@ -34,10 +34,9 @@ const FETCH_BYTES_MAX: usize = 4 << 20;
 /// The log as an object store that can only be read.
 #[derive(Debug)]
 pub struct LogStore {
-    /// The connections to the brokers.
     pub pool: ConnectionPool,
     /// Counts the splits that were read.
-    pub progress: Arc<Progress>,
+    pub progress: Arc<RunProgress>,
 }
 
 impl LogStore {
@@ -48,7 +47,7 @@ impl LogStore {
     }
 
     fn read(&self, split: LogSplit) -> impl Stream<Item = Result<Bytes>> + use<> {
-        let LogSplit { shape, pattern, partition, offsets } = split;
+        let LogSplit { format, pattern, partition, offsets } = split;
         let (offset, partition) = (Offset(offsets.start), Some(PartitionId(partition)));
         let first =
             FetchRequest { pattern, offset, partition, max: *FETCH_RECORDS.start(), wait_ms: 0 };
@@ -62,7 +61,7 @@ impl LogStore {
                 }
                 request.max = request.max.min(end.0 - request.offset.0);
                 let write =
-                    |out: &mut _, topic: &str, payload: &[u8]| shape.write(out, topic, payload);
+                    |out: &mut _, topic: &str, payload: &[u8]| format.write(out, topic, payload);
                 let fetched = pool.fetch_into(&request, end, write).await;
                 let (lines, offset) =
                     fetched.map_err(|error| failed(failure::broker_error_text(&error)))?;

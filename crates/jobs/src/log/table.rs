@@ -7,8 +7,8 @@ use aklight_common::Pattern;
 use async_trait::async_trait;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::catalog::{Session, TableProvider};
+use datafusion::common::Statistics;
 use datafusion::common::stats::Precision;
-use datafusion::common::{DataFusionError, Statistics};
 use datafusion::config::CsvOptions;
 use datafusion::datasource::physical_plan::{
     CsvSource, FileGroup, FileScanConfigBuilder, FileSource, JsonSource,
@@ -19,7 +19,7 @@ use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 
 use super::pushdown;
-use super::snapshot::Snapshot;
+use super::snapshot::LogSnapshot;
 use super::split::{LineFormat, LogSplit};
 use super::store::{LOG_URL, LogStore};
 use crate::failure;
@@ -28,12 +28,9 @@ use crate::failure;
 /// memory.
 const VALUE_BYTES: usize = 16;
 
-/// The format of a table's payloads.
 #[derive(Debug, Clone)]
-pub enum Encoding {
-    /// Lines of CSV.
+pub enum PayloadFormat {
     Csv(Box<CsvOptions>),
-    /// JSON objects.
     Json,
     /// Samples, as docs/reference/monitoring.md describes them. The table has the columns `time`, `topic`, `producer` and `container`.
     Samples,
@@ -44,12 +41,10 @@ pub enum Encoding {
 pub struct TopicTable {
     /// The patterns of the topics that the table reads. No topic matches two of the patterns.
     pub patterns: Vec<Pattern>,
-    /// The format of the payloads.
-    pub encoding: Encoding,
-    /// The columns.
+    pub encoding: PayloadFormat,
     pub schema: SchemaRef,
     /// The view of the log, which determines the offsets that are read.
-    pub snapshot: Arc<Snapshot>,
+    pub snapshot: Arc<LogSnapshot>,
     /// Whether the table holds only the records that were added since the job's previous run.
     pub only_new: bool,
 }
@@ -76,12 +71,15 @@ impl TopicTable {
             }
         }
         let offsets = ranges.iter().map(|(.., it)| it.end.saturating_sub(it.start)).sum();
-        let shape = match &self.encoding {
-            Encoding::Csv(csv) if csv.escape.is_none() => LineFormat::Csv(csv.delimiter, csv.quote),
-            Encoding::Csv(_) | Encoding::Json => LineFormat::Plain,
-            Encoding::Samples => LineFormat::Labelled,
+        let format = match &self.encoding {
+            PayloadFormat::Csv(csv) if csv.escape.is_none() => {
+                LineFormat::Csv(csv.delimiter, csv.quote)
+            }
+            PayloadFormat::Csv(_) | PayloadFormat::Json => LineFormat::Plain,
+            PayloadFormat::Samples => LineFormat::Labelled,
         };
-        let tasks = self.snapshot.assign_splits(shape, &ranges, state.config().target_partitions());
+        let tasks =
+            self.snapshot.assign_splits(format, &ranges, state.config().target_partitions());
         Ok((tasks, records.min(offsets)))
     }
 }
@@ -101,8 +99,8 @@ impl TableProvider for TopicTable {
         filters: &[&Expr],
     ) -> datafusion::error::Result<Vec<TableProviderFilterPushDown>> {
         let support = match self.encoding {
-            Encoding::Samples => TableProviderFilterPushDown::Inexact,
-            Encoding::Csv(_) | Encoding::Json => TableProviderFilterPushDown::Unsupported,
+            PayloadFormat::Samples => TableProviderFilterPushDown::Inexact,
+            PayloadFormat::Csv(_) | PayloadFormat::Json => TableProviderFilterPushDown::Unsupported,
         };
         Ok(vec![support; filters.len()])
     }
@@ -114,14 +112,15 @@ impl TableProvider for TopicTable {
         filters: &[Expr],
         limit: Option<usize>,
     ) -> datafusion::error::Result<Arc<dyn ExecutionPlan>> {
-        let tasks = self.tasks(state, filters).await;
         let (tasks, records) =
-            tasks.map_err(|error| DataFusionError::Execution(failure::error_text(&error)))?;
+            self.tasks(state, filters).await.map_err(failure::execution_error)?;
         let source: Arc<dyn FileSource> = match &self.encoding {
-            Encoding::Csv(options) => {
+            PayloadFormat::Csv(options) => {
                 Arc::new(CsvSource::new(self.schema()).with_csv_options((**options).clone()))
             }
-            Encoding::Json | Encoding::Samples => Arc::new(JsonSource::new(self.schema())),
+            PayloadFormat::Json | PayloadFormat::Samples => {
+                Arc::new(JsonSource::new(self.schema()))
+            }
         };
         let group = |splits: &Vec<_>| FileGroup::new(splits.iter().map(LogStore::file).collect());
         let bytes = records as usize * self.schema.fields().len() * VALUE_BYTES;

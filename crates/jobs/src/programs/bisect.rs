@@ -8,7 +8,7 @@ use aklight_protocol::jobs::DeadLetter;
 use anyhow::{Result, bail, ensure};
 
 use super::process::{ProcessFailure, Program};
-use super::{DEAD_LETTERS_MAX, Role, key_of};
+use super::{DEAD_LETTERS_MAX, ProgramRole, key_of};
 
 /// A program is treated as broken if it fails for more than this many lines or keys without succeeding once. Finding
 /// every failing line or key would take hours.
@@ -20,8 +20,7 @@ const TEXT_CHARS_MAX: usize = 300;
 
 /// The result of running a program over an input.
 #[derive(Debug, Default)]
-pub struct Outcome {
-    /// The lines that the program has written.
+pub struct ProgramOutput {
     pub output: Vec<u8>,
     /// One dead letter for each line (in `map`) or key (in `reduce`) for which the program fails.
     pub dead: Vec<DeadLetter>,
@@ -30,10 +29,10 @@ pub struct Outcome {
 }
 
 /// Runs a program over `input`, which consists of whole lines.
-pub async fn process(program: &Program, role: Role, input: &[u8]) -> Result<Outcome> {
+pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Result<ProgramOutput> {
     for was_retried in [false, true] {
         if let Ok(output) = program.run(input).await? {
-            return Ok(Outcome { output, dead: Vec::new(), was_retried });
+            return Ok(ProgramOutput { output, dead: Vec::new(), was_retried });
         }
     }
     let command = &program.command;
@@ -42,7 +41,7 @@ pub async fn process(program: &Program, role: Role, input: &[u8]) -> Result<Outc
     }
     let bounds = bounds(role, input);
     let (mut outcome, mut has_succeeded) =
-        (Outcome { was_retried: true, ..Outcome::default() }, false);
+        (ProgramOutput { was_retried: true, ..ProgramOutput::default() }, false);
     let (units, mut pending) = (bounds.len() - 1, Vec::new());
     pending.extend([units / 2..units, 0..units / 2].into_iter().filter(|half| !half.is_empty()));
     while let Some(units) = pending.pop() {
@@ -67,15 +66,11 @@ pub async fn process(program: &Program, role: Role, input: &[u8]) -> Result<Outc
                     "{command} fails for over {limit} records: {error}"
                 );
                 let line = lines.split(|byte| *byte == b'\n').next().unwrap_or_default();
-                let record = if role == Role::Map { line } else { key_of(line) };
+                let record = if role == ProgramRole::Map { line } else { key_of(line) };
                 let (record, error) =
                     (truncate(&String::from_utf8_lossy(record)), truncate(&error));
-                outcome.dead.push(DeadLetter {
-                    command: truncate(command),
-                    record,
-                    exit_code,
-                    error,
-                });
+                let command = truncate(command);
+                outcome.dead.push(DeadLetter { command, record, exit_code, error });
             }
         }
     }
@@ -88,11 +83,11 @@ fn truncate(text: &str) -> String {
 
 /// Returns the positions at which the input may be split, including its start and its end. For `map`, every line begins
 /// a new part. For `reduce`, every new key does.
-fn bounds(role: Role, input: &[u8]) -> Vec<usize> {
+fn bounds(role: ProgramRole, input: &[u8]) -> Vec<usize> {
     let (mut bounds, mut at, mut last_key) = (Vec::new(), 0, None);
     for line in input.split_inclusive(|byte| *byte == b'\n') {
         let key = Some(key_of(line.strip_suffix(b"\n").unwrap_or(line)));
-        if role == Role::Map || key != last_key {
+        if role == ProgramRole::Map || key != last_key {
             bounds.push(at);
         }
         (at, last_key) = (at + line.len(), key);
@@ -106,22 +101,22 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::programs::Programs;
+    use crate::programs::ProgramDir;
 
     /// Returns a directory with the shell script `program`. A child process writes the script. If this process wrote
     /// it, a fork in another test could inherit the open file, and the script could not be started.
-    fn dir_with(script: &str) -> (tempfile::TempDir, Programs) {
+    fn dir_with(script: &str) -> (tempfile::TempDir, ProgramDir) {
         let dir = tempfile::tempdir().expect("a directory");
         let write = r#"printf '#!/bin/sh\n%s\n' "$0" > program && chmod +x program"#;
         let mut shell = std::process::Command::new("sh");
         assert!(
             shell.args(["-c", write, script]).current_dir(&dir).status().expect("sh").success()
         );
-        let programs = Programs(Some(dir.path().into()));
+        let programs = ProgramDir(Some(dir.path().into()));
         (dir, programs)
     }
 
-    async fn outcome(script: &str, role: Role, input: &str) -> Result<Outcome> {
+    async fn outcome(script: &str, role: ProgramRole, input: &str) -> Result<ProgramOutput> {
         let (_dir, programs) = dir_with(script);
         process(&programs.find("program", Duration::from_secs(60))?, role, input.as_bytes()).await
     }
@@ -130,7 +125,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_bad_lines_are_lost_and_no_line_is_written_twice() {
-        let outcome = outcome(REJECT_BAD_LINES, Role::Map, "bad 1\na\nb\nbad 2\nc\nd\ne\n")
+        let outcome = outcome(REJECT_BAD_LINES, ProgramRole::Map, "bad 1\na\nb\nbad 2\nc\nd\ne\n")
             .await
             .expect("it runs");
         assert_eq!(String::from_utf8_lossy(&outcome.output), "a\nb\nc\nd\ne\n");
@@ -141,19 +136,22 @@ mod tests {
 
     #[tokio::test]
     async fn the_lines_of_a_key_stay_together() {
-        let outcome = outcome(REJECT_BAD_LINES, Role::Reduce, "a\t1\nb\t1\nb\tbad\nb\t2\nc\t1\n")
-            .await
-            .expect("it runs");
+        let outcome =
+            outcome(REJECT_BAD_LINES, ProgramRole::Reduce, "a\t1\nb\t1\nb\tbad\nb\t2\nc\t1\n")
+                .await
+                .expect("it runs");
         assert_eq!(String::from_utf8_lossy(&outcome.output), "a\t1\nc\t1\n");
         assert_eq!(outcome.dead.iter().map(|it| &*it.record).collect::<Vec<_>>(), ["b"]);
     }
 
     #[tokio::test]
     async fn a_broken_program_fails_the_job() {
-        let error = outcome("echo oops >&2; exit 1", Role::Map, "a\n").await.expect_err("broken");
-        assert!(error.to_string().ends_with("fails even without input: oops"), "{error}");
         let error =
-            outcome(REJECT_BAD_LINES, Role::Map, &"bad\n".repeat(1000)).await.expect_err("broken");
+            outcome("echo oops >&2; exit 1", ProgramRole::Map, "a\n").await.expect_err("broken");
+        assert!(error.to_string().ends_with("fails even without input: oops"), "{error}");
+        let error = outcome(REJECT_BAD_LINES, ProgramRole::Map, &"bad\n".repeat(1000))
+            .await
+            .expect_err("broken");
         assert!(error.to_string().contains("fails for over 20 records"), "{error}");
     }
 
@@ -169,7 +167,7 @@ mod tests {
     #[test]
     fn only_programs_in_the_directory_are_run() {
         let find = |dir: Option<&str>, command| {
-            Programs(dir.map(Into::into)).find(command, Duration::ZERO)
+            ProgramDir(dir.map(Into::into)).find(command, Duration::ZERO)
         };
         assert!(find(Some("/bin"), "./sh").is_ok());
         for command in ["/bin/sh", "../bin/sh", "..", "", "sh -c id"] {

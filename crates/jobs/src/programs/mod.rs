@@ -12,7 +12,7 @@ mod process;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_protocol::jobs::{DeadLetter, Target};
+use aklight_protocol::jobs::{DeadLetter, OutputTarget};
 use anyhow::{Context, Result, ensure};
 use ballista_scheduler::scheduler_server::event::SubmitPlan;
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
@@ -24,9 +24,9 @@ use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ExecutionPlan, Partitioning};
 use futures::TryStreamExt;
-pub use operator::Codec;
+pub use operator::ProgramCodec;
 use operator::{ProgramExec, ProgramStep};
-pub use process::Programs;
+pub use process::ProgramDir;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::{Engine, Placement, RunInput, Session, catalog};
@@ -37,9 +37,8 @@ use crate::log::{LOG_URL, LineFormat};
 /// the wrong program or input.
 const DEAD_LETTERS_MAX: usize = 1_000;
 
-/// The role of a program in a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
+pub enum ProgramRole {
     /// The program reads the job's input.
     Map,
     /// The program reads the sorted output of `map`.
@@ -54,7 +53,7 @@ enum TaskEvent {
 }
 
 /// The programs of a job.
-pub struct Pipeline<'a> {
+pub struct MapReduce<'a> {
     /// The input: a pattern of topics, or the location of files.
     pub from: &'a str,
     /// The name of the program that reads the input.
@@ -65,9 +64,8 @@ pub struct Pipeline<'a> {
     pub timeout_ms: u64,
 }
 
-/// The result of the programs.
 #[derive(Debug, Default)]
-pub struct PipelineOutput {
+pub struct MapReduceOutput {
     /// The lines, without their line breaks. They are sorted if the job has `reduce`.
     pub lines: Vec<Vec<u8>>,
     /// The records for which a program has failed, each with its error.
@@ -81,14 +79,14 @@ fn key_of(line: &[u8]) -> &[u8] {
     memchr::memchr(b'\t', line).map_or(line, |tab| &line[..tab])
 }
 
-impl Pipeline<'_> {
+impl MapReduce<'_> {
     /// Runs the programs. It is an error if they write more than `bytes_max`.
     pub async fn run(
         &self,
         engine: &Engine,
         input: &RunInput<'_>,
         bytes_max: usize,
-    ) -> Result<PipelineOutput> {
+    ) -> Result<MapReduceOutput> {
         let placement = engine.choose_placement().await;
         if matches!(placement, Placement::Local) {
             let is_for_workers = engine.scheduler.is_some() && engine.programs.0.is_none();
@@ -103,7 +101,7 @@ impl Pipeline<'_> {
         let session = engine.session(input, placement)?;
         let plan = self.plan(&session, &engine.programs).await?;
         let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), placement).await?;
-        let (mut all, mut bytes) = (PipelineOutput::default(), 0);
+        let (mut all, mut bytes) = (MapReduceOutput::default(), 0);
         while let Some(batch) = rows.try_next().await? {
             for line in batch.column(1).as_binary::<i32>().iter().flatten() {
                 bytes += line.len() + 1;
@@ -126,7 +124,11 @@ impl Pipeline<'_> {
         Ok(all)
     }
 
-    async fn plan(&self, session: &Session, programs: &Programs) -> Result<Arc<dyn ExecutionPlan>> {
+    async fn plan(
+        &self,
+        session: &Session,
+        programs: &ProgramDir,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let tasks = session.context.copied_config().target_partitions();
         let step = |role, command: &str| ProgramStep {
             role,
@@ -140,20 +142,25 @@ impl Pipeline<'_> {
         let urls =
             self.urls(session, tasks).await?.into_iter().map(batch).collect::<Result<Vec<_>>>()?;
         let urls = MemorySourceConfig::try_new_exec(&urls, urls[0][0].schema(), None)?;
-        let mapped = ProgramExec::new_exec(urls, step(Role::Map, self.map), programs.clone());
+        let mapped =
+            ProgramExec::new_exec(urls, step(ProgramRole::Map, self.map), programs.clone());
         let Some(reduce) = self.reduce else { return Ok(mapped) };
         let (key, line) = (col("key", &mapped.schema())?, col("line", &mapped.schema())?);
         let by_key =
             RepartitionExec::try_new(mapped, Partitioning::Hash(vec![key.clone()], tasks))?;
         let order = [key, line].map(PhysicalSortExpr::new_default).into();
         let sorted = SortExec::new(order, Arc::new(by_key)).with_preserve_partitioning(true);
-        Ok(ProgramExec::new_exec(Arc::new(sorted), step(Role::Reduce, reduce), programs.clone()))
+        Ok(ProgramExec::new_exec(
+            Arc::new(sorted),
+            step(ProgramRole::Reduce, reduce),
+            programs.clone(),
+        ))
     }
 
     /// Divides the input among at most `tasks` tasks. Returns one list of URLs per task, and always at least one list.
     async fn urls(&self, session: &Session, tasks: usize) -> Result<Vec<Vec<String>>> {
-        match Target::from_location(self.from) {
-            Target::Topic(topics) => {
+        match OutputTarget::from_location(self.from) {
+            OutputTarget::Topic(topics) => {
                 let pattern = catalog::pattern_of(&topics).context("from")?;
                 let offsets = (0..).zip(session.snapshot.offsets(true).await?);
                 let ranges: Vec<_> =

@@ -9,7 +9,7 @@ use ballista_core::serde::BallistaPhysicalExtensionCodec;
 use datafusion::arrow::array::{ArrayRef, AsArray, BinaryArray, RecordBatch, StringArray};
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use datafusion::common::tree_node::TreeNodeRecursion;
-use datafusion::error::{DataFusionError, Result as PlanResult};
+use datafusion::error::Result as PlanResult;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType};
@@ -26,10 +26,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::Sender;
 use url::Url;
 
-use super::process::{Program, Programs};
-use super::{Role, TaskEvent, bisect, key_of};
+use super::process::{Program, ProgramDir};
+use super::{ProgramRole, TaskEvent, bisect, key_of};
 use crate::decode::with_exact_scans;
-use crate::failure;
+use crate::failure::execution_error;
 
 /// A task passes about this many bytes of input to one process of the program, and then starts another process. The
 /// size is limited because the input is kept in memory for retries.
@@ -52,8 +52,7 @@ static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
 /// The program that the operator runs, with its settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ProgramStep {
-    /// Whether the program is `map` or `reduce`, which determines its input.
-    pub role: Role,
+    pub role: ProgramRole,
     /// The name of the program, as written in the job.
     pub command: String,
     /// How long one process may run, in milliseconds.
@@ -65,17 +64,16 @@ pub struct ProgramStep {
 #[derive(Debug)]
 pub struct ProgramExec {
     step: ProgramStep,
-    programs: Programs,
+    programs: ProgramDir,
     input: Arc<dyn ExecutionPlan>,
     properties: Arc<PlanProperties>,
 }
 
 impl ProgramExec {
-    /// Creates the operator.
     pub fn new_exec(
         input: Arc<dyn ExecutionPlan>,
         step: ProgramStep,
-        programs: Programs,
+        programs: ProgramDir,
     ) -> Arc<dyn ExecutionPlan> {
         let properties = Arc::new(PlanProperties::new(
             EquivalenceProperties::new(SCHEMA.clone()),
@@ -90,7 +88,7 @@ impl ProgramExec {
 /// One task of the operator.
 struct ProgramTask {
     program: Program,
-    role: Role,
+    role: ProgramRole,
     /// The input lines that have not been passed to the program yet.
     lines: Vec<u8>,
     output: Sender<PlanResult<RecordBatch>>,
@@ -179,10 +177,6 @@ impl ProgramTask {
     }
 }
 
-fn failed(error: anyhow::Error) -> DataFusionError {
-    DataFusionError::Execution(failure::error_text(&error))
-}
-
 impl DisplayAs for ProgramExec {
     fn fmt_as(&self, _: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ProgramExec: {:?} {}", self.step.role, self.step.command)
@@ -223,15 +217,17 @@ impl ExecutionPlan for ProgramExec {
         context: Arc<TaskContext>,
     ) -> PlanResult<SendableRecordBatchStream> {
         let ProgramStep { role, command, timeout_ms } = &self.step;
-        let program =
-            self.programs.find(command, Duration::from_millis(*timeout_ms)).map_err(failed)?;
+        let program = self
+            .programs
+            .find(command, Duration::from_millis(*timeout_ms))
+            .map_err(execution_error)?;
         let input = self.input.execute(task, context.clone())?;
         let mut stream = RecordBatchReceiverStreamBuilder::new(SCHEMA.clone(), 2);
         let mut task = ProgramTask { program, role: *role, lines: Vec::new(), output: stream.tx() };
         stream.spawn(async move {
             match task.role {
-                Role::Map => task.map(input, &context).await.map_err(failed),
-                Role::Reduce => task.reduce(input).await.map_err(failed),
+                ProgramRole::Map => task.map(input, &context).await.map_err(execution_error),
+                ProgramRole::Reduce => task.reduce(input).await.map_err(execution_error),
             }
         });
         Ok(stream.build())
@@ -241,19 +237,18 @@ impl ExecutionPlan for ProgramExec {
 /// Encodes [`ProgramExec`], and leaves all other operators to Ballista. A decoded operator looks up its program in the
 /// program directory of the process that decoded it.
 #[derive(Debug)]
-pub struct Codec {
-    programs: Programs,
+pub struct ProgramCodec {
+    programs: ProgramDir,
     fallback: BallistaPhysicalExtensionCodec,
 }
 
-impl Codec {
-    /// Creates the codec. The operators that it decodes look up their programs in `programs`.
-    pub fn new_shared(programs: Programs) -> Arc<dyn PhysicalExtensionCodec> {
+impl ProgramCodec {
+    pub fn new_shared(programs: ProgramDir) -> Arc<dyn PhysicalExtensionCodec> {
         Arc::new(Self { programs, fallback: BallistaPhysicalExtensionCodec::default() })
     }
 }
 
-impl PhysicalExtensionCodec for Codec {
+impl PhysicalExtensionCodec for ProgramCodec {
     fn try_decode(
         &self,
         bytes: &[u8],
@@ -267,7 +262,7 @@ impl PhysicalExtensionCodec for Codec {
                 inputs.iter().cloned().map(with_exact_scans).collect::<PlanResult<Vec<_>>>()?;
             return self.fallback.try_decode(bytes, &inputs, context, converter);
         };
-        let step = serde_json::from_slice(step).map_err(|error| failed(error.into()))?;
+        let step = serde_json::from_slice(step).map_err(|error| execution_error(error.into()))?;
         Ok(ProgramExec::new_exec(input.clone(), step, self.programs.clone()))
     }
 
@@ -281,6 +276,6 @@ impl PhysicalExtensionCodec for Codec {
             return self.fallback.try_encode(node, bytes, converter);
         };
         bytes.extend_from_slice(MAGIC);
-        serde_json::to_writer(bytes, step).map_err(|error| failed(error.into()))
+        serde_json::to_writer(bytes, step).map_err(|error| execution_error(error.into()))
     }
 }

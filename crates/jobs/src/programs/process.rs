@@ -19,7 +19,7 @@ const ERROR_BYTES_MAX: usize = 4 << 10;
 
 /// The absolute path of the directory with the programs that jobs may run. If it is `None`, jobs may run no programs.
 #[derive(Debug, Clone)]
-pub struct Programs(pub Option<PathBuf>);
+pub struct ProgramDir(pub Option<PathBuf>);
 
 /// A user's program that was found in the program directory, with the time limit for one process.
 #[derive(Debug)]
@@ -30,7 +30,6 @@ pub struct Program {
     timeout: Duration,
 }
 
-/// How a process has failed.
 #[derive(Debug)]
 pub struct ProcessFailure {
     /// The exit code, unless a signal or the timeout ended the process.
@@ -39,7 +38,7 @@ pub struct ProcessFailure {
     pub error: String,
 }
 
-impl Programs {
+impl ProgramDir {
     /// Returns the program with this name.
     ///
     /// A job cannot pass arguments to a program. If the program is a script, its interpreter would receive them. An

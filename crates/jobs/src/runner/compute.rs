@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 
-use aklight_protocol::jobs::{Commit, DeadLetter, Job, Target, Work};
+use aklight_protocol::jobs::{Commit, Computation, DeadLetter, Job, OutputTarget};
 use anyhow::{Context, Result, ensure};
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::{CastOptions, cast_with_options};
@@ -14,12 +14,11 @@ use futures::StreamExt;
 
 use crate::engine::{Engine, Placement, Query, RunInput};
 use crate::output;
-use crate::programs::Pipeline;
+use crate::programs::MapReduce;
 
 /// The maximum size of a run's output, in bytes. It is held in memory, and staged in the log.
 const OUTPUT_BYTES_MAX: usize = 256 << 20;
 
-/// The output of a run.
 #[derive(Default)]
 pub struct RunOutput {
     /// The bytes for the job's target.
@@ -45,7 +44,7 @@ pub async fn compute(
         engine.journal.staged(commit.map_or(&[], |it| &it.retained)).await
     };
     match &job.work {
-        Work::Sql { sql, from, last, verify } => {
+        Computation::Sql { sql, from, last, verify } => {
             let last = match last {
                 Some(columns) => {
                     let schema =
@@ -57,26 +56,22 @@ pub async fn compute(
             query(engine, job, input, &Query { sql, from: from.as_deref(), last, verify: *verify })
                 .await
         }
-        Work::Programs { from, map, reduce, timeout_ms } => {
+        Computation::Programs { from, map, reduce, timeout_ms } => {
             let pipeline =
-                Pipeline { from, map, reduce: reduce.as_deref(), timeout_ms: *timeout_ms };
+                MapReduce { from, map, reduce: reduce.as_deref(), timeout_ms: *timeout_ms };
             let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
             // A repeated run leaves out the lines that the original run has already published to the topic.
-            let published =
-                carried_state(prior.repeated.filter(|_| matches!(job.into, Target::Topic(_))))
-                    .await?;
+            let published = carried_state(
+                prior.repeated.filter(|_| matches!(job.into, OutputTarget::Topic(_))),
+            )
+            .await?;
             let lines = without(&result.lines, &output::records(&published, false));
-            let needs_lines = !result.dead.is_empty() && matches!(job.into, Target::Topic(_));
+            let needs_lines = !result.dead.is_empty() && matches!(job.into, OutputTarget::Topic(_));
             let carried_state =
                 if needs_lines { [published, joined(&lines)].concat() } else { Vec::new() };
             let (dead, retries) = (result.dead, result.retries);
-            Ok(RunOutput {
-                bytes: joined(&lines),
-                rows: lines.len() as u64,
-                carried_state,
-                dead,
-                retries,
-            })
+            let (bytes, rows) = (joined(&lines), lines.len() as u64);
+            Ok(RunOutput { bytes, rows, carried_state, dead, retries })
         }
     }
 }
@@ -111,7 +106,7 @@ async fn query(
         }
         Ok(batch)
     });
-    let has_header = !matches!(job.into, Target::Topic(_));
+    let has_header = !matches!(job.into, OutputTarget::Topic(_));
     let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
     let carried_state =
         last.map(|(writer, _)| writer.into_inner()).transpose()?.unwrap_or_default();

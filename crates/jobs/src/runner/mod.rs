@@ -24,7 +24,9 @@ use std::time::Duration;
 use aklight_client::Backoff;
 use aklight_client::journal::JournalError;
 use aklight_common::limits::LINE_BYTES_MAX;
-use aklight_protocol::jobs::{Commit, Format, Job, JobState, Status, Target, Work, unretried};
+use aklight_protocol::jobs::{
+    Commit, Computation, Job, JobState, JobStatus, OutputTarget, RowFormat, unretried,
+};
 use anyhow::{Result, anyhow, ensure};
 use compute::{PriorCommits, compute};
 use datafusion::datasource::listing::ListingTableUrl;
@@ -34,8 +36,8 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::engine::{self, Engine, RunInput};
-use crate::log::Window;
-use crate::progress::Progress;
+use crate::log::OffsetWindow;
+use crate::progress::RunProgress;
 use crate::{failure, output};
 
 /// The backoff before a run is retried after a temporary failure.
@@ -56,7 +58,7 @@ const ROW_BYTES_MAX: usize = LINE_BYTES_MAX / 2 - 1_024;
 /// The maximum length of the error in a status, in characters.
 const ERROR_CHARS_MAX: usize = 4_000;
 
-/// A job fails when this many servers have died during one run. [`Status::SERVERS_DIED`] names the number.
+/// A job fails when this many servers have died during one run. [`JobStatus::SERVERS_DIED`] names the number.
 const CRASHES_MAX: usize = 2;
 
 /// How long a run that is repeated after a crash waits for other such runs. The limit keeps a long run from delaying
@@ -74,23 +76,22 @@ pub struct ServerProcess {
 }
 
 /// Runs one job in this process, and keeps the job's status.
-pub struct Runner {
+pub struct JobRunner {
     engine: Engine,
     job: Job,
     server: Option<ServerProcess>,
-    status: Mutex<Status>,
+    status: Mutex<JobStatus>,
     has_ended: AtomicBool,
 }
 
-impl Runner {
+impl JobRunner {
     /// Creates the runner of a job that has reached `status`. `server` is `None` if a command runs the job itself.
-    pub fn new(engine: Engine, status: Status, server: Option<ServerProcess>) -> Self {
+    pub fn new(engine: Engine, status: JobStatus, server: Option<ServerProcess>) -> Self {
         let job = status.job.clone();
         Self { engine, job, server, status: status.into(), has_ended: false.into() }
     }
 
-    /// Returns the current status.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> JobStatus {
         self.status.lock().clone()
     }
 
@@ -130,7 +131,7 @@ impl Runner {
                 sleep(RETRY_BACKOFF.delay(failures - 1)).await;
             }
         }
-        let Status { state, error, .. } = self.status();
+        let JobStatus { state, error, .. } = self.status();
         if self.job.name.is_some() {
             tracing::info!(job = self.job.id, state = state.as_str(), error, "a job has ended");
         }
@@ -146,14 +147,14 @@ impl Runner {
         reported
     }
 
-    fn update_status(&self, change: impl FnOnce(&mut Status)) {
+    fn update_status(&self, change: impl FnOnce(&mut JobStatus)) {
         change(&mut self.status.lock());
     }
 
     async fn report(&self) -> Result<()> {
         let journal = &self.engine.journal;
         let ts = journal.pool.time_ms().await?;
-        journal.write(&self.job.status_topic(), &Status { ts, ..self.status() }).await?;
+        journal.write(&self.job.status_topic(), &JobStatus { ts, ..self.status() }).await?;
         Ok(())
     }
 
@@ -164,7 +165,7 @@ impl Runner {
         ensure!(
             crashes < CRASHES_MAX,
             "{}, so it is not repeated. The run may need too much memory: see the server's log",
-            Status::SERVERS_DIED
+            JobStatus::SERVERS_DIED
         );
         let _isolated = match crashes {
             0 => None,
@@ -250,16 +251,18 @@ impl Runner {
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
     /// first, that process's commit is returned.
     async fn run_once(&self, prior: PriorCommits<'_>) -> Result<Commit> {
-        let (journal, progress) = (&self.engine.journal, Arc::<Progress>::default());
+        let (journal, progress) = (&self.engine.journal, Arc::<RunProgress>::default());
         match &self.job.into {
-            Target::File(location) => drop(self.engine.files.locate(&self.job.dir, location)?),
-            Target::Topic(topic) => {
+            OutputTarget::File(location) => {
+                drop(self.engine.files.locate(&self.job.dir, location)?)
+            }
+            OutputTarget::Topic(topic) => {
                 ensure!(!topic.starts_with("jobs/"), "the topics below jobs/ are reserved")
             }
-            Target::Client => {}
+            OutputTarget::Client => {}
         }
         let (ts, window) = (journal.pool.time_ms().await?, self.window(prior).await?);
-        let reads_topics = matches!(&self.job.work, Work::Programs { from, .. } if matches!(Target::from_location(from), Target::Topic(_)));
+        let reads_topics = matches!(&self.job.work, Computation::Programs { from, .. } if matches!(OutputTarget::from_location(from), OutputTarget::Topic(_)));
         let from = if reads_topics && window.from.is_empty() {
             self.starts().await?
         } else {
@@ -273,7 +276,7 @@ impl Runner {
         let mut stages = progress.stages();
         stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
         self.update_status(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
-        if matches!(self.job.into, Target::Topic(_)) {
+        if matches!(self.job.into, OutputTarget::Topic(_)) {
             let longest =
                 self.records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
             ensure!(
@@ -304,16 +307,16 @@ impl Runner {
     }
 
     /// Fixes the offsets that a run reads.
-    async fn window(&self, prior: PriorCommits<'_>) -> Result<Window> {
+    async fn window(&self, prior: PriorCommits<'_>) -> Result<OffsetWindow> {
         let journal = &self.engine.journal;
         let mut window = match prior {
             PriorCommits { repeated: Some(it), .. } => {
-                return Ok(Window { from: it.from.clone(), to: it.to.clone() });
+                return Ok(OffsetWindow { from: it.from.clone(), to: it.to.clone() });
             }
             PriorCommits { previous: Some(it), .. } => {
-                Window { from: it.next.clone(), to: journal.ends().await? }
+                OffsetWindow { from: it.next.clone(), to: journal.ends().await? }
             }
-            PriorCommits { .. } => Window { from: Vec::new(), to: self.job.ends.clone() },
+            PriorCommits { .. } => OffsetWindow { from: Vec::new(), to: self.job.ends.clone() },
         };
         // A retry skips the records that retention has deleted. The user has already been notified of the loss.
         if self.status().is_retrying {
@@ -326,7 +329,7 @@ impl Runner {
     }
 
     /// Writes the status whenever the progress has changed. Returns only after an error.
-    async fn report_progress(&self, progress: &Progress) -> anyhow::Error {
+    async fn report_progress(&self, progress: &RunProgress) -> anyhow::Error {
         let mut reported = Vec::new();
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -342,7 +345,8 @@ impl Runner {
     }
 
     fn records<'a>(&self, bytes: &'a [u8]) -> Vec<&'a [u8]> {
-        let is_csv = matches!(self.job.work, Work::Sql { .. }) && self.job.format == Format::Csv;
+        let is_csv =
+            matches!(self.job.work, Computation::Sql { .. }) && self.job.format == RowFormat::Csv;
         output::records(bytes, is_csv)
     }
 
@@ -350,8 +354,10 @@ impl Runner {
     async fn publish(&self, commit: &Commit) -> Result<()> {
         let journal = &self.engine.journal;
         match &self.job.into {
-            Target::Client => self.update_status(|status| status.output.clone_from(&commit.output)),
-            Target::Topic(topic) => {
+            OutputTarget::Client => {
+                self.update_status(|status| status.output.clone_from(&commit.output))
+            }
+            OutputTarget::Topic(topic) => {
                 let bytes = journal.staged(&commit.output).await?;
                 // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
                 // with the same key go to only one worker at a time.
@@ -359,21 +365,18 @@ impl Runner {
                 let (producer, first) =
                     (format!("jobs.{}.rows", self.job.id), commit.rows_before + 1);
                 let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
-                journal
-                    .pool
-                    .produce_once(&producer, first, destination, &self.records(&bytes))
-                    .await?;
+                let records = self.records(&bytes);
+                journal.pool.produce_once(&producer, first, destination, &records).await?;
             }
-            Target::File(location) => {
+            OutputTarget::File(location) => {
                 let url =
                     ListingTableUrl::parse(self.engine.files.locate(&self.job.dir, location)?)?;
                 ensure!(
                     !url.is_collection(),
                     "into must name a file, and {location} is a directory"
                 );
-                let store = engine::runtime(journal.pool.clone(), Arc::default())
-                    .build()?
-                    .object_store(&url)?;
+                let runtime = engine::runtime(journal.pool.clone(), Arc::default()).build()?;
+                let store = runtime.object_store(&url)?;
                 store.put(url.prefix(), journal.staged(&commit.output).await?.into()).await?;
             }
         }

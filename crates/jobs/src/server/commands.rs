@@ -9,37 +9,44 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::journal::Position;
-use aklight_protocol::jobs::{COMMANDS, Job, JobAction, JobCommand, JobState, Lease, Status};
+use aklight_protocol::jobs::{COMMANDS, Job, JobAction, JobCommand, JobState, JobStatus, Lease};
 use anyhow::Result;
 use datafusion::common::runtime::SpawnedTask;
 
-use super::Activity;
+use super::ServerActivity;
 use crate::engine::Engine;
-use crate::runner::{Runner, ServerProcess};
+use crate::runner::{JobRunner, ServerProcess};
 
 /// After a takeover, the new server waits this long for a worker to reconnect. Then it runs jobs without workers.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the status that a job has after a command, or `None` if the command has no effect.
-pub fn apply(stored: Option<Status>, offset: u64, action: JobAction, job: Job) -> Option<Status> {
+pub fn apply(
+    stored: Option<JobStatus>,
+    offset: u64,
+    action: JobAction,
+    job: Job,
+) -> Option<JobStatus> {
     if stored.as_ref().is_some_and(|stored| stored.command_offset >= offset) {
         return None;
     }
     let stored = stored
         .filter(|stored| stored.job.id == job.id)
-        .map(|it| Status { command_offset: offset, ..it });
-    let running = |stored| Status {
+        .map(|it| JobStatus { command_offset: offset, ..it });
+    let running = |stored| JobStatus {
         state: JobState::Running,
         error: None,
         attempted_by: Vec::new(),
         ..stored
     };
     match (action, stored) {
-        (JobAction::Run, None) => Some(Status::new(job, offset)),
-        (JobAction::Run, Some(stored)) => Some(Status { job, ..running(stored) }),
-        (JobAction::Retry, Some(stored)) => Some(Status { is_retrying: true, ..running(stored) }),
+        (JobAction::Run, None) => Some(JobStatus::new(job, offset)),
+        (JobAction::Run, Some(stored)) => Some(JobStatus { job, ..running(stored) }),
+        (JobAction::Retry, Some(stored)) => {
+            Some(JobStatus { is_retrying: true, ..running(stored) })
+        }
         (JobAction::Stop, Some(stored)) if stored.state == JobState::Running => {
-            Some(Status { state: JobState::Stopped, ..stored })
+            Some(JobStatus { state: JobState::Stopped, ..stored })
         }
         _ => None,
     }
@@ -54,7 +61,7 @@ fn key(job: &Job) -> String {
 /// with which this server took over, and `previous` is the lease before it.
 pub async fn serve(
     engine: &Engine,
-    activity: &Activity,
+    activity: &ServerActivity,
     server: ServerProcess,
     lease: Position,
     previous: Option<Lease>,
@@ -96,13 +103,13 @@ pub async fn serve(
 /// The jobs that this server runs. Removing an entry from `jobs` aborts that job's task.
 struct RunningJobs<'a> {
     engine: &'a Engine,
-    activity: &'a Activity,
+    activity: &'a ServerActivity,
     server: ServerProcess,
-    jobs: HashMap<String, (Arc<Runner>, SpawnedTask<()>)>,
+    jobs: HashMap<String, (Arc<JobRunner>, SpawnedTask<()>)>,
 }
 
 impl RunningJobs<'_> {
-    async fn status_of(&self, job: &Job) -> Result<Option<Status>> {
+    async fn status_of(&self, job: &Job) -> Result<Option<JobStatus>> {
         match self.jobs.get(&key(job)) {
             Some((runner, _)) => Ok(Some(runner.status())),
             None if job.name.is_none() => Ok(None),
@@ -112,9 +119,10 @@ impl RunningJobs<'_> {
         }
     }
 
-    fn start(&mut self, status: Status, worker_timeout: Duration) {
+    fn start(&mut self, status: JobStatus, worker_timeout: Duration) {
         let (key, busy) = (key(&status.job), self.activity.begin(&status.job));
-        let runner = Arc::new(Runner::new(self.engine.clone(), status, Some(self.server.clone())));
+        let runner =
+            Arc::new(JobRunner::new(self.engine.clone(), status, Some(self.server.clone())));
         self.jobs.remove(&key);
         let (task_runner, activity) = (runner.clone(), self.activity.clone());
         let task = SpawnedTask::spawn(async move {
@@ -133,25 +141,34 @@ impl RunningJobs<'_> {
 
 #[cfg(test)]
 mod tests {
-    use aklight_protocol::jobs::{Format, Target, Work};
+    use aklight_protocol::jobs::{Computation, OutputTarget, RowFormat};
 
     use super::*;
 
     fn job(id: &str) -> Job {
-        let work = Work::Sql { sql: String::new(), from: None, last: None, verify: false };
+        let work = Computation::Sql { sql: String::new(), from: None, last: None, verify: false };
         let (id, name, ends, dir) = (id.into(), Some("top".into()), Vec::new(), "/".into());
-        Job { id, name, work, into: Target::Client, format: Format::Csv, every_ms: None, ends, dir }
+        Job {
+            id,
+            name,
+            work,
+            into: OutputTarget::Client,
+            format: RowFormat::Csv,
+            every_ms: None,
+            ends,
+            dir,
+        }
     }
 
     #[test]
     fn a_command_applies_once_and_only_to_its_job() {
-        let done = Status { state: JobState::Done, runs: 1, ..Status::new(job("a"), 10) };
+        let done = JobStatus { state: JobState::Done, runs: 1, ..JobStatus::new(job("a"), 10) };
         let after = |offset, action, id| apply(Some(done.clone()), offset, action, job(id));
         assert_eq!(after(10, JobAction::Run, "a"), None);
         assert_eq!(after(9, JobAction::Run, "b"), None);
         assert_eq!(after(11, JobAction::Stop, "a"), None);
         assert_eq!(after(11, JobAction::Retry, "b"), None);
-        assert_eq!(after(11, JobAction::Run, "b"), Some(Status::new(job("b"), 11)));
+        assert_eq!(after(11, JobAction::Run, "b"), Some(JobStatus::new(job("b"), 11)));
         let retried = after(11, JobAction::Retry, "a").expect("it counts");
         assert_eq!(
             (retried.state, retried.is_retrying, retried.runs),

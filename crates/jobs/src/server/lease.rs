@@ -11,7 +11,7 @@ use aklight_protocol::jobs::{Lease, SERVER};
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
-use super::Activity;
+use super::ServerActivity;
 
 /// How often a waiting server reads the lease, and how often the active server checks whether it has work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,14 +26,12 @@ const MARGIN: Duration = Duration::from_millis(1_000);
 
 /// Acquires, renews and releases the lease for one server. The lease says which jobs server is active.
 pub struct LeaseManager {
-    /// The client that reads and writes the lease records at the brokers.
     pub journal: Journal,
-    /// The name of the server.
     pub name: String,
     /// Identifies the server's process.
     pub instance: String,
     /// The activity that the server reports in the lease.
-    pub activity: Activity,
+    pub activity: ServerActivity,
 }
 
 impl LeaseManager {

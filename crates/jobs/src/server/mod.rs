@@ -31,7 +31,7 @@ const RUNS_MAX: usize = 8;
 
 /// The current activity of a server: its workers, and its running jobs and queries.
 #[derive(Clone)]
-pub struct Activity {
+pub struct ServerActivity {
     scheduler: Option<Arc<Scheduler>>,
     run_permits: Arc<Semaphore>,
     /// Two reference counts that serve as counters. Each running query holds a clone of the first `Arc`, and each
@@ -39,7 +39,7 @@ pub struct Activity {
     running: Arc<[Arc<()>; 2]>,
 }
 
-impl Activity {
+impl ServerActivity {
     /// Counts a job as running until the returned value is dropped.
     fn begin(&self, job: &Job) -> Arc<()> {
         self.running[usize::from(job.name.is_some())].clone()
@@ -69,11 +69,8 @@ impl Activity {
 
 /// Serves until the process receives a shutdown signal. Jobs are computed on the runtime `compute`.
 pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
-    let mut engine = Engine::new(
-        ConnectionPool::new(args.shared.config()),
-        args.files(),
-        args.shared.programs(),
-    );
+    let pool = ConnectionPool::new(args.shared.config());
+    let mut engine = Engine::new(pool, args.files(), args.shared.programs());
     if let Some(address) = args.listen {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
@@ -88,7 +85,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
         journal: Journal { pool: ConnectionPool::new(args.shared.config()) },
         name: args.shared.name(),
         instance: format!("{:016x}", rand::random::<u64>()),
-        activity: Activity { scheduler: engine.scheduler.clone(), run_permits, running },
+        activity: ServerActivity { scheduler: engine.scheduler.clone(), run_permits, running },
     };
     tracing::info!(name = lease_manager.name, "jobs server started; waiting for the lease");
     let terms = async {

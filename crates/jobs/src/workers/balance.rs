@@ -17,7 +17,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_protocol::jobs::Worker;
+use aklight_protocol::jobs::WorkerStatus;
 use async_trait::async_trait;
 use ballista_core::JobId;
 use ballista_core::serde::protobuf::AvailableVcores;
@@ -37,14 +37,13 @@ const EWMA_WEIGHT: f64 = 0.1;
 
 /// How the worker for a task is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Balance {
+pub enum BalancePolicy {
     /// The free worker with the highest score
     Score,
     /// The free worker that has waited longest for a task
     RoundRobin,
 }
 
-/// The statistics of one worker process.
 #[derive(Debug, Clone)]
 struct WorkerStats {
     since_s: u64,
@@ -57,6 +56,10 @@ struct WorkerStats {
 }
 
 impl WorkerStats {
+    fn new(since_s: u64) -> Self {
+        Self { since_s, done: 0, failed: 0, efficiency: 1.0, reliability: 1.0, last_assignment: 0 }
+    }
+
     fn score(&self, now_s: u64, heartbeat_s: u64, busy_share: f64) -> f64 {
         let availability = (now_s.saturating_sub(self.since_s) as f64 / 60.0).min(1.0);
         let overdue_s = now_s.saturating_sub(heartbeat_s + HEARTBEAT_S);
@@ -77,7 +80,7 @@ struct BalancerState {
 
 /// Chooses the worker for each task, on behalf of Ballista's scheduler.
 pub struct Balancer {
-    balance: Balance,
+    balance: BalancePolicy,
     cluster: Arc<dyn ClusterState>,
     state: Mutex<BalancerState>,
 }
@@ -89,34 +92,25 @@ impl fmt::Debug for Balancer {
 }
 
 impl Balancer {
-    /// Creates a balancer for the workers of `cluster`.
-    pub fn new(balance: Balance, cluster: Arc<dyn ClusterState>) -> Self {
+    pub fn new(balance: BalancePolicy, cluster: Arc<dyn ClusterState>) -> Self {
         Self { balance, cluster, state: Mutex::default() }
     }
 
     /// Returns the connected workers. Each comes with Ballista's metadata and the sequence number of its last task.
-    pub async fn workers(&self) -> Vec<(Worker, ExecutorMetadata, u64)> {
+    pub async fn workers(&self) -> Vec<(WorkerStatus, ExecutorMetadata, u64)> {
         let connected = self.cluster.registered_executor_metadata().await;
         let now_s = SystemClock::new().wall_us() / 1_000_000;
         let BalancerState { worker_stats, running, .. } = &mut *self.state.lock();
         worker_stats.retain(|id, _| connected.iter().any(|worker| worker.id == *id));
         let describe = |metadata: ExecutorMetadata| {
             let heartbeat_s = self.cluster.get_executor_heartbeat(&metadata.id)?.timestamp;
-            let new = WorkerStats {
-                since_s: now_s,
-                done: 0,
-                failed: 0,
-                efficiency: 1.0,
-                reliability: 1.0,
-                last_assignment: 0,
-            };
-            let stats = worker_stats.entry(metadata.id.clone()).or_insert(new);
+            let stats = worker_stats.entry(metadata.id.clone()).or_insert(WorkerStats::new(now_s));
             let busy = running.values().filter(|id| **id == metadata.id).count() as u32;
             let slots = metadata.specification.vcores;
             let score = stats.score(now_s, heartbeat_s, f64::from(busy) / f64::from(slots.max(1)));
             let (name, score) = (name_of(&metadata.id).to_owned(), (100.0 * score).round() as u8);
             let worker =
-                Worker { name, slots, busy, done: stats.done, failed: stats.failed, score };
+                WorkerStatus { name, slots, busy, done: stats.done, failed: stats.failed, score };
             Some((worker, metadata, stats.last_assignment))
         };
         let mut workers: Vec<_> = connected.into_iter().filter_map(describe).collect();
@@ -198,7 +192,7 @@ impl DistributionPolicy for Balancer {
                     let is_free = slots.iter().any(|it| it.executor_id == metadata.id)
                         && busy.iter().filter(|id| **id == metadata.id).count()
                             < worker.slots as usize;
-                    let score = if self.balance == Balance::Score { worker.score } else { 0 };
+                    let score = if self.balance == BalancePolicy::Score { worker.score } else { 0 };
                     is_free.then_some(((std::cmp::Reverse(score), last_assignment), metadata))
                 },
             );
@@ -228,14 +222,7 @@ mod tests {
 
     #[test]
     fn each_part_of_the_score_has_its_weight() {
-        let best = WorkerStats {
-            since_s: 0,
-            done: 0,
-            failed: 0,
-            efficiency: 1.0,
-            reliability: 1.0,
-            last_assignment: 0,
-        };
+        let best = WorkerStats::new(0);
         let percent = |stats: &WorkerStats, heartbeat_s, busy| {
             (100.0 * stats.score(100, heartbeat_s, busy)).round()
         };

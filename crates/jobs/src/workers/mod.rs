@@ -9,7 +9,7 @@
 mod balance;
 mod scheduler;
 
-pub use balance::Balance;
+pub use balance::BalancePolicy;
 pub use scheduler::Scheduler;
 
 /// The seconds between two heartbeats of a worker.

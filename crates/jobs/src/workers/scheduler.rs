@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_protocol::jobs::{Stage, Worker};
+use aklight_protocol::jobs::{StageProgress, WorkerStatus};
 use anyhow::{Result, anyhow, ensure};
 use ballista_core::JobId;
 use ballista_core::client::BallistaClient;
@@ -28,11 +28,11 @@ use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::net::TcpListener;
 
-use super::balance::{Balance, Balancer, running_tasks};
+use super::balance::{BalancePolicy, Balancer, running_tasks};
 use super::{LOST_AFTER_S, MESSAGE_BYTES_MAX};
 use crate::failure::{self, TEMPORARY};
-use crate::programs::{Codec, Programs};
-use crate::progress::Progress;
+use crate::programs::{ProgramCodec, ProgramDir};
+use crate::progress::RunProgress;
 
 /// The time between two checks of a running plan.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -64,7 +64,11 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Starts the scheduler. Workers reach the listener's port at `host`.
-    pub async fn start(listener: TcpListener, host: String, balance: Balance) -> Result<Self> {
+    pub async fn start(
+        listener: TcpListener,
+        host: String,
+        balance: BalancePolicy,
+    ) -> Result<Self> {
         let mut config = SchedulerConfig {
             external_host: host,
             bind_port: listener.local_addr()?.port(),
@@ -77,7 +81,7 @@ impl Scheduler {
             task_max_failures: 1,
             finished_job_data_clean_up_interval_seconds: RETENTION_S,
             finished_job_state_clean_up_interval_seconds: RETENTION_S,
-            override_physical_codec: Some(Codec::new_shared(Programs(None))),
+            override_physical_codec: Some(ProgramCodec::new_shared(ProgramDir(None))),
             ..SchedulerConfig::default()
         };
         let cluster = BallistaCluster::new_from_config(&config).await?;
@@ -101,8 +105,7 @@ impl Scheduler {
             .set_str("ballista.client.io_retry_wait_time_ms", "100")
     }
 
-    /// Returns the connected workers.
-    pub async fn workers(&self) -> Vec<Worker> {
+    pub async fn workers(&self) -> Vec<WorkerStatus> {
         self.balancer.workers().await.into_iter().map(|(worker, ..)| worker).collect()
     }
 
@@ -116,7 +119,7 @@ impl Scheduler {
         self: &Arc<Self>,
         context: &SessionContext,
         plan: SubmitPlan,
-        progress: &Progress,
+        progress: &RunProgress,
     ) -> Result<SendableRecordBatchStream> {
         let schema = match &plan {
             SubmitPlan::Logical(plan) => context.state().optimize(plan)?.schema().inner().clone(),
@@ -133,11 +136,8 @@ impl Scheduler {
             let has_lost = connected.is_empty() || connected.len() < workers.len();
             ensure!(!has_lost && is_intact != Some(false), "a worker has failed ({TEMPORARY})");
             let jobs = self.server.state.task_manager.get_running_job_cache();
-            idle = if running_tasks(&jobs).await.is_empty() {
-                idle + POLL_INTERVAL
-            } else {
-                Duration::ZERO
-            };
+            let is_idle = running_tasks(&jobs).await.is_empty();
+            idle = if is_idle { idle + POLL_INTERVAL } else { Duration::ZERO };
             let idle_max = if is_intact.is_some() { IDLE_MAX } else { PLANNING_MAX };
             ensure!(idle < idle_max, "the scheduler assigns no task ({TEMPORARY})");
             match status.and_then(|status| status.status) {
@@ -173,16 +173,13 @@ impl Scheduler {
 
     /// Updates the progress of a plan, and the statistics of its workers. Returns whether Ballista has run each
     /// task only once, or `None` if the plan has no stages yet.
-    async fn poll_progress(&self, id: &JobId, progress: &Progress) -> Result<Option<bool>> {
+    async fn poll_progress(&self, id: &JobId, progress: &RunProgress) -> Result<Option<bool>> {
         let inspect = |graph: &ExecutionGraphBox| {
             let mut stages: Vec<_> = graph.stages().iter().collect();
             stages.sort_by_key(|(number, _)| **number);
             for (number, stage) in &stages {
-                self.balancer.record_finished_tasks(
-                    id,
-                    **number,
-                    stage.task_infos().unwrap_or_default(),
-                );
+                let tasks = stage.task_infos().unwrap_or_default();
+                self.balancer.record_finished_tasks(id, **number, tasks);
             }
             progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
             // The result is also true for a failed plan. `run` then reports the plan's own error, which is more
@@ -213,10 +210,10 @@ fn is_intact(stage: &ExecutionStage) -> bool {
     attempt == 0 && !stage.task_infos().unwrap_or_default().iter().any(is_repeated)
 }
 
-fn progress_of(stage: &ExecutionStage) -> Stage {
+fn progress_of(stage: &ExecutionStage) -> StageProgress {
     match stage {
         ExecutionStage::Successful(it) => {
-            Stage { tasks: it.partitions as u64, done: it.partitions as u64 }
+            StageProgress { tasks: it.partitions as u64, done: it.partitions as u64 }
         }
         ExecutionStage::Running(it) => {
             let done = it
@@ -224,10 +221,10 @@ fn progress_of(stage: &ExecutionStage) -> Stage {
                 .iter()
                 .filter(|it| matches!(it.task_status, task_status::Status::Successful(_)));
             let done = done.map(|task| task.global_input_partition_ids.len() as u64).sum();
-            Stage { tasks: it.partitions as u64, done }
+            StageProgress { tasks: it.partitions as u64, done }
         }
         // The number of tasks is known only when the stages before have ended.
-        _ => Stage { tasks: 1, done: 0 },
+        _ => StageProgress { tasks: 1, done: 0 },
     }
 }
 

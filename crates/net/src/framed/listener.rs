@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::AuthError;
-use aklight_store::{Fault, Store};
+use aklight_store::{InjectedFault, Store};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ use super::{ClientConnection, LOGIN_TIMEOUT};
 use crate::accept::{AcceptedConnection, ConnectionHandler, RejectReason};
 use crate::client_listener::{ClientListener, EvictionTimeouts, open_stream};
 use crate::connection_limit::ConnectionPermit;
-use crate::tls::Acceptor;
+use crate::tls::MaybeTlsAcceptor;
 
 /// A login gets five seconds, because Kafka with TLS needs five round trips, and MQTT devices may be on a mobile
 /// network.
@@ -55,7 +55,7 @@ pub async fn serve<F>(
 
 struct FramedHandler<S> {
     store: Arc<Store>,
-    acceptor: Acceptor,
+    acceptor: MaybeTlsAcceptor,
     protocol: &'static str,
     last_warning: parking_lot::Mutex<Option<Instant>>,
     serve_connection: S,
@@ -79,7 +79,7 @@ where
         let mut fault = self.store.fault();
         tokio::select! {
             biased;
-            _ = fault.wait_for(|fault| *fault == Some(Fault::Dead)) => {}
+            _ = fault.wait_for(|fault| *fault == Some(InjectedFault::Dead)) => {}
             () = permit.evicted().cancelled() => {}
             () = evicted.cancelled() => {}
             result = result => self.log_close(peer, result),

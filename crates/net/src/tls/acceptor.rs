@@ -120,16 +120,12 @@ impl MaybeTlsStream {
 
 /// Accepts TLS and plain text on the ports for clients.
 #[derive(Clone)]
-pub struct Acceptor {
-    configs: SharedConfigs,
-    is_required: bool,
+pub struct MaybeTlsAcceptor {
+    pub(super) configs: SharedConfigs,
+    pub(super) is_required: bool,
 }
 
-impl Acceptor {
-    pub(super) const fn new(configs: SharedConfigs, is_required: bool) -> Self {
-        Self { configs, is_required }
-    }
-
+impl MaybeTlsAcceptor {
     /// Whether clients must use TLS. The caller must then refuse plain connections itself, because only the caller can
     /// explain the refusal in the client's protocol.
     #[must_use]

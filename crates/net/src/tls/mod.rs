@@ -1,8 +1,8 @@
 //! TLS on a broker's ports.
 //!
 //! ```text
-//! cluster.secret        ─▶ CertificateReloader ─▶ TlsConfigs ─┬─▶ Acceptor   clients
-//! --tls-cert, --tls-key                                       └─▶ PeerTls    other brokers
+//! cluster.secret        ─▶ CertificateReloader ─▶ TlsConfigs ─┬─▶ MaybeTlsAcceptor  clients
+//! --tls-cert, --tls-key                                       └─▶ PeerTls           other brokers
 //! ```
 //!
 //! - `configs` turns certificates into the settings of rustls.
@@ -18,6 +18,6 @@ mod configs;
 mod peers;
 mod reload;
 
-pub use acceptor::{Acceptor, MaybeTlsStream};
+pub use acceptor::{MaybeTlsAcceptor, MaybeTlsStream};
 pub use peers::{DialError, PeerTls, PeerTlsStream};
 pub use reload::{CertificateError, CertificateReloader, CertificateSources};

@@ -59,20 +59,12 @@ pub enum DialError {
 /// Opens and accepts connections to other brokers. Only a broker that has the cluster's secret uses this type.
 #[derive(Clone)]
 pub struct PeerTls {
-    configs: SharedConfigs,
-    authenticator: Arc<Authenticator>,
-    allows_plain: bool,
+    pub(super) configs: SharedConfigs,
+    pub(super) authenticator: Arc<Authenticator>,
+    pub(super) allows_plain: bool,
 }
 
 impl PeerTls {
-    pub(super) const fn new(
-        configs: SharedConfigs,
-        authenticator: Arc<Authenticator>,
-        allows_plain: bool,
-    ) -> Self {
-        Self { configs, authenticator, allows_plain }
-    }
-
     /// Whether plain text may be used with a broker that does not speak TLS.
     pub const fn allows_plain(&self) -> bool {
         self.allows_plain
@@ -97,10 +89,8 @@ impl PeerTls {
         if !is_tls {
             // A connection that sends nothing is not recorded, because it only checks whether the port is open.
             if socket.peek(&mut [0]).await.is_ok_and(|read| read > 0) {
-                self.audit_refusal(
-                    peer_ip,
-                    "it sent plain text, but brokers must use the cluster's secret",
-                );
+                let reason = "it sent plain text, but brokers must use the cluster's secret";
+                self.audit_refusal(peer_ip, reason);
                 refuse(socket, &go_away()).await;
             }
             return None;
@@ -116,13 +106,9 @@ impl PeerTls {
         Some(PeerTlsStream { stream: accepted.ok()?.with_buffer(), revoked })
     }
 
-    /// Records in the audit log that a connection from the address `from` was refused.
     fn audit_refusal(&self, peer_ip: IpAddr, reason: &str) {
-        self.authenticator.record_denial(
-            peer_ip,
-            "connect as a broker",
-            &AuthError::Unauthorized(reason.to_owned()),
-        );
+        let error = AuthError::Unauthorized(reason.to_owned());
+        self.authenticator.record_denial(peer_ip, "connect as a broker", &error);
     }
 
     /// Performs the handshake with another broker.

@@ -20,7 +20,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
 
-use super::acceptor::Acceptor;
+use super::acceptor::MaybeTlsAcceptor;
 use super::configs::{SharedConfigs, TlsConfigs};
 use super::peers::PeerTls;
 
@@ -95,16 +95,12 @@ impl CertificateReloader {
         clock: SharedClock,
     ) -> Result<Self, CertificateError> {
         let user_pem = sources.read_user_cert().map_err(CertificateError)?;
+        let user_cert = user_pem.as_ref().map(parse_user_cert).transpose();
+        let secrets = sources.secret_file.as_ref().map(|_| (*authenticator.secrets()).clone());
         let mut reloader = Self {
-            user_cert: user_pem
-                .as_ref()
-                .map(parse_user_cert)
-                .transpose()
-                .map_err(CertificateError)?,
+            user_cert: user_cert.map_err(CertificateError)?,
             user_pem: WatchedFile::new(user_pem),
-            secrets: WatchedFile::new(
-                sources.secret_file.as_ref().map(|_| (*authenticator.secrets()).clone()),
-            ),
+            secrets: WatchedFile::new(secrets),
             configs: SharedConfigs::default(),
             issued_at: 0,
             revoked: CancellationToken::new(),
@@ -119,15 +115,15 @@ impl CertificateReloader {
     }
 
     /// Returns the acceptor for the ports of clients.
-    pub fn acceptor(&self, is_required: bool) -> Acceptor {
-        Acceptor::new(self.configs.clone(), is_required)
+    pub fn acceptor(&self, is_required: bool) -> MaybeTlsAcceptor {
+        MaybeTlsAcceptor { configs: self.configs.clone(), is_required }
     }
 
     /// Returns the handle that opens and accepts TLS connections between brokers, or `None` if the broker has no
     /// secret.
     pub fn peers(&self, allows_plain: bool) -> Option<PeerTls> {
-        let tls = || PeerTls::new(self.configs.clone(), self.authenticator.clone(), allows_plain);
-        self.sources.secret_file.is_some().then(tls)
+        let (configs, authenticator) = (self.configs.clone(), self.authenticator.clone());
+        self.sources.secret_file.is_some().then(|| PeerTls { configs, authenticator, allows_plain })
     }
 
     /// Polls the files until this future is dropped.
@@ -183,13 +179,8 @@ impl CertificateReloader {
         self.issued_at = self.now();
         let secrets = self.sources.secret_file.as_ref().map(|_| self.authenticator.secrets());
         let (user_cert, hosts) = (self.user_cert.clone(), &self.sources.hosts);
-        let configs = TlsConfigs::new(
-            secrets.as_deref(),
-            user_cert,
-            hosts,
-            self.issued_at,
-            self.revoked.clone(),
-        );
+        let (now, revoked) = (self.issued_at, self.revoked.clone());
+        let configs = TlsConfigs::new(secrets.as_deref(), user_cert, hosts, now, revoked);
         *self.configs.write() =
             configs.map_err(|error| format!("TLS cannot be set up: {error}"))?;
         Ok(())

@@ -5,9 +5,9 @@
 //! - A `Metric` whose data has any error becomes a metric without data, so the request would succeed and store
 //!   nothing. [`metric`] reads the data itself.
 //! - It rejects valid input: a double as a string (the only way to write NaN), the name of an enum value, `null`, and
-//!   an omitted empty field. [`Field`] converts these.
-//! - It copies the content of a message that has a `oneof`, again at each level of nesting. [`Field`] limits the size
-//!   and the depth of such messages.
+//!   an omitted empty field. [`JsonField`] converts these.
+//! - It copies the content of a message that has a `oneof`, again at each level of nesting. [`JsonField`] limits the
+//!   size and the depth of such messages.
 
 use std::fmt;
 use std::str::FromStr;
@@ -53,7 +53,7 @@ pub fn metric(json: &[u8]) -> Result<Metric, Error> {
         summary: Option<Summary>,
     }
     let json = str::from_utf8(json).map_err(Error::custom)?;
-    let fields = MetricFields::deserialize(Field { name: "metrics", json, depth: 0 })?;
+    let fields = MetricFields::deserialize(JsonField { name: "metrics", json, depth: 0 })?;
     let data = [
         fields.gauge.map(Data::Gauge),
         fields.sum.map(Data::Sum),
@@ -69,21 +69,21 @@ pub fn metric(json: &[u8]) -> Result<Metric, Error> {
 }
 
 pub fn resource<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Resource>, D::Error> {
-    let field = |json: &'de RawValue| Field { name: "resource", json: json.get(), depth: 0 };
+    let field = |json: &'de RawValue| JsonField { name: "resource", json: json.get(), depth: 0 };
     let resource = Option::deserialize(json)?.map(field).map(Resource::deserialize);
     resource.transpose().map_err(D::Error::custom)
 }
 
 /// Returns the unparsed text of each object in an array.
 pub fn objects<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<Bytes>, D::Error> {
-    Ok(Vec::<Object>::deserialize(json)?.into_iter().map(|Object(text)| text).collect())
+    Ok(Vec::<RawObject>::deserialize(json)?.into_iter().map(|RawObject(text)| text).collect())
 }
 
 /// The unparsed text of a JSON object. Other JSON values are rejected at once, because they could bypass `FIELDS_MAX`,
 /// which counts only objects and arrays.
-struct Object(Bytes);
+struct RawObject(Bytes);
 
-impl<'de> Deserialize<'de> for Object {
+impl<'de> Deserialize<'de> for RawObject {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         let text = Some(<&RawValue>::deserialize(json)?.get()).filter(|text| text.starts_with('{'));
         text.map(|text| Self(text.to_owned().into()))
@@ -93,13 +93,13 @@ impl<'de> Deserialize<'de> for Object {
 
 /// A deserializer for the value of a field, or for one element if that value is an array.
 #[derive(Clone, Copy)]
-struct Field<'a, 'de> {
+struct JsonField<'a, 'de> {
     name: &'a str,
     json: &'de str,
     depth: usize,
 }
 
-impl<'de> Field<'_, 'de> {
+impl<'de> JsonField<'_, 'de> {
     fn error(self, text: impl fmt::Display) -> Error {
         Error::custom(format_args!("{}: {text}", self.name))
     }
@@ -111,7 +111,8 @@ impl<'de> Field<'_, 'de> {
     }
 
     fn object<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let mut members = serde_json::Deserializer::from_str(self.json).deserialize_map(Members)?;
+        let mut members =
+            serde_json::Deserializer::from_str(self.json).deserialize_map(MembersVisitor)?;
         // Encoders omit these fields if they are empty, but the generated types require them.
         let required = match self.name {
             "arrayValue" | "kvlistValue" => Some(("values", "[]")),
@@ -121,12 +122,12 @@ impl<'de> Field<'_, 'de> {
         let missing = required.filter(|(key, _)| members.iter().all(|(name, _)| name != key));
         members.extend(missing.map(|(key, json)| (key.to_owned(), json)));
         let depth = self.depth + 1;
-        let fields = members.iter().map(|(name, json)| (&**name, Field { name, json, depth }));
+        let fields = members.iter().map(|(name, json)| (&**name, JsonField { name, json, depth }));
         MapDeserializer::new(fields).deserialize_any(visitor)
     }
 }
 
-impl<'de> Deserializer<'de> for Field<'_, 'de> {
+impl<'de> Deserializer<'de> for JsonField<'_, 'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -176,7 +177,7 @@ impl<'de> Deserializer<'de> for Field<'_, 'de> {
     }
 }
 
-impl<'de> IntoDeserializer<'de, Error> for Field<'_, 'de> {
+impl<'de> IntoDeserializer<'de, Error> for JsonField<'_, 'de> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -185,9 +186,9 @@ impl<'de> IntoDeserializer<'de, Error> for Field<'_, 'de> {
 }
 
 /// Lists the members of an object, except for null and unused ones. A map would hide a duplicate name.
-struct Members;
+struct MembersVisitor;
 
-impl<'de> Visitor<'de> for Members {
+impl<'de> Visitor<'de> for MembersVisitor {
     type Value = Vec<(String, &'de str)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,10 +1,9 @@
 //! `POST /v1/metrics`: OTLP over HTTP (<https://opentelemetry.io/docs/specs/otlp/>), as Protocol Buffers or JSON.
 //!
-//! `messages` and `json` decode a request, `names` converts metric names to those of Prometheus, and `series` turns
+//! `json` decodes the JSON form, `names` converts metric names to those of Prometheus, and `series` turns
 //! points into samples. The response has the encoding of the request.
 
 mod json;
-mod messages;
 mod names;
 mod series;
 
@@ -17,14 +16,16 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use flate2::read::MultiGzDecoder;
-use messages::{ExportRequest, Status};
 use opentelemetry_proto::tonic::collector::metrics::v1::{
     ExportMetricsPartialSuccess, ExportMetricsServiceResponse,
 };
+use opentelemetry_proto::tonic::resource::v1::Resource;
 use prost::Message;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, header, too_large};
+use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, too_large};
+use crate::body::{header_text, media_type};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
@@ -51,13 +52,12 @@ pub(crate) async fn export(
     body: Bytes,
 ) -> Result<Response, Problem> {
     let unsupported = |text| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
-    let is_json = match header(&headers, &CONTENT_TYPE).split(';').next().unwrap_or_default().trim()
-    {
+    let is_json = match media_type(&headers) {
         "application/json" => true,
         PROTOBUF => false,
         _ => return unsupported("send Content-Type: application/x-protobuf or application/json"),
     };
-    let is_gzip = match header(&headers, &CONTENT_ENCODING) {
+    let is_gzip = match header_text(&headers, CONTENT_ENCODING).unwrap_or_default() {
         "gzip" => true,
         "" | "identity" => false,
         _ => return unsupported("compress the body with gzip, or not at all"),
@@ -79,12 +79,9 @@ pub(crate) async fn export(
             encode_response(&ExportMetricsServiceResponse { partial_success }, json, is_json)
         }
         Err(problem) => {
-            let status = Status { message: problem.text.clone() };
-            problem.with_body(encode_response(
-                &status,
-                json!({ "message": status.message }),
-                is_json,
-            ))
+            let status = RpcStatus { message: problem.text.clone() };
+            let json = json!({ "message": status.message });
+            problem.with_body(encode_response(&status, json, is_json))
         }
     })
 }
@@ -126,4 +123,39 @@ fn encode_response(message: &impl Message, json: Value, is_json: bool) -> Respon
         true => Json(json).into_response(),
         false => ([(CONTENT_TYPE, PROTOBUF)], message.encode_to_vec()).into_response(),
     }
+}
+
+/// The outer message of a request. The generated `ExportMetricsServiceRequest` would hold all metrics of a request in
+/// memory at once. Here they stay encoded, and are decoded one at a time into the types of opentelemetry-proto.
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ExportRequest {
+    #[prost(message, repeated, tag = "1")]
+    resource_metrics: Vec<ResourceMetrics>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ResourceMetrics {
+    #[prost(message, optional, tag = "1")]
+    #[serde(deserialize_with = "json::resource")]
+    resource: Option<Resource>,
+    #[prost(message, repeated, tag = "2")]
+    scope_metrics: Vec<ScopeMetrics>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ScopeMetrics {
+    /// The metrics, not decoded yet. Each holds a `Metric` as JSON or Protocol Buffers, like the request itself.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    #[serde(deserialize_with = "json::objects")]
+    metrics: Vec<Bytes>,
+}
+
+/// `google.rpc.Status`, the body of an error.
+#[derive(Message)]
+struct RpcStatus {
+    #[prost(string, tag = "2")]
+    message: String,
 }

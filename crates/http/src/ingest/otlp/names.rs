@@ -45,25 +45,22 @@ fn unit_word(unit: &str, table: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::series::MetricType::{Counter, Gauge, Histogram};
+
     use super::*;
 
     #[test]
     fn a_name_gets_its_unit_once_and_a_counter_ends_in_total() {
         for (name, unit, kind, expected) in [
-            (
-                "http.server.duration",
-                "ms",
-                MetricType::Histogram,
-                "http_server_duration_milliseconds",
-            ),
-            ("orders", "{order}", MetricType::Counter, "orders_total"),
-            ("sent.bytes.total", "By", MetricType::Counter, "sent_bytes_total"),
-            ("cpu.total", "s", MetricType::Counter, "cpu_seconds_total"),
-            ("cpu.utilization", "1", MetricType::Gauge, "cpu_utilization_ratio"),
-            ("calls", "1", MetricType::Counter, "calls_total"),
-            ("speed", "m/s", MetricType::Gauge, "speed_meters_per_second"),
-            ("load", "{packet}/s", MetricType::Gauge, "load_per_second"),
-            ("", "s", MetricType::Counter, ""),
+            ("http.server.duration", "ms", Histogram, "http_server_duration_milliseconds"),
+            ("orders", "{order}", Counter, "orders_total"),
+            ("sent.bytes.total", "By", Counter, "sent_bytes_total"),
+            ("cpu.total", "s", Counter, "cpu_seconds_total"),
+            ("cpu.utilization", "1", Gauge, "cpu_utilization_ratio"),
+            ("calls", "1", Counter, "calls_total"),
+            ("speed", "m/s", Gauge, "speed_meters_per_second"),
+            ("load", "{packet}/s", Gauge, "load_per_second"),
+            ("", "s", Counter, ""),
         ] {
             assert_eq!(prometheus_name(name, unit, kind).0, expected);
         }

@@ -25,8 +25,7 @@ use opentelemetry_proto::tonic::metrics::v1::{
 };
 use serde_json::Value;
 
-use super::messages::ExportRequest;
-use super::names;
+use super::{ExportRequest, names};
 use crate::ingest::batch::{Point, SampleBatch};
 use crate::problem::Problem;
 
@@ -70,7 +69,7 @@ struct PointContext<'a> {
     delta_ns: Option<(u64, u64)>,
 }
 
-pub fn add(
+pub(super) fn add(
     request: &ExportRequest,
     decode: impl Fn(&[u8]) -> Result<Metric, Problem>,
     batch: &mut SampleBatch,
@@ -175,7 +174,7 @@ impl ResourceConverter<'_> {
             Data::ExponentialHistogram(it) => it.aggregation_temporality,
             Data::Gauge(_) | Data::Summary(_) => AggregationTemporality::Unspecified as i32,
         };
-        let context = |attributes, start: u64, nanos: u64, flags: u32| PointContext {
+        let context = |attributes, (start, nanos): (u64, u64), flags: u32| PointContext {
             family,
             labels: labels(attributes),
             ts_ms: nanos / 1_000_000,
@@ -186,12 +185,8 @@ impl ResourceConverter<'_> {
         match data {
             Data::Gauge(Gauge { data_points }) | Data::Sum(Sum { data_points, .. }) => {
                 for it in data_points {
-                    let context = context(
-                        &it.attributes,
-                        it.start_time_unix_nano,
-                        it.time_unix_nano,
-                        it.flags,
-                    );
+                    let period = (it.start_time_unix_nano, it.time_unix_nano);
+                    let context = context(&it.attributes, period, it.flags);
                     let value = it.value.map(|value| match value {
                         AsDouble(number) => number,
                         AsInt(number) => number as f64,
@@ -207,17 +202,11 @@ impl ResourceConverter<'_> {
             }
             Data::Histogram(histogram) => {
                 for it in &histogram.data_points {
-                    let context = context(
-                        &it.attributes,
-                        it.start_time_unix_nano,
-                        it.time_unix_nano,
-                        it.flags,
-                    );
+                    let period = (it.start_time_unix_nano, it.time_unix_nano);
+                    let context = context(&it.attributes, period, it.flags);
                     if ![0, it.explicit_bounds.len() + 1].contains(&it.bucket_counts.len()) {
-                        self.reject(
-                            &context,
-                            "a histogram needs one bucket count more than bounds",
-                        );
+                        let reason = "a histogram needs one bucket count more than bounds";
+                        self.reject(&context, reason);
                         continue;
                     }
                     let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
@@ -227,18 +216,14 @@ impl ResourceConverter<'_> {
             }
             Data::ExponentialHistogram(histogram) => {
                 for it in &histogram.data_points {
-                    let context = context(
-                        &it.attributes,
-                        it.start_time_unix_nano,
-                        it.time_unix_nano,
-                        it.flags,
-                    );
+                    let period = (it.start_time_unix_nano, it.time_unix_nano);
+                    let context = context(&it.attributes, period, it.flags);
                     self.histogram(&context, powers_of_two(it).into_iter(), it.count, it.sum)?;
                 }
             }
             Data::Summary(summary) => {
                 for it in &summary.data_points {
-                    let context = context(&it.attributes, 0, it.time_unix_nano, it.flags);
+                    let context = context(&it.attributes, (0, it.time_unix_nano), it.flags);
                     let quantiles = it.quantile_values.iter();
                     let quantiles =
                         quantiles.map(|it| ("", Some(("quantile", it.quantile)), it.value));
@@ -325,13 +310,8 @@ impl ResourceConverter<'_> {
             return Ok(());
         }
         let family = MetricFamily { name: "target_info", kind: MetricType::Gauge, unit: "" };
-        let context = PointContext {
-            family,
-            labels,
-            ts_ms: self.newest_ms,
-            has_ended: false,
-            delta_ns: None,
-        };
+        let ts_ms = self.newest_ms;
+        let context = PointContext { family, labels, ts_ms, has_ended: false, delta_ns: None };
         self.point(&context, [("", None, 1.0)])
     }
 }
