@@ -95,16 +95,14 @@ fn lag_cell(group: &GroupView, broker: u64) -> String {
 
 fn group_changes(group: &GroupView, before: &GroupView) -> Vec<String> {
     let mut changes = Vec::new();
-    let name = &group.group;
+    let (name, term) = (&group.group, group.term);
     match (group.leader, before.leader) {
-        (Some(leader), previous) if previous != Some(leader) => changes.push(format!(
-            "{name}: broker {leader} was elected in term {}{}",
-            group.term,
-            previous.map(|previous| format!(", after broker {previous}")).unwrap_or_default()
-        )),
-        (Some(leader), _) if group.term != before.term => {
-            changes
-                .push(format!("{name}: broker {leader} was elected again, in term {}", group.term));
+        (Some(leader), previous) if previous != Some(leader) => {
+            let after = previous.map(|id| format!(", after broker {id}")).unwrap_or_default();
+            changes.push(format!("{name}: broker {leader} was elected in term {term}{after}"));
+        }
+        (Some(leader), _) if term != before.term => {
+            changes.push(format!("{name}: broker {leader} was elected again, in term {term}"));
         }
         (None, Some(previous)) => {
             changes.push(format!("{name}: no leader, after broker {previous}"));
@@ -124,16 +122,12 @@ fn group_changes(group: &GroupView, before: &GroupView) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
-    fn view(value: Value) -> ClusterView {
-        serde_json::from_value(value).expect("a view")
-    }
-
     fn three(leader: Option<u64>, term: u64, lag: u64, second: &str) -> ClusterView {
-        view(json!({
+        let view = json!({
             "cluster": "c", "answered_by": 1, "version": "9", "later": true,
             "brokers": [
                 { "id": 1, "address": "a:7000", "state": "alive", "voter": true, "fault": null },
@@ -146,7 +140,8 @@ mod tests {
                 "replicas": [{ "broker": 1, "last": 40, "behind": 0 },
                              { "broker": 3, "last": 0, "behind": lag }],
             }],
-        }))
+        });
+        serde_json::from_value(view).expect("a view")
     }
 
     #[test]

@@ -1,15 +1,16 @@
 //! Helpers for commands that connect to a broker: the flag that lists the brokers, the async runtime,
 //! and the function that opens a connection.
 
-use std::future::Future;
+use std::net::{TcpStream, ToSocketAddrs};
 use std::process;
+use std::time::Duration;
 
-use aklight_client::{Client, ClientConfig, default_http_address, parse_brokers};
+use aklight_client::{Client, ClientConfig, ClientError, default_http_address, parse_brokers};
+use aklight_common::clock::{Clock as _, SystemClock};
 use anyhow::Context;
 use clap::Args;
 
-use crate::login::CommandLoginArgs;
-use crate::startup::wait_for_broker;
+use crate::login::{self, CommandLoginArgs};
 
 /// The default address of the first broker on a host.
 const DEFAULT_BROKER: &str = "127.0.0.1:7000";
@@ -18,13 +19,26 @@ const DEFAULT_BROKER: &str = "127.0.0.1:7000";
 /// the brokers was killed.
 const DEFAULT_HTTP: [&str; 3] = ["127.0.0.1:7070", "127.0.0.1:7071", "127.0.0.1:7072"];
 
+/// How long a command waits for a broker to open its port, in milliseconds. The time is short, because usually no
+/// broker is running at all.
+const CONNECT_TIMEOUT_MS: u64 = 5_000;
+
+/// How long a command waits for a broker that reports that it is starting, in milliseconds.
+const START_TIMEOUT_MS: u64 = 60_000;
+
+/// How long [`is_listening`] waits for a connection.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause between two attempts.
+const RETRY: Duration = Duration::from_millis(500);
+
 /// The flags that name the brokers and the login, for every command that connects to them.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerListArgs {
     /// The brokers to try: host:port, separated by commas
     #[arg(long, env = "AKLIGHT_BROKERS", default_value = DEFAULT_BROKER,
-          value_name = "HOST:PORT,…", value_parser = parse_broker_list)]
-    brokers: Brokers,
+          value_name = "HOST:PORT,…", value_parser = AddressList::parse)]
+    brokers: AddressList,
     /// The key and the certificate authorities.
     #[command(flatten)]
     pub login: CommandLoginArgs,
@@ -32,10 +46,13 @@ pub struct BrokerListArgs {
 
 /// A list of broker addresses whose format has been checked.
 #[derive(Debug, Clone)]
-struct Brokers(Vec<String>);
+pub struct AddressList(pub Vec<String>);
 
-fn parse_broker_list(list: &str) -> Result<Brokers, String> {
-    parse_brokers(list).map(Brokers).map_err(|error| error.to_string())
+impl AddressList {
+    /// Parses addresses that are separated by commas.
+    pub fn parse(list: &str) -> Result<Self, String> {
+        parse_brokers(list).map(Self).map_err(|error| error.to_string())
+    }
 }
 
 impl BrokerListArgs {
@@ -55,7 +72,7 @@ impl BrokerListArgs {
     }
 
     /// Returns the default HTTP addresses of these brokers.
-    pub fn http(&self) -> Vec<String> {
+    pub(crate) fn http(&self) -> Vec<String> {
         if self.brokers.0 == [DEFAULT_BROKER] {
             return DEFAULT_HTTP.map(str::to_owned).to_vec();
         }
@@ -73,6 +90,49 @@ impl BrokerListArgs {
 pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Result<ClientConfig> {
     let config = ClientConfig::new(brokers.to_vec(), &format!("cli-{}", process::id()));
     Ok(ClientConfig { login: login.resolve(brokers).await?, prefixes_id: true, ..config })
+}
+
+/// Calls `attempt` until a broker accepts the request or the time is up. This lets a command wait for a broker that has
+/// just been started, as in `docker compose up -d && aklight keys add …`.
+///
+/// A request is repeated only if no broker has accepted it, so nothing is carried out twice.
+pub async fn wait_for_broker<T, F>(attempt: impl Fn() -> F) -> anyhow::Result<T>
+where
+    F: Future<Output = anyhow::Result<T>>,
+{
+    let clock = SystemClock::new();
+    let mut has_logged = false;
+    loop {
+        let had_secret = login::find_secrets().is_ok();
+        let error = match attempt().await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let timeout_ms = match error.downcast_ref() {
+            // A new broker opens its ports before it creates its secret, so the attempt may have lacked the key.
+            Some(ClientError::Login { .. }) if !had_secret && login::find_secrets().is_ok() => {
+                continue;
+            }
+            Some(error) if ClientError::is_broker_starting(error) => START_TIMEOUT_MS,
+            Some(ClientError::NoBroker { .. } | ClientError::NoHttpBroker { .. }) => {
+                CONNECT_TIMEOUT_MS
+            }
+            _ => 0,
+        };
+        if clock.monotonic_ms() >= timeout_ms {
+            return Err(error);
+        }
+        if !std::mem::replace(&mut has_logged, true) {
+            anstream::eprintln!("waiting for the broker to start");
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Whether any program accepts connections at `host:port`.
+pub fn is_listening(address: &str) -> bool {
+    let mut addresses = address.to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
 }
 
 /// Runs an async command to completion. The runtime has only one thread, which is enough because

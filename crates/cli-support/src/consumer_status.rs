@@ -12,7 +12,7 @@ use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, Pattern};
 use serde_json::Value;
 
-use crate::output::printable;
+use crate::output::{elements, printable, printable_str};
 
 /// A consumer that has written no status record for this long counts as not working. The limit allows for one or two
 /// failed attempts to write.
@@ -69,9 +69,7 @@ impl ConsumerStatus {
             1 => format!("1 {noun}"),
             count => format!("{count} {noun}s"),
         };
-        let channels =
-            record["channels"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let channels: Vec<_> = channels.map(|name| printable(name.as_bytes())).collect();
+        let channels: Vec<_> = self.channels().map(|name| printable(name.as_bytes())).collect();
         format!(
             "Alerting active: {id}, {} on {}, {}; channels: {}",
             count("containers", "container"),
@@ -79,6 +77,11 @@ impl ConsumerStatus {
             count("rules", "rule"),
             channels.join(", ")
         )
+    }
+
+    /// Returns the names of the consumer's notification channels.
+    pub fn channels(&self) -> impl Iterator<Item = &str> {
+        elements(&self.record["channels"]).iter().filter_map(Value::as_str)
     }
 
     /// Returns the mutes that the consumer reports. A mute suppresses the notifications of some alerts for a time. Each
@@ -90,7 +93,7 @@ impl ConsumerStatus {
 
 /// Formats a mute as one line: its end, the user, the rule, the topics and the reason.
 pub fn format_mute(mute: &Value) -> String {
-    let text = |field: &str| printable(mute[field].as_str().unwrap_or_default().as_bytes());
+    let text = |field: &str| printable_str(&mute[field]);
     let rule = match text("rule") {
         rule if rule == "+" => "every rule".to_owned(),
         rule => rule,

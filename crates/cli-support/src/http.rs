@@ -2,39 +2,35 @@
 
 use std::time::Duration;
 
-use aklight_client::{AdminClient, ClientError, Method, parse_brokers};
+use aklight_client::{AdminClient, ClientError, Method};
 use anyhow::Context;
 use clap::Args;
 use serde_json::Value;
 
-use crate::connect::BrokerListArgs;
-use crate::startup::wait_for_broker;
+use crate::connect::{AddressList, BrokerListArgs, wait_for_broker};
 
 /// The flags of every command that uses HTTP.
 #[derive(Debug, Clone, Args)]
 pub struct HttpArgs {
     /// Where brokers serve HTTP, if not 70 ports above those of --brokers: host:port, separated by commas
     #[arg(long, env = "AKLIGHT_HTTP", value_name = "HOST:PORT,…", value_parser = addresses)]
-    http: Option<Addresses>,
+    http: Option<AddressList>,
     /// The brokers, as named by `--brokers`.
     #[command(flatten)]
     pub brokers: BrokerListArgs,
 }
 
-#[derive(Debug, Clone)]
-struct Addresses(Vec<String>);
-
-fn addresses(list: &str) -> Result<Addresses, String> {
+fn addresses(list: &str) -> Result<AddressList, String> {
     if list.split(',').any(|address| !address.contains(':')) {
         return Err("write host:port, as in 127.0.0.1:7070".to_owned());
     }
-    parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
+    AddressList::parse(list)
 }
 
 impl HttpArgs {
     /// Returns a client for requests that any of the brokers can serve.
     pub fn any(&self) -> HttpSession {
-        HttpSession { admin: self.client(self.addresses()), has_queried: false }
+        self.session(self.addresses())
     }
 
     /// Returns a client that never waits for a broker to start, for callers that poll.
@@ -44,10 +40,7 @@ impl HttpArgs {
 
     /// Returns a client that uses only the first broker of the list, for responses that describe one particular broker.
     pub fn first(&self) -> HttpSession {
-        HttpSession {
-            admin: self.client(self.addresses().into_iter().take(1).collect()),
-            has_queried: false,
-        }
+        self.session(self.addresses().into_iter().take(1).collect())
     }
 
     /// Returns the addresses at which the brokers serve HTTP.
@@ -55,16 +48,17 @@ impl HttpArgs {
         self.http.as_ref().map_or_else(|| self.brokers.http(), |http| http.0.clone())
     }
 
-    fn client(&self, addresses: Vec<String>) -> AdminClient {
+    fn session(&self, addresses: Vec<String>) -> HttpSession {
         let args = self.brokers.login.clone();
         // The login depends on the address, because a local secret is used only for a broker that has it too.
-        AdminClient::with_login_provider(addresses, move |address| {
+        let admin = AdminClient::with_login_provider(addresses, move |address| {
             let args = args.clone();
             async move {
                 let login = args.resolve(&[address]).await;
                 login.map_err(|error| ClientError::InvalidInput(format!("{error:#}")))
             }
-        })
+        });
+        HttpSession { admin, has_queried: false }
     }
 }
 

@@ -19,13 +19,13 @@ const NAME: &str = "aklight-jobs";
 
 /// The flag that names the program.
 #[derive(Debug, Clone, Args)]
-pub struct ProgramArgs {
+pub struct JobsProgramArgs {
     /// The program aklight-jobs [default: the one next to this program, or in PATH]
     #[arg(long, env = "AKLIGHT_JOBS_PROGRAM", value_name = "FILE")]
     pub jobs_program: Option<PathBuf>,
 }
 
-impl ProgramArgs {
+impl JobsProgramArgs {
     /// Returns the path of `aklight-jobs`. If the program is not found, the error says how to install it.
     pub fn find(&self) -> anyhow::Result<PathBuf> {
         if let Some(path) = &self.jobs_program {
@@ -59,12 +59,12 @@ pub fn current_dir() -> anyhow::Result<PathBuf> {
 }
 
 /// A process that runs one job. It is killed when this value is dropped.
-pub struct LocalRunner(pub Child);
+pub struct LocalJobProcess(pub Child);
 
-impl LocalRunner {
+impl LocalJobProcess {
     /// Starts the process. If the job is a query, the process writes its result to `output`.
     pub fn start(
-        program: &ProgramArgs,
+        program: &JobsProgramArgs,
         job: &LocalJobInput,
         output: Stdio,
     ) -> anyhow::Result<Self> {
@@ -84,7 +84,7 @@ impl LocalRunner {
     }
 }
 
-impl Drop for LocalRunner {
+impl Drop for LocalJobProcess {
     fn drop(&mut self) {
         // The two calls below fail only if the process has ended already.
         let _ = self.0.kill();

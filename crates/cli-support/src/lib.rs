@@ -12,4 +12,3 @@ pub mod log_check;
 pub mod login;
 pub mod merge_reader;
 pub mod output;
-pub mod startup;

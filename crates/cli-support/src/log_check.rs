@@ -112,9 +112,9 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
         if let Some((one, other)) = conflict(&entries) {
             differing += 1;
             first_difference.get_or_insert_with(|| {
-                let (entries, other_dir) = (one.log_dir.display(), other.log_dir.display());
+                let (one_dir, other_dir) = (one.log_dir.display(), other.log_dir.display());
                 let (one, other) = (describe(&one.entry), describe(&other.entry));
-                format!("entry {index} is {one} in {entries}, and {other} in {other_dir}")
+                format!("entry {index} is {one} in {one_dir}, and {other} in {other_dir}")
             });
         }
         cursors
@@ -207,7 +207,7 @@ mod tests {
 
     use super::*;
 
-    fn replica_entry(term: u64, body_crc: u32, is_committed: bool) -> ReplicaEntry<'static> {
+    fn replica_entry(&(term, body_crc, is_committed): &(u64, u32, bool)) -> ReplicaEntry<'static> {
         let entry = EntryDigest {
             index: RaftIndex(7),
             term: Term(term),
@@ -222,34 +222,16 @@ mod tests {
 
     #[test]
     fn only_truncatable_entries_may_differ() {
-        let differ = |entries: &[ReplicaEntry<'_>]| conflict(entries).is_some();
-        assert!(!differ(&[
-            replica_entry(1, 1, true),
-            replica_entry(1, 1, false),
-            replica_entry(1, 1, true)
-        ]));
-        assert!(!differ(&[
-            replica_entry(3, 1, false),
-            replica_entry(4, 2, true),
-            replica_entry(4, 2, true)
-        ]));
-        assert!(
-            !differ(&[replica_entry(3, 1, false), replica_entry(4, 2, false)]),
-            "neither is committed"
-        );
-        assert!(differ(&[
-            replica_entry(3, 1, true),
-            replica_entry(9, 9, false),
-            replica_entry(4, 2, true)
-        ]));
-        assert!(
-            differ(&[
-                replica_entry(3, 1, false),
-                replica_entry(4, 2, true),
-                replica_entry(3, 2, false)
-            ]),
-            "same term"
-        );
-        assert!(!differ(&[replica_entry(3, 1, true)]));
+        for (replicas, has_conflict) in [
+            (&[(1, 1, true), (1, 1, false), (1, 1, true)][..], false),
+            (&[(3, 1, false), (4, 2, true), (4, 2, true)], false),
+            (&[(3, 1, false), (4, 2, false)], false),
+            (&[(3, 1, true), (9, 9, false), (4, 2, true)], true),
+            (&[(3, 1, false), (4, 2, true), (3, 2, false)], true),
+            (&[(3, 1, true)], false),
+        ] {
+            let entries: Vec<_> = replicas.iter().map(replica_entry).collect();
+            assert_eq!(conflict(&entries).is_some(), has_conflict, "{replicas:?}");
+        }
     }
 }

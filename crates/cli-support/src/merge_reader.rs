@@ -50,10 +50,7 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
         let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
         return Ok(now_ms.saturating_sub(ago_ms));
     }
-    let time = match text.parse::<Timestamp>() {
-        Ok(time) => Some(time),
-        Err(_) => parse_local(text, now_ms),
-    };
+    let time = text.parse::<Timestamp>().ok().or_else(|| parse_local(text, now_ms));
     let time = time.ok_or(
         "write a time (2026-11-26T02:00, 22:00, 2026-11-26T02:00:00Z), or how long ago (2h)",
     )?;
@@ -98,7 +95,7 @@ fn parse_local(text: &str, now_ms: u64) -> Option<Timestamp> {
 }
 
 /// Returns a time in the time zone of this host.
-pub fn zoned(unix_ms: u64) -> Option<Zoned> {
+pub(crate) fn zoned(unix_ms: u64) -> Option<Zoned> {
     let time = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
     Some(time.to_zoned(TimeZone::system()))
 }
@@ -146,14 +143,8 @@ impl MergeReader {
                     newest.first().copied().unwrap_or(partition.end)
                 }
             };
-            let (id, end) = (partition.id, partition.end);
-            partitions.push(PartitionCursor {
-                id,
-                next,
-                end,
-                buffered: VecDeque::new(),
-                newest_ms: 0,
-            });
+            let (id, end, buffered) = (partition.id, partition.end, VecDeque::new());
+            partitions.push(PartitionCursor { id, next, end, buffered, newest_ms: 0 });
         }
         let opened_ms = SystemClock::new().wall_ms();
         let mut reader = Self { client, pattern: pattern.clone(), partitions, opened_ms };
@@ -169,9 +160,8 @@ impl MergeReader {
     pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Message)>> {
         for cursor in &mut self.partitions {
             while cursor.buffered.is_empty() && cursor.next < cursor.end {
-                let found =
+                let (messages, next) =
                     fetch_page(&mut self.client, &self.pattern, cursor.id, cursor.next).await?;
-                let (messages, next) = found;
                 cursor.next = next;
                 let plausible_time =
                     |message: &Message| timestamp_ms(message).filter(|ms| *ms <= self.opened_ms);
@@ -237,7 +227,7 @@ async fn newest_offsets(
 }
 
 /// Returns the time of measurement from the field `ts` of a record's payload.
-pub fn timestamp_ms(message: &Message) -> Option<u64> {
+pub(crate) fn timestamp_ms(message: &Message) -> Option<u64> {
     let payload: serde_json::Value = serde_json::from_slice(&message.payload).ok()?;
     payload["ts"].as_u64()
 }
@@ -269,18 +259,15 @@ mod tests {
 
     #[test]
     fn a_time_without_a_zone_is_the_most_recent_local_time() {
-        let format_time = |ms| zoned(ms).expect("a valid timestamp").strftime("%F %T").to_string();
+        let format_time = |ms| crate::output::format_local_time(ms).expect("a valid timestamp");
         let at = |text: &str| parse_time(text).map(format_time).expect(text);
         assert_eq!(at("2026-12-17T22:00"), "2026-12-17 22:00:00");
         assert_eq!(at("2026-12-17"), "2026-12-17 00:00:00");
         let now_ms = SystemClock::new().wall_ms();
         for text in ["00:00", "23:59", "12:30"] {
             let ms = parse_time(text).expect(text);
-            assert!(
-                format_time(ms).ends_with(&format!("{text}:00")),
-                "{text}: {}",
-                format_time(ms)
-            );
+            let shown = format_time(ms);
+            assert!(shown.ends_with(&format!("{text}:00")), "{text}: {shown}");
             // The time must lie within the last day. The test allows 25 hours, the length of the day on which daylight
             // saving time ends.
             assert!(ms <= now_ms && now_ms - ms <= 25 * 3_600_000, "{text}: {ms}");

@@ -15,8 +15,7 @@ use serde_json::{Value, json};
 
 use crate::merge_reader::{timestamp_ms, zoned};
 
-/// The format of a record's time in a table, which is local time.
-const TIME: &str = "%F %T";
+/// The width of the result of [`format_local_time`].
 const TIME_WIDTH: usize = "2026-12-17 22:00:00".len();
 
 /// How a command prints its results.
@@ -36,6 +35,17 @@ pub struct OutputArgs {
     /// How to print: a table, or JSON
     #[arg(long, value_enum, env = "AKLIGHT_OUTPUT", default_value = "table")]
     pub output: Format,
+}
+
+impl OutputArgs {
+    /// Prints `json` if the output format is JSON, and `text` otherwise.
+    pub fn print(&self, json: &Value, text: &str) -> anyhow::Result<()> {
+        let mut output = Output::new(self);
+        match self.output {
+            Format::Json => Ok(output.line(&format!("{json:#}"))?),
+            Format::Table => Ok(output.line(text)?),
+        }
+    }
 }
 
 /// The reason why nothing more can be printed.
@@ -95,9 +105,7 @@ impl Output {
                 let topic = printable(message.topic.as_str().as_bytes());
                 self.topic_width = self.topic_width.max(topic.chars().count());
                 let position = format!("p{}@{}", message.partition, message.offset);
-                let time = timestamp_ms(message)
-                    .and_then(zoned)
-                    .map(|time| time.strftime(TIME).to_string());
+                let time = timestamp_ms(message).and_then(format_local_time);
                 self.has_times |= time.is_some();
                 let time = if self.has_times {
                     format!("{:<TIME_WIDTH$}  ", time.unwrap_or_default())
@@ -127,20 +135,16 @@ impl Output {
             Format::Json => self.line(&format!("{json:#}")),
             Format::Table => {
                 let bold = Style::new().bold();
-                for (n, line) in columns(header, rows).iter().enumerate() {
-                    match n {
-                        0 => self.line(&format!("{bold}{line}{bold:#}"))?,
-                        _ => self.line(line)?,
-                    }
-                }
-                Ok(())
+                let lines = columns(header, rows);
+                self.line(&format!("{bold}{}{bold:#}", lines[0]))?;
+                lines[1..].iter().try_for_each(|line| self.line(line))
             }
         }
     }
 }
 
 /// Returns a record as JSON. Keys and payloads are strings if they are valid UTF-8, and arrays of bytes otherwise.
-pub fn message_json(message: &Message) -> Value {
+fn message_json(message: &Message) -> Value {
     let attributes = message.attributes.get();
     let value = |bytes, is_null| if is_null { Value::Null } else { bytes_json(bytes) };
     let mut record = json!({
@@ -175,6 +179,21 @@ pub fn printable(bytes: &[u8]) -> String {
         }
     }
     escaped
+}
+
+/// Returns a JSON string as [`printable`] text. The text is empty for any other value.
+pub fn printable_str(value: &Value) -> String {
+    printable(value.as_str().unwrap_or_default().as_bytes())
+}
+
+/// Returns the elements of a JSON array. Any other value has none.
+pub fn elements(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Formats a time in the time zone of this host, as in `2026-12-17 22:00:00`.
+pub fn format_local_time(unix_ms: u64) -> Option<String> {
+    Some(zoned(unix_ms)?.strftime("%F %T").to_string())
 }
 
 /// Formats rows under a header. Each column is as wide as its widest cell.

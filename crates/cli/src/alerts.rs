@@ -16,16 +16,15 @@ use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{
     ConsumerStatus, NO_CONSUMER_MESSAGE, fetch_consumers, format_mute,
 };
-use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_cli_support::output::{Format, Output, OutputArgs, printable_str};
 use aklight_client::Message;
 use aklight_common::Pattern;
 use aklight_consumer::RetryArgs;
 use aklight_consumer::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
-use send_test::TestArgs;
+use send_test::SendTestArgs;
 use serde_json::Value;
 
-/// The arguments of `aklight alerts`.
 #[derive(Debug, Args)]
 pub struct AlertsArgs {
     #[command(subcommand)]
@@ -37,7 +36,7 @@ enum AlertsCommand {
     /// Show which consumers are running, which alerts are firing, and what is muted
     List(ListArgs),
     /// Send a test notification through every channel and show each result
-    Test(Box<TestArgs>),
+    Test(Box<SendTestArgs>),
     /// Acknowledge an alert: no more reminders until it is resolved
     Ack(ActionArgs),
     /// Suppress notifications for a while; alerts that are still firing at the end are sent then
@@ -72,64 +71,58 @@ struct DeliveriesArgs {
     output: OutputArgs,
 }
 
-/// Runs the subcommand.
 pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
-        AlertsCommand::List(args) => list(args),
-        AlertsCommand::Ack(args) => actions::acknowledge(args),
-        AlertsCommand::Mute(args) => actions::mute(args),
-        AlertsCommand::Unmute(args) => actions::unmute(args),
-        AlertsCommand::Test(args) => send_test::run(args),
-        AlertsCommand::Deliveries(args) => deliveries(args),
-        AlertsCommand::Retry(args) => aklight_consumer::alerts_retry(args),
+        AlertsCommand::List(args) => block_on(list(args))?,
+        AlertsCommand::Ack(args) => actions::acknowledge(args)?,
+        AlertsCommand::Mute(args) => actions::mute(args)?,
+        AlertsCommand::Unmute(args) => actions::unmute(args)?,
+        AlertsCommand::Test(args) => return send_test::run(args),
+        AlertsCommand::Deliveries(args) => block_on(deliveries(args))?,
+        AlertsCommand::Retry(args) => return aklight_consumer::alerts_retry(args),
     }
+    Ok(ExitCode::SUCCESS)
 }
 
-fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
-    let (messages, mut consumers) = block_on(async {
-        let mut client = args.brokers.connect().await?;
-        let consumers = fetch_consumers(&mut client).await?;
-        let mut messages = client.last(&Pattern::new("alerts/#")?).await?;
-        let mut hosts = client.last(&Pattern::new("info/docker/+")?).await?;
-        hosts.extend(client.last(&Pattern::new("metrics/docker/+/+")?).await?);
-        client.quit().await?;
-        let forgotten = RemovedHosts::from_records(hosts.iter());
-        messages.retain(|message| !forgotten.covers(message.topic.as_str()));
-        Ok((messages, consumers))
-    })?;
+async fn list(args: &ListArgs) -> anyhow::Result<()> {
+    let mut client = args.brokers.connect().await?;
+    let mut consumers = fetch_consumers(&mut client).await?;
+    let mut messages = client.last(&Pattern::new("alerts/#")?).await?;
+    let mut hosts = client.last(&Pattern::new("info/docker/+")?).await?;
+    hosts.extend(client.last(&Pattern::new("metrics/docker/+/+")?).await?);
+    client.quit().await?;
+    let forgotten = RemovedHosts::from_records(hosts.iter());
+    messages.retain(|message| !forgotten.covers(message.topic.as_str()));
     let mut alerts: Vec<Value> = messages.iter().filter_map(record).collect();
     alerts.retain(|alert| args.all || alert["state"] == "firing");
     alerts.retain(|alert| !consumers.iter().any(|it| it.forgotten && alert["consumer"] == *it.id));
     consumers.retain(|consumer| !consumer.forgotten);
     alerts.sort_by_key(|alert| alert["since"].as_u64());
-    let rows: Vec<_> = alerts
-        .iter()
-        .map(|alert| {
-            let value = alert["value"].as_f64().unwrap_or_default();
-            vec![
-                text(&alert["state"]),
-                text(&alert["severity"]),
-                text(&alert["rule"]),
-                text(&alert["topic"]),
-                format_value(value, &text(&alert["unit"])),
-                text(&alert["limit"]),
-                alert["since"].as_u64().map(format_time).unwrap_or_default(),
-                handling_status(alert, &consumers),
-            ]
-        })
-        .collect();
+    let row = |alert: &Value| {
+        let value = alert["value"].as_f64().unwrap_or_default();
+        vec![
+            printable_str(&alert["state"]),
+            printable_str(&alert["severity"]),
+            printable_str(&alert["rule"]),
+            printable_str(&alert["topic"]),
+            format_value(value, &printable_str(&alert["unit"])),
+            printable_str(&alert["limit"]),
+            alert["since"].as_u64().map(format_time).unwrap_or_default(),
+            handling_status(alert, &consumers),
+        ]
+    };
+    let rows: Vec<_> = alerts.iter().map(row).collect();
     let header = ["STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED"];
     let mut output = Output::new(&args.output);
     if output.format() == Format::Json {
-        output.table(&header, &rows, &alerts.into())?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(output.table(&header, &rows, &alerts.into())?);
     }
     show_consumers(&mut output, &consumers)?;
     match rows.is_empty() {
         true => output.line("No alert is firing.")?,
         false => output.table(&header, &rows, &Value::Null)?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Prints the consumers and their mutes.
@@ -150,57 +143,40 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::
 
 /// Describes who acknowledged the alert, until when it is muted, and whether its consumer has stopped running.
 fn handling_status(alert: &Value, consumers: &[ConsumerStatus]) -> String {
-    let by = alert["acknowledged_by"].as_str().map(|by| format!("by {}", printable(by.as_bytes())));
+    let by = &alert["acknowledged_by"];
+    let by = by.is_string().then(|| format!("by {}", printable_str(by)));
     let muted =
         alert["muted_until"].as_u64().map(|until| format!("muted until {}", format_time(until)));
     let is_gone = consumers.iter().any(|it| !it.is_active && alert["consumer"] == *it.id);
-    let gone = format!("{} is down: this may be out of date", text(&alert["consumer"]));
+    let gone = format!("{} is down: this may be out of date", printable_str(&alert["consumer"]));
     let gone = is_gone.then_some(gone);
     [by, muted, gone].into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-fn deliveries(args: &DeliveriesArgs) -> anyhow::Result<ExitCode> {
-    let messages = block_on(async {
-        let mut client = args.brokers.connect().await?;
-        let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
-        client.quit().await?;
-        Ok(messages)
-    })?;
-    let mut records: Vec<_> = messages
-        .iter()
-        .filter_map(|message| Some((record(message)?, message.topic.as_str().to_owned())))
-        .collect();
+async fn deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
+    let mut client = args.brokers.connect().await?;
+    let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
+    client.quit().await?;
+    let with_topic =
+        |message: &Message| Some((record(message)?, message.topic.as_str().to_owned()));
+    let mut records: Vec<_> = messages.iter().filter_map(with_topic).collect();
     records.sort_by_key(|(record, _)| record["ts"].as_u64());
     let records = records.split_off(records.len().saturating_sub(args.last));
-    let rows: Vec<_> = records
-        .iter()
-        .map(|(record, topic)| {
-            let mut levels = topic.split('/').skip(1).map(str::to_owned);
-            vec![
-                record["ts"].as_u64().map(format_time).unwrap_or_default(),
-                levels.next().unwrap_or_default(),
-                levels.next().unwrap_or_default(),
-                text(&record["to"]),
-                text(&record["id"]),
-                text(&record["status"]),
-                text(&record["rule"]),
-                text(&record["topic"]),
-                text(&record["reason"]),
-            ]
-        })
-        .collect();
+    let row = |(record, topic): &(Value, String)| {
+        let mut cells = vec![record["ts"].as_u64().map(format_time).unwrap_or_default()];
+        let levels = [1, 2].map(|level| topic.split('/').nth(level).unwrap_or_default());
+        cells.extend(levels.map(str::to_owned));
+        let fields = ["to", "id", "status", "rule", "topic", "reason"];
+        cells.extend(fields.map(|field| printable_str(&record[field])));
+        cells
+    };
+    let rows: Vec<Vec<String>> = records.iter().map(row).collect();
     let json: Vec<_> = records.into_iter().map(|(record, _)| record).collect();
     let header =
         ["AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "TOPIC", "REASON"];
-    Output::new(&args.output).table(&header, &rows, &json.into())?;
-    Ok(ExitCode::SUCCESS)
+    Ok(Output::new(&args.output).table(&header, &rows, &json.into())?)
 }
 
 fn record(message: &Message) -> Option<Value> {
     serde_json::from_slice(&message.payload).ok().filter(Value::is_object)
-}
-
-/// Returns a string value from a record's JSON in a form that is safe to print on a terminal.
-fn text(value: &Value) -> String {
-    value.as_str().map(|text| printable(text.as_bytes())).unwrap_or_default()
 }

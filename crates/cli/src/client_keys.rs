@@ -33,9 +33,9 @@ const DIR_MODE: u32 = 0o700;
 
 /// A directory with the keys of clients.
 #[derive(Debug, Clone)]
-pub struct ClientKeys(pub PathBuf);
+pub struct ClientKeyDir(pub PathBuf);
 
-impl ClientKeys {
+impl ClientKeyDir {
     /// Returns the file of a built-in key.
     pub fn key_file(&self, id: &str) -> PathBuf {
         self.0.join(id).join(format!("{id}.key"))

@@ -4,14 +4,13 @@ use std::process::ExitCode;
 
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Output, OutputArgs, printable};
+use aklight_cli_support::output::{Output, OutputArgs, printable_str};
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use crate::{fault, verify};
 
-/// The arguments of `aklight debug`.
 #[derive(Debug, Args)]
 pub struct DebugArgs {
     #[command(subcommand)]
@@ -36,7 +35,6 @@ struct EventsArgs {
     output: OutputArgs,
 }
 
-/// Runs the subcommand.
 pub fn run(args: &DebugArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
         DebugCommand::Events(args) => events(args),
@@ -51,15 +49,9 @@ fn events(args: &EventsArgs) -> anyhow::Result<ExitCode> {
     let Value::Array(events) = response else {
         bail!("the response is not a list of events: is this the HTTP port of a broker?")
     };
-    let text = |event: &Value, name: &str| {
-        let value = event.get(name).and_then(Value::as_str).unwrap_or_default();
-        printable(value.as_bytes())
-    };
-    let rows: Vec<_> = events
-        .iter()
-        .map(|event| ["at", "level", "kind", "text"].map(|name| text(event, name)).to_vec())
-        .collect();
-    let json = Value::Array(events);
-    Output::new(&args.output).table(&["AT", "LEVEL", "KIND", "TEXT"], &rows, &json)?;
+    let fields = ["at", "level", "kind", "text"];
+    let row = |event: &Value| fields.map(|name| printable_str(&event[name])).to_vec();
+    let rows: Vec<_> = events.iter().map(row).collect();
+    Output::new(&args.output).table(&["AT", "LEVEL", "KIND", "TEXT"], &rows, &events.into())?;
     Ok(ExitCode::SUCCESS)
 }

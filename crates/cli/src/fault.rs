@@ -14,7 +14,6 @@ use serde_json::json;
 
 use crate::cluster::broker_id;
 
-/// The arguments of `aklight debug fault`.
 #[derive(Debug, Args)]
 pub struct FaultArgs {
     /// The number of the broker: 2, or broker2
@@ -22,7 +21,7 @@ pub struct FaultArgs {
     broker: u64,
     /// The fault to cause
     #[arg(value_enum)]
-    fault: Fault,
+    fault: FaultKind,
     /// With slow: the delay, as in 200ms; a number means milliseconds
     #[arg(value_name = "DELAY", required_if_eq("fault", "slow"), value_parser = parse_delay_ms)]
     delay_ms: Option<u64>,
@@ -31,7 +30,7 @@ pub struct FaultArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Fault {
+enum FaultKind {
     /// The broker responds to neither brokers nor clients, as if its host were down.
     Dead,
     /// All faults of the broker end.
@@ -51,12 +50,12 @@ fn parse_delay_ms(text: &str) -> Result<u64, &'static str> {
 /// Instructs the broker to simulate the fault, or to end the simulation.
 pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
     let mut request = match args.fault {
-        Fault::Dead => json!({ "fault": "dead" }),
-        Fault::Alive => json!({ "fault": "alive" }),
-        Fault::Isolate => json!({ "fault": "isolate" }),
-        Fault::Slow => json!({ "fault": "slow", "ms": args.delay_ms }),
+        FaultKind::Dead => json!({ "fault": "dead" }),
+        FaultKind::Alive => json!({ "fault": "alive" }),
+        FaultKind::Isolate => json!({ "fault": "isolate" }),
+        FaultKind::Slow => json!({ "fault": "slow", "ms": args.delay_ms }),
     };
-    if args.fault != Fault::Slow && args.delay_ms.is_some() {
+    if args.fault != FaultKind::Slow && args.delay_ms.is_some() {
         anstream::eprintln!("aklight: only the fault 'slow' takes a delay: leave it out");
         return Ok(ExitCode::from(EXIT_USAGE));
     }

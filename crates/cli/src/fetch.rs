@@ -1,7 +1,6 @@
 //! `aklight fetch`: prints stored records. The user selects them by a start offset or a time span, or
 //! asks for the newest records.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
@@ -18,7 +17,6 @@ use clap::Args;
 /// The flags that choose records by their time.
 const TIME_RANGE_FLAGS: [&str; 3] = ["from", "to", "last"];
 
-/// The arguments of `aklight fetch`.
 #[derive(Debug, Args)]
 pub struct FetchArgs {
     /// Which topics: + stands for one level, # for all below
@@ -64,18 +62,17 @@ pub fn parse_wait(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Fetches and prints the records.
-pub fn run(args: &FetchArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &FetchArgs) -> anyhow::Result<()> {
     match (args.last, args.from, args.to) {
         (Some(last), ..) => block_on(print_range(args, StartPosition::Newest(last))),
         (None, Some(from), _) => block_on(print_range(args, StartPosition::Time(from))),
         (None, None, Some(_)) => block_on(print_range(args, StartPosition::Offset(0))),
-        (None, None, None) => fetch_once(args),
+        (None, None, None) => block_on(fetch_once(args)),
     }
 }
 
 /// Prints the records that were stored in a span of time, the oldest first.
-async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<ExitCode> {
+async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()> {
     let to =
         match (from, args.to) {
             (StartPosition::Time(from), Some(end)) => Some(end.after(from).context(
@@ -97,10 +94,10 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<Ex
     if output.format() == Format::Table {
         anstream::eprintln!("{records} records");
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-fn fetch_once(args: &FetchArgs) -> anyhow::Result<ExitCode> {
+async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
     let request = FetchRequest {
         pattern: args.pattern.clone(),
         offset: Offset(args.offset),
@@ -108,23 +105,17 @@ fn fetch_once(args: &FetchArgs) -> anyhow::Result<ExitCode> {
         max: args.max,
         wait_ms: u64::try_from(args.wait.as_millis()).unwrap_or(FETCH_WAIT_MS_MAX),
     };
-    let response = block_on(async {
-        let mut client = Client::connect(args.brokers.config_with_headers().await?).await?;
-        let response = client.fetch(&request).await?;
-        client.quit().await?;
-        Ok(response)
-    })?;
+    let mut client = Client::connect(args.brokers.config_with_headers().await?).await?;
+    let response = client.fetch(&request).await?;
+    client.quit().await?;
     let mut output = Output::new(&args.output);
     for message in &response.messages {
         output.message(message)?;
     }
     if output.format() == Format::Table {
         let next: Vec<_> = response.next.iter().map(|(p, next)| format!("{p}:{next}")).collect();
-        anstream::eprintln!(
-            "{} records; next offsets: {}",
-            response.messages.len(),
-            next.join(", ")
-        );
+        let records = response.messages.len();
+        anstream::eprintln!("{records} records; next offsets: {}", next.join(", "));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -6,9 +6,8 @@
 //! host or consumer sends records again.
 
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 
-use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::consumer_status::fetch_consumers;
 use aklight_cli_support::output::printable;
 use aklight_client::{Client, ClientError};
@@ -20,7 +19,6 @@ use anyhow::bail;
 use clap::Args;
 use serde_json::json;
 
-/// The arguments of `aklight forget`.
 #[derive(Debug, Args)]
 pub struct ForgetArgs {
     /// The name of the host's producer, or of the consumer
@@ -31,39 +29,36 @@ pub struct ForgetArgs {
 
 /// Marks the host with the given name as forgotten. If there is no such host, marks the consumer
 /// with that name instead.
-pub fn run(args: &ForgetArgs) -> anyhow::Result<ExitCode> {
+pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
     let name = &args.name;
-    let kind = block_on(async {
-        let mut client = args.brokers.connect().await?;
-        let topics = client.topics(&Pattern::new("metrics/docker/#")?).await?;
-        let hosts: BTreeSet<_> =
-            topics.iter().filter_map(|topic| host_of(topic.topic.as_str())).collect();
-        let consumers = fetch_consumers(&mut client).await?;
-        let kind = if hosts.contains(name.as_str()) {
-            forget_host(&mut client, name).await?;
-            "host"
-        } else if let Some(consumer) = consumers.iter().find(|it| it.id == *name) {
-            if consumer.is_active {
-                bail!("the consumer '{name}' is running: stop it first");
-            }
-            delete_offsets(&mut client, name).await?;
-            forget_consumer(&mut client, name).await?;
-            "consumer"
-        } else if delete_offsets(&mut client, name).await? {
-            "consumer"
-        } else {
-            let list_names = |names: Vec<&str>| printable(names.join(", ").as_bytes());
-            bail!(
-                "there is no host or consumer '{name}'; known hosts: {}; consumers: {}",
-                list_names(hosts.into_iter().collect()),
-                list_names(consumers.iter().map(|it| it.id.as_str()).collect())
-            );
-        };
-        client.quit().await?;
-        Ok(kind)
-    })?;
+    let mut client = args.brokers.connect().await?;
+    let topics = client.topics(&Pattern::new("metrics/docker/#")?).await?;
+    let hosts: BTreeSet<_> =
+        topics.iter().filter_map(|topic| host_of(topic.topic.as_str())).collect();
+    let consumers = fetch_consumers(&mut client).await?;
+    let kind = if hosts.contains(name.as_str()) {
+        forget_host(&mut client, name).await?;
+        "host"
+    } else if let Some(consumer) = consumers.iter().find(|it| it.id == *name) {
+        if consumer.is_active {
+            bail!("the consumer '{name}' is running: stop it first");
+        }
+        delete_offsets(&mut client, name).await?;
+        forget_consumer(&mut client, name).await?;
+        "consumer"
+    } else if delete_offsets(&mut client, name).await? {
+        "consumer"
+    } else {
+        let list_names = |names: Vec<&str>| printable(names.join(", ").as_bytes());
+        bail!(
+            "there is no host or consumer '{name}'; known hosts: {}; consumers: {}",
+            list_names(hosts.into_iter().collect()),
+            list_names(consumers.iter().map(|it| it.id.as_str()).collect())
+        );
+    };
+    client.quit().await?;
     anstream::println!("The {kind} {name} is forgotten. It is shown again when it is back.");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> {

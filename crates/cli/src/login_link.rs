@@ -9,7 +9,7 @@ use std::time::Duration;
 use aklight_auth::ROOT;
 use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login::is_login_error;
-use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_cli_support::output::{OutputArgs, printable};
 use aklight_client::Method;
 use aklight_common::clock::{Clock as _, SystemClock};
 use anyhow::Context;
@@ -18,7 +18,6 @@ use serde_json::{Value, json};
 
 use crate::accounts;
 
-/// States how long a link is valid.
 pub const VALIDITY_NOTE: &str = "The link works once, within an hour.";
 
 /// How long `--wait` waits, in milliseconds. A broker with a large log needs minutes to start.
@@ -34,7 +33,6 @@ Examples:
   aklight users login-link --cluster-secret-file cluster.secret --public-url https://mon.example.com
   docker-compose exec broker1 aklight users login-link";
 
-/// The arguments of `aklight users login-link`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct LoginLinkArgs {
@@ -68,15 +66,9 @@ fn url(text: &str) -> Result<String, &'static str> {
     url.ok_or("write http:// or https:// and a host, as in http://192.168.1.10:7070")
 }
 
-/// Prints a link.
 pub async fn print(args: &LoginLinkArgs) -> anyhow::Result<()> {
     let link = link(args).await?;
-    let mut output = Output::new(&args.output);
-    match output.format() {
-        Format::Json => output.line(&format!("{:#}", json!({ "link": link })))?,
-        Format::Table => output.line(&link)?,
-    }
-    Ok(())
+    args.output.print(&json!({ "link": link }), &link)
 }
 
 async fn link(args: &LoginLinkArgs) -> anyhow::Result<String> {

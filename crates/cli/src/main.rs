@@ -35,8 +35,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use aklight_app::logging::LogArgs;
-use aklight_app::settings;
-use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, EXIT_USAGE};
+use aklight_app::settings::{self, EXIT_FAILED, EXIT_SUCCESS, EXIT_USAGE};
 use aklight_broker::BrokerArgs;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::login;
@@ -212,45 +211,46 @@ fn main() -> ExitCode {
 fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let full_command = || settings::with_config_flag(Cli::command());
     match command {
-        Command::Serve(args) => up::serve::run(&args, log),
-        Command::Up(args) => up::run(&args, log),
-        Command::Broker(args) => aklight_broker::run(*args),
-        Command::Producer(args) => aklight_producer::run(*args),
-        Command::Consumer(args) => aklight_consumer::run(*args),
-        Command::Work(args) => work::run(&args),
-        Command::Stress(args) => aklight_stress::run(args),
-        Command::Top(args) => top::run(&args),
-        Command::Tail(args) => tail::run(&args),
-        Command::Produce(args) => produce::run(&args),
-        Command::Fetch(args) => fetch::run(&args),
-        Command::Queue(args) => queue::run(&args),
-        Command::Sql(args) => job::sql::run(&args),
-        Command::Job(args) => job::run(&args),
-        Command::Topics(args) => topics::run(&args),
-        Command::Cluster(args) => cluster::run(&args),
-        Command::LoginLink(args) => block_on(login_link::print(&args)).map(|()| ExitCode::SUCCESS),
-        Command::Users(args) => accounts::users::run(&args),
-        Command::Keys(args) => accounts::keys::run(&args),
-        Command::Secret(args) => secret::run(&args),
-        Command::Fault(args) => fault::run(&args),
-        Command::Verify(args) => verify::run(&args),
-        Command::Backup(args) => backup::backup(&args),
-        Command::Restore(args) => backup::restore(&args),
-        Command::Doctor(args) => doctor::run(&args),
-        Command::Debug(args) => debug::run(&args),
-        Command::CheckRules(args) => rules::check(&args),
-        Command::Rules(args) => rules::run(&args),
-        Command::Alerts(args) => alerts::run(&args),
-        Command::Forget(args) => forget::run(&args),
-        Command::Completions(args) => generate::completions(&args, full_command()),
-        Command::Man(args) => generate::man(&args, full_command()),
+        Command::Serve(args) => return up::serve::run(&args, log),
+        Command::Up(args) => return up::run(&args, log),
+        Command::Broker(args) => return aklight_broker::run(*args),
+        Command::Producer(args) => return aklight_producer::run(*args),
+        Command::Consumer(args) => return aklight_consumer::run(*args),
+        Command::Work(args) => return work::run(&args),
+        Command::Stress(args) => return aklight_stress::run(args),
+        Command::Top(args) => return top::run(&args),
+        Command::Tail(args) => return tail::run(&args),
+        Command::Sql(args) => return job::sql::run(&args),
+        Command::Job(args) => return job::run(&args),
+        Command::Fault(args) => return fault::run(&args),
+        Command::Verify(args) => return verify::run(&args),
+        Command::Backup(args) => return backup::backup(&args),
+        Command::Restore(args) => return backup::restore(&args),
+        Command::Doctor(args) => return doctor::run(&args),
+        Command::Debug(args) => return debug::run(&args),
+        Command::CheckRules(args) => return aklight_consumer::check_rules(&args.file),
+        Command::Rules(args) => return rules::run(&args),
+        Command::Alerts(args) => return alerts::run(&args),
+        Command::Produce(args) => block_on(produce::run(&args))?,
+        Command::Fetch(args) => fetch::run(&args)?,
+        Command::Queue(args) => block_on(queue::run(&args))?,
+        Command::Topics(args) => block_on(topics::run(&args))?,
+        Command::Cluster(args) => block_on(cluster::run(&args))?,
+        Command::LoginLink(args) => block_on(login_link::print(&args))?,
+        Command::Users(args) => block_on(accounts::users::run(&args))?,
+        Command::Keys(args) => block_on(accounts::keys::run(&args))?,
+        Command::Secret(args) => secret::run(&args)?,
+        Command::Forget(args) => block_on(forget::run(&args))?,
+        Command::Completions(args) => generate::completions(&args, full_command())?,
+        Command::Man(args) => generate::man(&args, full_command())?,
         Command::Chaos { args } => {
             let args = args.join(" ");
             anstream::eprintln!(
                 "aklight: chaos tests are now a separate program: run `aklight-chaos {args}`. Build it with \
                  `cargo build -p aklight -p aklight-chaos` in AKLight's source tree"
             );
-            Ok(ExitCode::from(EXIT_USAGE))
+            return Ok(ExitCode::from(EXIT_USAGE));
         }
     }
+    Ok(ExitCode::SUCCESS)
 }

@@ -6,10 +6,9 @@
 //! register as a producer with a name, and keep its records until they are acknowledged.
 
 use std::io::{BufRead, Read};
-use std::process::ExitCode;
 use std::thread;
 
-use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_client::Client;
 use aklight_common::Topic;
@@ -26,7 +25,6 @@ use tokio::sync::mpsc;
 /// read.
 pub const BATCH_LINES_MAX: usize = 500;
 
-/// The arguments of `aklight produce`.
 #[derive(Debug, Args)]
 #[command(override_usage = "aklight produce [OPTIONS] <TOPIC> [[KEY] VALUE]")]
 pub struct ProduceArgs {
@@ -85,32 +83,28 @@ pub fn header(text: &str) -> Result<(String, String), String> {
 }
 
 /// Appends the records and prints their positions.
-pub fn run(args: &ProduceArgs) -> anyhow::Result<ExitCode> {
+pub async fn run(args: &ProduceArgs) -> anyhow::Result<()> {
     let (key, value) = args.record()?;
-    block_on(async {
-        let mut client = args.brokers.connect().await?;
-        let mut sender =
-            BatchSender { args, key, output: Output::new(&args.output), sent: 0, refused: 0 };
-        match value {
-            "-" => {
-                let mut lines = stdin_lines()?;
-                let mut batch = Vec::new();
-                while lines.recv_many(&mut batch, BATCH_LINES_MAX).await > 0 {
-                    let batch: Vec<Vec<u8>> = batch.drain(..).collect::<Result<_, _>>()?;
-                    sender.send(&mut client, &batch).await?;
-                }
+    let mut client = args.brokers.connect().await?;
+    let mut sender =
+        BatchSender { args, key, output: Output::new(&args.output), sent: 0, refused: 0 };
+    match value {
+        "-" => {
+            let mut lines = stdin_lines()?;
+            let mut batch = Vec::new();
+            while lines.recv_many(&mut batch, BATCH_LINES_MAX).await > 0 {
+                let batch: Vec<Vec<u8>> = batch.drain(..).collect::<Result<_, _>>()?;
+                sender.send(&mut client, &batch).await?;
             }
-            value => sender.send(&mut client, &[value.as_bytes().to_vec()]).await?,
         }
-        client.quit().await?;
-        if sender.sent == 0 {
-            anstream::eprintln!("Standard input was empty, so no record was stored.");
-        }
-        if sender.refused > 0 {
-            bail!("{} of {} records were refused", sender.refused, sender.sent);
-        }
-        Ok(ExitCode::SUCCESS)
-    })
+        value => sender.send(&mut client, &[value.as_bytes().to_vec()]).await?,
+    }
+    client.quit().await?;
+    if sender.sent == 0 {
+        anstream::eprintln!("Standard input was empty, so no record was stored.");
+    }
+    ensure!(sender.refused == 0, "{} of {} records were refused", sender.refused, sender.sent);
+    Ok(())
 }
 
 struct BatchSender<'a> {
@@ -166,16 +160,9 @@ pub fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> 
     let (sender, lines) = mpsc::channel(BATCH_LINES_MAX);
     thread::Builder::new().name("stdin".to_owned()).spawn(move || {
         let mut input = std::io::stdin().lock();
-        let mut number = 0;
-        loop {
-            number += 1;
-            let line = match read_line(&mut input, number) {
-                Ok(None) => return,
-                Ok(Some(line)) => Ok(line),
-                Err(error) => Err(error),
-            };
-            let last = line.is_err();
-            if sender.blocking_send(line).is_err() || last {
+        for line in (1..).map_while(|number| read_line(&mut input, number).transpose()) {
+            let is_last = line.is_err();
+            if sender.blocking_send(line).is_err() || is_last {
                 return;
             }
         }
@@ -210,8 +197,7 @@ fn read_line(input: &mut impl BufRead, number: u64) -> anyhow::Result<Option<Vec
 mod tests {
     use super::*;
 
-    fn lines(input: &[u8]) -> Vec<Vec<u8>> {
-        let mut input = input;
+    fn lines(mut input: &[u8]) -> Vec<Vec<u8>> {
         std::iter::from_fn(|| read_line(&mut input, 1).expect("reads")).collect()
     }
 

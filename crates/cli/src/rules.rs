@@ -6,8 +6,7 @@ use std::process::ExitCode;
 
 use aklight_app::format::format_time;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::merge_reader;
-use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
+use aklight_cli_support::merge_reader::{self, MergeReader, StartPosition};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_common::Pattern;
 use aklight_consumer::backtest::{Backtest, BacktestAlert};
@@ -15,7 +14,6 @@ use aklight_consumer::notify::message::line;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-/// The arguments of `aklight rules`.
 #[derive(Debug, Args)]
 pub struct RulesArgs {
     #[command(subcommand)]
@@ -29,19 +27,17 @@ enum RulesCommand {
     /// Check a file of rules
     Check(CheckRulesArgs),
     /// Show when the rules of a file would have fired on stored records; no notifications are sent
-    Test(TestArgs),
+    Test(BacktestArgs),
 }
 
-/// The arguments of `aklight rules check`.
 #[derive(Debug, Args)]
 pub struct CheckRulesArgs {
     /// The file of rules
-    file: PathBuf,
+    pub file: PathBuf,
 }
 
-/// The arguments of `aklight rules test`.
 #[derive(Debug, Args)]
-pub struct TestArgs {
+pub struct BacktestArgs {
     /// The file of rules
     file: PathBuf,
     /// Where to begin: an offset (in each partition), a time (2026-11-26T02:00, 22:00), or how
@@ -57,25 +53,19 @@ pub struct TestArgs {
     output: OutputArgs,
 }
 
-/// Runs the subcommand.
 pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
         RulesCommand::Defaults => {
             anstream::print!("{}", aklight_consumer::rules::DEFAULTS);
             Ok(ExitCode::SUCCESS)
         }
-        RulesCommand::Check(args) => check(args),
+        RulesCommand::Check(args) => aklight_consumer::check_rules(&args.file),
         RulesCommand::Test(args) => test(args),
     }
 }
 
-/// Checks a file of rules and reports every error.
-pub fn check(args: &CheckRulesArgs) -> anyhow::Result<ExitCode> {
-    aklight_consumer::check_rules(&args.file)
-}
-
-fn test(args: &TestArgs) -> anyhow::Result<ExitCode> {
-    let rules = aklight_consumer::load::load_rules(&args.file)?;
+fn test(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
+    let rules = aklight_consumer::load_rules(&args.file)?;
     let docker = Pattern::new("+/docker/#")?;
     let is_default_scope =
         rules.list.iter().all(|it| docker.covers(&it.pattern) || it.has_built_in_pattern());
@@ -109,11 +99,11 @@ fn test(args: &TestArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn print(output: &mut Output, event: &BacktestAlert) -> anyhow::Result<()> {
-    let BacktestAlert { alert, is_sent: loud } = event;
+    let BacktestAlert { alert, is_sent } = event;
     let at = format_time(alert.at_ms);
     match output.format() {
         Format::Table => {
-            let quiet = if *loud { "" } else { " (nobody is notified)" };
+            let quiet = if *is_sent { "" } else { " (nobody is notified)" };
             let line = printable(line(alert).as_bytes());
             output.line(&format!("{at}  {line}{quiet}"))?;
         }
@@ -122,7 +112,7 @@ fn print(output: &mut Output, event: &BacktestAlert) -> anyhow::Result<()> {
             let json = json!({
                 "ts": alert.at_ms, "state": alert.state(), "rule": alert.rule,
                 "topic": alert.topic, "severity": alert.severity, "value": alert.value,
-                "limit": alert.limit, "loud": loud, "text": text,
+                "limit": alert.limit, "loud": is_sent, "text": text,
             });
             output.line(&json.to_string())?;
         }

@@ -11,7 +11,6 @@
 //! a step that is repeated or left out cannot remove the secret in use.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use aklight_auth::{ROOT, Secrets};
 use aklight_cli_support::login::find_secrets;
@@ -19,7 +18,7 @@ use aklight_cli_support::output::{Format, Output, OutputArgs};
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 
-use crate::client_keys::{self, ClientKeys};
+use crate::client_keys::{self, ClientKeyDir};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,7 +30,6 @@ Examples:
 const COPY_INSTRUCTIONS: &str =
     "Copy the file to every other broker. Brokers read it within two seconds, without a restart.";
 
-/// The arguments of `aklight secret`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct SecretArgs {
@@ -47,15 +45,15 @@ enum SecretCommand {
         file: PathBuf,
     },
     /// Print the certificates by which clients recognize the brokers, for --ca; they are not secret
-    Ca(FileArgs),
+    Ca(SecretFileArgs),
     /// Print the key root, which may do everything
-    RootKey(FileArgs),
+    RootKey(SecretFileArgs),
     /// Replace the secret, step 1 of 3: add a new secret, which brokers accept but do not use yet
-    Add(FileArgs),
+    Add(SecretFileArgs),
     /// Replace the secret, step 2 of 3: use the new secret; the old one is still accepted
-    Use(IdArgs),
+    Use(SecretIdArgs),
     /// Replace the secret, step 3 of 3: remove the old secret
-    Remove(IdArgs),
+    Remove(SecretIdArgs),
     /// Create the secret if it is missing, and write the keys producer and consumer and the certificates for clients
     ///
     /// The files are DIR/producer/producer.key, DIR/consumer/consumer.key, and a ca.pem next to each. Run the command
@@ -72,23 +70,22 @@ enum SecretCommand {
 }
 
 #[derive(Debug, Args)]
-struct FileArgs {
+struct SecretFileArgs {
     /// The file of the secret [default: that of a broker on this host]
     #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
     cluster_secret_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
-struct IdArgs {
+struct SecretIdArgs {
     /// The id of the secret, as the step before has printed it
     #[arg(allow_hyphen_values = true)]
     id: String,
     #[command(flatten)]
-    file: FileArgs,
+    file: SecretFileArgs,
 }
 
-/// Runs the subcommand.
-pub fn run(args: &SecretArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
     let output = match &args.command {
         SecretCommand::New { file } => new(file)?,
         SecretCommand::Ca(file) => file.read()?.1.ca_certificates_pem(),
@@ -98,16 +95,15 @@ pub fn run(args: &SecretArgs) -> anyhow::Result<ExitCode> {
         SecretCommand::Remove(args) => remove(args)?,
         SecretCommand::ClientKeys { dir, cluster_secret_file } => {
             let secrets = Secrets::read_or_create(cluster_secret_file)?;
-            let mut lines = ClientKeys(dir.clone()).write(&secrets, &[])?;
+            let mut lines = ClientKeyDir(dir.clone()).write(&secrets, &[])?;
             lines.push(format!("The keys of the clients are in {}.", dir.display()));
             lines.join("\n")
         }
     };
-    Output::new(&OutputArgs { output: Format::Table }).line(output.trim_end())?;
-    Ok(ExitCode::SUCCESS)
+    Ok(Output::new(&OutputArgs { output: Format::Table }).line(output.trim_end())?)
 }
 
-impl FileArgs {
+impl SecretFileArgs {
     fn read(&self) -> anyhow::Result<(PathBuf, Secrets)> {
         if let Some(file) = &self.cluster_secret_file {
             let missing =
@@ -180,7 +176,7 @@ fn new(file: &Path) -> anyhow::Result<String> {
     ))
 }
 
-fn add(args: &FileArgs) -> anyhow::Result<String> {
+fn add(args: &SecretFileArgs) -> anyhow::Result<String> {
     let (file, secrets) = args.read()?;
     let mut all = lines(&secrets);
     if let [used, other] = &all[..] {
@@ -205,7 +201,7 @@ fn add(args: &FileArgs) -> anyhow::Result<String> {
     ))
 }
 
-fn activate(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
+fn activate(SecretIdArgs { id, file: args }: &SecretIdArgs) -> anyhow::Result<String> {
     let (file, secrets) = args.read()?;
     let mut all = lines(&secrets);
     ensure!(
@@ -226,7 +222,7 @@ fn activate(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
     ))
 }
 
-fn remove(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
+fn remove(SecretIdArgs { id, file: args }: &SecretIdArgs) -> anyhow::Result<String> {
     let (file, secrets) = args.read()?;
     let all = lines(&secrets);
     ensure!(

@@ -19,13 +19,12 @@ use aklight_common::{Offset, PartitionId, Pattern};
 use anyhow::bail;
 use clap::Args;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// How often to check whether standard output still has a reader. Without this check, a closed pipe
 /// would be noticed only when the next record arrives and the write fails.
 const READER_CHECK: Duration = Duration::from_millis(500);
 
-/// The arguments of `aklight tail`.
 #[derive(Debug, Args)]
 pub struct TailArgs {
     /// Which topics: + stands for one level, # for all below
@@ -57,8 +56,8 @@ pub fn run(args: &TailArgs) -> anyhow::Result<ExitCode> {
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
             result = watch(args) => result,
-            () = received(&mut interrupt) => Ok(EXIT_INTERRUPTED),
-            () = received(&mut terminate) => Ok(EXIT_SUCCESS),
+            Some(()) = interrupt.recv() => Ok(EXIT_INTERRUPTED),
+            Some(()) = terminate.recv() => Ok(EXIT_SUCCESS),
             () = reader_gone() => Ok(EXIT_SUCCESS),
         }
     })?;
@@ -120,12 +119,6 @@ async fn positions(live: &mut Consumer) -> anyhow::Result<Vec<(PartitionId, Offs
         }
     }
     bail!("the subscription ended before it began")
-}
-
-async fn received(signal: &mut Signal) {
-    if signal.recv().await.is_none() {
-        std::future::pending::<()>().await;
-    }
 }
 
 /// Returns when standard output has no reader any more.

@@ -1,14 +1,11 @@
 //! `aklight topics`: which topics there are, and how many records each has.
 
-use std::process::ExitCode;
-
-use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::output::{Output, OutputArgs, printable};
 use aklight_common::Pattern;
 use clap::Args;
 use serde_json::json;
 
-/// The arguments of `aklight topics`.
 #[derive(Debug, Args)]
 pub struct TopicsArgs {
     /// Which topics: + stands for one level, # for all below
@@ -20,20 +17,15 @@ pub struct TopicsArgs {
     output: OutputArgs,
 }
 
-/// Lists topics.
-pub fn run(args: &TopicsArgs) -> anyhow::Result<ExitCode> {
-    let topics = block_on(async {
-        let mut client = args.brokers.connect().await?;
-        let topics = client.topics(&args.pattern).await?;
-        client.quit().await?;
-        Ok(topics)
-    })?;
+pub async fn run(args: &TopicsArgs) -> anyhow::Result<()> {
+    let mut client = args.brokers.connect().await?;
+    let topics = client.topics(&args.pattern).await?;
+    client.quit().await?;
     let rows: Vec<_> = topics
         .iter()
         .map(|t| vec![printable(t.topic.as_str().as_bytes()), t.records.to_string()])
         .collect();
     let json: Vec<_> =
         topics.iter().map(|t| json!({ "topic": t.topic.as_str(), "records": t.records })).collect();
-    Output::new(&args.output).table(&["TOPIC", "RECORDS"], &rows, &json.into())?;
-    Ok(ExitCode::SUCCESS)
+    Ok(Output::new(&args.output).table(&["TOPIC", "RECORDS"], &rows, &json.into())?)
 }

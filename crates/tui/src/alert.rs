@@ -4,7 +4,7 @@ use aklight_app::format::compact::in_unit;
 use aklight_consumer::notify::subject::subject;
 use serde_json::json;
 
-use super::record::{Payload, unescape};
+use super::record::{JsonPayload, unescape};
 
 /// How long the `m` key mutes an alert.
 const MUTE_MS: u64 = 3_600_000;
@@ -12,14 +12,12 @@ const MUTE_MS: u64 = 3_600_000;
 /// How long a resolved alert stays in the list.
 const RECENT_MS: u64 = 86_400_000;
 
-/// An alert.
 #[derive(Debug, Clone)]
 pub struct Alert {
     /// When the alert entered its current state.
     pub ts_ms: u64,
     /// `pending`, `firing` or `ok`.
     pub state: String,
-    /// The name of the rule that raised the alert.
     pub rule: String,
     /// The topic of the sample that the rule checked.
     pub topic: String,
@@ -38,8 +36,7 @@ pub struct Alert {
 }
 
 impl Alert {
-    /// Reads an alert from its record.
-    pub fn from_record(record_topic: &str, payload: &Payload) -> Self {
+    pub fn from_record(record_topic: &str, payload: &JsonPayload) -> Self {
         let topic = match payload.text("topic") {
             explicit if explicit.is_empty() => {
                 // The record's topic is `alerts/{rule}/{topic}`.
@@ -70,12 +67,10 @@ impl Alert {
         }
     }
 
-    /// Whether the alert is firing.
     pub fn is_firing(&self) -> bool {
         self.state == "firing"
     }
 
-    /// Whether the alert is resolved.
     pub fn is_resolved(&self) -> bool {
         !matches!(self.state.as_str(), "firing" | "pending")
     }
@@ -121,11 +116,9 @@ impl Alert {
 /// An action that a user takes on an alert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlertAction {
-    /// Acknowledge the alert.
     Acknowledge,
     /// Send no notifications of the alert for an hour.
     Mute,
-    /// Send notifications of the alert again.
     Unmute,
     /// Add an alert rule for a metric.
     AddRule,

@@ -11,14 +11,12 @@ use ratatui::widgets::TableState;
 
 use super::alert::{Alert, AlertAction};
 use super::detail::ContainerDetail;
-use super::jobs::JobsSnapshot;
 use super::metrics::{MetricsEffect, MetricsPage};
-use super::model::{Model, RecordSource};
-use super::pages::{PAGES, Page, move_index, steps};
-use super::queues::QueuesSnapshot;
+use super::model::{MonitoredState, RecordSource};
 use super::record::{ContainerKey, ROLLUP};
-use super::requests::{BrokerRequest, BrokerResponse, ClusterSnapshot};
-use super::rows::{ContainerRow, Filter, Sort, SortColumn, rows};
+use super::requests::{BrokerRequest, BrokerResponse};
+use super::rows::{ContainerRow, RowFilter, SortColumn, SortOrder, rows};
+use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// How long a status message is shown.
 const STATUS_MESSAGE_MS: u64 = 6_000;
@@ -33,10 +31,35 @@ const CLOCK_SYNC_MS: u64 = 10_000;
 /// The maximum length of a filter in characters, which is also the maximum length of a pattern.
 const FILTER_CHARS_MAX: usize = 255;
 
+/// The number of lines by which Page Up and Page Down move, which is about one screen.
+const PAGE_LINES: isize = 15;
+
+/// A page of the screen.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Page {
+    #[default]
+    Containers,
+    Alerts,
+    Cluster,
+    Queues,
+    Jobs,
+    Metrics,
+}
+
+/// The pages with their names, in the order in which the screen numbers them from 1.
+pub const PAGES: [(Page, &str); 6] = [
+    (Page::Containers, "Containers"),
+    (Page::Alerts, "Alerts"),
+    (Page::Cluster, "Cluster"),
+    (Page::Queues, "Queues"),
+    (Page::Jobs, "Jobs"),
+    (Page::Metrics, "Metrics"),
+];
+
 /// The state of the connection to a broker.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ConnectionState {
-    /// The connection is being opened.
+    #[default]
     Connecting,
     /// The connection is open. Holds the address of the broker.
     Connected(String),
@@ -46,47 +69,39 @@ pub enum ConnectionState {
 
 /// Something that the caller of [`App::press`] has to do.
 #[derive(Debug)]
-pub enum Effect {
+pub enum KeyEffect {
     /// End the program with this exit code.
     Exit(u8),
     /// Restore the terminal, and stop until the shell continues the process.
     Suspend,
-    /// Send a request to a broker.
     Request(BrokerRequest),
 }
 
 /// A temporary message in the bottom line.
 #[derive(Debug, Clone)]
 pub struct StatusMessage {
-    /// The text.
     pub text: String,
-    /// Whether the message reports a problem.
     pub is_error: bool,
     until_ms: u64,
 }
 
 /// The whole state of the screen.
+#[derive(Default)]
 pub struct App {
-    /// The monitored hosts, containers and alerts.
-    pub model: Model,
-    /// The state of the connection to a broker.
+    pub model: MonitoredState,
     pub connection: ConnectionState,
     /// Whether the stored records have been read from the broker. While this is false, the container list may be empty
     /// even though containers exist.
     pub loaded: bool,
-    /// The current page.
     pub page: Page,
     /// Whether the help is shown over the page.
     pub help: bool,
-    /// The order of the list.
-    pub sort: Sort,
-    /// The filter of the list.
-    pub filter: Filter,
+    pub sort: SortOrder,
+    pub filter: RowFilter,
     /// Whether the user is typing the filter.
     pub typing: bool,
     /// The container whose details are shown.
     pub detail: Option<ContainerDetail>,
-    /// The container that is selected.
     pub selected: Option<ContainerKey>,
     /// The topic of the alert that is selected.
     pub selected_alert: Option<String>,
@@ -100,7 +115,6 @@ pub struct App {
     pub jobs: Option<Result<JobsSnapshot, String>>,
     /// The state of the page of application and custom metrics.
     pub metrics: MetricsPage,
-    /// The message that is shown to the user.
     pub status_message: Option<StatusMessage>,
     /// The user's name, which is stored with each action on an alert.
     pub user: String,
@@ -117,32 +131,9 @@ pub struct App {
 
 impl App {
     /// Creates the state before any record has been read.
-    pub fn new(filter: Filter, user: String, now_ms: u64) -> Self {
-        Self {
-            model: Model::default(),
-            connection: ConnectionState::Connecting,
-            loaded: false,
-            page: Page::Containers,
-            help: false,
-            sort: Sort { column: SortColumn::Cpu, reversed: false },
-            filter,
-            typing: false,
-            detail: None,
-            selected: None,
-            selected_alert: None,
-            scroll: TableState::new(),
-            cluster: None,
-            queues: None,
-            jobs: None,
-            metrics: MetricsPage::default(),
-            status_message: None,
-            user,
-            now_ms,
-            clock_offset_ms: 0,
-            time_requested_ms: now_ms,
-            page_requested_ms: 0,
-            pending_request: Some(BrokerRequest::LatestRecords),
-        }
+    pub fn new(filter: RowFilter, user: String, now_ms: u64) -> Self {
+        let pending_request = Some(BrokerRequest::LatestRecords);
+        Self { filter, user, now_ms, time_requested_ms: now_ms, pending_request, ..Self::default() }
     }
 
     /// Returns the containers in the order in which the screen lists them.
@@ -188,7 +179,9 @@ impl App {
                 return first.then_some(BrokerRequest::RecentCpu);
             }
             BrokerResponse::ContainerHistory(key, stored, rollups) => {
-                self.apply_stored(&stored);
+                for message in &stored {
+                    self.apply(message, RecordSource::Stored);
+                }
                 if let Some(detail) = self.detail.as_mut().filter(|detail| detail.key == key) {
                     detail.loaded = true;
                     rollups.iter().for_each(|message| detail.apply_rollup(message));
@@ -278,19 +271,18 @@ impl App {
             Some(StatusMessage { text, is_error, until_ms: self.now_ms + STATUS_MESSAGE_MS });
     }
 
-    /// Handles a key.
-    pub fn press(&mut self, key: KeyEvent) -> Option<Effect> {
+    pub fn press(&mut self, key: KeyEvent) -> Option<KeyEffect> {
         let control = key.modifiers.contains(KeyModifiers::CONTROL);
         match key.code {
-            KeyCode::Char('c') if control => return Some(Effect::Exit(EXIT_INTERRUPTED)),
-            KeyCode::Char('z') if control => return Some(Effect::Suspend),
+            KeyCode::Char('c') if control => return Some(KeyEffect::Exit(EXIT_INTERRUPTED)),
+            KeyCode::Char('z') if control => return Some(KeyEffect::Suspend),
             KeyCode::Char(_) if control => return None,
             code if self.metrics.typing.is_some() => return self.press_on_metrics(code),
             _ if self.typing => {
                 self.type_filter(key.code);
                 return None;
             }
-            KeyCode::Char('q') => return Some(Effect::Exit(EXIT_SUCCESS)),
+            KeyCode::Char('q') => return Some(KeyEffect::Exit(EXIT_SUCCESS)),
             // Any other key only closes the help.
             _ if self.help => {
                 self.help = false;
@@ -307,7 +299,7 @@ impl App {
         None
     }
 
-    fn press_on_page(&mut self, code: KeyCode) -> Option<Effect> {
+    fn press_on_page(&mut self, code: KeyCode) -> Option<KeyEffect> {
         if let Some(steps) = steps(code) {
             self.move_selection(steps);
             return None;
@@ -335,23 +327,20 @@ impl App {
         None
     }
 
-    fn press_on_metrics(&mut self, code: KeyCode) -> Option<Effect> {
+    fn press_on_metrics(&mut self, code: KeyCode) -> Option<KeyEffect> {
         match self.metrics.press(code)? {
-            MetricsEffect::Load => return self.page_request().map(Effect::Request),
+            MetricsEffect::Load => return self.page_request().map(KeyEffect::Request),
             MetricsEffect::ShowError(reason) => self.show_message(reason.to_owned(), true),
             MetricsEffect::AddRule(label, mut record) => {
                 (record["ts"], record["by"]) = (self.now_ms.into(), self.user.as_str().into());
-                return Some(Effect::Request(BrokerRequest::AlertAction(
-                    AlertAction::AddRule,
-                    label,
-                    record.to_string(),
-                )));
+                let (action, record) = (AlertAction::AddRule, record.to_string());
+                return Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record)));
             }
         }
         None
     }
 
-    fn press_on_list(&mut self, code: KeyCode) -> Option<Effect> {
+    fn press_on_list(&mut self, code: KeyCode) -> Option<KeyEffect> {
         match code {
             KeyCode::Char('/') => self.typing = true,
             KeyCode::Char('s') => self.sort = self.sort.step(false),
@@ -361,12 +350,12 @@ impl App {
             KeyCode::Char('c') => self.sort = self.sort.by_column(SortColumn::Cpu),
             KeyCode::Char('m') => self.sort = self.sort.by_column(SortColumn::Memory),
             KeyCode::Char('u') => self.sort = self.sort.by_column(SortColumn::Uptime),
-            KeyCode::Esc => self.filter = Filter::default(),
+            KeyCode::Esc => self.filter = RowFilter::default(),
             KeyCode::Enter | KeyCode::Right => {
                 let key = self.selected_row()?;
                 self.selected = Some(key.clone());
                 self.detail = Some(ContainerDetail::new(key.clone()));
-                return Some(Effect::Request(BrokerRequest::ContainerHistory(key)));
+                return Some(KeyEffect::Request(BrokerRequest::ContainerHistory(key)));
             }
             _ => {}
         }
@@ -387,22 +376,22 @@ impl App {
             KeyCode::Char(c) if text.chars().count() < FILTER_CHARS_MAX => text.push(c),
             _ => {}
         }
-        self.filter = Filter::new(&text);
+        self.filter = RowFilter::new(&text);
     }
 
-    fn cycle_page(&mut self, by: usize) -> Option<Effect> {
+    fn cycle_page(&mut self, by: usize) -> Option<KeyEffect> {
         let at = PAGES.iter().position(|(page, _)| *page == self.page).unwrap_or(0);
         self.switch_page(PAGES[(at + by) % PAGES.len()].0)
     }
 
-    fn switch_page(&mut self, page: Page) -> Option<Effect> {
+    fn switch_page(&mut self, page: Page) -> Option<KeyEffect> {
         if self.page == page {
             self.detail = None;
         }
         self.page = page;
         self.scroll = TableState::new();
         self.page_requested_ms = self.now_ms;
-        self.page_request().map(Effect::Request)
+        self.page_request().map(KeyEffect::Request)
     }
 
     /// Returns the request that is repeated while the current page is shown.
@@ -424,14 +413,13 @@ impl App {
         selected.or(rows.first()).map(|row| row.key.clone())
     }
 
-    /// Moves the selection up or down.
     fn move_selection(&mut self, steps: isize) {
         match (self.page, &mut self.detail) {
             (Page::Containers, Some(detail)) => {
                 let container = self.model.containers.get(&detail.key);
                 let events = container.map_or(&[][..], |container| &container.events);
                 let selected = detail.selected_event(events);
-                detail.select_event(move_index(Some(selected), events.len(), steps));
+                detail.event = move_index(Some(selected), events.len(), steps);
             }
             (Page::Containers, None) => {
                 let rows = self.rows();
@@ -457,7 +445,7 @@ impl App {
         }
     }
 
-    fn act_on_alert(&mut self, action: AlertAction) -> Option<Effect> {
+    fn act_on_alert(&mut self, action: AlertAction) -> Option<KeyEffect> {
         let alerts = self.alerts();
         let selected = self.selected_alert.as_ref();
         let found = alerts.iter().find(|(topic, _)| Some(*topic) == selected).or(alerts.first());
@@ -466,19 +454,9 @@ impl App {
             return None;
         };
         let label = format!("{} of {}", alert.rule, alert.subject_label());
-        let request = BrokerRequest::AlertAction(
-            action,
-            label,
-            action.to_record(alert, &self.user, self.now_ms),
-        );
+        let record = action.to_record(alert, &self.user, self.now_ms);
         self.selected_alert = Some((*topic).clone());
-        Some(Effect::Request(request))
-    }
-
-    fn apply_stored(&mut self, messages: &[Message]) {
-        for message in messages {
-            self.apply(message, RecordSource::Stored);
-        }
+        Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record)))
     }
 
     fn apply(&mut self, message: &Message, source: RecordSource) -> bool {
@@ -490,4 +468,24 @@ impl App {
         }
         self.model.apply(message, source, self.now_ms)
     }
+}
+
+/// Returns by how many lines a key moves the selection.
+fn steps(code: KeyCode) -> Option<isize> {
+    match code {
+        KeyCode::Down | KeyCode::Char('j') => Some(1),
+        KeyCode::Up | KeyCode::Char('k') => Some(-1),
+        KeyCode::PageDown => Some(PAGE_LINES),
+        KeyCode::PageUp => Some(-PAGE_LINES),
+        KeyCode::Home | KeyCode::Char('g') => Some(isize::MIN),
+        KeyCode::End | KeyCode::Char('G') => Some(isize::MAX),
+        _ => None,
+    }
+}
+
+/// Returns the position that is `steps` away from `at`, but not outside the list. If `at` is `None`, the steps are
+/// counted from the first position.
+fn move_index(at: Option<usize>, count: usize, steps: isize) -> Option<usize> {
+    let last = count.checked_sub(1)?;
+    Some(at.unwrap_or(0).saturating_add_signed(steps).min(last))
 }

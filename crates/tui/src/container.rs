@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use aklight_common::metrics::{Metric, MetricDescriptor};
 
-use super::record::{Payload, unescape};
+use super::record::{JsonPayload, unescape};
 use super::series::Series;
 
 /// The maximum number of events that are kept for each container.
@@ -55,7 +55,6 @@ impl<T> LatestValue<T> {
         }
     }
 
-    /// Returns the value, or `None` if none has been set.
     pub fn get(&self) -> Option<&T> {
         self.value.as_ref()
     }
@@ -63,16 +62,15 @@ impl<T> LatestValue<T> {
 
 /// The CPU use at one time.
 #[derive(Debug, Clone, Copy)]
-pub struct Cpu {
+pub struct CpuSample {
     /// The CPU use, in percent of one CPU.
     pub percent: f64,
-    /// The number of available CPUs.
     pub cpus: f64,
     /// The limit of the CPU use, as a number of CPUs; 0 means that there is no limit.
     pub limit_cpus: f64,
 }
 
-impl Cpu {
+impl CpuSample {
     /// Returns the CPU use as a fraction of the CPU limit, or of all CPUs if there is no limit. The result can exceed
     /// 1.
     pub fn utilization(&self) -> f64 {
@@ -87,10 +85,9 @@ impl Cpu {
 
 /// The memory use at one time.
 #[derive(Debug, Clone, Copy)]
-pub struct Memory {
+pub struct MemorySample {
     /// Percent of the limit, or of the host's memory if there is no limit.
     pub percent: f64,
-    /// The bytes in use.
     pub bytes: f64,
     /// The limit, or the host's memory if there is no limit.
     pub limit_bytes: f64,
@@ -106,7 +103,6 @@ pub struct Throughput {
 }
 
 impl Throughput {
-    /// Returns the sum of both directions.
     pub fn total(&self) -> f64 {
         self.inbound + self.outbound
     }
@@ -114,7 +110,7 @@ impl Throughput {
 
 /// The measurements that hosts and containers have in common.
 #[derive(Debug, Clone, Default)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// When the newest sample arrived.
     pub seen_ms: u64,
     /// The name of the most frequently sampled metric. The field `interval_ms` holds that metric's sampling interval.
@@ -122,13 +118,9 @@ pub struct Usage {
     /// The time of the newest sample of the most frequently sampled metric.
     reference_ts: u64,
     interval_ms: u64,
-    /// The current CPU use.
-    pub cpu: LatestValue<Cpu>,
-    /// The current memory use.
-    pub memory: LatestValue<Memory>,
-    /// The current network traffic.
+    pub cpu: LatestValue<CpuSample>,
+    pub memory: LatestValue<MemorySample>,
     pub network: LatestValue<Throughput>,
-    /// The current disk traffic.
     pub disk: LatestValue<Throughput>,
     /// The CPU use of the last minutes, in percent of one CPU.
     pub cpu_series: Series,
@@ -140,21 +132,21 @@ pub struct Usage {
     pub disk_series: (Series, Series),
 }
 
-impl Usage {
-    /// Adds a sample. Returns false if `Usage` has no field for the metric.
-    fn apply(&mut self, metric: &str, payload: &Payload) -> bool {
+impl ResourceUsage {
+    /// Adds a sample. Returns false if `ResourceUsage` has no field for the metric.
+    fn apply(&mut self, metric: &str, payload: &JsonPayload) -> bool {
         let ts = payload.ts();
         match metric {
             "cpu" => {
                 let percent = payload.amount("value");
                 let (cpus, limit_cpus) = (payload.amount("cpus"), payload.amount("limit_cpus"));
-                self.cpu.set(ts, Cpu { percent, cpus, limit_cpus });
+                self.cpu.set(ts, CpuSample { percent, cpus, limit_cpus });
                 self.cpu_series.insert(ts, percent);
             }
             "memory" => {
                 let percent = payload.amount("value");
                 let (bytes, limit_bytes) = (payload.amount("bytes"), payload.amount("limit_bytes"));
-                self.memory.set(ts, Memory { percent, bytes, limit_bytes });
+                self.memory.set(ts, MemorySample { percent, bytes, limit_bytes });
                 self.memory_series.insert(ts, percent);
             }
             "network" => {
@@ -187,7 +179,7 @@ impl Usage {
     }
 
     /// Records that a sample arrived at `seen_ms`.
-    fn record_arrival(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
+    fn record_arrival(&mut self, metric: &str, payload: &JsonPayload, seen_ms: u64) {
         self.seen_ms = self.seen_ms.max(seen_ms);
         let interval_ms = match payload.count("interval_ms") {
             0 => INTERVAL_MS_DEFAULT,
@@ -198,11 +190,9 @@ impl Usage {
         let ts = payload.ts();
         let is_old =
             ts.saturating_add(interval_ms.saturating_mul(INTERVALS_MISSED)) < self.reference_ts;
-        let is_slower = interval_ms >= self.interval_ms
-            && ts
-                <= self
-                    .reference_ts
-                    .saturating_add(self.interval_ms.saturating_mul(INTERVALS_MISSED));
+        let reference_expiry =
+            self.reference_ts.saturating_add(self.interval_ms.saturating_mul(INTERVALS_MISSED));
+        let is_slower = interval_ms >= self.interval_ms && ts <= reference_expiry;
         if self.reference_metric == metric || !(is_old || is_slower) {
             metric.clone_into(&mut self.reference_metric);
             (self.reference_ts, self.interval_ms) = (ts, interval_ms);
@@ -210,7 +200,7 @@ impl Usage {
     }
 }
 
-fn throughput(payload: &Payload, inbound: &str, outbound: &str) -> Throughput {
+fn throughput(payload: &JsonPayload, inbound: &str, outbound: &str) -> Throughput {
     Throughput { inbound: payload.amount(inbound), outbound: payload.amount(outbound) }
 }
 
@@ -222,18 +212,17 @@ const DISK_EXPIRY_MS: u64 = 120_000;
 
 /// A host on which a producer runs.
 #[derive(Debug, Clone, Default)]
-pub struct Host {
-    /// The resources that the host uses.
-    pub usage: Usage,
+pub struct MonitoredHost {
+    pub usage: ResourceUsage,
     /// Maps the mount point of each file system to the time of its last measurement and its used percentage.
     disks: BTreeMap<String, (u64, f64)>,
     /// The resources that the producer itself uses: percent of one CPU, and bytes of memory.
     pub agent_usage: LatestValue<(f64, f64)>,
 }
 
-impl Host {
+impl MonitoredHost {
     /// Adds a sample that arrived at `seen_ms`.
-    pub fn apply(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
+    pub fn apply(&mut self, metric: &str, payload: &JsonPayload, seen_ms: u64) {
         self.usage.record_arrival(metric, payload, seen_ms);
         if metric == "cost" {
             self.agent_usage.set(payload.ts(), (payload.amount("value"), payload.amount("bytes")));
@@ -266,13 +255,11 @@ impl Host {
 /// The state of a container, as the container engine reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ContainerState {
-    /// Whether the container runs.
     pub running: bool,
     /// The container engine's name for the state, such as `exited`.
     pub name: String,
     /// The result of the health check.
     pub health: String,
-    /// The exit code.
     pub exit_code: i64,
     /// Whether the kernel killed the container because of its memory use.
     pub oom_killed: bool,
@@ -281,7 +268,7 @@ pub struct ContainerState {
 }
 
 impl ContainerState {
-    fn from_payload(payload: &Payload) -> Self {
+    fn from_payload(payload: &JsonPayload) -> Self {
         Self {
             running: payload.flag("value"),
             name: payload.text("state"),
@@ -293,12 +280,10 @@ impl ContainerState {
     }
 }
 
-/// The description of a container.
 #[derive(Debug, Clone, Default)]
 pub struct ContainerInfo {
     /// The container's short ID, which has twelve hexadecimal digits.
     pub id: String,
-    /// The image from which the container was created.
     pub image: String,
     /// When the container was started, in Unix milliseconds.
     pub started_ms: u64,
@@ -306,7 +291,6 @@ pub struct ContainerInfo {
     pub limit_cpus: f64,
     /// The memory limit; 0 means none.
     pub limit_bytes: f64,
-    /// The container's previous name.
     pub previous_name: String,
     /// The network that the container shares, if it has none of its own: `host`, `container:web`.
     pub network: String,
@@ -317,7 +301,7 @@ pub struct ContainerInfo {
 }
 
 impl ContainerInfo {
-    fn from_payload(payload: &Payload) -> Self {
+    fn from_payload(payload: &JsonPayload) -> Self {
         Self {
             id: payload.text("id"),
             image: payload.text("image"),
@@ -332,16 +316,13 @@ impl ContainerInfo {
     }
 }
 
-/// An event of a container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerEvent {
-    /// When the event happened.
     pub ts_ms: u64,
     /// The kind of event: `die`, `oom`, `start` and so on.
     pub kind: String,
     /// The details as text: exit code, health, restarts.
     pub details: String,
-    /// Whether the event is a problem.
     pub is_problem: bool,
     /// The CPU use in the minute before the event, in percent of one CPU. Empty if the event's record has no such
     /// values.
@@ -351,7 +332,7 @@ pub struct ContainerEvent {
 }
 
 impl ContainerEvent {
-    fn from_payload(payload: &Payload) -> Self {
+    fn from_payload(payload: &JsonPayload) -> Self {
         let kind = payload.text("event");
         let oom_killed = payload.flag("oom_killed");
         let mut details = Vec::new();
@@ -378,17 +359,14 @@ impl ContainerEvent {
     }
 }
 
-/// A container.
 #[derive(Debug, Clone, Default)]
 pub struct Container {
-    /// The resources that the container uses.
-    pub usage: Usage,
+    pub usage: ResourceUsage,
     /// The newest value and the limit of each metric that is not stored in another field of this struct. A limit of 0
     /// means none.
     numbers: BTreeMap<Metric, LatestValue<(f64, f64)>>,
     /// How many times the container engine restarted the container.
     pub restarts: LatestValue<u64>,
-    /// The state that the container engine reports.
     pub state: LatestValue<ContainerState>,
     /// The description of the container; `None` once it is removed.
     pub info: LatestValue<Option<ContainerInfo>>,
@@ -398,7 +376,7 @@ pub struct Container {
 
 impl Container {
     /// Adds a sample that arrived at `seen_ms`.
-    pub fn apply(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
+    pub fn apply(&mut self, metric: &str, payload: &JsonPayload, seen_ms: u64) {
         let ts = payload.ts();
         self.usage.record_arrival(metric, payload, seen_ms);
         match metric {
@@ -431,13 +409,12 @@ impl Container {
     }
 
     /// Sets the description of the container, or records that it was removed.
-    pub fn apply_info(&mut self, payload: &Payload) {
+    pub fn apply_info(&mut self, payload: &JsonPayload) {
         self.info
             .set(payload.ts(), payload.flag("value").then(|| ContainerInfo::from_payload(payload)));
     }
 
-    /// Adds an event.
-    pub fn apply_event(&mut self, payload: &Payload) {
+    pub fn apply_event(&mut self, payload: &JsonPayload) {
         let event = ContainerEvent::from_payload(payload);
         let index = self.events.partition_point(|existing| existing.ts_ms <= event.ts_ms);
         if index > 0 && self.events[index - 1] == event {
@@ -449,7 +426,6 @@ impl Container {
         }
     }
 
-    /// Whether the container was removed.
     pub fn is_removed(&self) -> bool {
         matches!(self.info.get(), Some(None))
     }
@@ -461,7 +437,6 @@ impl Container {
         !self.is_removed() && self.usage.seen_ms > 0 && stale_ms < HIDE_AFTER_MS
     }
 
-    /// Returns the description of the container, if it is known.
     pub fn info(&self) -> Option<&ContainerInfo> {
         self.info.get()?.as_ref()
     }
@@ -471,7 +446,6 @@ impl Container {
         self.state.get().is_none_or(|state| state.running)
     }
 
-    /// Returns how long the container has been running.
     pub fn uptime_ms(&self, now_ms: u64) -> Option<u64> {
         let started = self.info()?.started_ms;
         (self.is_running() && started > 0).then(|| now_ms.saturating_sub(started))

@@ -8,19 +8,18 @@ use aklight_client::Message;
 use ratatui::crossterm::event::KeyCode;
 
 use super::container::ContainerEvent;
-use super::record::{ContainerKey, Payload, ROLLUP, TopicSubject};
+use super::record::{ContainerKey, JsonPayload, ROLLUP, TopicSubject};
 use super::series::{ROLLUPS_MAX, Series};
 
 /// The time span of the charts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum TimeRange {
     /// Five minutes, drawn from individual samples.
+    #[default]
     Minutes5,
     /// One hour. The charts show one-minute averages.
     Hour,
-    /// Six hours.
     Hours6,
-    /// A day.
     Day,
 }
 
@@ -29,7 +28,6 @@ pub const TIME_RANGES: [TimeRange; 4] =
     [TimeRange::Minutes5, TimeRange::Hour, TimeRange::Hours6, TimeRange::Day];
 
 impl TimeRange {
-    /// Returns the length of the span.
     pub fn ms(self) -> u64 {
         match self {
             Self::Minutes5 => 300_000,
@@ -53,19 +51,20 @@ impl TimeRange {
 /// The mean values of one metric for each minute.
 #[derive(Debug)]
 pub struct RollupSeries {
-    /// The mean value of each minute.
     pub series: Series,
     newest_ms: u64,
     newest_count: f64,
     newest_mean: f64,
 }
 
-impl RollupSeries {
-    fn new() -> Self {
+impl Default for RollupSeries {
+    fn default() -> Self {
         let series = Series::with_limit(ROLLUPS_MAX);
         Self { series, newest_ms: 0, newest_count: 0.0, newest_mean: 0.0 }
     }
+}
 
+impl RollupSeries {
     /// Adds the mean of a minute. If the producer was restarted within the minute, there are two records for that
     /// minute. Their means are then combined, weighted by the number of samples.
     fn add(&mut self, ts_ms: u64, mean: f64, count: f64) {
@@ -81,7 +80,7 @@ impl RollupSeries {
 }
 
 /// The mean values per minute of a metric with two directions, such as received and sent bytes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RxTxSeries {
     /// Received or read bytes per second.
     pub inbound: RollupSeries,
@@ -92,15 +91,7 @@ pub struct RxTxSeries {
 }
 
 impl RxTxSeries {
-    fn new() -> Self {
-        Self {
-            inbound: RollupSeries::new(),
-            outbound: RollupSeries::new(),
-            combined: RollupSeries::new(),
-        }
-    }
-
-    fn add(&mut self, payload: &Payload, inbound: &str, outbound: &str) {
+    fn add(&mut self, payload: &JsonPayload, inbound: &str, outbound: &str) {
         let (ts, count) = (payload.ts(), payload.amount("count"));
         if payload.number(inbound).is_some() {
             self.inbound.add(ts, payload.amount(inbound), count);
@@ -112,14 +103,12 @@ impl RxTxSeries {
 }
 
 /// The container whose details are shown.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ContainerDetail {
-    /// The producer and the name of the container.
     pub key: ContainerKey,
-    /// The time span of the charts.
     pub span: TimeRange,
     /// The position of the selected event, counted from the newest; `None` until the user selects one.
-    event: Option<usize>,
+    pub event: Option<usize>,
     /// Whether the container's past records have been fetched from the broker.
     pub loaded: bool,
     /// The CPU use, in percent of one CPU.
@@ -135,16 +124,7 @@ pub struct ContainerDetail {
 impl ContainerDetail {
     /// Creates the detail view of the container `key`. It holds no records yet.
     pub fn new(key: ContainerKey) -> Self {
-        Self {
-            key,
-            span: TimeRange::Minutes5,
-            event: None,
-            loaded: false,
-            cpu: RollupSeries::new(),
-            memory: RollupSeries::new(),
-            network: RxTxSeries::new(),
-            disk: RxTxSeries::new(),
-        }
+        Self { key, ..Self::default() }
     }
 
     /// Adds the means of one minute (a rollup), if they belong to this container.
@@ -153,7 +133,7 @@ impl ContainerDetail {
         let Some(TopicSubject::Container { key, metric }) = TopicSubject::from_topic(topic) else {
             return;
         };
-        let Some(payload) = Payload::from_message(message).filter(|_| key == self.key) else {
+        let Some(payload) = JsonPayload::from_message(message).filter(|_| key == self.key) else {
             return;
         };
         let minutes = match metric {
@@ -173,11 +153,6 @@ impl ContainerDetail {
             || events.iter().rev().position(|event| !event.last_cpu.is_empty());
         let selected_index = self.event.or_else(latest_with_samples).unwrap_or(0);
         selected_index.min(events.len().saturating_sub(1))
-    }
-
-    /// Selects the container event with the index `at`, or none.
-    pub fn select_event(&mut self, at: Option<usize>) {
-        self.event = at;
     }
 
     /// Handles the keys that change the time span of the charts. Other keys are ignored.
@@ -200,7 +175,7 @@ mod tests {
 
     #[test]
     fn two_rollups_of_a_minute_are_weighted_by_sample_count() {
-        let mut minutes = RollupSeries::new();
+        let mut minutes = RollupSeries::default();
         minutes.add(60_000, 10.0, 30.0);
         minutes.add(120_000, 10.0, 45.0);
         minutes.add(120_000, 50.0, 15.0);

@@ -18,9 +18,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::app::{App, Effect};
+use super::app::{App, KeyEffect};
 use super::draw::{Theme, draw};
-use super::requests::{BrokerRequest, BrokerResponse, Requester};
+use super::requests::{BrokerRequest, BrokerResponse, RequestSender};
 use super::screen::{Screen, SuspendSignal};
 
 /// The topics whose new records `aklight top` receives.
@@ -53,7 +53,7 @@ const KEYS_MAX: usize = 64;
 pub async fn run(
     mut app: App,
     theme: Theme,
-    requester: Requester,
+    requester: RequestSender,
     refresh_interval: Duration,
 ) -> anyhow::Result<u8> {
     let clock = SystemClock::new();
@@ -107,9 +107,9 @@ pub async fn run(
                     _ => None,
                 };
                 match effect {
-                    Some(Effect::Exit(code)) => return Ok(code),
-                    Some(Effect::Suspend) => screen.suspend(&suspend_signal)?,
-                    Some(Effect::Request(request)) => requests.submit(request, &mut app),
+                    Some(KeyEffect::Exit(code)) => return Ok(code),
+                    Some(KeyEffect::Suspend) => screen.suspend(&suspend_signal)?,
+                    Some(KeyEffect::Request(request)) => requests.submit(request, &mut app),
                     None => {}
                 }
                 frames.schedule(FRAME_MS);
@@ -162,17 +162,15 @@ impl FrameScheduler {
 
 /// The requests in flight.
 struct PendingRequests {
-    requester: Requester,
+    requester: RequestSender,
     in_flight: JoinSet<BrokerResponse>,
 }
 
 impl PendingRequests {
     fn submit(&mut self, request: BrokerRequest, app: &mut App) {
         if self.in_flight.len() >= REQUESTS_MAX {
-            return app.show_message(
-                "the broker has not responded yet: try again shortly".to_owned(),
-                true,
-            );
+            let text = "the broker has not responded yet: try again shortly";
+            return app.show_message(text.to_owned(), true);
         }
         let now_ms = app.time_for(&request);
         self.in_flight.spawn(self.requester.clone().send(request, now_ms));

@@ -6,8 +6,8 @@
 //! keys, signals, time ────────┘
 //! ```
 //!
-//! These modules do no I/O: `record` (parses topics and payloads), `series`, `container`, `alert`, `queues`, `jobs` and
-//! `model` (the monitored state), `rows` (which containers are listed, and in which order), `pages`, `metrics`,
+//! These modules do no I/O: `record` (parses topics and payloads), `series`, `container`, `alert`, `snapshots` and
+//! `model` (the monitored state), `rows` (which containers are listed, and in which order), `metrics`,
 //! `detail` and `app` (the selection, and what keys do), `draw` (at most ten frames a second). These modules do I/O:
 //! `requests`, `screen` (the terminal) and `event_loop`.
 //!
@@ -22,17 +22,15 @@ mod container;
 mod detail;
 mod draw;
 mod event_loop;
-mod jobs;
 mod metrics;
 mod model;
 mod once;
-mod pages;
-mod queues;
 mod record;
 mod requests;
 mod rows;
 mod screen;
 mod series;
+mod snapshots;
 
 #[cfg(test)]
 mod tests;
@@ -51,8 +49,8 @@ use app::App;
 use clap::Args;
 use draw::Theme;
 use nix::unistd::{Uid, User, gethostname};
-use requests::Requester;
-use rows::Filter;
+use requests::RequestSender;
+use rows::RowFilter;
 
 /// The shortest and the longest update interval that the user can choose.
 const INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
@@ -63,7 +61,7 @@ pub struct TopArgs {
     /// Begin with this filter: a part of a name, or a pattern with + and #
     #[arg(long = "match", value_name = "PATTERN", default_value = "", hide_default_value = true,
           value_parser = parse_filter)]
-    filter: Filter,
+    filter: RowFilter,
     /// How often to update the screen, as in 500ms or 2s
     #[arg(long, default_value = "500ms", value_name = "DURATION", value_parser = parse_interval)]
     interval: Duration,
@@ -83,8 +81,8 @@ impl TopArgs {
     }
 }
 
-fn parse_filter(text: &str) -> Result<Filter, String> {
-    let filter = Filter::new(text);
+fn parse_filter(text: &str) -> Result<RowFilter, String> {
+    let filter = RowFilter::new(text);
     match filter.error() {
         Some(error) => Err(error.to_owned()),
         None => Ok(filter),
@@ -121,7 +119,7 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         let mut client = Client::connect(config.clone()).await?;
         sync_clock(&mut client, &mut app).await;
         client.quit().await?;
-        let requester = Requester { config, http: args.http.clone() };
+        let requester = RequestSender { config, http: args.http.clone() };
         event_loop::run(app, Theme::new(!no_color()), requester, args.interval).await
     })?;
     Ok(ExitCode::from(end))
@@ -139,7 +137,7 @@ fn current_user() -> String {
 
 /// Sets the app's clock to the broker's time. If the broker's version is too old to report the time, the app keeps
 /// using this host's clock.
-pub async fn sync_clock(client: &mut Client, app: &mut App) {
+async fn sync_clock(client: &mut Client, app: &mut App) {
     if let Ok(now_ms) = client.time_ms().await {
         app.sync_clock(now_ms);
     }

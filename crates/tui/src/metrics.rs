@@ -21,7 +21,6 @@ const INPUT_BYTES_MAX: usize = 200;
 /// bytes.
 const RULE_BYTES_MAX: usize = 48;
 
-/// The state of the page.
 #[derive(Debug, Default)]
 pub struct MetricsPage {
     /// The current search and selection.
@@ -80,7 +79,6 @@ pub enum MetricsEffect {
     Load,
     /// Add an alert rule. Holds a description of the rule for the user, and the record to store in the broker.
     AddRule(String, Value),
-    /// Show an error to the user.
     ShowError(&'static str),
 }
 
@@ -121,12 +119,9 @@ impl MetricList {
                 serde_json::from_value(payload.clone()).unwrap_or_default();
             let labels: Vec<_> =
                 labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            let name = if metric.is_empty() { topic.strip_prefix("metrics/")? } else { &metric };
             Some(MetricRow {
-                name: if metric.is_empty() {
-                    topic.strip_prefix("metrics/")?.to_owned()
-                } else {
-                    metric
-                },
+                name: name.to_owned(),
                 topic: topic.to_owned(),
                 labels: labels.join(" "),
                 value: payload["value"].as_f64().or(payload.as_f64()),
@@ -148,14 +143,12 @@ impl MetricList {
         self.chart = Some((topic, values));
     }
 
-    /// Returns the index of the selected row.
     pub fn selected_index(&self, query: &MetricsQuery) -> usize {
         self.rows.iter().position(|row| Some(&row.topic) == query.selected.as_ref()).unwrap_or(0)
     }
 }
 
 impl MetricsPage {
-    /// Moves the selection up or down.
     pub fn move_selection(&mut self, steps: isize) {
         if let Some(Ok(listing)) = &self.listing {
             let index = listing.selected_index(&self.query).saturating_add_signed(steps);
@@ -164,7 +157,6 @@ impl MetricsPage {
         }
     }
 
-    /// Handles a key.
     pub fn press(&mut self, code: KeyCode) -> Option<MetricsEffect> {
         let text = match (&mut self.typing, code) {
             (None, KeyCode::Char('/')) => return self.begin(InputMode::Search),

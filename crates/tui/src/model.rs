@@ -17,8 +17,8 @@ use aklight_client::Message;
 use aklight_consumer::rules::container::host_of;
 
 use super::alert::Alert;
-use super::container::{Container, Host};
-use super::record::{ContainerKey, Payload, TopicSubject};
+use super::container::{Container, MonitoredHost};
+use super::record::{ContainerKey, JsonPayload, TopicSubject};
 
 /// The limit on the number of hosts, which bounds the model's memory. When the model holds twice this number, it drops
 /// hosts until this number remains.
@@ -48,10 +48,9 @@ pub enum RecordSource {
 
 /// The state of everything that is monitored.
 #[derive(Debug, Default)]
-pub struct Model {
+pub struct MonitoredState {
     /// The hosts, by the names of their producers.
-    pub hosts: BTreeMap<String, Host>,
-    /// The containers, by their producer and name.
+    pub hosts: BTreeMap<String, MonitoredHost>,
     pub containers: BTreeMap<ContainerKey, Container>,
     /// Alerts, by their topics.
     pub alerts: BTreeMap<String, Alert>,
@@ -66,7 +65,7 @@ pub struct Model {
     forgotten: BTreeSet<String>,
 }
 
-impl Model {
+impl MonitoredState {
     /// Adds `messages`, which holds the newest stored record of each topic. Records of removed containers are skipped.
     ///
     /// Samples are added before the descriptions of containers, because containers without samples are the first to be
@@ -81,7 +80,7 @@ impl Model {
         let mut removed = BTreeMap::new();
         for message in messages {
             if let (Some((key, true)), Some(info)) =
-                (of_container(message), Payload::from_message(message))
+                (of_container(message), JsonPayload::from_message(message))
                 && !info.flag("value")
             {
                 removed.insert(key, info.ts());
@@ -92,7 +91,7 @@ impl Model {
             .filter(|message| {
                 let removed_ms =
                     of_container(message).and_then(|(key, _)| removed.get(&key).copied());
-                let ts_ms = Payload::from_message(message).map_or(0, |payload| payload.ts());
+                let ts_ms = JsonPayload::from_message(message).map_or(0, |payload| payload.ts());
                 removed_ms.is_none_or(|removed_ms| ts_ms > removed_ms)
             })
             .partition(|message| matches!(of_container(message), Some((_, true))));
@@ -113,7 +112,7 @@ impl Model {
             return true;
         }
         let Some(subject) = TopicSubject::from_topic(message.topic.as_str()) else { return false };
-        let Some(mut payload) = Payload::from_message(message) else { return false };
+        let Some(mut payload) = JsonPayload::from_message(message) else { return false };
         if let Some(producer) = subject.producer() {
             let is_sample =
                 matches!(subject, TopicSubject::Host { .. } | TopicSubject::Container { .. });
@@ -203,9 +202,9 @@ impl Model {
         firing
     }
 
-    fn host(&mut self, producer: &str) -> &mut Host {
+    fn host(&mut self, producer: &str) -> &mut MonitoredHost {
         if !self.hosts.contains_key(producer) {
-            let rank = |host: &Host| (true, true, host.usage.seen_ms);
+            let rank = |host: &MonitoredHost| (true, true, host.usage.seen_ms);
             self.omitted += evict(&mut self.hosts, HOSTS_MAX, rank);
         }
         self.hosts.entry(producer.to_owned()).or_default()
@@ -221,7 +220,7 @@ impl Model {
         self.containers.entry(key).or_default()
     }
 
-    fn apply_alert(&mut self, topic: &str, payload: &Payload) {
+    fn apply_alert(&mut self, topic: &str, payload: &JsonPayload) {
         let alert = Alert::from_record(topic, payload);
         if self.alerts.get(topic).is_some_and(|existing| existing.ts_ms > alert.ts_ms) {
             return;

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::app::App;
 use super::container::Throughput;
 use super::requests::{BrokerResponse, latest_records};
-use super::rows::{ContainerRow, Sort, SortColumn};
+use super::rows::{ContainerRow, SortColumn, SortOrder};
 use super::sync_clock;
 
 /// How long to listen for live samples. This is enough for one sample, because producers measure every
@@ -61,7 +61,7 @@ pub async fn print(
         // `listen` never ends by itself, so the timeout always ends it.
         let _ = timeout(LISTEN, listen).await;
     }
-    app.sort = Sort { column: SortColumn::Name, reversed: false };
+    app.sort = SortOrder { column: SortColumn::Name, reversed: false };
     let rows = app.rows();
     let clock = |row: &ContainerRow<'_>| app.model.clock_behind_ms(&row.key.producer);
     let mut output = Output::new(output);

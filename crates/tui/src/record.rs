@@ -12,7 +12,7 @@ use serde_json::Value;
 pub const ROLLUP: &str = "rollup/1m/";
 
 /// Identifies a container by the producer that measures it and by its name. Both are spelled as in topic names.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContainerKey {
     /// The name of the producer. It identifies the container's host.
     pub producer: String,
@@ -89,12 +89,12 @@ impl<'a> TopicSubject<'a> {
 
 /// A record's payload, and when it was measured.
 #[derive(Debug)]
-pub struct Payload {
+pub struct JsonPayload {
     fields: Value,
     ts_ms: u64,
 }
 
-impl Payload {
+impl JsonPayload {
     /// Reads a payload. Returns `None` if it is not a JSON object with a time.
     pub fn from_message(message: &Message) -> Option<Self> {
         let fields: Value = serde_json::from_slice(&message.payload).ok()?;

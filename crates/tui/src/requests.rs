@@ -14,10 +14,9 @@ use aklight_protocol::jobs::{SERVER, STATUS};
 use aklight_protocol::worker::{REPORT_TTL_MS, REPORTS_PATTERN};
 
 use super::alert::AlertAction;
-use super::jobs::JobsSnapshot;
 use super::metrics::{MetricList, MetricsQuery};
-use super::queues::QueuesSnapshot;
-use super::record::{ContainerKey, Payload, ROLLUP, TopicSubject};
+use super::record::{ContainerKey, JsonPayload, ROLLUP, TopicSubject};
+use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// The maximum number of records that are fetched from a partition for one pattern. If there are more, the newest ones
 /// are not fetched, and a chart has a gap before the live records.
@@ -42,13 +41,10 @@ pub enum BrokerRequest {
     ContainerHistory(ContainerKey),
     /// The brokers of the cluster, and the leader of each partition.
     Cluster,
-    /// The queues and their workers.
     Queues,
-    /// The jobs and their server.
     Jobs,
     /// The list of application and custom metrics, and the chart of the selected metric.
     Metrics(MetricsQuery),
-    /// The broker's time.
     Time,
     /// Stores a user's action on an alert. The fields are the action, a text that names the alert or rule for the user,
     /// and the record to store.
@@ -62,11 +58,8 @@ pub enum BrokerResponse {
     Stored(Vec<Message>),
     /// A container, its samples and events, and its one-minute averages (rollups).
     ContainerHistory(ContainerKey, Vec<Message>, Vec<Message>),
-    /// The state of the cluster.
     Cluster(Box<ClusterSnapshot>),
-    /// The queues and their workers.
     Queues(QueuesSnapshot),
-    /// The jobs and their server.
     Jobs(JobsSnapshot),
     /// The search text, and the application and custom metrics that match it.
     Metrics(String, MetricList),
@@ -78,29 +71,16 @@ pub enum BrokerResponse {
     Failed(BrokerRequest, String),
 }
 
-/// Two descriptions of the cluster: the one that clients get (`info`), and the brokers' internal state (`view`).
-#[derive(Debug, Default)]
-pub struct ClusterSnapshot {
-    /// The information that every broker gives over the line protocol.
-    pub info: ClusterInfo,
-    /// The state of the cluster, as one broker reports it over HTTP. `None` if no broker responded over HTTP,
-    /// or if the response was about another cluster.
-    pub view: Option<ClusterView>,
-    /// When the information was requested, in Unix milliseconds.
-    pub at_ms: u64,
-}
-
 /// Sends requests to the brokers, over the line protocol or HTTP.
 #[derive(Debug, Clone)]
-pub struct Requester {
+pub struct RequestSender {
     /// The settings of the connections, with the addresses of the brokers.
     pub config: ClientConfig,
     /// The addresses at which the brokers serve HTTP.
     pub http: HttpArgs,
 }
 
-impl Requester {
-    /// Sends a request and returns the reply.
+impl RequestSender {
     pub async fn send(self, request: BrokerRequest, now_ms: u64) -> BrokerResponse {
         match self.try_send(&request, now_ms).await {
             Ok(response) => response,
@@ -121,9 +101,8 @@ impl Requester {
             BrokerRequest::RecentCpu => {
                 let mut found = Vec::new();
                 for pattern in ["metrics/docker/+/cpu", "metrics/docker/+/+/cpu"] {
-                    found.extend(
-                        fetch_since(&mut client, pattern, now_ms - LIST_MS.min(now_ms)).await?,
-                    );
+                    let from_ms = now_ms.saturating_sub(LIST_MS);
+                    found.extend(fetch_since(&mut client, pattern, from_ms).await?);
                 }
                 BrokerResponse::Stored(found)
             }
@@ -196,11 +175,10 @@ pub async fn latest_records(client: &mut Client) -> Result<Vec<Message>, ClientE
     }
     let forgotten = RemovedHosts::from_records(found.iter());
     found.retain(|message| {
-        let is_tombstone = matches!(
-            TopicSubject::from_topic(message.topic.as_str()),
-            Some(TopicSubject::HostInfo(_))
-        );
-        is_tombstone == forgotten.covers(message.topic.as_str())
+        let topic = message.topic.as_str();
+        let is_tombstone =
+            matches!(TopicSubject::from_topic(topic), Some(TopicSubject::HostInfo(_)));
+        is_tombstone == forgotten.covers(topic)
     });
     Ok(found)
 }
@@ -242,7 +220,7 @@ async fn fetch_since(
     let mut found = Vec::new();
     let Ok(pattern) = Pattern::new(pattern) else { return Ok(found) };
     for partition in client.cluster().await?.partitions {
-        let ts = |message: &Message| Payload::from_message(message).map(|payload| payload.ts());
+        let ts = |message: &Message| JsonPayload::from_message(message).map(|payload| payload.ts());
         let mut offset = client.offset_for_time(&pattern, &partition, from_ms, ts).await?;
         let full = found.len() + RECORDS_MAX;
         while offset < partition.end && found.len() < full {

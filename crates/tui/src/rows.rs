@@ -8,40 +8,31 @@ use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
 
 use super::container::Container;
-use super::model::Model;
+use super::model::MonitoredState;
 use super::record::ContainerKey;
 
 /// Whether a displayed status, such as a container's state, is good or bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tone {
-    /// Something is wrong.
     Bad,
-    /// Something may soon be wrong.
     Warn,
-    /// Everything is in order.
     Good,
-    /// A neutral status, which is neither good nor bad.
     Neutral,
 }
 
 /// A container in the list.
 #[derive(Debug)]
 pub struct ContainerRow<'a> {
-    /// The name of the producer and the name of the container.
     pub key: &'a ContainerKey,
-    /// The container's measurements, state and events.
     pub container: &'a Container,
-    /// The container's name.
     pub name: String,
     /// The status, in one or two words.
     pub status: String,
-    /// Whether the status is good or bad.
     pub tone: Tone,
     /// Whether no sample arrived lately.
     pub stale: bool,
     /// The number of firing alerts about the container.
     pub alerts: usize,
-    /// How long the container has been running.
     pub uptime_ms: Option<u64>,
 }
 
@@ -77,7 +68,6 @@ impl<'a> ContainerRow<'a> {
         if self.is_running() && !self.stale { "● " } else { "○ " }
     }
 
-    /// Returns the image from which the container was created.
     pub fn image(&self) -> &str {
         self.container.info().map_or("", |info| &info.image)
     }
@@ -108,13 +98,12 @@ pub fn status(container: &Container, now_ms: u64) -> (String, Tone) {
 }
 
 /// The column by which the list is sorted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SortColumn {
-    /// The container's name.
     Name,
     /// The status, the worst first.
     State,
-    /// Percent of one CPU.
+    #[default]
     Cpu,
     /// Bytes of memory.
     Memory,
@@ -124,14 +113,12 @@ pub enum SortColumn {
     Disk,
     /// Processes and threads.
     Pids,
-    /// The number of restarts.
     Restarts,
-    /// How long the container has been running.
     Uptime,
 }
 
 /// All columns, in the order in which the `s` key selects them.
-pub const COLUMNS: [SortColumn; 9] = [
+const COLUMNS: [SortColumn; 9] = [
     SortColumn::Name,
     SortColumn::State,
     SortColumn::Cpu,
@@ -144,16 +131,15 @@ pub const COLUMNS: [SortColumn; 9] = [
 ];
 
 /// The order of the list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sort {
-    /// The column to sort by.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SortOrder {
     pub column: SortColumn,
     /// Whether the column's usual order is reversed. Names are usually sorted from A to Z, and numbers from the highest
     /// to the lowest.
     pub reversed: bool,
 }
 
-impl Sort {
+impl SortOrder {
     /// Sorts by the next column, or by the previous one.
     pub fn step(self, back: bool) -> Self {
         let at = COLUMNS.iter().position(|column| *column == self.column).unwrap_or(0);
@@ -207,7 +193,7 @@ fn live(row: &ContainerRow<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
 
 /// Which containers are listed.
 #[derive(Debug, Clone, Default)]
-pub struct Filter {
+pub struct RowFilter {
     text: String,
     kind: FilterKind,
 }
@@ -222,7 +208,7 @@ enum FilterKind {
     Invalid(String),
 }
 
-impl Filter {
+impl RowFilter {
     /// Parses a filter. Text with a wildcard is a topic pattern. Other text is searched for in each container's name,
     /// image and status.
     pub fn new(text: &str) -> Self {
@@ -243,7 +229,6 @@ impl Filter {
         &self.text
     }
 
-    /// Returns the error in the filter, if there is one.
     pub fn error(&self) -> Option<&str> {
         match &self.kind {
             FilterKind::Invalid(error) => Some(error),
@@ -271,9 +256,9 @@ impl Filter {
 
 /// Returns the rows of the list, filtered and sorted.
 pub fn rows<'a>(
-    model: &'a Model,
-    filter: &Filter,
-    sort: Sort,
+    model: &'a MonitoredState,
+    filter: &RowFilter,
+    sort: SortOrder,
     now_ms: u64,
 ) -> Vec<ContainerRow<'a>> {
     let firing = model.firing();

@@ -11,13 +11,12 @@ use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use serde_json::{Value, json};
 
-use super::app::{App, Effect};
+use super::app::{App, KeyEffect};
 use super::draw::{Theme, draw};
-use super::jobs::JobsSnapshot;
 use super::metrics::MetricList;
-use super::queues::QueuesSnapshot;
-use super::requests::{BrokerRequest, BrokerResponse, ClusterSnapshot};
-use super::rows::Filter;
+use super::requests::{BrokerRequest, BrokerResponse};
+use super::rows::RowFilter;
+use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// The current time in these tests: 2026-11-26, 00:00 UTC.
 const NOW_MS: u64 = 1_795_651_200_000;
@@ -35,15 +34,19 @@ fn message(topic: &str, payload: &Value) -> Message {
 
 /// Returns a record that was measured `seconds_ago` seconds before `NOW_MS`.
 fn record(topic: &str, seconds_ago: u64, fields: &Value) -> Message {
-    let mut payload = json!({ "ts": NOW_MS - seconds_ago * 1000, "value": 1, "unit": "x" });
+    let defaults = json!({ "ts": NOW_MS - seconds_ago * 1000, "value": 1, "unit": "x" });
+    message(topic, &with_fields(defaults, fields))
+}
+
+fn with_fields(mut object: Value, fields: &Value) -> Value {
     for (name, value) in fields.as_object().expect("fields") {
-        payload[name] = value.clone();
+        object[name] = value.clone();
     }
-    message(topic, &payload)
+    object
 }
 
 fn app() -> App {
-    let mut app = App::new(Filter::default(), "ada@laptop".to_owned(), NOW_MS);
+    let mut app = App::new(RowFilter::default(), "ada@laptop".to_owned(), NOW_MS);
     app.on_event(ConsumerEvent::Connected { broker: "b1:7000".to_owned(), positions: Vec::new() });
     app
 }
@@ -101,15 +104,12 @@ fn host() -> Vec<Message> {
 }
 
 fn alert(state: &str, fields: &Value) -> Message {
-    let mut all = json!({
+    let all = json!({
         "state": state, "rule": "memory-high", "topic": "metrics/docker/web/db/memory",
         "severity": "critical", "value": 97.3, "unit": "percent", "limit": "> 90",
         "since": NOW_MS - 240_000, "consumer": "c", "text": "db on web: memory use is 97.3 %, limit > 90, for 30s",
     });
-    for (name, value) in fields.as_object().expect("fields") {
-        all[name] = value.clone();
-    }
-    record("alerts/memory-high/metrics/docker/web/db/memory", 3, &all)
+    record("alerts/memory-high/metrics/docker/web/db/memory", 3, &with_fields(all, fields))
 }
 
 /// Returns an app that shows a host with three containers.
@@ -135,7 +135,7 @@ fn consumer(state: &str, mutes: &[Value]) -> Message {
     record("consumers/c", 2, &status)
 }
 
-fn press(app: &mut App, keys: &str) -> Option<Effect> {
+fn press(app: &mut App, keys: &str) -> Option<KeyEffect> {
     let mut effect = None;
     for key in keys.chars() {
         let code = match key {
@@ -149,7 +149,7 @@ fn press(app: &mut App, keys: &str) -> Option<Effect> {
     effect
 }
 
-fn control(app: &mut App, key: char) -> Option<Effect> {
+fn control(app: &mut App, key: char) -> Option<KeyEffect> {
     app.press(KeyEvent::new(KeyCode::Char(key), KeyModifiers::CONTROL))
 }
 
@@ -170,6 +170,13 @@ fn screen(app: &mut App, columns: u16, lines: u16) -> Vec<String> {
             line.trim_end().to_owned()
         })
         .collect()
+}
+
+/// Checks that a screen of this width contains all `parts`.
+#[track_caller]
+fn assert_shows(app: &mut App, columns: u16, parts: &[&str]) {
+    let shown = screen(app, columns, 24).join("\n");
+    assert!(parts.iter().all(|part| shown.contains(part)), "{parts:?}:\n{shown}");
 }
 
 fn check(app: &mut App, expect: &str) {
@@ -234,15 +241,14 @@ fn a_host_shows_the_fullest_of_its_disks() {
     let full = json!({ "value": 99, "fs_used_percent": 99, "mount": "/data" });
     store(&mut app, vec![record("metrics/docker/web/disk/fs/%2Fdata", 1, &full)]);
     assert!(screen(&mut app, 140, 24).join("\n").contains("/data 99%"));
+    assert_shows(&mut app, 160, &["agent usage 0.4%"]);
 }
 
 #[test]
 fn a_container_is_shown_with_its_charts_and_its_last_minute() {
     let mut app = sample_app();
-    assert!(matches!(
-        press(&mut app, "n↓↓⏎"),
-        Some(Effect::Request(BrokerRequest::ContainerHistory(_)))
-    ));
+    let effect = press(&mut app, "n↓↓⏎");
+    assert!(matches!(effect, Some(KeyEffect::Request(BrokerRequest::ContainerHistory(_)))));
     let key = app.detail.as_ref().expect("open").key.clone();
     let samples = (1..=60_u64).map(|second| {
         let percent = if second > 30 { 40 } else { 10 };
@@ -271,29 +277,20 @@ fn longer_charts_come_from_rollups() {
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("-5m") && !shown.contains("60%"), "{shown}");
     press(&mut app, "t");
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("-1h") && shown.contains("60%"), "{shown}");
+    assert_shows(&mut app, 80, &["-1h", "60%"]);
 }
 
 #[test]
 fn alerts_show_acknowledgements_and_mutes() {
     let mut app = sample_app();
-    store(
-        &mut app,
-        vec![record(
-            "alerts/stopped/metrics/docker/web/batch/state",
-            600,
-            &json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it is running again" }),
-        )],
-    );
+    let resolved = json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it is running again" });
+    store(&mut app, vec![record("alerts/stopped/metrics/docker/web/batch/state", 600, &resolved)]);
     press(&mut app, "2");
     check(&mut app, include_str!("tests/alerts.txt"));
     store(&mut app, vec![alert("firing", &json!({ "acknowledged_by": "bob@laptop" }))]);
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("● acked") && shown.contains("acknowledged by bob@laptop"), "{shown}");
+    assert_shows(&mut app, 80, &["● acked", "acknowledged by bob@laptop"]);
     store(&mut app, vec![alert("firing", &json!({ "muted_until": NOW_MS + 1_800_000 }))]);
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("● muted") && shown.contains("muted for 30m"), "{shown}");
+    assert_shows(&mut app, 80, &["● muted", "muted for 30m"]);
 }
 
 #[test]
@@ -307,8 +304,7 @@ fn inactive_alerting_and_mutes_are_shown() {
     assert!(shown.contains("Alerting active: c, 3 containers on 1 host, 12 rules"), "{shown}");
     assert!(shown.contains("by ada: every rule for metrics/# (deploy)"), "{shown}");
     app.on_event(ConsumerEvent::Message(consumer("ended", &[])));
-    let shown = screen(&mut app, 140, 24).join("\n");
-    assert!(shown.contains("No consumer is running") && shown.contains("c has not run"), "{shown}");
+    assert_shows(&mut app, 140, &["No consumer is running", "c has not run"]);
     press(&mut app, "1");
     assert!(screen(&mut app, 140, 24)[0].contains("alerting is down"));
     assert!(screen(&mut app, 80, 24)[0].contains("alerting is down"));
@@ -319,26 +315,15 @@ fn inactive_alerting_and_mutes_are_shown() {
 #[test]
 fn an_alert_action_produces_a_record() {
     let mut app = sample_app();
-    let expect = [
-        (
-            "2a",
-            json!({ "ts": NOW_MS, "action": "acknowledge", "rule": "memory-high",
-                       "match": "metrics/docker/web/db/memory", "by": "ada@laptop" }),
-        ),
-        (
-            "m",
-            json!({ "ts": NOW_MS, "action": "mute", "rule": "memory-high",
-                      "match": "metrics/docker/web/db/memory", "by": "ada@laptop",
-                      "until": NOW_MS + 3_600_000 }),
-        ),
-        (
-            "u",
-            json!({ "ts": NOW_MS, "action": "unmute", "rule": "memory-high",
-                      "match": "metrics/docker/web/db/memory", "by": "ada@laptop" }),
-        ),
-    ];
-    for (keys, expect) in expect {
-        let Some(Effect::Request(BrokerRequest::AlertAction(action, about, record))) =
+    let common = json!({ "ts": NOW_MS, "rule": "memory-high", "by": "ada@laptop",
+                         "match": "metrics/docker/web/db/memory" });
+    for (keys, fields) in [
+        ("2a", json!({ "action": "acknowledge" })),
+        ("m", json!({ "action": "mute", "until": NOW_MS + 3_600_000 })),
+        ("u", json!({ "action": "unmute" })),
+    ] {
+        let expect = with_fields(common.clone(), &fields);
+        let Some(KeyEffect::Request(BrokerRequest::AlertAction(action, about, record))) =
             press(&mut app, keys)
         else {
             panic!("{keys} does nothing");
@@ -368,7 +353,7 @@ fn the_cluster_page_works_without_http() {
         BrokerResponse::Cluster(Box::new(ClusterSnapshot { info, view: None, at_ms }))
     };
     let mut app = sample_app();
-    assert!(matches!(press(&mut app, "3"), Some(Effect::Request(BrokerRequest::Cluster))));
+    assert!(matches!(press(&mut app, "3"), Some(KeyEffect::Request(BrokerRequest::Cluster))));
     app.on_response(members(1_000, NOW_MS));
     app.on_response(members(1_900, NOW_MS + 2_000));
     check(&mut app, include_str!("tests/cluster.txt"));
@@ -396,7 +381,7 @@ fn queues_are_shown_with_their_workers() {
         json!({ "topic": format!("workers/{names}"), "payload": payload })
     };
     let mut app = sample_app();
-    assert!(matches!(press(&mut app, "4"), Some(Effect::Request(BrokerRequest::Queues))));
+    assert!(matches!(press(&mut app, "4"), Some(KeyEffect::Request(BrokerRequest::Queues))));
     show_queues(&mut app, &[], &[]);
     assert!(screen(&mut app, 80, 24).join("\n").contains("aklight queue send"));
     let queues = [
@@ -419,7 +404,7 @@ fn queues_are_shown_with_their_workers() {
 fn a_metric_is_searched_and_gets_a_rule() {
     let mut app = sample_app();
     press(&mut app, "6/town q");
-    let Some(Effect::Request(BrokerRequest::Metrics(query))) = press(&mut app, "⏎") else {
+    let Some(KeyEffect::Request(BrokerRequest::Metrics(query))) = press(&mut app, "⏎") else {
         panic!("no request")
     };
     assert!(query.path().ends_with("&search=town%20q"));
@@ -428,17 +413,14 @@ fn a_metric_is_searched_and_gets_a_rule() {
                          { "topic": "metrics/series/a/b/wait_seconds/0123456789abcdef", "payload": series }]);
     let listing = MetricList::new(&json!({ "records": records, "left_out": 3 }));
     app.on_response(BrokerResponse::Metrics(query.search, listing));
-    app.on_response(BrokerResponse::Metrics(
-        "an earlier search".to_owned(),
-        MetricList::new(&json!({})),
-    ));
-    let shown = screen(&mut app, 80, 24).join("\n");
-    for part in ["Metrics 2 of 5 town q", "shop/orders    12.3k", "wait_seconds  0.0123  town=Ipoh"]
-    {
-        assert!(shown.contains(part), "{shown}");
-    }
+    let late = MetricList::new(&json!({}));
+    app.on_response(BrokerResponse::Metrics("an earlier search".to_owned(), late));
+    let parts =
+        ["Metrics 2 of 5 town q", "shop/orders    12.3k", "wait_seconds  0.0123  town=Ipoh"];
+    assert_shows(&mut app, 80, &parts);
     assert!(press(&mut app, "↓ax⏎").is_none() && app.status_message.is_some());
-    let Some(Effect::Request(BrokerRequest::AlertAction(_, _, record))) = press(&mut app, "a.5⏎")
+    let Some(KeyEffect::Request(BrokerRequest::AlertAction(_, _, record))) =
+        press(&mut app, "a.5⏎")
     else {
         panic!("no rule")
     };
@@ -465,7 +447,7 @@ fn jobs_are_shown_with_their_server_or_without_one() {
                         "workers": [worker] });
     let leases = [message("jobs/server", &lease)];
     let mut app = sample_app();
-    assert!(matches!(press(&mut app, "5"), Some(Effect::Request(BrokerRequest::Jobs))));
+    assert!(matches!(press(&mut app, "5"), Some(KeyEffect::Request(BrokerRequest::Jobs))));
     let mut shows = |jobs, texts: &[&str]| {
         app.on_response(BrokerResponse::Jobs(jobs));
         let shown = screen(&mut app, 80, 24).join(" ");
@@ -579,14 +561,12 @@ fn late_samples_do_not_resurrect_a_removed_container() {
 fn stale_containers_turn_grey_and_are_later_hidden() {
     let mut app = sample_app();
     app.tick(NOW_MS + 20_000);
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("○ stale 21s"), "{shown}");
+    assert_shows(&mut app, 80, &["○ stale 21s"]);
     let sample = json!({ "ts": NOW_MS - 7_200_000, "value": 1, "state": "running" });
     // This sample's timestamp is two hours old, because the clock of its host is behind. The app must
     // still treat the sample as current, because it arrives now.
     app.on_event(ConsumerEvent::Message(message("metrics/docker/web/db/state", &sample)));
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("● running"), "{shown}");
+    assert_shows(&mut app, 80, &["● running"]);
     app.tick(NOW_MS + 3_610_000);
     assert_eq!(names(&app), ["db"]);
 }
@@ -609,18 +589,13 @@ fn names_cannot_break_the_layout_or_inject_escapes() {
 #[test]
 fn an_empty_list_shows_how_to_get_started() {
     let mut app = app();
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("Reading stored records"), "{shown}");
-    assert!(matches!(
-        app.on_response(BrokerResponse::Stored(Vec::new())),
-        Some(BrokerRequest::RecentCpu)
-    ));
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("aklight producer") && shown.contains("aklight up"), "{shown}");
+    assert_shows(&mut app, 80, &["Reading stored records"]);
+    let next = app.on_response(BrokerResponse::Stored(Vec::new()));
+    assert!(matches!(next, Some(BrokerRequest::RecentCpu)));
+    assert_shows(&mut app, 80, &["aklight producer", "aklight up"]);
     let mut app = sample_app();
     press(&mut app, "/nobody");
-    let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("0 of 3") && shown.contains("esc shows all"), "{shown}");
+    assert_shows(&mut app, 80, &["0 of 3", "esc shows all"]);
 }
 
 #[test]
@@ -629,10 +604,8 @@ fn a_failed_request_is_retried() {
     for _ in 0..2 {
         assert!(matches!(app.tick(NOW_MS), Some(BrokerRequest::LatestRecords)));
         assert!(app.tick(NOW_MS).is_none(), "requested only once");
-        app.on_response(BrokerResponse::Failed(
-            BrokerRequest::LatestRecords,
-            "no broker responds".to_owned(),
-        ));
+        let error = "no broker responds".to_owned();
+        app.on_response(BrokerResponse::Failed(BrokerRequest::LatestRecords, error));
     }
     let shown = screen(&mut app, 80, 24);
     assert!(shown[23].contains("no broker responds"), "{shown:?}");
@@ -659,8 +632,7 @@ fn disconnects_and_reconnects_are_shown() {
 
 #[test]
 fn a_small_terminal_shows_the_minimum_size() {
-    let shown = screen(&mut sample_app(), 79, 24).join("\n");
-    assert!(shown.contains("80 columns and 24 lines") && shown.contains("79 and 24"), "{shown}");
+    assert_shows(&mut sample_app(), 79, &["80 columns and 24 lines", "79 and 24"]);
     screen(&mut sample_app(), 1, 1);
 }
 
@@ -681,10 +653,10 @@ fn ctrl_c_ends_with_130_and_q_with_0_but_not_while_one_types() {
     press(&mut app, "/");
     assert!(press(&mut app, "q").is_none());
     assert_eq!(app.filter.text(), "q");
-    assert!(matches!(control(&mut app, 'c'), Some(Effect::Exit(130))));
+    assert!(matches!(control(&mut app, 'c'), Some(KeyEffect::Exit(130))));
     press(&mut app, "⎋");
-    assert!(matches!(press(&mut app, "q"), Some(Effect::Exit(0))));
-    assert!(matches!(control(&mut app, 'z'), Some(Effect::Suspend)));
+    assert!(matches!(press(&mut app, "q"), Some(KeyEffect::Exit(0))));
+    assert!(matches!(control(&mut app, 'z'), Some(KeyEffect::Suspend)));
 }
 
 #[test]
@@ -705,8 +677,7 @@ fn the_model_size_is_bounded() {
     let model = &app.model;
     let retained = [model.containers.len(), model.alerts.len(), model.hosts.len()];
     assert!(retained[0] <= 4000 && retained[1] <= 1000 && retained[2] <= 512, "{retained:?}");
-    let shown = screen(&mut app, 120, 24).join("\n");
-    assert!(shown.contains("some are omitted"), "{shown}");
+    assert_shows(&mut app, 120, &["some are omitted"]);
 }
 
 #[test]

@@ -2,17 +2,14 @@
 //!
 //! A key's secret is not stored. It is derived from the cluster's secret, so `show` can print it at any time.
 
-use std::process::ExitCode;
-
 use aklight_auth::AccountKind::Key;
-use aklight_cli_support::connect::block_on;
 use aklight_cli_support::output::printable;
 use aklight_client::Method;
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, collection_path, list, remove, set};
+use super::{CommonArgs, NameArgs, PermissionArgs, SetArgs, collection_path, list, remove, set};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,35 +53,31 @@ struct AddArgs {
     #[command(flatten)]
     key: NameArgs,
     #[command(flatten)]
-    grants: GrantArgs,
+    grants: PermissionArgs,
 }
 
-/// Runs the subcommand.
-pub fn run(args: &KeysArgs) -> anyhow::Result<ExitCode> {
-    block_on(async {
-        match &args.command {
-            None => list(Key, &args.list).await,
-            Some(KeysCommand::List(args)) => list(Key, args).await,
-            Some(KeysCommand::Add(AddArgs { key, grants })) => {
-                let mut fields = grants.fields(Map::new());
-                fields["id"] = key.name.clone().into();
-                let http = key.common.http();
-                print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
-            }
-            Some(KeysCommand::Show(key)) => {
-                print(key, &key.common.http().get(&key.path(Key)).await?)
-            }
-            Some(KeysCommand::Set(args)) => set(Key, args).await,
-            Some(KeysCommand::Renew(key)) => {
-                print(key, &key.patch(Key, &json!({ "renew": true })).await?)
-            }
-            Some(KeysCommand::Remove(key)) => remove(Key, key).await,
+pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
+    match &args.command {
+        None => list(Key, &args.list).await,
+        Some(KeysCommand::List(args)) => list(Key, args).await,
+        Some(KeysCommand::Add(AddArgs { key, grants })) => {
+            let mut fields = grants.fields(Map::new());
+            fields["id"] = key.name.clone().into();
+            let http = key.common.http.any();
+            print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
         }
-    })?;
-    Ok(ExitCode::SUCCESS)
+        Some(KeysCommand::Show(key)) => {
+            print(key, &key.common.http.any().get(&key.path(Key)).await?)
+        }
+        Some(KeysCommand::Set(args)) => set(Key, args).await,
+        Some(KeysCommand::Renew(key)) => {
+            print(key, &key.patch(Key, &json!({ "renew": true })).await?)
+        }
+        Some(KeysCommand::Remove(key)) => remove(Key, key).await,
+    }
 }
 
 fn print(args: &NameArgs, account: &Value) -> anyhow::Result<()> {
     let key = account["key"].as_str().context("the broker's response contains no key")?;
-    args.common.print(account, &printable(key.as_bytes()))
+    args.common.output.print(account, &printable(key.as_bytes()))
 }

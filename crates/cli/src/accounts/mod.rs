@@ -10,9 +10,9 @@ pub mod keys;
 mod password;
 pub mod users;
 
-use aklight_auth::{AccountKind, Grant};
-use aklight_cli_support::http::{HttpArgs, HttpSession};
-use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_auth::{AccountKind, PermissionGrant};
+use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::output::{Output, OutputArgs, elements, printable, printable_str};
 use aklight_client::Method;
 use anyhow::Context;
 use bytesize::ByteSize;
@@ -41,7 +41,7 @@ struct NameArgs {
 /// The flags that set permissions and limits.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Permissions and limits")]
-struct GrantArgs {
+struct PermissionArgs {
     /// A role; may be repeated
     #[arg(long, value_parser = ["admin", "viewer", "producer", "consumer"])]
     role: Vec<String>,
@@ -73,7 +73,7 @@ struct SetArgs {
     #[command(flatten)]
     account: NameArgs,
     #[command(flatten)]
-    grants: GrantArgs,
+    grants: PermissionArgs,
 }
 
 /// Parses a name. The broker checks the details. This check only makes sure that the name is one segment of a path.
@@ -90,10 +90,12 @@ fn parse_rate(text: &str) -> Result<u32, String> {
 }
 
 fn parse_permission(text: &str) -> Result<String, String> {
-    text.parse::<Grant>().map(|grant| grant.to_string()).map_err(|error| error.to_string())
+    text.parse::<PermissionGrant>()
+        .map(|grant| grant.to_string())
+        .map_err(|error| error.to_string())
 }
 
-impl GrantArgs {
+impl PermissionArgs {
     /// Returns the request fields that these flags set. `limits` holds the account's current limits. They are sent
     /// again, because a request replaces all limits.
     fn fields(&self, mut limits: Map<String, Value>) -> Value {
@@ -130,24 +132,11 @@ impl NameArgs {
 
     /// Changes the account, and returns it.
     async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
-        self.common.http().mutate(Method::PATCH, &self.path(kind), Some(fields)).await
+        self.common.http.any().mutate(Method::PATCH, &self.path(kind), Some(fields)).await
     }
 }
 
 impl CommonArgs {
-    fn http(&self) -> HttpSession {
-        self.http.any()
-    }
-
-    /// Prints the broker's `response` if the output format is JSON, and `line` otherwise.
-    fn print(&self, response: &Value, line: &str) -> anyhow::Result<()> {
-        let mut output = Output::new(&self.output);
-        match output.format() {
-            Format::Json => Ok(output.line(&format!("{response:#}"))?),
-            Format::Table => Ok(output.line(line)?),
-        }
-    }
-
     /// Prints the broker's `response` if the output format is JSON, and a table of `accounts` otherwise.
     fn table(&self, kind: AccountKind, accounts: &[Value], response: &Value) -> anyhow::Result<()> {
         let header: &[&str] = match kind {
@@ -163,7 +152,8 @@ impl CommonArgs {
                 AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
                 AccountKind::Key => "-",
             };
-            vec![text(&account["name"]), permissions(account), joined(limits), last.to_owned()]
+            let name = printable_str(&account["name"]);
+            vec![name, permissions(account), joined(limits), last.to_owned()]
         };
         let rows: Vec<_> = accounts.iter().map(row).collect();
         Ok(Output::new(&self.output).table(header, &rows, response)?)
@@ -171,19 +161,16 @@ impl CommonArgs {
 }
 
 async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
-    let accounts = args.http().get(&collection_path(kind)).await?;
-    args.table(kind, items(&accounts), &accounts)
+    let accounts = args.http.any().get(&collection_path(kind)).await?;
+    args.table(kind, elements(&accounts), &accounts)
 }
 
 async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow::Result<()> {
     // The list is read instead of the one account, because the response for one key includes its secret.
-    let all = account.common.http().get(&collection_path(kind)).await?;
-    let old = items(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
-        format!(
-            "there is no {0} {1} that you may change: see `aklight {0}s`",
-            kind.name(),
-            account.name
-        )
+    let all = account.common.http.any().get(&collection_path(kind)).await?;
+    let old = elements(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
+        let (kind, name) = (kind.name(), &account.name);
+        format!("there is no {kind} {name} that you may change: see `aklight {kind}s`")
     })?;
     let fields = grants.fields(old["limits"].as_object().cloned().unwrap_or_default());
     let changed = account.patch(kind, &fields).await?;
@@ -191,20 +178,13 @@ async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow
 }
 
 async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
-    let response = args.common.http().mutate(Method::DELETE, &args.path(kind), None).await?;
-    args.common.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn text(value: &Value) -> String {
-    printable(value.as_str().unwrap_or_default().as_bytes())
+    let response = args.common.http.any().mutate(Method::DELETE, &args.path(kind), None).await?;
+    args.common.output.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
 }
 
 fn permissions(account: &Value) -> String {
-    joined(items(account.get("permissions").unwrap_or(&account["rights"])).iter().map(text))
+    let permissions = account.get("permissions").unwrap_or(&account["rights"]);
+    joined(elements(permissions).iter().map(printable_str))
 }
 
 fn joined(parts: impl Iterator<Item = String>) -> String {

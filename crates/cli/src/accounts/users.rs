@@ -1,19 +1,15 @@
 //! `aklight users`: manages users and their sessions. A session is the login of one browser.
 
-use std::process::ExitCode;
-
 use aklight_auth::AccountKind::User;
 use aklight_auth::ROOT;
-use aklight_cli_support::connect::block_on;
-use aklight_cli_support::merge_reader::zoned;
-use aklight_cli_support::output::Output;
+use aklight_cli_support::output::{Output, elements, format_local_time, printable_str};
 use aklight_client::Method;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::{
-    CommonArgs, GrantArgs, NameArgs, SetArgs, items, list, parse_name, password, permissions,
-    remove, set, text,
+    CommonArgs, NameArgs, PermissionArgs, SetArgs, list, parse_name, password, permissions, remove,
+    set,
 };
 use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
 
@@ -67,7 +63,7 @@ struct AddArgs {
     #[command(flatten)]
     user: NameArgs,
     #[command(flatten)]
-    grants: GrantArgs,
+    grants: PermissionArgs,
 }
 
 #[derive(Debug, Args)]
@@ -87,78 +83,72 @@ fn session(text: &str) -> Result<String, &'static str> {
     is_valid.then(|| text.to_owned()).ok_or("an id has only letters, digits and the signs _ -")
 }
 
-/// Runs the subcommand.
-pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
-    block_on(async {
-        match &args.command {
-            None => list(User, &args.list).await,
-            Some(UsersCommand::List(args)) => list(User, args).await,
-            Some(UsersCommand::Add(args)) => add(args).await,
-            Some(UsersCommand::Set(args)) => set(User, args).await,
-            Some(UsersCommand::Password(user)) => {
-                let fields = json!({ "password": password::read(&user.name)? });
-                let changed = user.patch(User, &fields).await?;
-                user.common.print(&changed, &format!("The password of {} is set.", user.name))
-            }
-            Some(UsersCommand::Remove(user)) => remove(User, user).await,
-            Some(UsersCommand::Sessions(args)) => sessions(args).await,
-            Some(UsersCommand::Logout(args)) => logout(args).await,
-            Some(UsersCommand::LoginLink(args)) => login_link::print(args).await,
+pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
+    match &args.command {
+        None => list(User, &args.list).await,
+        Some(UsersCommand::List(args)) => list(User, args).await,
+        Some(UsersCommand::Add(args)) => add(args).await,
+        Some(UsersCommand::Set(args)) => set(User, args).await,
+        Some(UsersCommand::Password(user)) => {
+            let fields = json!({ "password": password::read(&user.name)? });
+            let changed = user.patch(User, &fields).await?;
+            user.common.output.print(&changed, &format!("The password of {} is set.", user.name))
         }
-    })?;
-    Ok(ExitCode::SUCCESS)
+        Some(UsersCommand::Remove(user)) => remove(User, user).await,
+        Some(UsersCommand::Sessions(args)) => sessions(args).await,
+        Some(UsersCommand::Logout(args)) => logout(args).await,
+        Some(UsersCommand::LoginLink(args)) => login_link::print(args).await,
+    }
 }
 
-async fn add(
-    AddArgs { with_password, link: public_url_args, user, grants }: &AddArgs,
-) -> anyhow::Result<()> {
+async fn add(AddArgs { with_password, link, user, grants }: &AddArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = user;
     let mut fields = grants.fields(Map::new());
     fields["username"] = name.clone().into();
     if *with_password {
         fields["password"] = password::read(name)?.into();
     }
-    let http = common.http();
+    let http = common.http.any();
     let mut account = http.mutate(Method::POST, "/auth/register", Some(&fields)).await?;
     let added =
         format!("The user {name} is added, with the permissions: {}.", permissions(&account));
     if *with_password {
-        return common.print(&account, &added);
+        return common.output.print(&account, &added);
     }
     anstream::eprintln!("{added}");
-    let link = login_link::from_broker(&http, name, public_url_args).await?;
+    let link = login_link::from_broker(&http, name, link).await?;
     anstream::eprintln!(
         "{} `aklight users login-link --user {name}` prints another one.",
         login_link::VALIDITY_NOTE
     );
     account["link"] = link.clone().into();
-    common.print(&account, &link)
+    common.output.print(&account, &link)
 }
 
 async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
-    let sessions = args.http().get(SESSIONS).await?;
+    let sessions = args.http.any().get(SESSIONS).await?;
     let time = |seconds: &Value| {
-        let time = seconds.as_u64().and_then(|seconds| zoned(seconds.saturating_mul(1000)));
-        time.map(|time| time.strftime("%F %T").to_string()).unwrap_or_default()
+        let ms = seconds.as_u64().map(|seconds| seconds.saturating_mul(1000));
+        ms.and_then(format_local_time).unwrap_or_default()
     };
     let row = |session: &Value| {
-        let texts = ["id", "name", "from"].map(|field| text(&session[field]));
+        let texts = ["id", "name", "from"].map(|field| printable_str(&session[field]));
         [&texts[..], &["since", "until"].map(|field| time(&session[field]))].concat()
     };
-    let rows: Vec<_> = items(&sessions).iter().map(row).collect();
+    let rows: Vec<_> = elements(&sessions).iter().map(row).collect();
     let header = ["SESSION", "USER", "FROM", "SINCE", "UNTIL"];
     Ok(Output::new(&args.output).table(&header, &rows, &sessions)?)
 }
 
 async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Result<()> {
-    let mut http = common.http();
+    let mut http = common.http.any();
     let mut ids: Vec<_> = session.iter().cloned().collect();
     match name.as_deref() {
         // The account `root` cannot be changed, so its sessions are ended one by one.
         Some(ROOT) => {
             let all = http.get(SESSIONS).await?;
-            let own = items(&all).iter().filter(|session| session["name"] == ROOT);
-            ids.extend(own.map(|session| text(&session["id"])));
+            let own = elements(&all).iter().filter(|session| session["name"] == ROOT);
+            ids.extend(own.map(|session| printable_str(&session["id"])));
             anyhow::ensure!(!ids.is_empty(), "root has no session that you may see");
         }
         Some(name) => {
@@ -174,5 +164,5 @@ async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Re
         Some(name) => format!("All sessions of {name} are ended."),
         None => "The session is ended.".to_owned(),
     };
-    common.print(&json!({ "done": done }), &done)
+    common.output.print(&json!({ "done": done }), &done)
 }

@@ -4,20 +4,19 @@
 //! topic or mute would have no effect, so it is refused. The error lists the rules, topics or mutes that exist.
 
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_app::format::format_time;
 use aklight_app::settings::nearest;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{ConsumerStatus, fetch_consumers};
-use aklight_cli_support::output::printable;
+use aklight_cli_support::output::{printable, printable_str};
 use aklight_client::Client;
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::alerts::actions::{self, ALL_RULES};
 use aklight_consumer::rules::container::container_of;
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -40,7 +39,6 @@ pub struct ActionArgs {
     brokers: BrokerListArgs,
 }
 
-/// The arguments of `aklight alerts mute`.
 #[derive(Debug, Args)]
 pub struct MuteArgs {
     #[command(flatten)]
@@ -67,65 +65,53 @@ fn parse_mute_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Notifies the consumers that a user is handling the matching alerts.
-pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<ExitCode> {
-    submit_action(args, "acknowledge", &json!({}), "acknowledged")
+pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<()> {
+    block_on(submit(args, "acknowledge", json!({}), "acknowledged"))
 }
 
 /// Suppresses notifications for the matching alerts for some time.
-pub fn mute(args: &MuteArgs) -> anyhow::Result<ExitCode> {
+pub fn mute(args: &MuteArgs) -> anyhow::Result<()> {
     let for_ms = u64::try_from(args.duration.as_millis()).unwrap_or(u64::MAX);
     let until = SystemClock::new().wall_ms().saturating_add(for_ms);
     let extra_fields = json!({ "until": until, "reason": args.reason });
-    submit_action(
-        &args.action,
-        "mute",
-        &extra_fields,
-        &format!("muted until {}", format_time(until)),
-    )
+    let done = format!("muted until {}", format_time(until));
+    block_on(submit(&args.action, "mute", extra_fields, &done))
 }
 
-/// Removes a mute.
-pub fn unmute(args: &ActionArgs) -> anyhow::Result<ExitCode> {
-    submit_action(args, "unmute", &json!({}), "no longer muted")
+pub fn unmute(args: &ActionArgs) -> anyhow::Result<()> {
+    block_on(submit(args, "unmute", json!({}), "no longer muted"))
 }
 
-fn submit_action(
-    args: &ActionArgs,
-    action: &str,
-    extra_fields: &Value,
-    done: &str,
-) -> anyhow::Result<ExitCode> {
-    let summary = block_on(async {
-        let mut client = args.brokers.connect().await?;
-        let pattern = pattern(&mut client, args).await?;
-        let consumers = fetch_consumers(&mut client).await?;
-        match action {
-            "unmute" => check_mute(&consumers, &args.rule, &pattern)?,
-            _ => check_rule(&mut client, &consumers, &args.rule).await?,
-        }
-        if action == "acknowledge" && !is_firing(&mut client, &args.rule, &pattern).await? {
-            bail!("no matching alert is firing: `aklight alerts list` shows the alerts that are");
-        }
-        let mut record = json!({
-            "ts": SystemClock::new().wall_ms(),
-            "action": action,
-            "rule": args.rule,
-            "match": pattern.as_str(),
-            "by": args.by,
-        });
-        for (name, value) in extra_fields.as_object().into_iter().flatten() {
-            record[name] = value.clone();
-        }
-        client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
-        client.quit().await?;
-        let rule = match args.rule.as_str() {
-            ALL_RULES => "every rule".to_owned(),
-            rule => format!("the rule {rule}"),
-        };
-        Ok(format!("{done}: {rule} for {pattern}"))
-    })?;
-    anstream::println!("{summary}");
-    Ok(ExitCode::SUCCESS)
+/// Stores an action, and prints `done`. `extra` holds the fields that only this action has.
+async fn submit(args: &ActionArgs, action: &str, extra: Value, done: &str) -> anyhow::Result<()> {
+    let mut client = args.brokers.connect().await?;
+    let pattern = pattern(&mut client, args).await?;
+    let consumers = fetch_consumers(&mut client).await?;
+    match action {
+        "unmute" => check_mute(&consumers, &args.rule, &pattern)?,
+        _ => check_rule(&mut client, &consumers, &args.rule).await?,
+    }
+    if action == "acknowledge" && !is_firing(&mut client, &args.rule, &pattern).await? {
+        bail!("no matching alert is firing: `aklight alerts list` shows the alerts that are");
+    }
+    let mut record = json!({
+        "ts": SystemClock::new().wall_ms(),
+        "action": action,
+        "rule": args.rule,
+        "match": pattern.as_str(),
+        "by": args.by,
+    });
+    for (name, value) in extra.as_object().into_iter().flatten() {
+        record[name] = value.clone();
+    }
+    client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
+    client.quit().await?;
+    let rule = match args.rule.as_str() {
+        ALL_RULES => "every rule".to_owned(),
+        rule => format!("the rule {rule}"),
+    };
+    anstream::println!("{done}: {rule} for {pattern}");
+    Ok(())
 }
 
 /// Returns the pattern for the topics or the container that the user named. Fails if they do not exist.
@@ -138,11 +124,8 @@ async fn pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Result<Patte
     };
     let names = containers(client).await?;
     if !names.contains(name) {
-        bail!(
-            "no container is called '{}'{}",
-            printable(name.as_bytes()),
-            suggestion(name, &names)
-        );
+        let escaped = printable(name.as_bytes());
+        bail!("no container is called '{escaped}'{}", suggestion(name, &names));
     }
     Ok(Pattern::new(&format!("metrics/docker/+/{name}/#"))?)
 }
@@ -198,17 +181,12 @@ fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> an
         return Ok(());
     }
     let commands = |mute: &&Value| {
-        let text = |field: &str| printable(mute[field].as_str().unwrap_or_default().as_bytes());
-        format!("\n  aklight alerts unmute {} '{}'", text("rule"), text("match"))
+        let (rule, pattern) = (printable_str(&mute["rule"]), printable_str(&mute["match"]));
+        format!("\n  aklight alerts unmute {rule} '{pattern}'")
     };
     let commands: BTreeSet<_> = mutes.iter().map(commands).collect();
-    match commands.len() {
-        0 => bail!("nothing is muted"),
-        _ => bail!(
-            "there is no such mute. To remove another one, use:{}",
-            commands.into_iter().collect::<String>()
-        ),
-    }
+    ensure!(!commands.is_empty(), "nothing is muted");
+    bail!("there is no such mute. To remove another one, use:{}", String::from_iter(commands))
 }
 
 fn suggestion(given: &str, candidates: &BTreeSet<String>) -> String {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{ConsumerStatus, NO_CONSUMER_MESSAGE, fetch_consumers};
-use aklight_cli_support::output::{Output, OutputArgs, printable};
+use aklight_cli_support::output::{Output, OutputArgs, printable, printable_str};
 use aklight_client::{Client, Message};
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
@@ -29,9 +29,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the command waits for a consumer to start, after the broker has responded.
 const CONSUMER_START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The arguments of `aklight alerts test`.
 #[derive(Debug, Args)]
-pub struct TestArgs {
+pub struct SendTestArgs {
     /// Your name, shown in the notification; if authentication is required, your account name is stored instead
     #[arg(long, env = "USER", default_value = "somebody")]
     by: String,
@@ -49,7 +48,7 @@ pub struct TestArgs {
 /// - No consumer is running.
 /// - A channel is configured for this command, but no consumer uses it.
 /// - The consumers only print alerts in their own logs.
-pub fn run(args: &TestArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     let (mut results, consumers) = block_on(async {
         let mut client = args.brokers.connect().await?;
         let consumers = active_consumers(&mut client).await?;
@@ -61,7 +60,7 @@ pub fn run(args: &TestArgs) -> anyhow::Result<ExitCode> {
     })?;
     let has = |channel: Channel| {
         let name = channel.as_str();
-        consumers.iter().any(|it| channels(it).any(|configured| configured == name))
+        consumers.iter().any(|it| it.channels().any(|configured| configured == name))
     };
     let local_results = test_channels(&args.channels, &args.by, |channel| !has(channel))?;
     let missing: Vec<_> = local_results.iter().map(|result| result.channel.as_str()).collect();
@@ -73,10 +72,8 @@ pub fn run(args: &TestArgs) -> anyhow::Result<ExitCode> {
         })
     });
     results.extend(local_json);
-    let text = |value: &Value| printable(value.as_str().unwrap_or_default().as_bytes());
-    let row = |result: &Value| {
-        ["consumer", "channel", "to", "status", "reason"].map(|field| text(&result[field])).to_vec()
-    };
+    let fields = ["consumer", "channel", "to", "status", "reason"];
+    let row = |result: &Value| fields.map(|field| printable_str(&result[field])).to_vec();
     let rows: Vec<_> = results.iter().map(row).collect();
     let is_delivered =
         |result: &Value| result["status"] == "sent" || result["status"] == "delivered";
@@ -122,10 +119,6 @@ async fn active_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerSta
     }
 }
 
-fn channels(consumer: &ConsumerStatus) -> impl Iterator<Item = &str> {
-    consumer.record["channels"].as_array().into_iter().flatten().filter_map(Value::as_str)
-}
-
 /// Requests test notifications from the consumers, and waits for each result.
 async fn request_tests(
     client: &mut Client,
@@ -140,7 +133,7 @@ async fn request_tests(
     client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
     // The channel `console` is not counted, because no test message is sent to it.
     let external_channels =
-        |consumer: &ConsumerStatus| channels(consumer).filter(|name| *name != "console").count();
+        |consumer: &ConsumerStatus| consumer.channels().filter(|name| *name != "console").count();
     let expected: usize = consumers.iter().map(external_channels).sum();
     let start_ms = clock.monotonic_ms();
     loop {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use aklight_log::{Disk, RealDisk};
-use aklight_store::data_dir::{IDENTITY_FILE, Identity};
+use aklight_store::data_dir::{BrokerIdentity, IDENTITY_FILE};
 use anyhow::Context;
 
 /// The name of the directory in which consumers store their state.
@@ -51,7 +51,7 @@ fn find_brokers(
 }
 
 /// Reads the identity of the broker that owns the directory.
-pub fn identity(dir: &Path) -> anyhow::Result<Identity> {
+pub fn identity(dir: &Path) -> anyhow::Result<BrokerIdentity> {
     let path = dir.join(IDENTITY_FILE);
     let text = fs::read(&path).with_context(|| format!("{} cannot be read", path.display()))?;
     serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))

@@ -6,17 +6,16 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aklight_auth::{AccountKind, Directory, RestoredAccess};
+use aklight_auth::{AccountDirectory, AccountKind, RestoredAccess};
 use aklight_cli_support::findings::Findings;
 use aklight_cli_support::log_check::logs;
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_log::{ProblemKind, RealDisk};
+use aklight_log::{LogProblemKind, RealDisk};
 use anyhow::Context;
 
 /// The result of reading all logs of some brokers.
 #[derive(Debug, Default)]
 pub struct IntegrityReport {
-    /// The number of logs.
     pub logs: u64,
     /// The number of intact records.
     pub records: u64,
@@ -28,7 +27,7 @@ pub struct IntegrityReport {
 
 /// Reads all logs of the brokers, whose directories are relative to `dir`. The brokers may be running.
 pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityReport> {
-    use ProblemKind::{Corrupt, Missing, MissingTail};
+    use LogProblemKind::{Corrupt, Missing, MissingTail};
     let mut inspection = IntegrityReport::default();
     for broker in brokers {
         super::dirs::identity(&dir.join(broker))?;
@@ -48,7 +47,7 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
 }
 
 /// Reads the accounts in the directory of a broker that is not running.
-pub fn accounts(broker: &Path) -> anyhow::Result<Directory> {
+pub fn accounts(broker: &Path) -> anyhow::Result<AccountDirectory> {
     let log = broker.join("metadata.log");
     aklight_store::read_accounts(&RealDisk, &log, Arc::new(SystemClock::new()))
         .context("the users and keys cannot be read from metadata.log")
@@ -56,7 +55,7 @@ pub fn accounts(broker: &Path) -> anyhow::Result<Directory> {
 
 /// Returns one line for each credential that is valid in `restored` and not in the broker's directory `replaced`, with
 /// the command that revokes it.
-pub fn restored_access(restored: &Directory, replaced: &Path) -> BTreeSet<String> {
+pub fn restored_access(restored: &AccountDirectory, replaced: &Path) -> BTreeSet<String> {
     // If the directory is new or corrupt, nothing is known about revocations, and every account is listed.
     let replaced = accounts(replaced).unwrap_or_default();
     let restored_access =

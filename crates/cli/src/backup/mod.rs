@@ -18,7 +18,7 @@ mod inspection;
 mod pack;
 mod unpack;
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -40,7 +40,6 @@ const STDIO: &str = "-";
 /// The exit code of a backup or restore that has copied everything but corrupt data. restic uses the same code.
 const EXIT_INCOMPLETE: u8 = 3;
 
-/// The arguments of `aklight backup`.
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     /// The file to write, a .tar.gz; an existing file is replaced; - for standard output
@@ -50,7 +49,6 @@ pub struct BackupArgs {
     data: DataDirArgs,
 }
 
-/// The arguments of `aklight restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     /// The file that `aklight backup` wrote; - for standard input
@@ -72,7 +70,6 @@ struct DataDirArgs {
     dir: PathBuf,
 }
 
-/// Writes a backup.
 pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     file_mode::set_private_umask();
@@ -122,7 +119,6 @@ fn into_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
     }
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".unfinished");
-    let unfinished = PathBuf::from(unfinished);
     let write_error = || format!("{} cannot be written", path.display());
     let file = File::create(&unfinished).with_context(write_error)?;
     let written = pack::pack(dir, BufWriter::new(file)).and_then(|(summary, buffer)| {
@@ -139,23 +135,21 @@ fn into_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
     written
 }
 
-/// Restores a backup.
 pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     file_mode::set_private_umask();
     let dir = &args.data.dir;
     let file: Box<dyn io::Read> = if args.file == Path::new(STDIO) {
         Box::new(io::stdin().lock())
     } else {
-        let open = OpenOptions::new().read(true).open(&args.file);
+        let open = File::open(&args.file);
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
     let RestoreSummary { inspection, restored_access } = unpack::unpack(file, dir, args.replace)?;
     let mut out = anstream::stdout();
+    let (records, logs) = (inspection.records, inspection.logs);
     writeln!(
         out,
-        "restored {} records in {} logs to {}: start AKLight again",
-        inspection.records,
-        inspection.logs,
+        "restored {records} records in {logs} logs to {}: start AKLight again",
         dir.display()
     )?;
     let has_secret = |broker: &PathBuf| dir.join(broker).join(SECRET_FILE).exists();

@@ -106,8 +106,10 @@ impl<W: Write> BackupWriter<'_, W> {
     fn add_dir(&mut self, relative: &Path, filter: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         for name in names(&self.dir.join(relative))? {
             let path = relative.join(&name);
-            if filter(&name) && is_included(&name) && self.dir.join(&path).is_file() {
-                let file = self.open(&path)?;
+            let full_path = self.dir.join(&path);
+            if filter(&name) && is_included(&name) && full_path.is_file() {
+                let read_error = || format!("{} cannot be read", full_path.display());
+                let file = File::open(&full_path).with_context(read_error)?;
                 self.add(&path, file)?;
             }
         }
@@ -128,11 +130,6 @@ impl<W: Write> BackupWriter<'_, W> {
             self.add(&relative.join(name), file)?;
         }
         Ok(())
-    }
-
-    fn open(&self, path: &Path) -> anyhow::Result<File> {
-        let path = self.dir.join(path);
-        File::open(&path).with_context(|| format!("{} cannot be read", path.display()))
     }
 
     /// Adds the current contents of a file to the backup. A segment file may end with preallocated zeros, which the
@@ -193,8 +190,8 @@ fn snapshot(log: &Path) -> io::Result<LogSnapshot> {
         }
         let Some(files) = open_all(log)? else { continue };
         let mut is_stable = true;
-        for name in STATE_FILES {
-            is_stable &= read(log, name)? == state_file(&state_files, name);
+        for (name, bytes) in state_files.iter().filter(|(name, _)| *name != COMMITTED) {
+            is_stable &= read(log, name)? == *bytes;
         }
         if is_stable {
             state_files.retain(|(_, bytes)| !bytes.is_empty());
@@ -202,13 +199,6 @@ fn snapshot(log: &Path) -> io::Result<LogSnapshot> {
         }
     }
     Err(io::Error::other("its files changed during each attempt to copy: run the command again"))
-}
-
-fn state_file(state_files: &[(&str, Vec<u8>)], name: &str) -> Vec<u8> {
-    state_files
-        .iter()
-        .find(|(file_name, _)| *file_name == name)
-        .map_or_else(Vec::new, |(_, bytes)| bytes.clone())
 }
 
 /// Reads a small file. Returns no bytes if the file does not exist.

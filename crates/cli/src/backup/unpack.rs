@@ -8,11 +8,10 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
+use aklight_cli_support::connect::is_listening;
 use aklight_log::{Disk, RealDisk};
 use aklight_store::data_dir;
 use anyhow::{Context, bail};
@@ -29,9 +28,6 @@ const STAGING_DIR: &str = "restoring";
 
 /// The subdirectory that holds the old data until the restored files have replaced it.
 const REPLACED: &str = "replaced";
-
-/// How long the command waits for a connection to another broker of the cluster.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The contents of a restored backup.
 #[derive(Debug)]
@@ -154,8 +150,7 @@ fn unpack_to_staging(
 fn ensure_no_live_peers(broker_dir: &Path) -> anyhow::Result<()> {
     let identity = identity(broker_dir)?;
     for (other, address) in &identity.peers {
-        let mut addresses = address.to_socket_addrs().into_iter().flatten();
-        if addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()) {
+        if is_listening(address) {
             bail!(
                 "broker {other} of the same cluster runs at {address}. It relies on records that broker {0} \
                  acknowledged after this backup. To bring one broker back, let the others send it their \

@@ -5,9 +5,6 @@
 
 mod status;
 
-use std::process::ExitCode;
-
-use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::HttpArgs;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -75,11 +72,10 @@ struct NewMember {
     peer: String,
 }
 
-/// Runs the subcommand.
-pub fn run(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+pub async fn run(args: &ClusterArgs) -> anyhow::Result<()> {
     let (path, request, http) = match &args.command {
-        None => return status::run(&args.status),
-        Some(ClusterCommand::Status(args)) => return status::run(args),
+        None => return status::run(&args.status).await,
+        Some(ClusterCommand::Status(args)) => return status::run(args).await,
         Some(ClusterCommand::Add { broker, http }) => {
             ("/cluster/add", json!({ "id": broker.id, "peer": broker.peer }), http)
         }
@@ -94,9 +90,9 @@ pub fn run(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
             ("/cluster/transfer-leader", json!({ "group": group, "to": to }), http)
         }
     };
-    let result = block_on(async { http.any().post(path, &request).await })?;
+    let result = http.any().post(path, &request).await?;
     anstream::println!("{result}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Parses a broker id, written as `2` or as `broker2`. The second form is the broker's name in containers and in

@@ -4,11 +4,9 @@
 //! not erased, so the user can scroll back to an election and its effects. If no broker responds, the
 //! command prints one line and continues, because users need the command most while brokers fail.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_cli_support::cluster_view::{brokers_table, changes_since, groups_table};
-use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
@@ -23,7 +21,6 @@ use tokio::time::{MissedTickBehavior, interval};
 /// about a second.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The arguments of `aklight cluster status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
     /// Show the status again every second, until interrupted
@@ -36,21 +33,17 @@ pub struct StatusArgs {
 }
 
 /// Prints the state of the cluster.
-pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
-    block_on(async {
-        let mut http = args.http.any();
-        let mut output = Output::new(&args.output);
-        if args.watch {
-            watch(&mut http, &mut output).await?;
-        } else {
-            let (value, view) = fetch_status(&mut http).await?;
-            match output.format() {
-                Format::Json => output.line(&format!("{value:#}"))?,
-                Format::Table => tables(&view, &mut output)?,
-            }
-        }
-        Ok(ExitCode::SUCCESS)
-    })
+pub async fn run(args: &StatusArgs) -> anyhow::Result<()> {
+    let mut http = args.http.any();
+    let mut output = Output::new(&args.output);
+    if args.watch {
+        return watch(&mut http, &mut output).await;
+    }
+    let (value, view) = fetch_status(&mut http).await?;
+    match output.format() {
+        Format::Json => Ok(output.line(&format!("{value:#}"))?),
+        Format::Table => tables(&view, &mut output),
+    }
 }
 
 async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()> {

@@ -1,7 +1,8 @@
 //! Derives findings about hosts, disks, consumers and notifications from a broker's responses. Does no input or output.
 
 use aklight_app::format::format_time;
-use aklight_cli_support::output::printable;
+use aklight_cli_support::consumer_status::{self, NO_CONSUMER_MESSAGE};
+use aklight_cli_support::output::{elements, printable, printable_str};
 use aklight_protocol::api::{BrokerState, ClusterView};
 use serde::Serialize;
 use serde_json::Value;
@@ -9,10 +10,6 @@ use serde_json::Value;
 /// The time without records from a host after which a problem is reported. Hosts normally send
 /// records once a second.
 const STALE_AFTER_MS: u64 = 60_000;
-
-/// The time without records from a consumer after which it counts as not working. Consumers normally
-/// write a record every four seconds.
-const CONSUMER_STALE_AFTER_MS: u64 = 20_000;
 
 /// The smallest difference between two clocks that is reported.
 const CLOCK_SKEW_MS: u64 = 10_000;
@@ -35,7 +32,7 @@ pub struct Diagnostics {
     /// The local time when the broker was queried, in Unix milliseconds.
     pub requested_ms: u64,
     /// For each host, the newest record about the CPU and memory use of its producer.
-    pub costs: Value,
+    pub usage: Value,
     /// The newest records in which users marked hosts as removed (`aklight forget`).
     pub infos: Value,
     /// The newest record of each disk.
@@ -46,11 +43,9 @@ pub struct Diagnostics {
     pub deliveries: Value,
 }
 
-/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// There is no problem.
+pub enum FindingLevel {
     Ok,
     /// The finding is worth knowing, but the user may have intended this state.
     Note,
@@ -59,8 +54,7 @@ pub enum Severity {
     Problem,
 }
 
-impl Severity {
-    /// Returns the label for this severity in a table.
+impl FindingLevel {
     pub const fn label(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -73,8 +67,7 @@ impl Severity {
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// The severity of the result.
-    pub level: Severity,
+    pub level: FindingLevel,
     /// What was checked, such as `disks`.
     #[serde(rename = "about")]
     pub subject: &'static str,
@@ -84,17 +77,15 @@ pub struct Finding {
 
 impl Finding {
     fn ok(subject: &'static str, text: String) -> Self {
-        Self { level: Severity::Ok, subject, text }
+        Self { level: FindingLevel::Ok, subject, text }
     }
 
-    /// Creates a finding that is worth knowing, but need not be a problem.
     pub fn note(subject: &'static str, text: String) -> Self {
-        Self { level: Severity::Note, subject, text }
+        Self { level: FindingLevel::Note, subject, text }
     }
 
-    /// Creates a finding about a problem that must be fixed.
     pub fn problem(subject: &'static str, text: String) -> Self {
-        Self { level: Severity::Problem, subject, text }
+        Self { level: FindingLevel::Problem, subject, text }
     }
 }
 
@@ -104,7 +95,7 @@ pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
     let mut findings = brokers(&diagnostics.cluster, version);
     findings.extend(insecure(&diagnostics.me));
     findings.extend(clock(diagnostics));
-    findings.extend(hosts(&diagnostics.costs, &diagnostics.infos));
+    findings.extend(hosts(&diagnostics.usage, &diagnostics.infos));
     findings.extend(disks(&diagnostics.disks));
     findings.extend(consumers(&diagnostics.consumers));
     findings.extend(rule_warnings(&diagnostics.consumers));
@@ -150,7 +141,7 @@ fn insecure(me: &Value) -> Option<Finding> {
 
 /// Compares the local clock with the time in the broker's response.
 fn clock(diagnostics: &Diagnostics) -> Option<Finding> {
-    let remote = diagnostics.costs["now"].as_u64()?;
+    let remote = diagnostics.usage["now"].as_u64()?;
     let skew_ms = remote.abs_diff(diagnostics.requested_ms);
     Some(if skew_ms < CLOCK_SKEW_MS {
         Finding::ok("clock", "this host and the broker agree".to_owned())
@@ -164,15 +155,15 @@ fn clock(diagnostics: &Diagnostics) -> Option<Finding> {
     })
 }
 
-fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
-    let now = costs["now"].as_u64().unwrap_or_default();
+fn hosts(usage: &Value, infos: &Value) -> Vec<Finding> {
+    let now = usage["now"].as_u64().unwrap_or_default();
     let is_forgotten = |record: &&Value| {
-        let infos = list(&infos["records"]).iter();
+        let infos = elements(&infos["records"]).iter();
         let mut matching = infos.filter(|info| topic_level(info, 2) == topic_level(record, 2));
         matching.any(|info| info["time"].as_u64() >= record["time"].as_u64())
     };
     let records: Vec<_> =
-        list(&costs["records"]).iter().filter(|record| !is_forgotten(record)).collect();
+        elements(&usage["records"]).iter().filter(|record| !is_forgotten(record)).collect();
     if records.is_empty() {
         let text =
             "no host is reporting: start `aklight producer` on each (`aklight serve` has one)";
@@ -181,7 +172,7 @@ fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
     let mut findings = Vec::new();
     for record in &records {
         let name = topic_level(record, 2);
-        let (time, sample) = (record["time"].as_u64().unwrap_or_default(), &record["payload"]);
+        let (time, sample) = (stored_ms(record), &record["payload"]);
         let is_silent = now.saturating_sub(time) > STALE_AFTER_MS;
         let skew_ms = sample["ts"].as_u64().map_or(0, |ts| time.abs_diff(ts));
         if is_silent {
@@ -203,7 +194,7 @@ fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
             findings.push(Finding::problem("containers", text));
         }
     }
-    if !findings.iter().any(|finding| finding.level == Severity::Problem) {
+    if !findings.iter().any(|finding| finding.level == FindingLevel::Problem) {
         let names: Vec<_> = records.iter().map(|record| topic_level(record, 2)).collect();
         let verb = if names.len() == 1 { "is reporting" } else { "are reporting" };
         findings.push(Finding::ok("hosts", format!("{} {verb}", names.join(", "))));
@@ -212,12 +203,8 @@ fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
 }
 
 fn disks(disks: &Value) -> Vec<Finding> {
-    let now = disks["now"].as_u64().unwrap_or_default();
     // Disks without a recent record are skipped, because they have been removed.
-    let is_present = |record: &&Value| {
-        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= DISK_STALE_AFTER_MS
-    };
-    let records: Vec<_> = list(&disks["records"]).iter().filter(is_present).collect();
+    let records: Vec<_> = recent(disks, DISK_STALE_AFTER_MS).collect();
     let full = records.iter().filter_map(|record| {
         let sample = &record["payload"];
         let percent = sample["fs_used_percent"].as_f64().filter(|it| *it >= DISK_FULL_PERCENT)?;
@@ -235,73 +222,50 @@ fn disks(disks: &Value) -> Vec<Finding> {
 
 /// Whether a consumer has just started, and has not evaluated a record yet. `consumers` holds their newest records.
 pub fn is_consumer_starting(consumers: &Value) -> bool {
-    let now = consumers["now"].as_u64().unwrap_or_default();
-    list(&consumers["records"]).iter().any(|record| {
-        let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
-        let status = &record["payload"];
-        age_ms <= CONSUMER_STALE_AFTER_MS
-            && status["state"] == "working"
-            && status["evaluating"] == false
-    })
+    working_consumers(consumers).any(|record| record["payload"]["evaluating"] == false)
 }
 
 fn consumers(consumers: &Value) -> Vec<Finding> {
-    let now = consumers["now"].as_u64().unwrap_or_default();
-    let is_recent = |record: &&Value| {
-        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= CONSUMER_STALE_AFTER_MS
-    };
-    let records = list(&consumers["records"]);
-    let working: Vec<_> = records
-        .iter()
-        .filter(|record| record["payload"]["state"] == "working")
-        .filter(|record| record["payload"]["evaluating"] != false)
-        .filter(is_recent)
-        .collect();
+    let is_evaluating = |record: &&Value| record["payload"]["evaluating"] != false;
+    let working: Vec<_> = working_consumers(consumers).filter(is_evaluating).collect();
     if working.is_empty() {
         // A consumer records that it has ended. Without that record, it may well be running.
-        let silent = records.iter().filter(|record| {
+        let silent = elements(&consumers["records"]).iter().filter(|record| {
             record["payload"]["state"] != "ended" && record["payload"]["state"] != "forgotten"
         });
         let text = match silent.max_by_key(|record| record["time"].as_u64()) {
-            None => aklight_cli_support::consumer_status::NO_CONSUMER_MESSAGE.to_owned(),
+            None => NO_CONSUMER_MESSAGE.to_owned(),
             Some(record) => format!(
                 "alerting is down: {} has not evaluated rules since {}. It has crashed or hangs, or the broker \
                  refuses its key or its records: check its log",
                 topic_level(record, 1),
-                format_time(record["time"].as_u64().unwrap_or_default())
+                format_time(stored_ms(record))
             ),
         };
         return vec![Finding::problem("alerts", text)];
     }
-    let findings: Vec<_> = working
-        .iter()
-        .map(|record| {
-            let name = topic_level(record, 1);
-            let channels = list(&record["payload"]["channels"]);
-            let channels: Vec<_> = channels.iter().map(text).collect();
-            if channels.iter().all(|channel| channel == "console") {
-                let text = format!(
-                    "{name} writes alerts to its own log only: to get notifications, set AKLIGHT_WEBHOOK_URL"
-                );
-                return Finding::note("alerts", text);
-            }
-            Finding::ok("alerts", format!("{name} sends alerts to: {}", channels.join(", ")))
-        })
-        .collect();
-    findings
+    let finding = |record: &Value| {
+        let name = topic_level(record, 1);
+        let channels = elements(&record["payload"]["channels"]);
+        let channels: Vec<_> = channels.iter().map(printable_str).collect();
+        if channels.iter().all(|channel| channel == "console") {
+            let text = format!(
+                "{name} writes alerts to its own log only: to get notifications, set AKLIGHT_WEBHOOK_URL"
+            );
+            return Finding::note("alerts", text);
+        }
+        Finding::ok("alerts", format!("{name} sends alerts to: {}", channels.join(", ")))
+    };
+    working.into_iter().map(finding).collect()
 }
 
 /// Returns the warnings of the working consumers about rules that cannot fire.
 fn rule_warnings(consumers: &Value) -> Vec<Finding> {
-    let now = consumers["now"].as_u64().unwrap_or_default();
-    let working = list(&consumers["records"]).iter().filter(|record| {
-        let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
-        record["payload"]["state"] == "working" && age_ms <= CONSUMER_STALE_AFTER_MS
-    });
-    let findings = working.flat_map(|record| {
-        list(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
+    let findings = working_consumers(consumers).flat_map(|record| {
+        elements(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
             let finding = if warning["error"] == true { Finding::problem } else { Finding::note };
-            finding("rules", format!("{}: {}", topic_level(record, 1), text(&warning["text"])))
+            let text = printable_str(&warning["text"]);
+            finding("rules", format!("{}: {text}", topic_level(record, 1)))
         })
     });
     findings.collect()
@@ -310,16 +274,17 @@ fn rule_warnings(consumers: &Value) -> Vec<Finding> {
 fn notifications(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
     // A channel that no consumer uses any more is ignored.
     let is_used = |record: &&Value| {
-        list(&consumers["records"]).iter().any(|consumer| {
-            let channels = list(&consumer["payload"]["channels"]);
+        elements(&consumers["records"]).iter().any(|consumer| {
+            let channels = elements(&consumer["payload"]["channels"]);
             topic_level(consumer, 1) == topic_level(record, 1)
-                && channels.iter().any(|channel| text(channel) == topic_level(record, 2))
+                && channels.iter().any(|channel| printable_str(channel) == topic_level(record, 2))
         })
     };
-    let failed = list(&deliveries["records"]).iter().filter(is_used).filter_map(|record| {
-        let (status, reason) = (&record["payload"]["status"], text(&record["payload"]["reason"]));
+    let failed = elements(&deliveries["records"]).iter().filter(is_used).filter_map(|record| {
+        let status = &record["payload"]["status"];
+        let reason = printable_str(&record["payload"]["reason"]);
         (status == "failed" || status == "delayed").then(|| {
-            let time = format_time(record["time"].as_u64().unwrap_or_default());
+            let time = format_time(stored_ms(record));
             let text = format!(
                 "the last notification via {} did not arrive ({time}): {reason}. Try again: aklight alerts test",
                 topic_level(record, 2)
@@ -330,12 +295,21 @@ fn notifications(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
     failed.collect()
 }
 
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
+/// Returns the time at which the broker stored a record, in Unix milliseconds.
+fn stored_ms(record: &Value) -> u64 {
+    record["time"].as_u64().unwrap_or_default()
 }
 
-fn text(value: &Value) -> String {
-    printable(value.as_str().unwrap_or_default().as_bytes())
+/// Returns the records in a response to `/api/last` that are at most `age_ms_max` old.
+fn recent(response: &Value, age_ms_max: u64) -> impl Iterator<Item = &Value> {
+    let now = response["now"].as_u64().unwrap_or_default();
+    let records = elements(&response["records"]).iter();
+    records.filter(move |record| now.saturating_sub(stored_ms(record)) <= age_ms_max)
+}
+
+fn working_consumers(consumers: &Value) -> impl Iterator<Item = &Value> {
+    let records = recent(consumers, consumer_status::STALE_AFTER_MS);
+    records.filter(|record| record["payload"]["state"] == "working")
 }
 
 /// Returns part `n` of a record's topic, whose parts are separated by slashes.
@@ -363,7 +337,7 @@ mod tests {
             }))
             .expect("a cluster"),
             requested_ms: NOW - 5,
-            costs: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
+            usage: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
             infos: json!({ "now": NOW, "records": [] }),
             disks: record("metrics/docker/nas/disk", json!({ "fs_used_percent": 41.5 })),
             consumers: record(
@@ -377,7 +351,7 @@ mod tests {
     /// Returns the texts of all findings except those of the level `Ok`.
     fn problems(diagnostics: &Diagnostics) -> Vec<String> {
         let findings = examine(diagnostics, "1.2.3").into_iter();
-        let findings = findings.filter(|finding| finding.level != Severity::Ok);
+        let findings = findings.filter(|finding| finding.level != FindingLevel::Ok);
         findings.map(|finding| format!("{} {}", finding.subject, finding.text)).collect()
     }
 
@@ -389,28 +363,23 @@ mod tests {
 
     #[test]
     fn each_problem_is_reported_with_a_fix() {
-        let changed = |change: fn(&mut Diagnostics)| {
-            let mut diagnostics = diagnostics();
-            change(&mut diagnostics);
-            problems(&diagnostics).join("\n")
-        };
         type Change = fn(&mut Diagnostics);
         let cases: [(Change, &str); 14] = [
             (|it| it.cluster.brokers[0].state = BrokerState::Dead, "does not respond: start it"),
             (|it| it.cluster.groups[0].leader = None, "partition 0 has no leader"),
             (|it| it.cluster.version = "1.3.0".into(), "the broker is 1.3.0, this program 1.2.3"),
             (|it| it.requested_ms = NOW + 180_000, "180 s ahead of the broker's"),
-            (|it| it.costs["records"] = json!([]), "no host is reporting"),
+            (|it| it.usage["records"] = json!([]), "no host is reporting"),
             (
                 |it| it.infos["records"] = json!([{ "topic": "info/docker/nas", "time": NOW }]),
                 "no host is reporting",
             ),
             (
-                |it| it.costs["records"][0]["time"] = json!(NOW - 200_000),
+                |it| it.usage["records"][0]["time"] = json!(NOW - 200_000),
                 "nas has sent nothing since",
             ),
             (
-                |it| it.costs["records"][0]["payload"]["engine_error"] = json!("no"),
+                |it| it.usage["records"][0]["payload"]["engine_error"] = json!("no"),
                 "reports no containers",
             ),
             (|it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99), "is 99 % full"),
@@ -439,7 +408,9 @@ mod tests {
             ),
         ];
         for (change, expected) in cases {
-            let output = changed(change);
+            let mut diagnostics = diagnostics();
+            change(&mut diagnostics);
+            let output = problems(&diagnostics).join("\n");
             assert!(output.contains(expected), "{expected}: {output}");
         }
     }

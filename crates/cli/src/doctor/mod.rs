@@ -6,31 +6,26 @@
 mod findings;
 mod readiness;
 
-use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_app::settings::state_dir;
-use aklight_cli_support::connect::block_on;
+use aklight_cli_support::connect::{block_on, is_listening};
 use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
-use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_cli_support::output::OutputArgs;
 use aklight_common::clock::{Clock as _, SystemClock};
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
 use serde_json::{Value, json};
 
-use self::findings::{Diagnostics, Finding, Severity, examine, is_consumer_starting};
-
-/// How long the command waits for a connection to a port.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+use self::findings::{Diagnostics, Finding, FindingLevel, examine, is_consumer_starting};
 
 /// How many seconds the command waits for a consumer that has just started to evaluate its first record. A consumer
 /// reports its status every four seconds.
 const CONSUMER_START_SECONDS: u32 = 12;
 
-/// The arguments of `aklight doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
     /// The directory of `aklight serve`, checked if no broker responds [default: /var/lib/aklight for root,
@@ -62,16 +57,12 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
             Err(error) => without_broker(args, &error),
         })
     })?;
-    let is_success = findings.iter().all(|finding| finding.level != Severity::Problem);
-    let mut output = Output::new(&args.output);
-    match output.format() {
-        Format::Json => output.line(&format!("{:#}", json!(findings)))?,
-        Format::Table => {
-            for Finding { level, subject, text } in &findings {
-                output.line(&format!("{:<8} {subject:<10} {text}", level.label()))?;
-            }
-        }
-    }
+    let is_success = findings.iter().all(|finding| finding.level != FindingLevel::Problem);
+    let line = |Finding { level, subject, text }: &Finding| {
+        format!("{:<8} {subject:<10} {text}", level.label())
+    };
+    let lines: Vec<_> = findings.iter().map(line).collect();
+    args.output.print(&json!(findings), &lines.join("\n"))?;
     Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -92,7 +83,7 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Diagnostics> {
         cluster,
         me,
         requested_ms,
-        costs: last("metrics/docker/%2B/cost").await?,
+        usage: last("metrics/docker/%2B/cost").await?,
         infos: last("info/docker/%2B").await?,
         disks: last("metrics/docker/%2B/disk|metrics/docker/%2B/disk/fs/%2B").await?,
         consumers: last("consumers/%2B").await?,
@@ -104,10 +95,7 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Diagnostics> {
 fn without_broker(args: &DoctorArgs, error: &anyhow::Error) -> Vec<Finding> {
     let mut findings = vec![Finding::problem("broker", format!("{error:#}"))];
     let lines = args.http.brokers.line_addresses();
-    let in_use = lines.iter().find(|address| {
-        let mut addresses = address.to_socket_addrs().into_iter().flatten();
-        addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
-    });
+    let in_use = lines.iter().find(|address| is_listening(address));
     findings.push(match in_use {
         Some(address) => Finding::problem(
             "port",

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use aklight_common::Topic;
-use aklight_protocol::jobs::{Format, Job, Target, Work, check_name};
+use aklight_protocol::jobs::{Computation, Job, OutputTarget, RowFormat, check_name};
 use anyhow::{Context, anyhow, bail, ensure};
 use serde::Deserialize;
 
@@ -25,7 +25,7 @@ struct JobFile {
     reduce: Option<String>,
     timeout: Option<String>,
     into: Option<String>,
-    format: Option<Format>,
+    format: Option<RowFormat>,
     every: Option<String>,
 }
 
@@ -46,12 +46,12 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
     check_name(&name).map_err(|rule| anyhow!("{rule}; set it with name = \"…\""))?;
     let every = file.every.as_deref().map(|text| duration("every", text)).transpose()?;
     ensure!(every.is_none_or(|it| it >= EVERY_MIN), "every must be at least {EVERY_MIN:?}");
-    let into = file.into.as_deref().map_or(Target::Client, Target::from_location);
+    let into = file.into.as_deref().map_or(OutputTarget::Client, OutputTarget::from_location);
     ensure!(
-        every.is_none() || into != Target::Client,
+        every.is_none() || into != OutputTarget::Client,
         "a job with every needs into: a topic or a file"
     );
-    if let Target::Topic(topic) = &into {
+    if let OutputTarget::Topic(topic) = &into {
         Topic::new(topic).context("into")?;
         ensure!(!topic.starts_with("jobs/"), "into: the topics below jobs/ are reserved");
     }
@@ -68,7 +68,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
 }
 
 impl JobFile {
-    fn work(&self, dir: &Path) -> anyhow::Result<Work> {
+    fn work(&self, dir: &Path) -> anyhow::Result<Computation> {
         let (from, last, reduce) = (self.from.clone(), self.last.clone(), self.reduce.clone());
         match (&self.sql, &self.map) {
             (Some(sql), None) => {
@@ -82,30 +82,32 @@ impl JobFile {
                     true => std::fs::read_to_string(dir.join(sql)).context(sql.clone())?,
                     false => sql.clone(),
                 };
-                Ok(Work::Sql { sql, from, last, verify: false })
+                Ok(Computation::Sql { sql, from, last, verify: false })
             }
             (None, Some(map)) => {
                 ensure!(last.is_none() && self.format.is_none(), "last and format need sql");
                 let from = from.context("map needs from: a pattern of topics, or files")?;
-                let is_topic = matches!(Target::from_location(&from), Target::Topic(_));
+                let is_topic = matches!(OutputTarget::from_location(&from), OutputTarget::Topic(_));
                 ensure!(is_topic || self.every.is_none(), "with every, from must name topics");
                 let timeout = self.timeout.as_deref().map(|text| duration("timeout", text));
                 let timeout_ms = milliseconds(timeout.transpose()?.unwrap_or(TIMEOUT_DEFAULT));
-                Ok(Work::Programs { from, map: map.clone(), reduce, timeout_ms })
+                Ok(Computation::Programs { from, map: map.clone(), reduce, timeout_ms })
             }
             _ => bail!("a job has either sql, or from and map"),
         }
     }
 
-    fn format(&self, into: &Target) -> anyhow::Result<Format> {
+    fn format(&self, into: &OutputTarget) -> anyhow::Result<RowFormat> {
         match (into, self.format) {
-            (Target::Topic(_), Some(Format::Table | Format::Parquet)) => {
+            (OutputTarget::Topic(_), Some(RowFormat::Table | RowFormat::Parquet)) => {
                 bail!("the records of a topic have the format csv or json")
             }
             (_, Some(format)) => Ok(format),
-            (Target::Topic(_), None) => Ok(Format::Json),
-            (Target::File(file), None) => Ok(Format::from_extension(file).unwrap_or(Format::Csv)),
-            (Target::Client, None) => Ok(Format::Csv),
+            (OutputTarget::Topic(_), None) => Ok(RowFormat::Json),
+            (OutputTarget::File(file), None) => {
+                Ok(RowFormat::from_extension(file).unwrap_or(RowFormat::Csv))
+            }
+            (OutputTarget::Client, None) => Ok(RowFormat::Csv),
         }
     }
 }
@@ -129,9 +131,9 @@ mod tests {
     #[test]
     fn the_name_and_the_format_have_defaults() {
         let top = job("sql = 'select 1'\ninto = 'out.parquet'").expect("valid");
-        assert_eq!((top.name.as_deref(), top.format), (Some("top"), Format::Parquet));
+        assert_eq!((top.name.as_deref(), top.format), (Some("top"), RowFormat::Parquet));
         assert_eq!(top.dir, Path::new("/shop"));
-        assert_eq!(job("sql = 'select 1'\ninto = 'a/b'").expect("valid").format, Format::Json);
+        assert_eq!(job("sql = 'select 1'\ninto = 'a/b'").expect("valid").format, RowFormat::Json);
     }
 
     #[test]

@@ -1,18 +1,18 @@
 //! Submits a command for a job (such as run or stop), and follows the job's status until the job has a result.
 //!
-//! A jobs server executes the command. If no server is running, a child process ([`LocalRunner`]) does so instead. Both
-//! may safely work at the same time, because only one commit of a run takes effect.
+//! A jobs server executes the command. If no server is running, a child process ([`LocalJobProcess`]) does so instead.
+//! Both may safely work at the same time, because only one commit of a run takes effect.
 //!
 //! The child process has the user's files, programs and login. So it runs only a job that the user has described, and
 //! never a definition from the log, which another account may have written.
 
 use std::process::Stdio;
 
-use aklight_cli_support::jobs_program::{LocalRunner, ProgramArgs};
+use aklight_cli_support::jobs_program::{JobsProgramArgs, LocalJobProcess};
 use aklight_cli_support::output::printable;
 use aklight_client::journal::{Journal, LocalJobInput};
 use aklight_client::{ClientConfig, ConnectionPool};
-use aklight_protocol::jobs::{Job, JobAction, JobState, Status};
+use aklight_protocol::jobs::{Job, JobAction, JobState, JobStatus};
 use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -23,12 +23,12 @@ pub struct JobsClient<'a> {
     /// Whether the job's definition was read from the log. Only a jobs server may then run it.
     pub needs_server: bool,
     config: ClientConfig,
-    program: &'a ProgramArgs,
+    program: &'a JobsProgramArgs,
 }
 
 impl<'a> JobsClient<'a> {
     /// Creates the client. Connections are opened when they are first needed.
-    pub fn new(config: ClientConfig, program: &'a ProgramArgs) -> Self {
+    pub fn new(config: ClientConfig, program: &'a JobsProgramArgs) -> Self {
         let journal = Journal { pool: ConnectionPool::new(config.clone()) };
         Self { journal, needs_server: false, config, program }
     }
@@ -40,18 +40,15 @@ impl<'a> JobsClient<'a> {
         job: &Job,
         command: Option<(u64, JobAction)>,
         output: Stdio,
-    ) -> anyhow::Result<LocalRunner> {
+    ) -> anyhow::Result<LocalJobProcess> {
         let (brokers, login) = (self.config.brokers.clone(), self.config.login.clone());
-        LocalRunner::start(
-            self.program,
-            &LocalJobInput { brokers, login, job: job.clone(), command },
-            output,
-        )
+        let input = LocalJobInput { brokers, login, job: job.clone(), command };
+        LocalJobProcess::start(self.program, &input, output)
     }
 
     /// Submits the command, and returns the job's final status. If a server runs a continuous job, the function returns
     /// after the job's next result. Returns `None` after Ctrl-C, which stops the job.
-    pub async fn execute(&self, action: JobAction, job: &Job) -> anyhow::Result<Option<Status>> {
+    pub async fn execute(&self, action: JobAction, job: &Job) -> anyhow::Result<Option<JobStatus>> {
         if self.journal.server().await?.is_none() {
             ensure!(
                 !self.needs_server,
@@ -79,9 +76,9 @@ impl<'a> JobsClient<'a> {
         let (_, command_offset) = self.journal.submit_command(JobAction::Stop, job).await?;
         if self.journal.server().await?.is_none() {
             let current = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
-            let current = current.unwrap_or_else(|| Status::new(job.clone(), command_offset));
+            let current = current.unwrap_or_else(|| JobStatus::new(job.clone(), command_offset));
             let ts = self.journal.pool.time_ms().await?;
-            let stopped = Status { ts, command_offset, state: JobState::Stopped, ..current };
+            let stopped = JobStatus { ts, command_offset, state: JobState::Stopped, ..current };
             self.journal.write(&job.status_topic(), &stopped).await?;
         }
         Ok(())
@@ -92,11 +89,11 @@ impl<'a> JobsClient<'a> {
         action: JobAction,
         job: &Job,
         bar: &ProgressBar,
-    ) -> anyhow::Result<Status> {
+    ) -> anyhow::Result<JobStatus> {
         let submitted_ms = self.journal.pool.time_ms().await?;
         let position @ (_, command_offset) = self.journal.submit_command(action, job).await?;
         let mut feed = self.journal.feed(&job.status_topic(), position);
-        let mut runner: Option<LocalRunner> = None;
+        let mut runner: Option<LocalJobProcess> = None;
         loop {
             if let Some(exit_status) = runner.as_mut().and_then(|it| it.0.try_wait().ok()?)
                 && !exit_status.success()
@@ -106,7 +103,7 @@ impl<'a> JobsClient<'a> {
             if runner.is_none() && self.journal.server().await?.is_none() {
                 runner = self.fall_back_to_local(job, (command_offset, action), bar)?;
             }
-            for (_, status) in feed.next::<Status>().await? {
+            for (_, status) in feed.next::<JobStatus>().await? {
                 if status.command_offset < command_offset
                     || (status.job.id != job.id && job.name.is_none())
                 {
@@ -133,7 +130,7 @@ impl<'a> JobsClient<'a> {
         job: &Job,
         command: (u64, JobAction),
         bar: &ProgressBar,
-    ) -> anyhow::Result<Option<LocalRunner>> {
+    ) -> anyhow::Result<Option<LocalJobProcess>> {
         if self.needs_server || self.program.find().is_err() {
             bar.set_message("waiting for a jobs server");
             return Ok(None);
@@ -149,7 +146,7 @@ impl<'a> JobsClient<'a> {
     }
 }
 
-fn show(bar: &ProgressBar, status: &Status) {
+fn show(bar: &ProgressBar, status: &JobStatus) {
     let (done, tasks) = status.progress();
     bar.set_length(tasks);
     bar.set_position(done);
@@ -161,7 +158,7 @@ fn show(bar: &ProgressBar, status: &Status) {
 }
 
 /// Returns an error if the job has failed or was stopped. The error keeps the line breaks of the server's message.
-pub fn check(status: &Status) -> anyhow::Result<()> {
+pub fn check(status: &JobStatus) -> anyhow::Result<()> {
     let lines = status.error.iter().flat_map(|error| error.lines());
     let error: Vec<_> = lines.map(|line| printable(line.as_bytes())).collect();
     match status.state {

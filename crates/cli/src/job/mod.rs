@@ -1,7 +1,7 @@
 //! `aklight job` and `aklight sql`: the clients of the program `aklight-jobs`.
 //!
 //! They write commands to the log and read the status from it (`aklight_protocol::jobs`), so they contain no SQL engine.
-//! `file` reads the description of a job, `follow` waits for its result, and `program` runs the job in a child process
+//! `file` reads the description of a job, and `follow` waits for its result. `follow` runs the job in a child process
 //! if no jobs server is running.
 #![expect(
     clippy::disallowed_methods,
@@ -18,17 +18,19 @@ use std::process::ExitCode;
 
 use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::jobs_program::ProgramArgs;
-use aklight_cli_support::merge_reader::zoned;
-use aklight_cli_support::output::{Format, Output, OutputArgs, OutputError, printable};
+use aklight_cli_support::jobs_program::JobsProgramArgs;
+use aklight_cli_support::output::{
+    Format, Output, OutputArgs, OutputError, format_local_time, printable,
+};
 use aklight_client::journal::JournalError;
-use aklight_protocol::jobs::{Job, JobAction, JobState, Status, Target, check_name, unretried};
+use aklight_protocol::jobs::{
+    Job, JobAction, JobState, JobStatus, OutputTarget, check_name, unretried,
+};
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use follow::{JobsClient, check};
 use serde_json::json;
 
-/// The arguments of `aklight job`.
 #[derive(Debug, Args)]
 pub struct JobArgs {
     #[command(subcommand)]
@@ -79,14 +81,13 @@ enum JobSubcommand {
 #[derive(Debug, Args)]
 struct CommonArgs {
     #[command(flatten)]
-    program: ProgramArgs,
+    program: JobsProgramArgs,
     #[command(flatten)]
     brokers: BrokerListArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-/// Runs a subcommand.
 pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
     use JobSubcommand::{DeadLetters, Retry, Run, Status, Stop};
     let (Run { common, .. }
@@ -152,7 +153,7 @@ fn is_same(old: &Job, job: &Job) -> bool {
 
 /// Returns the status of the job that a file describes. Of the job's definition, only the id and the end of the input
 /// are taken from the log.
-async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<Status> {
+async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<JobStatus> {
     let job = file::read(path)?;
     let status = find_by_name(jobs, job.name.as_deref().unwrap_or_default()).await?;
     ensure!(
@@ -161,7 +162,7 @@ async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<
         path.display()
     );
     let job = Job { id: status.job.id.clone(), ends: status.job.ends.clone(), ..job };
-    Ok(Status { job, ..status })
+    Ok(JobStatus { job, ..status })
 }
 
 async fn submit(
@@ -176,12 +177,12 @@ async fn submit(
     check(&status)?;
     let name = job.name.as_deref().unwrap_or_default();
     match (&job.into, output.format()) {
-        (Target::Client, _) => {
+        (OutputTarget::Client, _) => {
             let rows = jobs.journal.staged(&status.output).await?;
             std::io::stdout().write_all(&rows).map_err(OutputError::from)?;
         }
         (_, Format::Json) => output.line(&json!(status).to_string())?,
-        (Target::Topic(target) | Target::File(target), Format::Table) => {
+        (OutputTarget::Topic(target) | OutputTarget::File(target), Format::Table) => {
             let state = if status.state == JobState::Done { "is done" } else { "keeps running" };
             output
                 .line(&format!("{name} {state}: {} rows were written to {target}", status.rows))?;
@@ -196,13 +197,13 @@ async fn submit(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn find_by_name(jobs: &JobsClient<'_>, name: &str) -> anyhow::Result<Status> {
+async fn find_by_name(jobs: &JobsClient<'_>, name: &str) -> anyhow::Result<JobStatus> {
     let mut all = jobs.journal.jobs().await?.into_iter();
     let status = all.find(|status| status.job.name.as_deref() == Some(name));
     status.with_context(|| format!("no job is called {name}: `aklight job status` lists the jobs"))
 }
 
-async fn select(jobs: &JobsClient<'_>, name: Option<&str>) -> anyhow::Result<Vec<Status>> {
+async fn select(jobs: &JobsClient<'_>, name: Option<&str>) -> anyhow::Result<Vec<JobStatus>> {
     match name {
         Some(name) => Ok(vec![find_by_name(jobs, name).await?]),
         None => Ok(jobs.journal.jobs().await?),
@@ -218,13 +219,12 @@ async fn show(
     let mut queries = if name.is_none() { jobs.journal.queries().await? } else { Vec::new() };
     queries.retain(|query| {
         let has_crashed =
-            query.error.as_ref().is_some_and(|it| it.starts_with(Status::SERVERS_DIED));
+            query.error.as_ref().is_some_and(|it| it.starts_with(JobStatus::SERVERS_DIED));
         query.state == JobState::Running || has_crashed
     });
-    let row = |status: &Status| {
+    let row = |status: &JobStatus| {
         let (done, tasks) = status.progress();
-        let completed_at =
-            status.result_ts.and_then(zoned).map(|it| it.strftime("%F %T").to_string());
+        let completed_at = status.result_ts.and_then(format_local_time);
         let counts = [status.runs, status.rows, status.retries, status.dead].map(|n| n.to_string());
         let name = status.job.name.as_ref().unwrap_or(&status.job.id).clone();
         let cells = [name, status.state.as_str().to_owned(), format!("{done}/{tasks}")];
@@ -259,7 +259,7 @@ async fn list_dead_letters(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (mut rows, mut dead_letters) = (Vec::new(), Vec::new());
-    for Status { job, .. } in select(jobs, name).await?.into_iter().filter(|it| it.dead > 0) {
+    for JobStatus { job, .. } in select(jobs, name).await?.into_iter().filter(|it| it.dead > 0) {
         let commits = unretried(jobs.journal.commits(&job).await?);
         for dead_letter in commits.into_iter().flat_map(|commit| commit.dead) {
             let name = job.name.clone().unwrap_or_default();

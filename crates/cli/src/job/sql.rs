@@ -10,18 +10,17 @@ use std::process::{ExitCode, Stdio};
 
 use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::jobs_program::{ProgramArgs, current_dir};
+use aklight_cli_support::jobs_program::{JobsProgramArgs, current_dir};
 use aklight_cli_support::output::OutputError;
 use aklight_client::ClientError;
 use aklight_client::journal::JournalError;
-use aklight_protocol::jobs::{Format, Job, JobAction, Target, Work};
+use aklight_protocol::jobs::{Computation, Job, JobAction, OutputTarget, RowFormat};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 
 use super::follow::{JobsClient, check};
 
-/// The arguments of `aklight sql`.
 #[derive(Debug, Args)]
 pub struct SqlArgs {
     /// The statements, separated by semicolons; the result of the last one is printed [default: standard input]
@@ -43,7 +42,7 @@ pub struct SqlArgs {
     #[arg(long)]
     local: bool,
     #[command(flatten)]
-    program: ProgramArgs,
+    program: JobsProgramArgs,
     #[command(flatten)]
     brokers: BrokerListArgs,
 }
@@ -63,8 +62,8 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
     let job = Job {
         id: Job::new_id(None),
         name: None,
-        work: Work::Sql { sql: args.text()?, from: None, last: None, verify: args.verify },
-        into: Target::Client,
+        work: Computation::Sql { sql: args.text()?, from: None, last: None, verify: args.verify },
+        into: OutputTarget::Client,
         format: args.format(),
         every_ms: None,
         ends: Vec::new(),
@@ -142,13 +141,13 @@ impl SqlArgs {
         Ok(sql)
     }
 
-    fn format(&self) -> Format {
+    fn format(&self) -> RowFormat {
         match self.output {
-            _ if self.parquet.is_some() => Format::Parquet,
-            Some(SqlOutput::Json) => Format::Json,
-            Some(SqlOutput::Table) => Format::Table,
-            None if std::io::stdout().is_terminal() => Format::Table,
-            Some(SqlOutput::Csv) | None => Format::Csv,
+            _ if self.parquet.is_some() => RowFormat::Parquet,
+            Some(SqlOutput::Json) => RowFormat::Json,
+            Some(SqlOutput::Table) => RowFormat::Table,
+            None if std::io::stdout().is_terminal() => RowFormat::Table,
+            Some(SqlOutput::Csv) | None => RowFormat::Csv,
         }
     }
 }

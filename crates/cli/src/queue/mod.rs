@@ -6,11 +6,8 @@
 mod receive;
 mod send;
 
-use std::process::ExitCode;
-
-use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_cli_support::output::{Output, OutputArgs};
 use aklight_client::Method;
 use aklight_common::queue::{QueueCounts, QueueName, QueueView};
 use anyhow::{Context, bail};
@@ -28,7 +25,6 @@ Examples:
 
 const QUEUES: &str = "/messages/queues";
 
-/// The arguments of `aklight queue`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct QueueArgs {
@@ -111,26 +107,22 @@ fn milliseconds(text: &str) -> Result<u64, String> {
     u64::try_from(time.as_millis()).map_err(|_| "this time is too long".to_owned())
 }
 
-/// Runs the subcommand.
-pub fn run(args: &QueueArgs) -> anyhow::Result<ExitCode> {
-    block_on(async {
-        match &args.command {
-            QueueCommand::Create(args) => create(args).await,
-            QueueCommand::Send(args) => send::run(args).await,
-            QueueCommand::Receive(args) => receive::run(args).await,
-            QueueCommand::Stats(args) => stats(args).await,
-            QueueCommand::Redrive(args) => redrive(args).await,
-            QueueCommand::Purge(name) => {
-                let response = name.request(Method::POST, "/purge", Some(&json!({}))).await?;
-                name.print(&response, &format!("The messages of {} are deleted.", name.queue))
-            }
-            QueueCommand::Delete(name) => {
-                let response = name.request(Method::DELETE, "", None).await?;
-                name.print(&response, &format!("The queue {} is deleted.", name.queue))
-            }
+pub async fn run(args: &QueueArgs) -> anyhow::Result<()> {
+    match &args.command {
+        QueueCommand::Create(args) => create(args).await,
+        QueueCommand::Send(args) => send::run(args).await,
+        QueueCommand::Receive(args) => receive::run(args).await,
+        QueueCommand::Stats(args) => stats(args).await,
+        QueueCommand::Redrive(args) => redrive(args).await,
+        QueueCommand::Purge(name) => {
+            let response = name.request(Method::POST, "/purge", Some(&json!({}))).await?;
+            name.output.print(&response, &format!("The messages of {} are deleted.", name.queue))
         }
-    })?;
-    Ok(ExitCode::SUCCESS)
+        QueueCommand::Delete(name) => {
+            let response = name.request(Method::DELETE, "", None).await?;
+            name.output.print(&response, &format!("The queue {} is deleted.", name.queue))
+        }
+    }
 }
 
 impl NameArgs {
@@ -141,15 +133,6 @@ impl NameArgs {
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
         self.http.any().mutate(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
-    }
-
-    /// Prints the broker's `response` if the output format is JSON, and `line` otherwise.
-    fn print(&self, response: &Value, line: &str) -> anyhow::Result<()> {
-        let mut output = Output::new(&self.output);
-        match output.format() {
-            Format::Json => Ok(output.line(&format!("{response:#}"))?),
-            Format::Table => Ok(output.line(line)?),
-        }
     }
 }
 
@@ -166,7 +149,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let fields: Map<_, _> =
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
     let response = name.http.any().mutate(Method::POST, QUEUES, Some(&fields.into())).await?;
-    name.print(&response, &format!("The queue {} is created.", name.queue))
+    name.output.print(&response, &format!("The queue {} is created.", name.queue))
 }
 
 async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
@@ -185,7 +168,7 @@ async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
             text += &format!("\nThe dead letters of {queue} are in {dead}: redrive that queue.");
         }
     }
-    name.print(&response, &text)
+    name.output.print(&response, &text)
 }
 
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
@@ -199,9 +182,8 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
         }
     }
     let row = |view: &QueueView| {
-        let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = view.counts;
-        let counts =
-            [waiting, delayed, in_flight, moving, done, sent].map(|count| count.to_string());
+        let QueueCounts { sent, ready, delayed, in_flight, moving, done } = view.counts;
+        let counts = [ready, delayed, in_flight, moving, done, sent].map(|count| count.to_string());
         [view.name.to_string()].into_iter().chain(counts).collect()
     };
     let rows: Vec<_> = views.iter().map(row).collect();

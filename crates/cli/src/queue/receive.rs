@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use aklight_cli_support::connect::wait_for_broker;
 use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, printable};
-use aklight_cli_support::startup::wait_for_broker;
 use aklight_client::{QueueClient, QueueMessage};
 use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
 use anyhow::Context;
@@ -18,7 +18,6 @@ use serde_json::{Map, Value, json};
 use super::milliseconds;
 use crate::fetch;
 
-/// The arguments of `aklight queue receive`.
 #[derive(Debug, Args)]
 pub(super) struct ReceiveArgs {
     /// The name of the queue

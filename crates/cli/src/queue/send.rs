@@ -10,7 +10,7 @@ use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_client::Producer;
 use aklight_common::queue::{QueueName, header};
 use aklight_common::record::RecordAttributesBuf;
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use tokio::time::timeout;
@@ -21,7 +21,6 @@ use crate::produce::{self, BATCH_LINES_MAX};
 /// How long a message may wait for its acknowledgement. It is enough to find another broker, and for an election.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The arguments of `aklight queue send`.
 #[derive(Debug, Args)]
 pub(super) struct SendArgs {
     /// The name of the queue
@@ -84,13 +83,8 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
             sender.send(&batch.drain(..).collect::<Result<Vec<_>, _>>()?).await?;
         }
     }
-    if sender.refused > 0 {
-        bail!(
-            "{} of {} messages were refused",
-            sender.refused,
-            sender.producer.next_sequence() - 1
-        );
-    }
+    let (refused, sent) = (sender.refused, sender.producer.next_sequence() - 1);
+    ensure!(refused == 0, "{refused} of {sent} messages were refused");
     Ok(())
 }
 

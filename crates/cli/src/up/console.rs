@@ -62,7 +62,7 @@ pub struct LineSplitter {
 }
 
 impl LineSplitter {
-    /// Adds bytes, and calls `whole` for each line that these bytes complete.
+    /// Adds bytes, and calls `on_line` for each line that these bytes complete.
     pub fn push(&mut self, bytes: &[u8], mut on_line: impl FnMut(&[u8])) {
         for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.rest.extend_from_slice(chunk);
@@ -76,7 +76,7 @@ impl LineSplitter {
         }
     }
 
-    /// Passes the last line to `whole` if it has no line end. Called when the output has ended.
+    /// Passes the last line to `on_line` if it has no line end. Called when the output has ended.
     pub fn finish(&mut self, on_line: impl FnOnce(&[u8])) {
         if !self.rest.is_empty() {
             on_line(&self.rest);

@@ -1,7 +1,7 @@
 //! Gives the producers and the consumer of `aklight up` and `aklight serve` their keys, if the brokers require a login
 //! or TLS.
 //!
-//! The keys are derived from the cluster's secret and written into `DIR/keys` ([`ClientKeys`]). Command lines contain
+//! The keys are derived from the cluster's secret and written into `DIR/keys` ([`ClientKeyDir`]). Command lines contain
 //! only the file names, because every user of the host can read command lines. The files are rewritten whenever the
 //! secret changes, so the secret can be replaced while the processes run.
 
@@ -11,12 +11,12 @@ use aklight_auth::{ROOT, Secrets};
 use anyhow::Context;
 
 use super::path_arg;
-use crate::client_keys::ClientKeys;
+use crate::client_keys::ClientKeyDir;
 
 /// Derives the clients' key files from the cluster's secret, and keeps them up to date.
 pub struct KeyProvisioner {
     secret_file: PathBuf,
-    keys: ClientKeys,
+    keys: ClientKeyDir,
     /// Whether the key `root` is written too, for the jobs server and its workers.
     pub has_jobs: bool,
     /// The secrets from which the keys were last derived.
@@ -28,7 +28,7 @@ pub struct KeyProvisioner {
 impl KeyProvisioner {
     /// Prepares to write the keys into the directory `keys` below `dir`. Nothing is read or written yet.
     pub fn new(secret_file: PathBuf, dir: &Path) -> Self {
-        let keys = ClientKeys(dir.join("keys"));
+        let keys = ClientKeyDir(dir.join("keys"));
         Self { secret_file, keys, has_jobs: false, written: None, last_error: None }
     }
 

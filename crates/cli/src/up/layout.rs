@@ -35,9 +35,8 @@ pub const PORT_DEFAULT: u16 = 7000;
 pub const PORT_MAX: u16 = u16::MAX - PEER_PORT_OFFSET - (BROKERS_MAX as u16 - 1);
 
 /// The brokers to run, and a note for the user.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ClusterLayout {
-    /// The brokers with their addresses and directories.
     pub brokers: Vec<BrokerSpec>,
     /// A message that explains the number of brokers. It is set only if the number may surprise the user.
     pub note: Option<String>,
@@ -50,7 +49,6 @@ pub struct ClusterLayout {
 /// The addresses and the directory of one broker.
 #[derive(Debug)]
 pub struct BrokerSpec {
-    /// The broker's id.
     pub id: usize,
     /// The address for clients.
     pub line: SocketAddr,
@@ -86,12 +84,7 @@ impl ClusterLayout {
                     data.display()
                 )
             });
-            return Ok(Self {
-                brokers: vec![spec(1, data)],
-                note,
-                public_url: None,
-                listener_notes: Vec::new(),
-            });
+            return Ok(Self { brokers: vec![spec(1, data)], note, ..Self::default() });
         }
         let broker_dir = |id: usize| data.join(format!("broker{id}"));
         let highest =
@@ -107,24 +100,13 @@ impl ClusterLayout {
             None => requested.unwrap_or(BROKERS_DEFAULT),
         };
         let brokers = (1..=count).map(|id| spec(id, broker_dir(id))).collect();
-        Ok(Self { brokers, note: None, public_url: None, listener_notes: Vec::new() })
+        Ok(Self { brokers, ..Self::default() })
     }
 
     /// Returns the layout of `aklight serve`, which has one broker.
     pub fn single_broker(line: SocketAddr, http: SocketAddr, data: PathBuf) -> Self {
-        Self {
-            brokers: vec![BrokerSpec {
-                id: 1,
-                line,
-                http,
-                peer: line,
-                data,
-                listener_flags: Vec::new(),
-            }],
-            note: None,
-            public_url: None,
-            listener_notes: Vec::new(),
-        }
+        let broker = BrokerSpec { id: 1, line, http, peer: line, data, listener_flags: Vec::new() };
+        Self { brokers: vec![broker], ..Self::default() }
     }
 
     /// Checks that all ports are free. This happens before the brokers start, because another process that listens on a
@@ -167,10 +149,8 @@ impl ClusterLayout {
         for (broker, address) in self.brokers.iter_mut().zip(&addresses) {
             broker.listener_flags.push(format!("--listen-{flag}={address}"));
         }
-        self.listener_notes.push(format!(
-            "{protocol} clients: {}",
-            join(addresses.iter().map(ToString::to_string))
-        ));
+        let addresses = join(addresses.iter().map(ToString::to_string));
+        self.listener_notes.push(format!("{protocol} clients: {addresses}"));
     }
 
     /// Returns the addresses of all brokers for clients, in the format of `--brokers`.
@@ -213,14 +193,8 @@ impl BrokerSpec {
         let at = |step: u16| {
             SocketAddr::from((Ipv4Addr::LOCALHOST, port.saturating_add(above).saturating_add(step)))
         };
-        Self {
-            id,
-            line: at(0),
-            http: at(HTTP_PORT_OFFSET),
-            peer: at(PEER_PORT_OFFSET),
-            data,
-            listener_flags: Vec::new(),
-        }
+        let (line, http, peer) = (at(0), at(HTTP_PORT_OFFSET), at(PEER_PORT_OFFSET));
+        Self { id, line, http, peer, data, listener_flags: Vec::new() }
     }
 
     fn listen_addresses(&self, is_single_broker: bool) -> impl Iterator<Item = SocketAddr> {
@@ -300,9 +274,8 @@ mod tests {
              --listen-http=127.0.0.1:7071 --listen-peer=127.0.0.1:7091 \
              --peers=1@127.0.0.1:7090,2@127.0.0.1:7091,3@127.0.0.1:7092"
         );
-        let is_single_broker =
-            ClusterLayout::new(Path::new("/x"), 7000, Some(1)).expect("a layout");
-        let command = is_single_broker.command_for(&is_single_broker.brokers[0]).join(" ");
+        let single = ClusterLayout::new(Path::new("/x"), 7000, Some(1)).expect("a layout");
+        let command = single.command_for(&single.brokers[0]).join(" ");
         assert!(!command.contains("peer"), "{command}");
         let last = BrokerSpec::new(BROKERS_MAX, PORT_MAX, PathBuf::new());
         assert_eq!(last.peer.port(), u16::MAX);

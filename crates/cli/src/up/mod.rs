@@ -26,14 +26,13 @@ use aklight_app::logging::{LogArgs, LogFormat};
 use aklight_app::settings::state_dir;
 use aklight_app::{atomic_file, file_mode};
 use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, ROOT, SECRET_FILE, Secrets};
-use aklight_cli_support::jobs_program::ProgramArgs;
-use aklight_common::clock::SystemClock;
+use aklight_cli_support::jobs_program::JobsProgramArgs;
 use aklight_producer::apps::ScrapeArg;
 use anyhow::Context;
 use clap::Args;
 use key_provisioner::KeyProvisioner;
 use layout::{ClusterLayout, PORT_DEFAULT, PORT_MAX};
-use service::Service;
+use service::ChildService;
 use supervisor::Supervisor;
 
 /// The order in which the kinds of processes are ended, lower numbers first.
@@ -44,7 +43,6 @@ const STAGE_BROKERS: u8 = 2;
 /// The upper limit of `--workers`. It is low, because each worker can use all processors of the host.
 const WORKERS_MAX: i64 = 32;
 
-/// The arguments of `aklight up`.
 #[derive(Debug, Args)]
 pub struct UpArgs {
     /// How many brokers: 1, 3 or 5 [default: 3, or as many as the directory holds]
@@ -97,7 +95,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "DIR", requires = "workers")]
     files: Option<PathBuf>,
     #[command(flatten)]
-    program: ProgramArgs,
+    program: JobsProgramArgs,
 }
 
 /// Runs all processes until the program is ended.
@@ -118,7 +116,7 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         None => demo_rules(&args.dir)?,
     };
     // The rules are checked now, because a consumer that cannot start would be restarted for ever.
-    aklight_consumer::load::load_rules(&rules)?;
+    aklight_consumer::load_rules(&rules)?;
     let mut services = services(args, &layout, &rules);
     services.extend(job_services(args, &layout)?);
     add_log_flags(&mut services, log);
@@ -129,7 +127,7 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let mut keys = args.require_auth.then(|| KeyProvisioner::new(secret_file, &args.dir));
     keys.iter_mut().for_each(|keys| keys.has_jobs = args.workers.is_some());
     add_auth_flags(&mut services, keys.as_ref());
-    Supervisor::new(services, layout, keys, &args.dir, SystemClock::new())?.run()
+    Supervisor::new(services, layout, keys, &args.dir)?.run()
 }
 
 /// Writes the rules of the demonstration, for users to read and change. An existing file is kept.
@@ -144,7 +142,7 @@ fn demo_rules(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(file)
 }
 
-fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Service> {
+fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<ChildService> {
     let in_dir = |name: &str| path_arg(&args.dir.join(name));
     let brokers = ["--brokers".to_owned(), layout.client_addresses()];
     let mut services = Vec::new();
@@ -152,7 +150,7 @@ fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Service>
         let mut command = layout.command_for(broker);
         command.extend(args.allow_faults.then(|| "--allow-faults".to_owned()));
         command.extend(args.require_auth.then(|| "--require-auth".to_owned()));
-        services.push(Service::new(&format!("broker{}", broker.id), STAGE_BROKERS, command));
+        services.push(ChildService::new(&format!("broker{}", broker.id), STAGE_BROKERS, command));
     }
     for id in ["producer1", "producer2"] {
         let mut command = vec!["producer".to_owned(), format!("--id={id}")];
@@ -162,7 +160,7 @@ fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Service>
         let is_first = id == "producer1";
         command.extend((!is_first).then(|| "--docker=off".to_owned()));
         command.extend(brokers.clone());
-        let mut service = Service::new(id, STAGE_PRODUCERS, command);
+        let mut service = ChildService::new(id, STAGE_PRODUCERS, command);
         // A URL may contain a password, so it is not put on the command line.
         let scrape = (is_first && !args.scrape.is_empty()).then(|| args.scrape.join(","));
         service.env.push(("AKLIGHT_SCRAPE", scrape));
@@ -174,12 +172,12 @@ fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Service>
     command.push(format!("--rules={}", path_arg(rules)));
     command.extend(args.samples.then(|| "--samples".to_owned()));
     command.extend(brokers);
-    services.push(Service::new("consumer1", STAGE_CONSUMERS, command));
+    services.push(ChildService::new("consumer1", STAGE_CONSUMERS, command));
     services
 }
 
 /// Returns the jobs server and its workers, if `--workers` is given.
-fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Service>> {
+fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<ChildService>> {
     let Some(workers) = args.workers else { return Ok(Vec::new()) };
     anyhow::ensure!(
         !args.require_auth || workers == 0,
@@ -193,7 +191,7 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Ser
     shared.extend(args.programs.iter().map(|dir| format!("--programs={}", path_arg(dir))));
     let service = |role: &str, name: &str| {
         let command = vec![role.to_owned(), format!("--id={name}")];
-        let mut service = Service::new(name, STAGE_CONSUMERS, command);
+        let mut service = ChildService::new(name, STAGE_CONSUMERS, command);
         service.add_args(shared.clone());
         service.program = Some(program.clone());
         service
@@ -210,7 +208,7 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Ser
 }
 
 /// Adds the flags that locate the secret for the brokers, and the keys for the clients.
-fn add_auth_flags(services: &mut [Service], keys: Option<&KeyProvisioner>) {
+fn add_auth_flags(services: &mut [ChildService], keys: Option<&KeyProvisioner>) {
     let Some(keys) = keys else { return };
     for service in services {
         match service.stage {
@@ -223,7 +221,7 @@ fn add_auth_flags(services: &mut [Service], keys: Option<&KeyProvisioner>) {
 }
 
 /// Passes the log settings of this command to all processes.
-fn add_log_flags(services: &mut [Service], log: &LogArgs) {
+fn add_log_flags(services: &mut [ChildService], log: &LogArgs) {
     for service in services {
         service.add_args(log.log_level.iter().map(|level| format!("--log-level={level}")));
         if log.log_format == LogFormat::Json {

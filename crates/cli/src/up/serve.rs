@@ -17,19 +17,17 @@ use aklight_app::logging::LogArgs;
 use aklight_app::settings::state_dir;
 use aklight_auth::SECRET_FILE;
 use aklight_broker::config::{ListenerArgs, SecurityArgs, TlsMode};
-use aklight_common::clock::SystemClock;
 use aklight_consumer::notify::ChannelArgs;
 use clap::{Args, FromArgMatches as _};
 
 use super::key_provisioner::KeyProvisioner;
 use super::layout::ClusterLayout;
-use super::service::Service;
+use super::service::ChildService;
 use super::supervisor::Supervisor;
 use super::{
     STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS, add_auth_flags, add_log_flags, path_arg,
 };
 
-/// The arguments of `aklight serve`.
 #[derive(Debug, Args)]
 pub struct ServeArgs {
     /// The directory for all data [default: /var/lib/aklight for root, ~/.local/state/aklight for others]
@@ -125,38 +123,21 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let layout = ClusterLayout { public_url: args.security.public_url.clone(), ..layout };
     file_mode::set_private_umask();
     let brokers = format!("--brokers={}", layout.client_addresses());
-    let command = |words: &[String]| words.to_vec();
+    let broker = vec![
+        "broker".to_owned(),
+        "--expect-consumer".to_owned(),
+        format!("--data-dir={}", in_dir("data")),
+        format!("--listen={}", args.listen),
+        format!("--listen-http={}", args.listen_http),
+    ];
+    let (spool, offsets) = (in_dir("spool"), in_dir("offsets"));
+    let producer = vec!["producer".to_owned(), format!("--spool-dir={spool}"), brokers.clone()];
+    let mut consumer = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
+    consumer.extend([format!("--offsets-dir={offsets}"), brokers]);
     let mut services = vec![
-        Service::new(
-            "broker",
-            STAGE_BROKERS,
-            command(&[
-                "broker".to_owned(),
-                "--expect-consumer".to_owned(),
-                format!("--data-dir={}", in_dir("data")),
-                format!("--listen={}", args.listen),
-                format!("--listen-http={}", args.listen_http),
-            ]),
-        ),
-        Service::new(
-            "producer",
-            STAGE_PRODUCERS,
-            command(&[
-                "producer".to_owned(),
-                format!("--spool-dir={}", in_dir("spool")),
-                brokers.clone(),
-            ]),
-        ),
-        Service::new(
-            "consumer",
-            STAGE_CONSUMERS,
-            command(&[
-                "consumer".to_owned(),
-                "--id=consumer1".to_owned(),
-                format!("--offsets-dir={}", in_dir("offsets")),
-                brokers,
-            ]),
-        ),
+        ChildService::new("broker", STAGE_BROKERS, broker),
+        ChildService::new("producer", STAGE_PRODUCERS, producer),
+        ChildService::new("consumer", STAGE_CONSUMERS, consumer),
     ];
     let mut errors = Vec::new();
     let listeners = args.listeners.resolve(&mut errors);
@@ -167,7 +148,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     services[2].add_args(args.security.public_url.iter().map(|url| format!("--public-url={url}")));
     add_auth_flags(&mut services, keys.as_ref());
     add_log_flags(&mut services, log);
-    let mut supervisor = Supervisor::new(services, layout, keys, &args.dir, SystemClock::new())?;
+    let mut supervisor = Supervisor::new(services, layout, keys, &args.dir)?;
     supervisor.keeps_consumer = has_channel();
     supervisor.run()
 }

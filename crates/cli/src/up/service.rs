@@ -31,9 +31,8 @@ const HEALTHY_AFTER_MS: u64 = 30_000;
 /// The number of bytes that are read from a pipe at once.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// A process and its state.
-pub struct Service {
-    /// The name that identifies the process.
+/// A child process that is restarted when it dies.
+pub struct ChildService {
     pub name: String,
     /// The stage of the shutdown in which the process is ended. The lowest stage is the first.
     pub stage: u8,
@@ -62,12 +61,11 @@ struct Pipe<R> {
     lines: LineSplitter,
 }
 
-impl Service {
+impl ChildService {
     /// Creates a process that is not started yet.
     pub fn new(name: &str, stage: u8, args: Vec<String>) -> Self {
-        let name = name.to_owned();
         Self {
-            name,
+            name: name.to_owned(),
             stage,
             program: None,
             env: Vec::new(),
@@ -79,7 +77,6 @@ impl Service {
         }
     }
 
-    /// Adds arguments to the command line.
     pub fn add_args(&mut self, args: impl IntoIterator<Item = String>) {
         self.args.extend(args);
     }
@@ -89,7 +86,6 @@ impl Service {
         &self.args
     }
 
-    /// Schedules the process to start at `now_ms`.
     pub fn schedule_start(&mut self, now_ms: u64) {
         self.due_ms = Some(now_ms);
     }
@@ -99,7 +95,6 @@ impl Service {
         self.due_ms
     }
 
-    /// Whether the process runs.
     pub fn is_running(&self) -> bool {
         self.running.is_some()
     }
@@ -109,7 +104,6 @@ impl Service {
         self.running.as_ref().map_or(0, |running| now_ms.saturating_sub(running.since_ms))
     }
 
-    /// Starts the process.
     pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
         self.due_ms = None;
         let mut command = match &self.program {
@@ -132,9 +126,6 @@ impl Service {
             // These variables are removed, because the user may have set them for another cluster.
             .env_remove("AKLIGHT_PEERS")
             .env_remove("AKLIGHT_LISTEN_PEER")
-            .env_remove("AKLIGHT_KEY")
-            .env_remove("AKLIGHT_KEY_FILE")
-            .env_remove("AKLIGHT_CA")
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
@@ -249,7 +240,7 @@ mod tests {
 
     #[test]
     fn backoff_grows_and_resets_after_a_healthy_run() {
-        let mut service = Service::new("x", 0, Vec::new());
+        let mut service = ChildService::new("x", 0, Vec::new());
         let exit_reason = ExitReason { status: ExitStatus::from_raw(9), since_ms: 0 };
         let waits: Vec<u128> =
             (0..6).map(|_| service.plan_restart(&exit_reason, 100).as_millis()).collect();

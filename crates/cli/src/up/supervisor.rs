@@ -45,7 +45,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use super::console::Console;
 use super::key_provisioner::KeyProvisioner;
 use super::layout::ClusterLayout;
-use super::service::{ExitReason, Service};
+use super::service::{ChildService, ExitReason};
 use super::{STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS};
 
 /// The name that is printed with the messages of `up` itself.
@@ -77,14 +77,14 @@ const STARTED_AFTER_MS: u64 = 5_000;
 /// The maximum time that the loop sleeps.
 const SLEEP_MS_MAX: u64 = 1_000;
 
-enum Phase {
+enum SupervisorPhase {
     Starting { next_probe_ms: u64, next_log_ms: u64 },
     Running,
     Stopping { stage: u8, deadline_ms: u64 },
 }
 
 pub struct Supervisor {
-    services: Vec<Service>,
+    services: Vec<ChildService>,
     layout: ClusterLayout,
     /// The keys of the clients, if the brokers require authentication or TLS.
     keys: Option<KeyProvisioner>,
@@ -95,7 +95,7 @@ pub struct Supervisor {
     clock: SystemClock,
     signals: SignalFd,
     console: Console,
-    phase: Phase,
+    phase: SupervisorPhase,
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     force_kill_from_ms: u64,
     exit: u8,
@@ -108,11 +108,10 @@ pub struct Supervisor {
 impl Supervisor {
     /// Creates a supervisor for these services. `layout` describes the brokers among them.
     pub fn new(
-        mut services: Vec<Service>,
+        mut services: Vec<ChildService>,
         layout: ClusterLayout,
         keys: Option<KeyProvisioner>,
         dir: &Path,
-        clock: SystemClock,
     ) -> anyhow::Result<Self> {
         let handled = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGCHLD];
         let mask: SigSet = handled.into_iter().collect();
@@ -128,10 +127,10 @@ impl Supervisor {
             keys,
             dir: dir.display().to_string(),
             failed_brokers: BTreeSet::new(),
-            clock,
+            clock: SystemClock::new(),
             signals,
             console: Console::new(width),
-            phase: Phase::Starting { next_probe_ms: 0, next_log_ms: STILL_WAITING_MS },
+            phase: SupervisorPhase::Starting { next_probe_ms: 0, next_log_ms: STILL_WAITING_MS },
             force_kill_from_ms: 0,
             exit: EXIT_SUCCESS,
             watchdog,
@@ -163,7 +162,7 @@ impl Supervisor {
     }
 
     fn is_stopping(&self) -> bool {
-        matches!(self.phase, Phase::Stopping { .. })
+        matches!(self.phase, SupervisorPhase::Stopping { .. })
     }
 
     fn log(&mut self, text: &str) {
@@ -222,7 +221,7 @@ impl Supervisor {
 
     /// Decides what to do after a service has ended.
     fn on_exit(&mut self, n: usize, name: &str, exit_reason: &ExitReason, now_ms: u64) {
-        let is_starting = matches!(self.phase, Phase::Starting { .. });
+        let is_starting = matches!(self.phase, SupervisorPhase::Starting { .. });
         let may_stop = !self.keeps_consumer || self.services[n].stage == STAGE_CONSUMERS;
         if self.is_stopping() {
             self.log(&format!("{name} {exit_reason}"));
@@ -244,10 +243,8 @@ impl Supervisor {
                 watchdog.set_producer_error(Some(error));
             }
             let wait = self.services[n].plan_restart(exit_reason, now_ms);
-            self.report_failure(
-                n,
-                &format!("{name} {exit_reason}; it is started again in {wait:?}"),
-            );
+            let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
+            self.report_failure(n, &text);
         }
     }
 
@@ -275,12 +272,9 @@ impl Supervisor {
             if service.due_ms().is_some_and(|due_ms| due_ms <= now_ms)
                 && let Err(error) = service.start(now_ms)
             {
-                let name = service.name.clone();
+                let text = format!("{} cannot be started ({error}); trying again", service.name);
                 service.schedule_start(now_ms + SLEEP_MS_MAX);
-                self.report_failure(
-                    n,
-                    &format!("{name} cannot be started ({error}); trying again"),
-                );
+                self.report_failure(n, &text);
             }
         }
     }
@@ -290,33 +284,31 @@ impl Supervisor {
     fn stop(&mut self, exit: u8, now_ms: u64) {
         self.exit = exit;
         self.force_kill_from_ms = now_ms + SIGNAL_DEBOUNCE_MS;
-        self.services.iter_mut().for_each(|service| {
-            if !service.is_running() {
-                service.signal_stop(Signal::SIGTERM);
-            }
-        });
+        for service in self.services.iter_mut().filter(|service| !service.is_running()) {
+            service.signal_stop(Signal::SIGTERM);
+        }
         self.begin_stage(0, now_ms);
     }
 
     fn begin_stage(&mut self, stage: u8, now_ms: u64) {
-        self.phase = Phase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
+        self.phase = SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
         self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGTERM));
     }
 
-    fn in_stage(&mut self, stage: u8) -> impl Iterator<Item = &mut Service> {
+    fn in_stage(&mut self, stage: u8) -> impl Iterator<Item = &mut ChildService> {
         self.services.iter_mut().filter(move |service| service.stage == stage)
     }
 
     /// Goes on to the next phase when the current one is finished. Returns true when all processes have ended.
     fn advance(&mut self, now_ms: u64) -> bool {
         match self.phase {
-            Phase::Starting { next_probe_ms, next_log_ms } => {
+            SupervisorPhase::Starting { next_probe_ms, next_log_ms } => {
                 if now_ms >= next_probe_ms {
                     self.probe(now_ms, next_log_ms);
                 }
                 false
             }
-            Phase::Running => {
+            SupervisorPhase::Running => {
                 self.refresh_keys();
                 if self.in_stage(STAGE_PRODUCERS).all(|it| it.uptime_ms(now_ms) >= STARTED_AFTER_MS)
                     && let Some((_, watchdog)) = &self.watchdog
@@ -325,7 +317,7 @@ impl Supervisor {
                 }
                 false
             }
-            Phase::Stopping { stage, deadline_ms } => {
+            SupervisorPhase::Stopping { stage, deadline_ms } => {
                 if self.services.iter().all(|service| !service.is_running()) {
                     return true;
                 }
@@ -333,7 +325,8 @@ impl Supervisor {
                     self.begin_stage(stage + 1, now_ms);
                 } else if now_ms >= deadline_ms {
                     self.log("some processes did not stop in time: killing them");
-                    self.phase = Phase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
+                    self.phase =
+                        SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
                     self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGKILL));
                 }
                 false
@@ -344,14 +337,10 @@ impl Supervisor {
     /// Probes the brokers for readiness. Starts the other processes if a majority of the brokers is ready.
     fn probe(&mut self, now_ms: u64, mut next_log_ms: u64) {
         let auth_disabled = self.keys.is_none();
-        let responding = self
-            .layout
-            .brokers
-            .iter()
-            .filter(|broker| broker_responds(broker.line, auth_disabled))
-            .count();
-        if responding >= self.majority() {
-            self.phase = Phase::Running;
+        let brokers = self.layout.brokers.iter();
+        let responding = brokers.filter(|broker| broker_responds(broker.line, auth_disabled));
+        if responding.count() >= self.majority() {
+            self.phase = SupervisorPhase::Running;
             let (web_url, dir) = (self.layout.web_url(), std::mem::take(&mut self.dir));
             self.log(&format!("ready. Web UI: {web_url}   Data: {dir}"));
             let brokers = self.layout.client_addresses();
@@ -377,7 +366,8 @@ impl Supervisor {
                 stopped.for_each(|consumer| consumer.schedule_start(now_ms));
             }
         }
-        self.phase = Phase::Starting { next_probe_ms: now_ms + PROBE_EVERY_MS, next_log_ms };
+        self.phase =
+            SupervisorPhase::Starting { next_probe_ms: now_ms + PROBE_EVERY_MS, next_log_ms };
     }
 
     fn refresh_keys(&mut self) {
@@ -389,20 +379,16 @@ impl Supervisor {
     /// Sleeps until a process writes or ends, a signal arrives, or something is due.
     fn sleep(&self, now_ms: u64) {
         let phase_ms = match self.phase {
-            Phase::Starting { next_probe_ms, .. } => Some(next_probe_ms),
-            Phase::Running => Some(now_ms + SLEEP_MS_MAX),
-            Phase::Stopping { deadline_ms, .. } => Some(deadline_ms),
+            SupervisorPhase::Starting { next_probe_ms, .. } => next_probe_ms,
+            SupervisorPhase::Running => now_ms + SLEEP_MS_MAX,
+            SupervisorPhase::Stopping { deadline_ms, .. } => deadline_ms,
         };
-        let due = self.services.iter().filter_map(Service::due_ms).chain(phase_ms).min();
-        let sleep_ms =
-            due.map_or(SLEEP_MS_MAX, |due_ms| due_ms.saturating_sub(now_ms)).min(SLEEP_MS_MAX);
-        let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
-        fds.extend(
-            self.services
-                .iter()
-                .flat_map(Service::fds)
-                .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
-        );
+        let due_ms = self.services.iter().filter_map(ChildService::due_ms).fold(phase_ms, u64::min);
+        let sleep_ms = due_ms.saturating_sub(now_ms).min(SLEEP_MS_MAX);
+        let fds = [self.signals.as_fd()]
+            .into_iter()
+            .chain(self.services.iter().flat_map(ChildService::fds));
+        let mut fds: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let timeout = u16::try_from(sleep_ms).map_or(PollTimeout::ZERO, PollTimeout::from);
         // It does not matter if `poll` is interrupted, because the loop checks all processes and signals anyway.
         let _ = poll(&mut fds, timeout);
@@ -412,9 +398,9 @@ impl Supervisor {
 /// Starts the watchdog for the consumer among `services`. Returns `None` if the consumer's settings cannot be parsed:
 /// the consumer then reports that itself.
 fn start_watchdog(
-    services: &mut [Service],
+    services: &mut [ChildService],
 ) -> std::io::Result<Option<(usize, SupervisorWatchdog)>> {
-    let parse = |service: &Service| {
+    let parse = |service: &ChildService| {
         let args = Some(service.args()).filter(|args| args[0] == "consumer")?;
         let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
         let matches = LogArgs::augment_args(command).try_get_matches_from(args).ok()?;

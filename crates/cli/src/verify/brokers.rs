@@ -7,7 +7,7 @@
 //! some of the brokers have is an error too.
 //!
 //! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers, such as votes
-//! and blank entries; the module `dirs` compares those in the data directories. The second kind is topics that begin
+//! and blank entries; `log_check` compares those in the data directories. The second kind is topics that begin
 //! with `$`, because the pattern for all topics does not match them.
 
 use std::collections::VecDeque;
@@ -24,7 +24,6 @@ use anyhow::Context;
 /// The amount of data that was compared.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct CompareStats {
-    /// The number of partitions.
     pub partitions: u64,
     /// The number of records. All replicas of a record count as one.
     pub records: u64,
@@ -120,23 +119,17 @@ fn compare_at(
     stats.bytes += (first.key.len() + first.payload.len()) as u64;
     for (other, message) in &records {
         let position = format!("offset {at} of partition {}", first.partition);
+        let (one_name, other_name) = (one.name(), other.name());
         match message {
             None if other.is_corrupt_at(at) => {}
             None => {
-                findings.add(format!(
-                    "{position}: {} has a record, {} has none",
-                    one.name(),
-                    other.name()
-                ));
+                findings.add(format!("{position}: {one_name} has a record, {other_name} has none"))
             }
-            Some(message) if *message != first => {
-                let (one, other) = (one.name(), other.name());
-                findings.add(format!(
-                    "{position}: {one} and {other} hold different records: {} and {}",
-                    describe(first),
-                    describe(message)
-                ));
-            }
+            Some(message) if *message != first => findings.add(format!(
+                "{position}: {one_name} and {other_name} hold different records: {} and {}",
+                describe(first),
+                describe(message)
+            )),
             Some(_) => {}
         }
     }

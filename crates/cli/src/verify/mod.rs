@@ -9,37 +9,27 @@ mod brokers;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use aklight_cli_support::connect::block_on;
-pub use aklight_cli_support::findings::Findings;
+use aklight_cli_support::connect::{AddressList, block_on};
+use aklight_cli_support::findings::Findings;
 use aklight_cli_support::login::CommandLoginArgs;
-use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_cli_support::output::OutputArgs;
 use aklight_cli_support::{connect, log_check};
-use aklight_client::parse_brokers;
 use aklight_common::clock::{Clock, SystemClock};
 use clap::Args;
 use serde_json::{Value, json};
 
-/// The arguments of `aklight debug verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// The data directories of brokers, running or not; each is checked, and several are compared with each other
     #[arg(value_name = "DIR", required_unless_present = "brokers")]
     dirs: Vec<PathBuf>,
     /// Compare the records that these running brokers serve: host:port, separated by commas
-    #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses, conflicts_with = "dirs")]
-    brokers: Option<Addresses>,
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = AddressList::parse, conflicts_with = "dirs")]
+    brokers: Option<AddressList>,
     #[command(flatten)]
     login: CommandLoginArgs,
     #[command(flatten)]
     output: OutputArgs,
-}
-
-/// A list of broker addresses whose format has been checked.
-#[derive(Debug, Clone)]
-struct Addresses(Vec<String>);
-
-fn addresses(list: &str) -> Result<Addresses, String> {
-    parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
 }
 
 /// Runs the check and prints the findings.
@@ -47,25 +37,16 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     let mut findings = Findings::default();
     let (counts, summary) = match &args.brokers {
-        Some(Addresses(brokers)) => verify_brokers(brokers, &args.login, &mut findings)?,
+        Some(AddressList(brokers)) => verify_brokers(brokers, &args.login, &mut findings)?,
         None => verify_dirs(&args.dirs, &mut findings)?,
     };
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
-    let mut output = Output::new(&args.output);
-    match output.format() {
-        Format::Json => {
-            let mut report = findings.json();
-            report["checked"] = counts;
-            report["seconds"] = json!(seconds);
-            output.line(&format!("{report:#}"))?;
-        }
-        Format::Table => {
-            for line in findings.lines() {
-                output.line(&line)?;
-            }
-            output.line(&format!("{summary} in {seconds:.1} s: {} findings", findings.count()))?;
-        }
-    }
+    let mut report = findings.json();
+    report["checked"] = counts;
+    report["seconds"] = json!(seconds);
+    let mut lines: Vec<_> = findings.lines().collect();
+    lines.push(format!("{summary} in {seconds:.1} s: {} findings", findings.count()));
+    args.output.print(&report, &lines.join("\n"))?;
     Ok(if findings.count() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

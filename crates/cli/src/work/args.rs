@@ -19,7 +19,6 @@ const JOBS_MAX: i64 = 200;
 /// needs a disk write on a majority of brokers.
 const VISIBILITY_TIMEOUT_MS_MIN: u32 = 1000;
 
-/// The arguments of `aklight work`.
 #[derive(Debug, Args)]
 pub struct WorkArgs {
     /// The queue; it need not exist yet

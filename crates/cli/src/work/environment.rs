@@ -35,7 +35,6 @@ const PATH_DEFAULT: &str = "/bin:/usr/bin";
 /// The variables that describe a message.
 #[derive(Debug, Default)]
 pub struct MessageEnv {
-    /// The values by name.
     pub values: BTreeMap<String, OsString>,
     /// The names of the variables that were omitted. A variable is omitted if its value has a NUL byte, if it would
     /// exceed `BYTES_MAX`, or if its name is already in use.
@@ -44,7 +43,6 @@ pub struct MessageEnv {
 }
 
 impl MessageEnv {
-    /// Returns the variables for a message.
     pub fn new(
         queue: &QueueName,
         receipt: Receipt,

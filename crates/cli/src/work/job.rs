@@ -10,7 +10,7 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use aklight_app::circuit_breaker::Outcome;
+use aklight_app::circuit_breaker::AttemptOutcome;
 use aklight_client::{ClientError, QueueClient, QueueMessage};
 use aklight_common::queue::{REASON_BYTES_MAX, Receipt};
 use aklight_protocol::wire::ErrorCode;
@@ -25,7 +25,7 @@ use super::environment::MessageEnv;
 use super::guard::ProcessGuard;
 use super::is_transient;
 use super::process::CommandProcess;
-use super::state::{Phase, WorkerState};
+use super::state::{WorkerPhase, WorkerState};
 
 /// How long a RECEIVE waits for a message. While it waits, the job notices neither a signal nor an open circuit
 /// breaker.
@@ -56,7 +56,6 @@ enum CommandResult {
 
 /// A loop that takes one message at a time and runs the command for it. A worker runs `--jobs` such loops.
 pub struct WorkerJob<'a> {
-    /// The worker's settings.
     pub args: &'a WorkArgs,
     /// The state that all jobs share.
     pub state: &'a WorkerState,
@@ -67,7 +66,7 @@ pub struct WorkerJob<'a> {
 impl WorkerJob<'_> {
     /// Processes messages until the worker stops. If this returns an error, the caller must stop the whole worker.
     pub async fn work(&self, mut conn: QueueClient) -> anyhow::Result<()> {
-        while self.state.phase() == Phase::Working {
+        while self.state.phase() == WorkerPhase::Working {
             let Some(permit) = self.state.try_acquire() else {
                 sleep(PERMIT_POLL_INTERVAL).await;
                 continue;
@@ -75,8 +74,9 @@ impl WorkerJob<'_> {
             let received = conn.receive(1, RECEIVE_WAIT, Some(self.visibility_timeout())).await;
             let received = self.unless_transient(received);
             let Some(task) = received.transpose()?.and_then(|mut tasks| tasks.pop()) else {
-                self.state.record(permit, Outcome::Unknown);
-                let _ = timeout(conn.retry_delay(), self.state.reached(Phase::Finishing)).await;
+                self.state.record(permit, AttemptOutcome::Unknown);
+                let _ =
+                    timeout(conn.retry_delay(), self.state.reached(WorkerPhase::Finishing)).await;
                 continue;
             };
             self.state.update_report(|report| report.running += 1);
@@ -112,7 +112,7 @@ impl WorkerJob<'_> {
         let running = async {
             let end = tokio::select! {
                 biased;
-                () = self.state.reached(Phase::Killing) => CommandResult::Killed,
+                () = self.state.reached(WorkerPhase::Killing) => CommandResult::Killed,
                 end = self.run(task) => end,
                 () = stale.notified() => CommandResult::Stale,
             };
@@ -172,30 +172,28 @@ impl WorkerJob<'_> {
                 // An error means that the command has just ended.
                 let _ = killpg(group, Signal::SIGTERM);
                 let _ = timeout(GRACE, finishing).await;
-                CommandResult::Failed(format!(
-                    "timed out after {}",
-                    humantime::format_duration(limit)
-                ))
+                let limit = humantime::format_duration(limit);
+                CommandResult::Failed(format!("timed out after {limit}"))
             }
         }
     }
 
     /// Counts the command's result in the worker's report, and returns the outcome for the circuit breaker.
-    fn count(&self, end: &CommandResult) -> Outcome {
+    fn count(&self, end: &CommandResult) -> AttemptOutcome {
         match end {
             CommandResult::Succeeded => {
                 self.state.update_report(|report| report.done += 1);
-                Outcome::Success
+                AttemptOutcome::Success
             }
             CommandResult::Failed(reason) => {
                 self.state.update_report(|report| {
                     report.failed += 1;
                     report.reason = Some(truncate_reason(reason).to_owned());
                 });
-                Outcome::Failure
+                AttemptOutcome::Failure
             }
             CommandResult::Killed | CommandResult::Stale | CommandResult::Unstartable(_) => {
-                Outcome::Unknown
+                AttemptOutcome::Unknown
             }
         }
     }
@@ -224,7 +222,7 @@ impl WorkerJob<'_> {
             CommandResult::Stale => Ok(()),
             CommandResult::Unstartable(error) => {
                 // The other jobs must not take this message, or any other.
-                self.state.enter(Phase::Finishing);
+                self.state.enter(WorkerPhase::Finishing);
                 let reason = format!("the command was not started: {error}");
                 self.ack_or_nack(receipt, Some((self.args.backoff_ms, &reason)), conn).await?;
                 Err(error).context(
@@ -246,12 +244,8 @@ impl WorkerJob<'_> {
             let result = match nack {
                 None => conn.ack(&[receipt]).await,
                 Some((delay_ms, reason)) => {
-                    conn.nack(
-                        receipt,
-                        Duration::from_millis(delay_ms.into()),
-                        truncate_reason(reason),
-                    )
-                    .await
+                    let delay = Duration::from_millis(delay_ms.into());
+                    conn.nack(receipt, delay, truncate_reason(reason)).await
                 }
             };
             match self.unless_transient(result) {

@@ -30,7 +30,7 @@ use guard::ProcessGuard;
 use job::WorkerJob;
 use nix::unistd::gethostname;
 use reports::StatusReporter;
-use state::{Phase, WorkerState};
+use state::{WorkerPhase, WorkerState};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
@@ -82,7 +82,7 @@ async fn work(
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
     let jobs = (0..args.jobs).map(|_| async {
         if let Err(error) = job.work(QueueClient::new(config.clone(), args.queue.clone())).await {
-            state.enter(Phase::Finishing);
+            state.enter(WorkerPhase::Finishing);
             // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
             // printed twice.
             let error = if error.is::<ClientError>() { anyhow!("{error}") } else { error };
@@ -94,7 +94,7 @@ async fn work(
             _ = join_all(jobs) => {}
             () = signals => {}
         }
-        state.enter(Phase::Ended);
+        state.enter(WorkerPhase::Ended);
     };
     tokio::join!(working, reports.send(FailoverConnection::new(config.clone()), &state));
     let report = state.report();
@@ -118,14 +118,14 @@ fn handle_signals(
             }
         };
         code.set(next().await);
-        state.enter(Phase::Finishing);
+        state.enter(WorkerPhase::Finishing);
         let running = state.report().running;
         tracing::info!(
             running,
             "stopping when the running commands have ended; a second signal kills them"
         );
         next().await;
-        state.enter(Phase::Killing);
+        state.enter(WorkerPhase::Killing);
         sleep(RETURN_WAIT).await;
     })
 }

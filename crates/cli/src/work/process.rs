@@ -54,10 +54,8 @@ impl<'a> CommandProcess<'a> {
             command.env_remove(name);
         }
         command.args(args).envs(&variables.values).process_group(0);
-        child::set_parent_death_signal(
-            command.stdin(Stdio::piped()).stderr(Stdio::piped()),
-            Signal::SIGKILL,
-        );
+        command.stdin(Stdio::piped()).stderr(Stdio::piped());
+        child::set_parent_death_signal(&mut command, Signal::SIGKILL);
         let process = Self { child: command.spawn()?, guard, sigchld };
         guard.watch(process.id());
         Ok(process)

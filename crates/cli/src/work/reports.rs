@@ -17,7 +17,7 @@ use anyhow::{Context, bail};
 use tokio::time::{sleep, timeout};
 
 use super::is_transient;
-use super::state::{Phase, WorkerState};
+use super::state::{WorkerPhase, WorkerState};
 
 /// The shortest time between two reports. It keeps a fast worker from writing a report for each message.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +32,6 @@ const SAME_NAME_WORKERS_MAX: u32 = 1000;
 
 /// The topic of a worker's reports. No other worker on this host uses it while this value exists.
 pub struct StatusReporter {
-    /// The topic.
     pub topic: Topic,
     _claim: Option<UnixDatagram>,
 }
@@ -64,16 +63,13 @@ impl StatusReporter {
         let regular = async {
             while self.send_one(&mut conn, state).await {
                 sleep(MIN_INTERVAL).await;
-                let _ = timeout(
-                    Duration::from_millis(REPORT_INTERVAL_MS) - MIN_INTERVAL,
-                    state.changed.notified(),
-                )
-                .await;
+                let rest = Duration::from_millis(REPORT_INTERVAL_MS) - MIN_INTERVAL;
+                let _ = timeout(rest, state.changed.notified()).await;
             }
         };
         tokio::select! {
             () = regular => return,
-            () = state.reached(Phase::Ended) => {}
+            () = state.reached(WorkerPhase::Ended) => {}
         }
         let _ = timeout(FINAL_REPORT_TIMEOUT, self.send_one(&mut conn, state)).await;
     }

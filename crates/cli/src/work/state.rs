@@ -5,7 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use aklight_app::circuit_breaker::{BreakerPolicy, CircuitBreaker, Outcome, Permit};
+use aklight_app::circuit_breaker::{AttemptOutcome, BreakerPermit, BreakerPolicy, CircuitBreaker};
 use aklight_client::ClientError;
 use aklight_common::clock::SharedClock;
 use aklight_protocol::worker::{BreakerState, WorkerReport};
@@ -18,7 +18,7 @@ const SUCCESSES_TO_CLOSE: u32 = 3;
 
 /// The stages of a worker's life, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Phase {
+pub enum WorkerPhase {
     /// The jobs take messages.
     Working,
     /// The running commands may finish.
@@ -29,12 +29,11 @@ pub enum Phase {
     Ended,
 }
 
-/// The state of a worker.
 pub struct WorkerState {
     clock: SharedClock,
     breaker: RefCell<CircuitBreaker>,
     report: RefCell<WorkerReport>,
-    phase: watch::Sender<Phase>,
+    phase: watch::Sender<WorkerPhase>,
     is_disconnected: Cell<bool>,
     /// Signalled when the worker's report has changed. It wakes the task that sends the reports to the broker.
     pub changed: Notify,
@@ -64,43 +63,41 @@ impl WorkerState {
             clock,
             breaker: RefCell::new(breaker),
             report: RefCell::new(report),
-            phase: watch::Sender::new(Phase::Working),
+            phase: watch::Sender::new(WorkerPhase::Working),
             is_disconnected: Cell::new(false),
             changed: Notify::new(),
         }
     }
 
-    /// Returns a report of the worker's current state.
     pub fn report(&self) -> WorkerReport {
-        let ended = self.phase() == Phase::Ended;
+        let ended = self.phase() == WorkerPhase::Ended;
         WorkerReport { ts: self.clock.wall_ms(), ended, ..self.report.borrow().clone() }
     }
 
-    /// Returns the present phase.
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> WorkerPhase {
         *self.phase.borrow()
     }
 
     /// Advances to a phase. Does nothing if the worker is already in a later phase.
-    pub fn enter(&self, phase: Phase) {
+    pub fn enter(&self, phase: WorkerPhase) {
         self.phase.send_modify(|now| *now = phase.max(*now));
     }
 
     /// Waits until this phase or a later one is reached.
-    pub async fn reached(&self, phase: Phase) {
+    pub async fn reached(&self, phase: WorkerPhase) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
     /// Returns a permit if the breaker allows taking a message.
-    pub fn try_acquire(&self) -> Option<Permit> {
+    pub fn try_acquire(&self) -> Option<BreakerPermit> {
         let permit = self.breaker.borrow_mut().try_acquire(self.clock.monotonic_ms());
         self.note_breaker();
         permit
     }
 
     /// Returns a permit to the circuit breaker, with the outcome of the command.
-    pub fn record(&self, permit: Permit, outcome: Outcome) {
+    pub fn record(&self, permit: BreakerPermit, outcome: AttemptOutcome) {
         self.breaker.borrow_mut().record(permit, outcome, self.clock.monotonic_ms());
         self.note_breaker();
     }

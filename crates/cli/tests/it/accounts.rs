@@ -3,19 +3,20 @@
 mod recovery;
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
+use aklight_testkit::http;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::terminal::Terminal;
 use crate::support::{
-    RunningProcess, aklight, children, free_port, free_ports, run, stdout_of, wait_until,
+    RunningProcess, aklight, children, free_port, free_ports, run, stdout_of, stdout_with_input,
+    temp_dir, wait_until,
 };
 
 /// `aklight serve` on a directory and ports of its own.
@@ -27,20 +28,15 @@ struct TestServer {
 
 impl TestServer {
     /// Starts `aklight serve`, and waits until its consumer has got a sample of its producer.
-    fn start(host: &str, extra_args: &[&str]) -> Self {
-        Self::start_in(tempfile::tempdir().expect("a directory"), host, extra_args, &[])
+    fn start(host: &str, flags: &[&str]) -> Self {
+        Self::start_in(temp_dir(), host, flags, &[])
     }
 
-    fn start_in(
-        dir: TempDir,
-        host: &str,
-        extra_args: &[&str],
-        variables: &[(&str, &Path)],
-    ) -> Self {
+    fn start_in(dir: TempDir, host: &str, flags: &[&str], variables: &[(&str, &Path)]) -> Self {
         let port = free_port();
         let (line, http) =
             (format!("--listen={host}:{port}"), format!("--listen-http={host}:{}", port + 70));
-        let mut command = aklight(&[&["serve", &line, &http], extra_args].concat());
+        let mut command = aklight(&[&["serve", &line, &http], flags].concat());
         command.env("AKLIGHT_DIR", dir.path()).env("AKLIGHT_DOCKER", "off");
         command.env("AKLIGHT_SAMPLES", "true").envs(variables.iter().copied());
         let mut serve = RunningProcess::start(command);
@@ -66,11 +62,7 @@ impl TestServer {
 
     /// Runs a command that reads a password.
     fn with_input(&self, line: &[&str], input: &str) -> String {
-        let mut command = self.command(line);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("started");
-        child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("written");
-        stdout_text(&child.wait_with_output().expect("ended"))
+        stdout_with_input(self.command(line), input)
     }
 
     fn may_write(&self, key: &str, topic: &str) -> bool {
@@ -80,20 +72,11 @@ impl TestServer {
 
     /// Sends a POST request without a credential, and returns the status.
     fn post(&self, path: &str, body: &Value) -> u16 {
-        let (body, mut response) = (body.to_string(), String::new());
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port + 70)).expect("connected");
-        let head = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json";
-        let request = format!(
-            "POST {path} HTTP/1.1\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        stream.write_all(request.as_bytes()).expect("sent");
-        stream.read_to_string(&mut response).expect("a response");
-        response.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+        http::post(([127, 0, 0, 1], self.port + 70).into(), path, &body.to_string()).0
     }
 
-    fn follow(&self, conn: &str) -> u16 {
-        self.post("/auth/link", &json!({ "token": conn.split_once("/#login=").expect("a link").1 }))
+    fn follow(&self, link: &str) -> u16 {
+        self.post("/auth/link", &json!({ "token": link.split_once("/#login=").expect("a link").1 }))
     }
 
     fn log_in(&self, name: &str, password: &str) -> u16 {
@@ -134,10 +117,8 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
     let printed = printed.expect("a link");
     assert_eq!((server.follow(printed), server.follow(printed)), (200, 401));
     let link = server.stdout(&["users", "login-link", "--wait"]);
-    assert!(
-        link.starts_with("http://mon.lan:8080/#login=") && server.follow(&link) == 200,
-        "{link}"
-    );
+    assert!(link.starts_with("http://mon.lan:8080/#login="), "{link}");
+    assert_eq!(server.follow(&link), 200);
 
     let key = read(&server.file("keys/producer/producer.key"));
     assert_eq!(key, server.stdout(&["keys", "show", "producer"]));
@@ -177,11 +158,8 @@ fn keys_are_added_changed_renewed_and_removed() {
     assert!(key.starts_with("shop.") && key == server.stdout(&["keys", "show", "shop"]), "{key}");
     assert!(server.may_write(&key, "shop/a") && !server.may_write(&key, "other/a"));
     let listed = server.stdout(&["keys"]);
-    assert!(
-        listed.contains("write shop/#")
-            && listed.contains("5 connections")
-            && !listed.contains(&key)
-    );
+    assert!(listed.contains("write shop/#") && listed.contains("5 connections"));
+    assert!(!listed.contains(&key));
 
     let changed = server.json(&["keys", "set", "shop", "--requests-per-second=100"]);
     assert_eq!(changed["limits"], json!({ "connections": 5, "requests_per_second": 100 }));
@@ -209,10 +187,10 @@ fn keys_are_added_changed_renewed_and_removed() {
 #[test]
 fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
     let server = TestServer::start("127.0.0.1", &["--require-auth"]);
-    let conn = server.stdout(&["users", "add", "Ada", "--role=admin"]);
+    let link = server.stdout(&["users", "add", "Ada", "--role=admin"]);
     // The command has used TLS, but a browser does not trust the cluster's own certificate.
-    assert!(conn.starts_with(&format!("http://127.0.0.1:{}/#", server.port + 70)), "{conn}");
-    assert_eq!(server.follow(&conn), 200);
+    assert!(link.starts_with(&format!("http://127.0.0.1:{}/#", server.port + 70)), "{link}");
+    assert_eq!(server.follow(&link), 200);
     assert_eq!(server.follow(&server.stdout(&["users", "login-link", "--user=ada"])), 200);
     assert_eq!(server.follow(&server.stdout(&["users", "login-link"])), 200);
 
@@ -262,7 +240,7 @@ fn the_secret_of_a_service_is_replaced_while_it_runs() {
 
 #[test]
 fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let file = dir.path().join("cluster.secret");
     let (name, flag) =
         (file.to_str().expect("text"), format!("--cluster-secret-file={}", file.display()));
@@ -288,7 +266,7 @@ fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
 
 #[test]
 fn the_keys_of_clients_follow_the_secret_unless_somebody_else_wrote_them() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let path = |name: &str| dir.path().join(name);
     let flag = format!("--cluster-secret-file={}", path("secret").display());
     let write =
@@ -318,7 +296,7 @@ fn an_insecure_service_has_no_secret_and_doctor_reports_it() {
 
 #[test]
 fn up_with_authentication_refuses_workers() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let mut up =
         aklight(&["up", "--require-auth", "--workers=1", &format!("--port={}", free_ports(3))]);
     let ended = up.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran");
@@ -327,17 +305,15 @@ fn up_with_authentication_refuses_workers() {
 
 #[test]
 fn up_can_require_authentication() {
-    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_ports(3));
+    let (dir, port) = (temp_dir(), free_ports(3));
     let mut command = aklight(&["up", "--require-auth", "--samples", &format!("--port={port}")]);
     command.env("AKLIGHT_UP_DIR", dir.path());
     let mut up = RunningProcess::start(command);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
     let mut topics = aklight(&["topics", &format!("--brokers=127.0.0.1:{port}")]);
     assert!(!topics.output().expect("ran").status.success());
-    assert!(
-        stdout_text(&topics.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran"))
-            .contains("/cpu")
-    );
+    topics.env("AKLIGHT_UP_DIR", dir.path());
+    assert!(stdout_text(&topics.output().expect("ran")).contains("/cpu"));
 }
 
 #[test]

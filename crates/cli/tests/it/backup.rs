@@ -2,22 +2,22 @@
 //! earlier versions.
 
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::support::{
-    BrokerProcess, RunningProcess, aklight, free_port, run, stdout_of, wait_until,
+    BrokerProcess, RunningProcess, aklight, find_payload, flip_bit, free_port, run, stdout_of,
+    stdout_with_input, temp_dir, wait_until,
 };
 
 /// A broker whose data directory has the layout that `aklight serve` uses.
-struct TestBroker {
+struct ServeBroker {
     process: BrokerProcess,
     brokers: String,
 }
 
-impl TestBroker {
+impl ServeBroker {
     fn start(dir: &Path) -> Self {
         let process = BrokerProcess::start_on(free_port(), &dir.join("data"), &[]);
         Self { brokers: format!("--brokers={}", process.address), process }
@@ -40,13 +40,7 @@ impl TestBroker {
 
 /// Appends these lines, and waits until they are stored.
 fn produce(brokers: &str, lines: &str) {
-    let mut child = aklight(&["produce", "a/b", "k", "-", brokers])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .expect("started");
-    child.stdin.take().expect("piped").write_all(lines.as_bytes()).expect("written");
-    assert!(child.wait().expect("ran").success());
+    stdout_with_input(aklight(&["produce", "a/b", "k", "-", brokers]), lines);
 }
 
 fn dir_flag(dir: &Path) -> String {
@@ -63,11 +57,10 @@ fn stderr_of(args: &[&str]) -> String {
 /// offsets and times. More records are stored during the backup.
 #[test]
 fn an_online_backup_restores_all_earlier_records() {
-    let (from, to) =
-        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let (from, to) = (temp_dir(), temp_dir());
     fs::create_dir(from.path().join("offsets")).expect("made");
     fs::write(from.path().join("offsets/consumer1.offsets"), "as it was").expect("written");
-    let broker = TestBroker::start(from.path());
+    let broker = ServeBroker::start(from.path());
     let lines: String = (0..2_000).map(|n| format!("record {n}\n")).collect();
     broker.produce(&lines);
     let before = broker.fetch_all();
@@ -90,12 +83,10 @@ fn an_online_backup_restores_all_earlier_records() {
     let target = to.path().join("new");
     let restored = stdout_of(&["restore", &file.display().to_string(), &dir_flag(&target)]);
     assert!(restored.contains("records in 3 logs"), "{restored}");
-    assert_eq!(
-        fs::read_to_string(target.join("offsets/consumer1.offsets")).expect("back"),
-        "as it was"
-    );
+    let offsets = fs::read_to_string(target.join("offsets/consumer1.offsets")).expect("back");
+    assert_eq!(offsets, "as it was");
     broker.stop();
-    let broker = TestBroker::start(&target);
+    let broker = ServeBroker::start(&target);
     let after = broker.fetch_all();
     assert_eq!(after[..2_000], before[..]);
     broker.produce("one more");
@@ -107,7 +98,7 @@ fn an_online_backup_restores_all_earlier_records() {
 
 #[test]
 fn a_refused_restore_changes_nothing() {
-    let home = tempfile::tempdir().expect("a directory");
+    let home = temp_dir();
     let (one, other) = (home.path().join("one"), home.path().join("other"));
     let file = home.path().join("backup.tar.gz");
     let (name, flag) = (file.display().to_string(), dir_flag(&other));
@@ -115,7 +106,7 @@ fn a_refused_restore_changes_nothing() {
         stderr_of(&["backup", &name, &dir_flag(&one)]).contains("name with --dir the directory")
     );
     for (dir, line) in [(&one, "first"), (&other, "second")] {
-        let broker = TestBroker::start(dir);
+        let broker = ServeBroker::start(dir);
         broker.produce(line);
         broker.stop();
     }
@@ -127,7 +118,7 @@ fn a_refused_restore_changes_nothing() {
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
     fs::write(&file, "no archive").expect("written");
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
-    let broker = TestBroker::start(&other);
+    let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("second"));
     broker.stop();
 
@@ -139,14 +130,14 @@ fn a_refused_restore_changes_nothing() {
     let refused = stderr_of(&["restore", &name, &deeper, "--replace"]);
     assert!(refused.contains("another layout"), "{refused}");
     fs::write(other.join("data/letters"), "somebody else's").expect("written");
-    let broker = TestBroker::start(&other);
+    let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("second"));
     broker.stop();
 
     stdout_of(&["restore", &name, &flag, "--replace"]);
     assert_eq!(fs::read(other.join("data/letters")).expect("kept"), b"somebody else's");
     assert!(!other.join("replaced").exists() && !other.join("restoring").exists());
-    let broker = TestBroker::start(&other);
+    let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("first"));
     broker.stop();
 }
@@ -165,9 +156,9 @@ fn data_directories_of_earlier_versions_stay_usable() {
     files.sort();
     assert!(!files.is_empty());
     for file in files {
-        let home = tempfile::tempdir().expect("a directory");
+        let home = temp_dir();
         stdout_of(&["restore", &file.display().to_string(), &dir_flag(home.path())]);
-        let broker = TestBroker::start(home.path());
+        let broker = ServeBroker::start(home.path());
         let before = broker.fetch_all();
         assert_eq!(before.len(), 100, "{}", file.display());
         assert!(before[0].contains("record 0") && before[99].contains("record 99"), "{before:?}");
@@ -193,18 +184,15 @@ fn data_directories_of_earlier_versions_stay_usable() {
 
 #[test]
 fn a_corrupt_record_is_reported_and_all_others_are_restored() {
-    let home = tempfile::tempdir().expect("a directory");
+    let home = temp_dir();
     let (dir, file) = (home.path().join("one"), home.path().join("backup.tar.gz"));
     let (name, flag) = (file.display().to_string(), dir_flag(&dir));
-    let broker = TestBroker::start(&dir);
+    let broker = ServeBroker::start(&dir);
     ["first", "second", "third"].iter().for_each(|line| broker.produce(line));
     broker.stop();
-    for partition in ["partition_0.log", "partition_1.log"] {
-        let segment = dir.join("data").join(partition).join("00000000000000000000.log");
-        let mut bytes = fs::read(&segment).expect("read");
-        if let Some(at) = bytes.windows(6).position(|bytes| bytes == b"second") {
-            bytes[at] ^= 1;
-            fs::write(&segment, bytes).expect("written");
+    for partition in [0, 1] {
+        if let Some((segment, at)) = find_payload(&dir.join("data"), partition, "second") {
+            flip_bit(&segment, at);
         }
     }
     for command in [&["backup", &name, &flag][..], &["restore", &name, &flag, "--replace"]] {
@@ -213,7 +201,7 @@ fn a_corrupt_record_is_reported_and_all_others_are_restored() {
         assert_eq!(output.status.code(), Some(3), "{errors}");
         assert!(errors.contains("is corrupt at byte") && errors.contains("offset 1 "), "{errors}");
     }
-    let broker = TestBroker::start(&dir);
+    let broker = ServeBroker::start(&dir);
     for (offset, value) in [("--offset=0", "first"), ("--offset=2", "third")] {
         let output = stdout_of(&["fetch", "a/b", "--partition=0", offset, &broker.brokers]);
         assert!(output.contains(value), "{output}");
@@ -221,10 +209,7 @@ fn a_corrupt_record_is_reported_and_all_others_are_restored() {
     broker.stop();
 
     // A corrupt archive is still refused. The checksum of gzip begins eight bytes before its end.
-    let mut bytes = fs::read(&file).expect("read");
-    let checksum = bytes.len() - 8;
-    bytes[checksum] ^= 1;
-    fs::write(&file, bytes).expect("written");
+    flip_bit(&file, fs::read(&file).expect("read").len() - 8);
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
 
     // A backup from which no broker starts replaces no data.

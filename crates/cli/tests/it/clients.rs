@@ -1,57 +1,31 @@
 //! Tests of the commands that connect to a broker, with a real broker.
 
-use std::io::Write;
 use std::process::Stdio;
 
 use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 
 use crate::support::{
-    BrokerProcess, RunningProcess, aklight, free_port, run, stdout_of, wait_for_end, wait_until,
+    RunningProcess, TestBroker, aklight, error_of, run, stdout_of, stdout_with_input, wait_for_end,
+    wait_until,
 };
 
-struct TestBroker {
-    process: BrokerProcess,
-    port: u16,
-    brokers: String,
-    _dir: tempfile::TempDir,
-}
-
-/// Starts a broker and waits until it responds.
-fn broker() -> TestBroker {
-    let dir = tempfile::tempdir().expect("a directory");
-    let port = free_port();
-    let process = BrokerProcess::start_on(port, dir.path(), &[]);
-    let brokers = format!("--brokers=127.0.0.1:{port}");
-    TestBroker { process, port, brokers, _dir: dir }
-}
-
 fn produce_lines(broker: &TestBroker, topic: &str, lines: &str) -> String {
-    let mut child = aklight(&["produce", topic, "k", "-", "--output=json", &broker.brokers])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("started");
-    child.stdin.take().expect("piped").write_all(lines.as_bytes()).expect("written");
-    let output = child.wait_with_output().expect("ran");
-    assert!(output.status.success());
-    String::from_utf8(output.stdout).expect("text")
+    let command = aklight(&["produce", topic, "k", "-", "--output=json", &broker.brokers]);
+    stdout_with_input(command, lines)
 }
 
 #[test]
 fn produced_records_can_be_fetched_and_listed() {
-    let mut broker = broker();
+    let mut broker = TestBroker::start();
     let to = broker.brokers.clone();
     assert_eq!(stdout_of(&["produce", "a/b", "key", "one|1", &to]).trim_end(), "p0@0  a/b");
     let stored = produce_lines(&broker, "a/c", "two\nthree");
     assert_eq!(stored.lines().count(), 2, "{stored}");
 
     let output = stdout_of(&["fetch", "a/+", "--output=json", &to]);
-    let payloads: Vec<serde_json::Value> = output
-        .lines()
-        .map(|line| {
-            serde_json::from_str::<serde_json::Value>(line).expect("json")["payload"].take()
-        })
-        .collect();
+    let payload = |line: &str| serde_json::from_str::<Value>(line).expect("json")["payload"].take();
+    let payloads: Vec<_> = output.lines().map(payload).collect();
     assert_eq!(payloads.len(), 3, "{output}");
     for payload in ["one|1", "two", "three"] {
         assert!(payloads.iter().any(|p| p == payload), "{output}");
@@ -73,7 +47,7 @@ fn produced_records_can_be_fetched_and_listed() {
 
 #[test]
 fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
-    let broker = broker();
+    let broker = TestBroker::start();
     let to = broker.brokers.as_str();
     let start: jiff::Timestamp = "2024-12-17T22:00:00Z".parse().expect("a time");
     for n in 0..12 {
@@ -110,7 +84,7 @@ fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
 
 #[test]
 fn tail_joins_stored_and_live_records_without_gaps() {
-    let broker = broker();
+    let broker = TestBroker::start();
     let to = broker.brokers.as_str();
     produce_lines(&broker, "a/b", &(0..1500).map(|n| format!("{n}\n")).collect::<String>());
     let mut tail =
@@ -125,7 +99,7 @@ fn tail_joins_stored_and_live_records_without_gaps() {
 
 #[test]
 fn tail_starts_at_the_end_and_exits_with_its_reader() {
-    let broker = broker();
+    let broker = TestBroker::start();
     let to = broker.brokers.as_str();
     produce_lines(&broker, "a/b", "old\n");
     let mut tail = RunningProcess::start(aklight(&["tail", "a/b", "--output=json", to]));
@@ -147,29 +121,27 @@ fn tail_starts_at_the_end_and_exits_with_its_reader() {
 
 #[test]
 fn a_refused_request_is_reported_with_exit_code_1() {
-    let broker = broker();
-    let output = run(&["fetch", "a", "--partition", "99", &broker.brokers]);
-    assert_eq!(output.status.code(), Some(1));
-    let text = String::from_utf8_lossy(&output.stderr);
+    let broker = TestBroker::start();
+    let text = error_of(&["fetch", "a", "--partition", "99", &broker.brokers]);
     assert!(text.contains("bad_number") || text.contains("no partition"), "{text}");
 }
 
 #[test]
 fn headers_are_shown_in_their_order_and_names_may_repeat() {
-    let broker = broker();
+    let broker = TestBroker::start();
     let to = &broker.brokers;
     stdout_of(&["produce", "t", "k", "v", "--header=b=1", "--header=a=x|y", "--header=b=2", to]);
     let output = stdout_of(&["fetch", "t", "--output=json", to]);
-    let record: serde_json::Value = serde_json::from_str(&output).expect("json");
-    assert_eq!(record["headers"], serde_json::json!([["b", "1"], ["a", "x|y"], ["b", "2"]]));
+    let record: Value = serde_json::from_str(&output).expect("json");
+    assert_eq!(record["headers"], json!([["b", "1"], ["a", "x|y"], ["b", "2"]]));
 }
 
 #[test]
 fn messages_are_sent_received_counted_and_moved() {
-    let broker = broker();
+    let broker = TestBroker::start();
     let to = broker.brokers.as_str();
     let queue = |args: &[&str]| stdout_of(&[&["queue"], args, &[to]].concat());
-    let json = |args: &[&str]| -> serde_json::Value {
+    let json = |args: &[&str]| -> Value {
         serde_json::from_str(&queue(&[args, &["--output=json"]].concat())).expect("JSON")
     };
     queue(&["create", "jobs", "--attempts=1", "--visibility-timeout=1h"]);
@@ -178,13 +150,7 @@ fn messages_are_sent_received_counted_and_moved() {
     queue(&first);
     queue(&first);
     queue(&["send", "jobs", "later", "--delay=1h"]);
-    let mut child = aklight(&["queue", "send", "jobs", to])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .expect("started");
-    child.stdin.take().expect("piped").write_all(b"one\ntwo\n").expect("written");
-    assert!(wait_for_end(&mut child).success());
+    stdout_with_input(aklight(&["queue", "send", "jobs", to]), "one\ntwo\n");
 
     // The only attempt of the first message times out, so it becomes a dead letter.
     assert_eq!(json(&["receive", "jobs", "--no-ack", "--visibility-timeout=1ms"])["data"], "a|b");
@@ -196,7 +162,7 @@ fn messages_are_sent_received_counted_and_moved() {
     wait_until("the dead letter is moved", || json(&["redrive", "jobs.dead"])["moved"] == 1);
     let back = json(&["receive", "jobs", "--wait=60s"]);
     assert_eq!([&back["group"], &back["data"]], ["g", "a|b"]);
-    assert_eq!(back["attributes"], serde_json::json!({ "by": "me" }));
+    assert_eq!(back["attributes"], json!({ "by": "me" }));
     assert_eq!(queue(&["receive", "jobs"]), "");
 
     let counts =
@@ -210,13 +176,13 @@ fn messages_are_sent_received_counted_and_moved() {
 
 #[test]
 fn a_single_argument_of_produce_is_the_value() {
-    let broker = broker();
+    let broker = TestBroker::start();
     stdout_of(&["produce", "notes/a", "hello", &broker.brokers]);
     let mut piped = aklight(&["produce", "notes/a", "key", &broker.brokers]);
     let piped = piped.stdin(Stdio::piped()).output().expect("ran");
     assert!(!piped.status.success());
     assert!(String::from_utf8_lossy(&piped.stderr).contains("produce notes/a KEY -"));
     let output = stdout_of(&["fetch", "notes/a", "--output=json", &broker.brokers]);
-    let record: serde_json::Value = serde_json::from_str(&output).expect("one record");
+    let record: Value = serde_json::from_str(&output).expect("one record");
     assert_eq!(record["payload"], "hello");
 }

@@ -2,13 +2,13 @@
 //! port of a broker.
 
 use std::io::{BufRead, BufReader, Read, Write};
+use std::iter::repeat;
 use std::net::{TcpListener, TcpStream};
-use std::process::Output;
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 
-use crate::support::{RunningProcess, aklight, run, stdout_of};
+use crate::support::{RunningProcess, aklight, error_of, stdout_of, unused_address};
 
 /// A status and a body, or `None` to close the connection without a response.
 type CannedResponse = Option<(u16, Value)>;
@@ -26,17 +26,14 @@ impl FakeHttpServer {
         let requests = Arc::new(Mutex::new(Vec::new()));
         let shared = Arc::clone(&requests);
         std::thread::spawn(move || {
-            let mut responses = responses.into_iter().peekable();
-            for stream in listener.incoming() {
+            let last = responses.last().expect("a response");
+            for (stream, response) in listener.incoming().zip(responses.iter().chain(repeat(last)))
+            {
                 let stream = stream.expect("a connection");
                 let request = request(&stream);
                 shared.lock().expect("no panic").push(request);
-                let response = responses.next().expect("a response");
-                if responses.peek().is_none() {
-                    responses = vec![response.clone()].into_iter().peekable();
-                }
                 if let Some((status, body)) = response {
-                    respond(&stream, status, &body.to_string());
+                    respond(&stream, *status, &body.to_string());
                 }
             }
         });
@@ -51,15 +48,8 @@ impl FakeHttpServer {
 /// Reads a request. Returns its method and path, and its body.
 fn request(stream: &TcpStream) -> (String, Value) {
     let mut reader = BufReader::new(stream);
-    let mut head = Vec::new();
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line).expect("a line");
-        if line.trim().is_empty() {
-            break;
-        }
-        head.push(line.trim().to_lowercase());
-    }
+    let lines = (&mut reader).lines().map(|line| line.expect("a line").trim().to_lowercase());
+    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
     let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
     let mut body = vec![0; length.map_or(0, |length| length.parse().expect("a length"))];
     reader.read_exact(&mut body).expect("a body");
@@ -99,17 +89,6 @@ fn ok(body: Value) -> CannedResponse {
     Some((200, body))
 }
 
-/// Returns an address on which no server listens.
-fn unused_address() -> String {
-    aklight_app::ports::reserve(0).expect("a port").to_string()
-}
-
-fn failed(args: &[&str]) -> String {
-    let Output { status, stdout, stderr } = run(args);
-    assert_eq!(status.code(), Some(1), "{args:?}: {}", String::from_utf8_lossy(&stdout));
-    String::from_utf8_lossy(&stderr).into_owned()
-}
-
 #[test]
 fn the_status_is_shown_as_tables_and_as_json() {
     let http = FakeHttpServer::start(vec![ok(view(Some(3), 7))]);
@@ -135,9 +114,9 @@ fn a_query_fails_over_to_a_broker_that_responds() {
     let all = format!("--http={unreachable},{},{}", first.address, second.address);
     assert!(stdout_of(&["cluster", &all]).contains("broker2:7000"));
     let some = format!("--http={unreachable},{}", first.address);
-    let text = failed(&["cluster", &some]);
+    let text = error_of(&["cluster", &some]);
     assert!(text.contains("refuses: not formed yet: broker 3 is missing"), "{text}");
-    let text = failed(&["cluster", &format!("--http={unreachable}")]);
+    let text = error_of(&["cluster", &format!("--http={unreachable}")]);
     assert!(text.contains("no broker responds") && text.contains("connection refused"), "{text}");
 }
 
@@ -162,11 +141,8 @@ fn mutations_are_posted_with_the_right_body() {
         check(&["cluster", "transfer-leader", group, "3"], "/cluster/transfer-leader", body);
     }
     for fault in ["dead", "alive", "isolate"] {
-        check(
-            &["debug", "fault", "broker2", fault],
-            "/fault",
-            json!({ "broker": 2, "fault": fault }),
-        );
+        let body = json!({ "broker": 2, "fault": fault });
+        check(&["debug", "fault", "broker2", fault], "/fault", body);
     }
     let slow = json!({ "broker": 2, "fault": "slow", "ms": 100 });
     check(&["debug", "fault", "2", "slow", "100ms"], "/fault", slow);
@@ -177,9 +153,9 @@ fn the_brokers_error_message_is_shown() {
     let refusal = json!({ "error": "start broker 2 with --allow-faults" });
     let http = FakeHttpServer::start(vec![Some((403, refusal)), Some((404, json!("what?")))]);
     let flag = format!("--http={}", http.address);
-    let text = failed(&["debug", "fault", "2", "dead", &flag]);
+    let text = error_of(&["debug", "fault", "2", "dead", &flag]);
     assert!(text.contains("refuses: start broker 2 with --allow-faults"), "{text}");
-    let text = failed(&["debug", "fault", "2", "dead", &flag]);
+    let text = error_of(&["debug", "fault", "2", "dead", &flag]);
     assert!(text.contains("is this the HTTP port of a broker?"), "{text}");
 }
 
@@ -188,15 +164,12 @@ fn a_mutation_that_may_have_arrived_is_not_retried() {
     let first = FakeHttpServer::start(vec![None]);
     let second = FakeHttpServer::start(vec![ok(json!({ "done": "twice" }))]);
     let flag = format!("--http={},{}", first.address, second.address);
-    let text = failed(&["cluster", "remove", "2", &flag]);
+    let text = error_of(&["cluster", "remove", "2", &flag]);
     assert!(text.contains("received the request but did not respond"), "{text}");
     assert_eq!((first.requests().len(), second.requests().len()), (1, 0));
     let flag = format!("--http={},{}", unused_address(), second.address);
-    assert_eq!(
-        stdout_of(&["cluster", "remove", "2", &flag]),
-        "twice\n",
-        "the first got no request"
-    );
+    let result = stdout_of(&["cluster", "remove", "2", &flag]);
+    assert_eq!(result, "twice\n", "the first got no request");
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::Stdio;
 
-use assert_cmd::cargo::cargo_bin;
+use crate::support::{aklight, run, temp_dir, unused_address};
 
 const COMMANDS: [&str; 26] = [
     "serve", "up", "broker", "producer", "consumer", "top", "alerts", "rules", "forget", "topics",
@@ -16,17 +16,8 @@ const COMMANDS: [&str; 26] = [
 const HIDDEN_COMMANDS: [&str; 6] =
     ["check-rules", "completions", "man", "login-link", "fault", "verify"];
 
-fn aklight(args: &[&str]) -> Output {
-    Command::new(cargo_bin("aklight"))
-        .args(args)
-        .env_remove("AKLIGHT_BROKERS")
-        .stdin(Stdio::null())
-        .output()
-        .expect("ran")
-}
-
 fn check(args: &[&str], code: i32, expected: &[&str]) {
-    let output = aklight(args);
+    let output = run(args);
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     assert_eq!(output.status.code(), Some(code), "{args:?}: {text}");
@@ -35,14 +26,9 @@ fn check(args: &[&str], code: i32, expected: &[&str]) {
     }
 }
 
-/// Returns an address on which no server listens now.
-fn unused_address() -> String {
-    aklight_app::ports::reserve(0).expect("a port").to_string()
-}
-
 #[test]
 fn every_command_has_help_and_knows_the_common_flags() {
-    let help = String::from_utf8(aklight(&["--help"]).stdout).expect("text");
+    let help = String::from_utf8(run(&["--help"]).stdout).expect("text");
     let (_, listed) = help.split_once("Services:").expect("groups");
     let (listed, _) = listed.split_once("Options:").expect("options");
     let listed = listed.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
@@ -55,7 +41,7 @@ fn every_command_has_help_and_knows_the_common_flags() {
 
 #[test]
 fn a_daemon_has_the_same_flags_after_a_common_flag() {
-    let help = |args: &[&str]| aklight(args).stdout;
+    let help = |args: &[&str]| run(args).stdout;
     for daemon in ["broker", "producer", "consumer"] {
         assert_eq!(help(&[daemon, "--help"]), help(&["--log-level=info", daemon, "--help"]));
     }
@@ -117,8 +103,8 @@ fn an_unreachable_broker_is_reported_with_a_hint() {
 
 #[test]
 fn a_config_file_is_read_and_all_errors_are_reported_at_once() {
-    let temp_dir = tempfile::tempdir().expect("a directory");
-    let file = temp_dir.path().join("broker.toml");
+    let home = temp_dir();
+    let file = home.path().join("broker.toml");
     fs::write(&file, "data-dri = 'x'\nmax_connections = 'many'\n").expect("written");
     let path = file.to_str().expect("text");
     check(
@@ -146,16 +132,14 @@ fn the_sample_config_files_are_valid_and_complete() {
         let mut file = tempfile::NamedTempFile::new().expect("a file");
         file.write_all(settings.join("\n").as_bytes()).expect("written");
         let path = file.path().to_str().expect("text");
-        let output = aklight(&[command, "--config", path, "--help"]);
+        let output = run(&[command, "--config", path, "--help"]);
         let help = String::from_utf8_lossy(&output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(0), "{command}: {errors}");
         // Flags are indented by six blanks, and their explanations by more.
         let flags = help.lines().filter_map(|line| line.strip_prefix("      --"));
-        for flag in flags.filter_map(|line| line.split([' ', '=']).next()) {
-            if flag == "config" {
-                continue;
-            }
+        let flags = flags.filter_map(|line| line.split([' ', '=']).next());
+        for flag in flags.filter(|flag| *flag != "config") {
             assert!(
                 settings.iter().any(|line| line.starts_with(&format!("{flag} = "))),
                 "config/{command}.toml does not contain {flag}"
@@ -170,25 +154,22 @@ fn completions_and_manual_pages_know_every_command() {
         check(&["completions", shell], 0, &["aklight", "check-rules", "from-start"]);
     }
     check(&["man"], 0, &[".TH aklight", "aklight\\-up"]);
-    let temp_dir = tempfile::tempdir().expect("a directory");
-    let dir = temp_dir.path().to_str().expect("text");
+    let home = temp_dir();
+    let dir = home.path().to_str().expect("text");
     check(&["man", dir], 0, &[]);
     for command in COMMANDS {
-        assert!(temp_dir.path().join(format!("aklight-{command}.1")).exists(), "{command}");
+        assert!(home.path().join(format!("aklight-{command}.1")).exists(), "{command}");
     }
     for command in ["users-login-link", "debug-fault", "debug-verify", "rules-check"] {
-        assert!(temp_dir.path().join(format!("aklight-{command}.1")).exists(), "{command}");
+        assert!(home.path().join(format!("aklight-{command}.1")).exists(), "{command}");
     }
     check(&["man", "/no/such/directory"], 1, &["/no/such/directory", "does this directory exist?"]);
 }
 
 #[test]
 fn a_closed_pipe_is_not_a_failure() {
-    let mut child = Command::new(cargo_bin("aklight"))
-        .args(["completions", "bash"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("started");
+    let mut child =
+        aklight(&["completions", "bash"]).stdout(Stdio::piped()).spawn().expect("started");
     drop(child.stdout.take());
     assert_eq!(child.wait().expect("ended").code(), Some(0));
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::support::{RunningProcess, aklight, free_port, run, wait_until};
+use crate::support::{RunningProcess, aklight, free_port, run, temp_dir, wait_until};
 
 const PREVIOUS_RELEASE: &str = include_str!("../../../../tests/fixtures/command-line.txt");
 
@@ -60,7 +60,7 @@ fn every_command_flag_variable_and_key_of_the_previous_release_is_accepted() {
 fn every_former_spelling_of_require_auth_requires_a_login() {
     for program in ["broker", "serve", "up"] {
         for spelling in ["--closed", "AKLIGHT_CLOSED", "closed = true"] {
-            let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+            let (dir, port) = (temp_dir(), free_port());
             let address = format!("127.0.0.1:{port}");
             let mut command = aklight(&[program]);
             match program {

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use assert_cmd::cargo::cargo_bin;
+use crate::support::run;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -104,8 +103,7 @@ fn every_documented_command_is_valid() {
             // is run with one more word each time, until it prints nothing.
             let help = plain.clone().scan(Vec::new(), |path: &mut Vec<&str>, word| {
                 path.push(word);
-                let output = Command::new(cargo_bin("aklight")).args(&*path).arg("--help").output();
-                let output = output.expect("ran");
+                let output = run(&[&path[..], &["--help"]].concat());
                 Some(String::from_utf8_lossy(&output.stdout).into_owned())
             });
             let help = help.take_while(|help| !help.is_empty()).last().unwrap_or_default();

@@ -13,14 +13,15 @@ use aklight_auth::{SECRET_FILE, Secrets};
 use aklight_client::blocking::{ProducerEvent, ProducerLink};
 use aklight_client::{Client, ClientConfig, LoginArgs};
 use aklight_common::Pattern;
-use aklight_common::clock::{Clock, SystemClock};
+use aklight_common::clock::SystemClock;
 use clap::{Args, FromArgMatches};
 use nix::sys::signal::Signal;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::support::{
-    BrokerProcess, DEADLINE, RunningProcess, aklight, free_port, run, stdout_of, wait_until,
+    BrokerProcess, DEADLINE, RunningProcess, TestBroker, aklight, block_on, free_port, now_ms, run,
+    stdout_of, temp_dir, wait_until,
 };
 
 /// A rule that fires on every sample of a host's memory.
@@ -28,7 +29,7 @@ const RULES: &str =
     "[[rule]]\nname = \"any\"\nmatch = \"metrics/docker/+/memory\"\nfire = \"> -1\"\n";
 
 /// A broker that requires a login. Its directory also holds the files of its clients.
-struct Fixture {
+struct SecuredBroker {
     broker: BrokerProcess,
     port: u16,
     brokers: String,
@@ -36,9 +37,9 @@ struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl Fixture {
+impl SecuredBroker {
     fn start_broker() -> Self {
-        let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+        let (dir, port) = (temp_dir(), free_port());
         let data = dir.path().join("data");
         let secrets = Secrets::read_or_create(&data.join(SECRET_FILE)).expect("a secret");
         let broker = BrokerProcess::start_on(port, &data, &["--require-auth"]);
@@ -133,14 +134,6 @@ impl Fixture {
     }
 }
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("built")
-        .block_on(future)
-}
-
 /// Runs a command that must fail, and returns all that it printed.
 fn failure(command: &mut Command) -> String {
     let output = command.output().expect("ran");
@@ -151,18 +144,18 @@ fn failure(command: &mut Command) -> String {
 
 /// Drives a link until `is_done` holds for all events so far, which it appends to `events`.
 fn drive(
-    conn: &mut ProducerLink,
+    link: &mut ProducerLink,
     events: &mut Vec<ProducerEvent>,
     is_done: impl Fn(&[ProducerEvent]) -> bool,
 ) {
     let started = std::time::Instant::now();
     loop {
-        events.extend(conn.drive());
+        events.extend(link.drive());
         if is_done(events) {
             return;
         }
         // The timeout is long on purpose: if the link waits for the wrong event, it stalls and the test fails.
-        conn.wait(u64::try_from(DEADLINE.as_millis()).expect("short"));
+        link.wait(u64::try_from(DEADLINE.as_millis()).expect("short"));
         assert!(started.elapsed() < DEADLINE, "the link stalls after {:?}", events.last());
     }
 }
@@ -173,7 +166,7 @@ fn stored(events: &[ProducerEvent]) -> usize {
 
 #[test]
 fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     let _running = (fixture.producer("producer"), fixture.consumer("consumer"));
     for id in ["producer", "consumer"] {
         fixture.until_logged(id, &format!("{id}.key cannot be read"));
@@ -192,7 +185,7 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
 
 #[test]
 fn services_continue_with_a_renewed_key() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     let ids = ["producer", "consumer"];
     ids.iter().for_each(|id| fixture.write(&format!("{id}.key"), &fixture.secrets.key(id, 0)));
     let _running = (fixture.producer("producer"), fixture.consumer("consumer"));
@@ -201,16 +194,9 @@ fn services_continue_with_a_renewed_key() {
     ids.iter().for_each(|id| {
         fixture.until_logged(id, "cannot log in: the broker responds with unauthorized")
     });
-    let now_ms = SystemClock::new().wall_ms();
-    let sample = json!({ "ts": now_ms, "value": 1, "unit": "percent" }).to_string();
-    stdout_of(&[
-        "produce",
-        "metrics/docker/web2/memory",
-        "web2",
-        &sample,
-        &fixture.brokers,
-        &fixture.root(),
-    ]);
+    let sample = json!({ "ts": now_ms(), "value": 1, "unit": "percent" }).to_string();
+    let topic = "metrics/docker/web2/memory";
+    stdout_of(&["produce", topic, "web2", &sample, &fixture.brokers, &fixture.root()]);
     ids.iter().zip(keys).for_each(|(id, key)| fixture.write(&format!("{id}.key"), &key));
     fixture.until_stored("alerts/any/metrics/docker/web2/memory");
     fixture.until_logged("producer", "connected again");
@@ -220,7 +206,7 @@ fn services_continue_with_a_renewed_key() {
 
 #[test]
 fn services_wait_for_a_missing_permission() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     let writes = ["write +/docker/web1/#", "write rollup/+/metrics/docker/web1/#"];
     let others = ["write alerts/#", "write consumers/#", "consumer consumer1"];
     fixture.add_key("web1", &writes);
@@ -247,33 +233,33 @@ fn services_wait_for_a_missing_permission() {
 #[test]
 fn a_key_that_is_revoked_and_replaced_loses_no_record() {
     const RECORDS: usize = 3000;
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     fixture.add_key("shop", &["write shop/#", "read shop/#", "producer test"]);
-    let mut conn = ProducerLink::new(fixture.config("shop"), 1, SystemClock::shared());
+    let mut link = ProducerLink::new(fixture.config("shop"), 1, SystemClock::shared());
     let mut events = Vec::new();
-    let send = |conn: &mut ProducerLink, numbers: std::ops::Range<usize>| {
+    let send = |link: &mut ProducerLink, numbers: std::ops::Range<usize>| {
         for n in numbers {
-            conn.send("shop/a", b"k", n.to_string().as_bytes()).expect("capacity");
+            link.send("shop/a", b"k", n.to_string().as_bytes()).expect("capacity");
         }
     };
-    send(&mut conn, 0..RECORDS / 2);
-    drive(&mut conn, &mut events, |events| stored(events) > 0);
+    send(&mut link, 0..RECORDS / 2);
+    drive(&mut link, &mut events, |events| stored(events) > 0);
     let mut tail = fixture.start("shop", &["tail", "shop/#", "--last=1"]);
     tail.wait_for(&["shop/a"]);
 
     let key = fixture.renew("shop");
-    send(&mut conn, RECORDS / 2..RECORDS);
+    send(&mut link, RECORDS / 2..RECORDS);
     let is_refusal = |event: &&ProducerEvent| match event {
         ProducerEvent::Disconnected { reason, .. } => reason.contains("unauthorized"),
         _ => false,
     };
-    drive(&mut conn, &mut events, |events| events.iter().filter(is_refusal).count() >= 2);
+    drive(&mut link, &mut events, |events| events.iter().filter(is_refusal).count() >= 2);
     assert_eq!(tail.wait().code(), Some(1));
     fixture.until_logged("shop", "unauthorized");
-    assert!(conn.unacked() >= RECORDS / 2);
+    assert!(link.unacked() >= RECORDS / 2);
 
     fixture.write("shop.key", &key);
-    drive(&mut conn, &mut events, |events| stored(events) == RECORDS);
+    drive(&mut link, &mut events, |events| stored(events) == RECORDS);
     let pattern = Pattern::new("shop/#").expect("a pattern");
     let all = block_on(async {
         Client::connect(fixture.config("shop")).await?.fetch_all(&pattern).await
@@ -285,21 +271,21 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
 #[test]
 fn large_records_do_not_stall_in_tls() {
     const RECORDS: usize = 24;
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     fixture.write("root.key", &fixture.secrets.key("root", 0));
     let payload = vec![b'x'; 500_000];
-    let mut conn = ProducerLink::new(fixture.config("root"), 1, SystemClock::shared());
+    let mut link = ProducerLink::new(fixture.config("root"), 1, SystemClock::shared());
     let mut events = Vec::new();
-    drive(&mut conn, &mut events, |events| !events.is_empty());
+    drive(&mut link, &mut events, |events| !events.is_empty());
     // The stopped broker reads nothing, so the buffers of the socket and of TLS fill up.
     fixture.broker.signal(Signal::SIGSTOP);
     for _ in 0..RECORDS {
-        conn.send("large/a", b"k", &payload).expect("capacity");
+        link.send("large/a", b"k", &payload).expect("capacity");
     }
-    events.extend(conn.drive());
-    assert!(conn.wants_write());
+    events.extend(link.drive());
+    assert!(link.wants_write());
     fixture.broker.signal(Signal::SIGCONT);
-    drive(&mut conn, &mut events, |events| stored(events) == RECORDS);
+    drive(&mut link, &mut events, |events| stored(events) == RECORDS);
     assert_eq!(events.len(), 1 + RECORDS, "one connection was enough");
 
     let records = [("large/b", &b"k"[..], payload.as_slice()); RECORDS];
@@ -313,7 +299,7 @@ fn large_records_do_not_stall_in_tls() {
 
 #[test]
 fn a_broker_of_another_cluster_gets_no_key() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     fixture.write("ca.pem", &Secrets::random().ca_certificates_pem());
     fixture.write("root.key", &fixture.secrets.key("root", 0));
     let _producer = fixture.producer("root");
@@ -333,7 +319,7 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     let Ok(outer) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else {
         return eprintln!("skipped: this host has no address but loopback");
     };
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let spool = format!("--spool-dir={}", dir.path().display());
     // Returns the first bytes that a command sends.
     let sent = |args: &[&str], flag: &str| {
@@ -366,7 +352,7 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
 
 #[test]
 fn every_command_explains_how_to_give_a_key() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     for command in [
         "top --once",
         "tail #",
@@ -396,17 +382,10 @@ fn every_command_explains_how_to_give_a_key() {
 
 #[test]
 fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     Secrets::read_or_create(&fixture.path("stale").join(SECRET_FILE)).expect("a secret");
-    let port = free_port();
-    let listen = format!("--listen=127.0.0.1:{port}");
-    let _no_auth =
-        RunningProcess::start(aklight(&["broker", &fixture.flag("data-dir", "open"), &listen]));
-    let no_auth = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker without authentication responds", || {
-        run(&["topics", "#", &no_auth]).status.success()
-    });
-    for brokers in [&fixture.brokers, &no_auth] {
+    let no_auth = TestBroker::start();
+    for brokers in [&fixture.brokers, &no_auth.brokers] {
         for words in [&["produce", "a", "k", "v"][..], &["cluster", "status"]] {
             let mut command = aklight(words);
             command
@@ -420,7 +399,7 @@ fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
 
 #[test]
 fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     let add = ["keys", "add", "machine2", "--host", "machine2", &fixture.brokers, &fixture.root()];
     fixture.write("machine2.key", &stdout_of(&add));
     let (spool, statsd) =
@@ -452,7 +431,7 @@ fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
 
 #[test]
 fn a_password_is_not_sent_in_clear_text_beyond_loopback() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let file = dir.path().join("password");
     fs::write(&file, "correct horse\n").expect("written");
     for words in [&["users", "add", "ada", "--with-password"][..], &["users", "password", "ada"]] {

@@ -3,13 +3,10 @@
 //! then have the same records.
 
 use std::fs;
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use aklight_testkit::cluster::Cluster;
 
-use crate::support::{aklight, run, wait_for_end, wait_until};
+use crate::support::{aklight, find_payload, flip_bit, run, stdout_with_input, wait_until};
 
 fn addresses(cluster: &Cluster) -> String {
     cluster.clients().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
@@ -18,24 +15,8 @@ fn addresses(cluster: &Cluster) -> String {
 /// Stores ten records, alternately in both partitions. Each call adds new batches to both.
 fn produce(cluster: &Cluster, round: u32) {
     let brokers = format!("--brokers={}", addresses(cluster));
-    let mut child = aklight(&["produce", "repair/me", "", "-", &brokers])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .expect("started");
-    let mut lines = child.stdin.take().expect("piped");
-    (0..10).for_each(|n| writeln!(lines, "payload {round}.{n}").expect("written"));
-    drop(lines);
-    assert!(wait_for_end(&mut child).success());
-}
-
-/// Searches a partition for a payload. Returns the segment file that contains the payload, and its
-/// position in that file.
-fn find_payload(data: &Path, partition: u32, payload: &str) -> Option<(PathBuf, usize)> {
-    let path = data.join(format!("partition_{partition}.log/00000000000000000000.log"));
-    let bytes = fs::read(&path).expect("read");
-    let at = bytes.windows(payload.len()).position(|part| part == payload.as_bytes())?;
-    Some((path, at))
+    let lines: String = (0..10).map(|n| format!("payload {round}.{n}\n")).collect();
+    stdout_with_input(aklight(&["produce", "repair/me", "", "-", &brokers]), &lines);
 }
 
 fn verify(args: &[&str]) -> (Option<i32>, String) {
@@ -53,9 +34,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
     let (flipped, at) = find_payload(&data, 0, "payload 5.0")
         .or(find_payload(&data, 0, "payload 5.1"))
         .expect("stored");
-    let mut bytes = fs::read(&flipped).expect("read");
-    bytes[at] ^= 1;
-    fs::write(&flipped, bytes).expect("written");
+    flip_bit(&flipped, at);
     let (cut, at) = find_payload(&data, 1, "payload 9.0")
         .or(find_payload(&data, 1, "payload 9.1"))
         .expect("stored");

@@ -3,16 +3,18 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::Command;
-use std::sync::mpsc;
 
 use aklight_producer::docker::state_file::StateFile;
 use aklight_protocol::jobs::{self, JobAction, JobCommand};
+use aklight_testkit::http::try_http;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{DEADLINE, RunningProcess, aklight, free_ports, wait_until};
+use crate::support::{
+    DEADLINE, RunningProcess, aklight, free_ports, http_server, string, temp_dir, wait_until,
+};
 
 const ARCHIVE: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/installation-9779373f.tar.gz");
@@ -35,7 +37,7 @@ struct Installation {
 
 impl Installation {
     fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir();
         let archive = flate2::read::GzDecoder::new(File::open(ARCHIVE).expect("opened"));
         tar::Archive::new(archive).unpack(&dir).expect("unpacked");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/stored_data/shift_clock.c");
@@ -99,14 +101,11 @@ impl Installation {
 
     /// Sends an HTTP request, and returns the status and the body of the response.
     fn http(&self, method_and_path: &str, headers: &str, body: &str) -> (u16, Value) {
-        let request = format!(
-            "{method_and_path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\n\
-             {headers}Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let response = std::io::read_to_string(self.send(70, request.as_bytes())).expect("read");
-        let (head, body) = response.split_once("\r\n\r\n").expect("a response");
-        (head[9..12].parse().expect("a status"), serde_json::from_str(body).unwrap_or_default())
+        let head =
+            format!("{method_and_path} HTTP/1.0\r\nContent-Type: application/json\r\n{headers}");
+        let address = ([127, 0, 0, 1], self.port + 70).into();
+        let (status, body) = try_http(address, &head, body).expect("a response");
+        (status, serde_json::from_str(&body).unwrap_or_default())
     }
 
     /// Sends an HTTP request as the administrator. The request must succeed.
@@ -137,11 +136,6 @@ fn includes(actual: &Value, expected: &Value) -> bool {
 #[track_caller]
 fn assert_includes(actual: &Value, expected: &Value) {
     assert!(includes(actual, expected), "{actual} does not include {expected}");
-}
-
-/// Encodes a string as Kafka and MQTT do: after its length in two bytes.
-fn string(text: &str) -> Vec<u8> {
-    [&(text.len() as u16).to_be_bytes()[..], text.as_bytes()].concat()
 }
 
 fn read_bytes(stream: &mut TcpStream, length: usize) -> Vec<u8> {
@@ -325,29 +319,10 @@ fn jobs_keep_their_definition_status_and_commands() {
     assert_eq!(actions.collect::<Vec<_>>(), [JobAction::Run, JobAction::Stop].repeat(2));
 }
 
-/// Starts a webhook receiver. Returns its URL and the bodies that it receives.
-fn webhook() -> (String, mpsc::Receiver<Value>) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-    let url = format!("http://{}/", listener.local_addr().expect("an address"));
-    let (sender, bodies) = mpsc::channel();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().map_while(Result::ok) {
-            let mut request = BufReader::new(&stream);
-            request.by_ref().lines().map_while(Result::ok).find(String::is_empty);
-            let body = serde_json::Deserializer::from_reader(request).into_iter().next();
-            stream
-                .write_all(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
-                .expect("sent");
-            sender.send(body.expect("a body").expect("JSON")).expect("the test waits");
-        }
-    });
-    (url, bodies)
-}
-
 #[test]
 fn a_consumer_keeps_its_alerts_notifications_mutes_and_rules() {
     let old = Installation::start();
-    let (url, bodies) = webhook();
+    let (url, bodies) = http_server("");
     let mut consumer = old.command(&["consumer", "--offsets-dir=offsets", "--group-wait=100ms"]);
     consumer.arg(format!("--webhook-url={url}"));
     let _consumer = RunningProcess::start(consumer);
@@ -356,7 +331,7 @@ fn a_consumer_keeps_its_alerts_notifications_mutes_and_rules() {
         let alert =
             json!({"rule": "too-hot", "state": state, "topic": topic, "severity": "critical"});
         let body = bodies.recv_timeout(DEADLINE).expect("a notification");
-        assert_includes(&body, &json!({"alerts": [alert]}));
+        assert_includes(&serde_json::from_str(&body).expect("JSON"), &json!({"alerts": [alert]}));
     };
     let produce = |host: &str, value: u32| {
         let ts = jiff::Timestamp::now().as_millisecond() + old.clock_shift_s * 1000;

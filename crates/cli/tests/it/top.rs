@@ -1,58 +1,29 @@
 //! Tests of `aklight top` on a real terminal, with a real broker.
 
 use std::fs;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use aklight_client::{Client, ClientConfig};
+use aklight_client::Client;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::support::terminal::Terminal;
-use crate::support::{BrokerProcess, free_port, is_alive, run, send, stdout_of, wait_until};
-
-struct TestBroker {
-    process: BrokerProcess,
-    port: u16,
-    dir: tempfile::TempDir,
-}
-
-fn start(port: u16, dir: &tempfile::TempDir) -> BrokerProcess {
-    let peer = format!("--listen-peer=127.0.0.1:{}", port + 90);
-    BrokerProcess::start_on(port, &dir.path().join("data"), &[&peer])
-}
+use crate::support::{TestBroker, block_on, is_alive, now_ms, run, send, stdout_of, wait_until};
 
 impl TestBroker {
-    fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        let port = free_port();
-        Self { process: start(port, &dir), port, dir }
-    }
-
-    fn flag(&self) -> String {
-        format!("--brokers=127.0.0.1:{}", self.port)
-    }
-
     /// Stores records, and uses the topic of each record as its key. Each payload consists of the given JSON
     /// fields and the current time.
     fn store(&self, records: &[(String, Value)]) {
-        let config = ClientConfig::new(vec![format!("127.0.0.1:{}", self.port)], "test");
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-        let records: Vec<(&str, Vec<u8>)> = records
-            .iter()
-            .map(|(topic, fields)| {
-                let mut payload = fields.clone();
-                payload["ts"] = json!(u64::try_from(now.as_millis()).expect("small"));
-                (topic.as_str(), payload.to_string().into_bytes())
-            })
+        let payload = |(_, fields): &(String, Value)| {
+            let mut payload = fields.clone();
+            payload["ts"] = json!(now_ms());
+            payload.to_string()
+        };
+        let payloads: Vec<_> = records.iter().map(payload).collect();
+        let lines: Vec<_> = (records.iter().zip(&payloads))
+            .map(|((topic, _), payload)| (topic.as_str(), topic.as_bytes(), payload.as_bytes()))
             .collect();
-        let lines: Vec<(&str, &[u8], &[u8])> = records
-            .iter()
-            .map(|(topic, payload)| (*topic, topic.as_bytes(), payload.as_slice()))
-            .collect();
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        runtime.block_on(async {
-            let mut client = Client::connect(config).await.expect("connected");
+        block_on(async {
+            let mut client = Client::connect(self.config()).await.expect("connected");
             let responses = client.produce_all(&lines).await.expect("responses");
             assert!(responses.iter().all(Result::is_ok), "{responses:?}");
         });
@@ -68,6 +39,12 @@ impl TestBroker {
         records.push((format!("alerts/memory-high/{topic}"), alert));
         self.store(&records);
     }
+}
+
+fn filled_broker() -> TestBroker {
+    let broker = TestBroker::start();
+    broker.fill();
+    broker
 }
 
 fn container(name: &str, cpu: f64, bytes: u64) -> Vec<(String, Value)> {
@@ -99,7 +76,7 @@ fn top_via(broker: &TestBroker, starter: &str) -> Terminal {
         "stty -g > {dir}/before; {starter} {program} top {brokers} --http=127.0.0.1:{http}; \
          echo \"ended with $?\"; stty -g > {dir}/after; echo done",
         program = assert_cmd::cargo::cargo_bin("aklight").display(),
-        brokers = broker.flag(),
+        brokers = broker.brokers,
         http = broker.port + 70,
         dir = broker.dir.path().display(),
     );
@@ -124,8 +101,7 @@ fn line_of(text: &str, part: &str) -> usize {
 
 #[test]
 fn it_shows_sorts_filters_opens_and_acknowledges() {
-    let broker = TestBroker::start();
-    broker.fill();
+    let broker = filled_broker();
     let mut terminal = top(&broker);
     let text = terminal.wait_for(&["db", "api", "49.9", "12.5", "▲1", "Containers 2"]);
     assert!(line_of(&text, "49.9") < line_of(&text, "12.5"), "{text}");
@@ -165,7 +141,7 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
     terminal.wait_for(&["● firing", "memory-high", "db is full"]);
     terminal.press("a");
     terminal.wait_for(&["acknowledged memory-high of web/db memory"]);
-    let stored = stdout_of(&["fetch", "actions/alerts", "--output=json", &broker.flag()]);
+    let stored = stdout_of(&["fetch", "actions/alerts", "--output=json", &broker.brokers]);
     let stored: Value = serde_json::from_str(stored.trim()).expect("one record");
     let payload = stored["payload"].as_str().expect("text");
     let payload: Value = serde_json::from_str(payload).expect("json");
@@ -183,13 +159,12 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
 
 #[test]
 fn it_survives_a_broker_that_is_killed_and_started_again() {
-    let mut broker = TestBroker::start();
-    broker.fill();
+    let mut broker = filled_broker();
     let mut terminal = top(&broker);
     terminal.wait_for(&["Containers 2", "12.5"]);
     broker.process.signal(Signal::SIGKILL);
     terminal.wait_for(&["○ lost, trying again", "12.5"]);
-    broker.process = start(broker.port, &broker.dir);
+    broker.restart();
     terminal.wait_for(&[&format!("● 127.0.0.1:{}", broker.port)]);
     broker.store(&container("db", 77.7, 1));
     let text = terminal.wait_for(&["77.7"]);
@@ -200,8 +175,7 @@ fn it_survives_a_broker_that_is_killed_and_started_again() {
 
 #[test]
 fn signals_end_it_and_the_terminal_is_as_it_was() {
-    let broker = TestBroker::start();
-    broker.fill();
+    let broker = filled_broker();
     let ends = [(Signal::SIGTERM, 0), (Signal::SIGINT, 130), (Signal::SIGHUP, 0)];
     for (signal, code) in ends {
         let terminal = top(&broker);
@@ -217,11 +191,10 @@ fn signals_end_it_and_the_terminal_is_as_it_was() {
 
 #[test]
 fn it_suspends_and_resumes() {
-    let broker = TestBroker::start();
-    broker.fill();
+    let broker = filled_broker();
     let mut terminal = Terminal::start("PS1='> ' bash --norc --noprofile -i");
     let program = assert_cmd::cargo::cargo_bin("aklight");
-    terminal.press(&format!("{} top {}\r", program.display(), broker.flag()));
+    terminal.press(&format!("{} top {}\r", program.display(), broker.brokers));
     terminal.wait_for(&["Containers 2"]);
     let process = terminal.process("aklight");
     for by_key in [true, false] {
@@ -254,8 +227,7 @@ fn wait_for_prompt(terminal: &Terminal) {
 
 #[test]
 fn it_ends_when_its_terminal_is_closed() {
-    let broker = TestBroker::start();
-    broker.fill();
+    let broker = filled_broker();
     // `setsid` starts `top` in a new session, where it gets no SIGHUP when the terminal is closed. It must
     // then end because its writes to the terminal fail.
     for starter in ["", "setsid -w"] {
@@ -269,8 +241,7 @@ fn it_ends_when_its_terminal_is_closed() {
 
 #[test]
 fn it_follows_the_size_of_its_terminal() {
-    let broker = TestBroker::start();
-    broker.fill();
+    let broker = filled_broker();
     let terminal = top(&broker);
     terminal.wait_for(&["Containers 2"]);
     let pty = fs::read_link(format!("/proc/{}/fd/0", terminal.process("aklight"))).expect("a pty");
@@ -288,15 +259,14 @@ fn it_follows_the_size_of_its_terminal() {
 
 #[test]
 fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
-    let broker = TestBroker::start();
-    broker.fill();
-    let output = run(&["top", &broker.flag()]);
+    let broker = filled_broker();
+    let output = run(&["top", &broker.brokers]);
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
     assert!(text.contains("aklight tail") && text.contains("--once"), "{text}");
 
     broker.fill();
-    let text = stdout_of(&["top", "--once", &broker.flag()]);
+    let text = stdout_of(&["top", "--once", &broker.brokers]);
     let lines: Vec<Vec<&str>> = text
         .lines()
         .map(|line| line.split("  ").filter(|cell| !cell.is_empty()).collect())
@@ -305,7 +275,7 @@ fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
     let start: Vec<&str> = lines[2][..6].iter().map(|cell| cell.trim()).collect();
     assert_eq!(start, ["db", "web", "healthy", "12.5%", "200M / 256M", "78.0%"], "{text}");
     broker.fill();
-    let one = ["top", "--once", "--match=+/api", "--output=json", &broker.flag()];
+    let one = ["top", "--once", "--match=+/api", "--output=json", &broker.brokers];
     let json: Value = serde_json::from_str(&stdout_of(&one)).expect("json");
     assert_eq!(json.as_array().map(Vec::len), Some(1));
     assert_eq!((&json[0]["name"], &json[0]["cpu_percent"]), (&json!("api"), &json!(49.9)));

@@ -9,16 +9,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::support::{
-    RunningProcess, aklight, children, free_port, free_ports, is_alive, run, send, stdout_of,
-    wait_until,
+    BrokerProcess, RunningProcess, aklight, children, error_of, free_port, free_ports, is_alive,
+    run, send, serve_command, stdout_of, temp_dir, wait_until,
 };
 
 fn up(port: u16, dir: &Path, more: &[&str]) -> RunningProcess {
     let dir = dir.to_str().expect("text");
     let port = port.to_string();
-    RunningProcess::start(aklight(
-        &[&["up", "--samples", "--port", &port, "--dir", dir], more].concat(),
-    ))
+    let args = [&["up", "--samples", "--port", &port, "--dir", dir], more].concat();
+    RunningProcess::start(aklight(&args))
 }
 
 const ONE: [&str; 1] = ["--brokers=1"];
@@ -58,7 +57,7 @@ fn positions(lines: &[String]) -> Vec<(String, u64)> {
 
 #[test]
 fn everything_runs_and_ctrl_c_ends_it_in_order() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     for producer in ["producer1", "producer2"] {
         for metric in ["cpu", "memory", "disk", "network"] {
@@ -85,7 +84,7 @@ fn everything_runs_and_ctrl_c_ends_it_in_order() {
 
 #[test]
 fn the_consumer_resumes_after_a_restart() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let port = free_ports(3);
     let mut seen = Vec::new();
     for _ in 0..2 {
@@ -123,7 +122,7 @@ fn the_consumer_resumes_after_a_restart() {
 
 #[test]
 fn a_dead_process_is_reported_and_restarted() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
     let producer = child_of(&up, "--id=producer1");
@@ -147,7 +146,7 @@ fn a_dead_process_is_reported_and_restarted() {
 
 #[test]
 fn a_cluster_keeps_its_broker_count_across_restarts() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let port = free_ports(3);
     for more in [&["--brokers=3"][..], &[]] {
         // An earlier version of AKLight let other users read its directories and files. The test sets those
@@ -158,10 +157,8 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
         }
         let mut up = up(port, dir.path(), more);
         up.wait_for(&["up ", "ready", &format!("http://127.0.0.1:{}/", port + 70)]);
-        assert_eq!(
-            children(up.child.id()).iter().filter(|(_, l)| l.contains("--peers")).count(),
-            3
-        );
+        let processes = children(up.child.id());
+        assert_eq!(processes.iter().filter(|(_, line)| line.contains("--peers")).count(), 3);
         up.signal(Signal::SIGTERM);
         assert_eq!(up.wait().code(), Some(0));
         let paths = everything_in(dir.path());
@@ -169,22 +166,16 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
         let open: Vec<_> = paths.iter().filter(|path| mode(path) & 0o077 != 0).collect();
         assert!(paths.len() > 20 && open.is_empty(), "others can read {open:?}");
     }
-    let refused = run(&["up", "--brokers=5", "--dir", dir.path().to_str().expect("text")]);
-    let text = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(1) && text.contains("--brokers 3"), "{text}");
+    let text = error_of(&["up", "--brokers=5", "--dir", dir.path().to_str().expect("text")]);
+    assert!(text.contains("--brokers 3"), "{text}");
 
     // `aklight up` must also accept the directory layout of AKLight's first version: one broker, with its files
     // directly in `data/`. The test creates such a directory.
-    let old = tempfile::tempdir().expect("a directory");
-    let data = format!("--data-dir={}", old.path().join("data").display());
-    let listen = format!("--listen=127.0.0.1:{port}");
-    let mut broker = RunningProcess::start(aklight(&["broker", &data, &listen]));
+    let old = temp_dir();
+    let broker = BrokerProcess::start_on(port, &old.path().join("data"), &[]);
     let brokers = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker responds", || {
-        run(&["produce", "a", "k", "kept", &brokers]).status.success()
-    });
-    broker.signal(Signal::SIGTERM);
-    broker.wait();
+    stdout_of(&["produce", "a", "k", "kept", &brokers]);
+    broker.terminate();
     let mut up = up(port, old.path(), &[]);
     up.wait_for(&["up ", "a cluster of one broker"]);
     up.wait_for(&["up ", "ready"]);
@@ -196,7 +187,7 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
 /// data.
 #[test]
 fn serve_monitors_a_host_and_resumes_after_a_kill() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let port = free_port();
     let serve = || {
         let dir = format!("--dir={}", dir.path().display());
@@ -213,8 +204,7 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
     assert_eq!(processes.len(), 3, "{processes:?}");
     let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).expect("a name");
     assert!(processes.iter().all(|(pid, _)| name(*pid) != "exe\n"), "{processes:?}");
-    first.signal(Signal::SIGKILL);
-    first.wait();
+    first.kill();
     wait_until("all children are gone", || processes.iter().all(|(pid, _)| !is_alive(*pid)));
     let mut second = serve();
     second.wait_for(&["up ", "ready"]);
@@ -228,15 +218,11 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
 /// The test only waits for the consumer's log, so the webhook need not exist.
 #[test]
 fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     std::fs::write(dir.path().join("data"), "x").expect("written");
     let port = free_port();
-    let mut command = aklight(&["serve"]);
-    command
-        .env("AKLIGHT_DIR", dir.path())
-        .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
-        .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
-        .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/");
+    let mut command = serve_command(dir.path(), port, &[]);
+    command.env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/");
     let mut serve = RunningProcess::start(command);
     serve.wait_for(&["consumer ", "no broker responds"]);
     std::fs::remove_file(dir.path().join("data")).expect("removed");
@@ -248,15 +234,10 @@ fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start
 #[test]
 fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
     let scenario = |signal: Signal, cause: &str| {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir();
         let port = free_port();
-        let mut command = aklight(&["serve", "--require-auth"]);
-        command
-            .env("AKLIGHT_DIR", dir.path())
-            .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
-            .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
-            .env("AKLIGHT_DOCKER", "off")
-            .env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
+        let mut command = serve_command(dir.path(), port, &["--require-auth"]);
+        command.env("AKLIGHT_DOCKER", "off").env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
         let mut serve = RunningProcess::start(command);
         serve.wait_for(&["consumer ", "subscribing to"]);
         let count = |serve: &RunningProcess, mark: &str| {
@@ -288,12 +269,9 @@ fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
 
 #[test]
 fn a_service_reports_a_producer_that_cannot_start() {
-    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
-    let mut command = aklight(&["serve"]);
+    let (dir, port) = (temp_dir(), free_port());
+    let mut command = serve_command(dir.path(), port, &[]);
     command
-        .env("AKLIGHT_DIR", dir.path())
-        .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
-        .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
         .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/")
         .env("AKLIGHT_WATCHDOG_TIMEOUT", "10s")
         .env("AKLIGHT_SCRAPE", "ht!tp:/x y");
@@ -302,7 +280,7 @@ fn a_service_reports_a_producer_that_cannot_start() {
 
 #[test]
 fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let rules = dir.path().join("own.toml");
     let mut built_in = include_str!("../../../../config/rules.toml").split("[[rule]]");
     let rule = built_in.find(|rule| rule.contains("\"broker-down\"")).expect("built in");
@@ -335,7 +313,7 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
 
 #[test]
 fn no_process_outlives_up() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
     let mut processes: Vec<u32> = children(up.child.id()).iter().map(|(pid, _)| *pid).collect();
@@ -352,7 +330,7 @@ fn no_process_outlives_up() {
 #[test]
 fn brokers_that_cannot_start_end_it_with_the_reason() {
     for brokers in ["--brokers=1", "--brokers=3"] {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir();
         std::fs::write(dir.path().join("data"), "x").expect("written");
         let mut up = up(free_ports(3), dir.path(), &[brokers]);
         assert_eq!(up.wait().code(), Some(1));
@@ -368,9 +346,7 @@ fn a_port_in_use_is_reported_at_once() {
     let port = free_ports(3);
     for (taken, broker) in [(port, "broker1"), (port + 71, "broker2"), (port + 92, "broker3")] {
         let _taken = std::net::TcpListener::bind(("127.0.0.1", taken)).expect("bound");
-        let output = run(&["up", "--port", &port.to_string(), "--dir", "/nonexistent"]);
-        assert_eq!(output.status.code(), Some(1));
-        let text = String::from_utf8_lossy(&output.stderr);
+        let text = error_of(&["up", "--port", &port.to_string(), "--dir", "/nonexistent"]);
         let parts = [&taken.to_string(), broker, "--port"];
         assert!(parts.iter().all(|part| text.contains(part)), "{text}");
     }
@@ -378,7 +354,7 @@ fn a_port_in_use_is_reported_at_once() {
 
 #[test]
 fn invalid_rules_are_reported_before_anything_starts() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, "[[rule]]\nnam = \"x\"\n").expect("written");
     let rules = format!("--rules={}", rules.display());

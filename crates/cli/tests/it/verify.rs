@@ -3,39 +3,16 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use nix::sys::signal::Signal;
+use crate::support::{TestBroker, aklight, error_of, find_payload, flip_bit, run, temp_dir};
 
-use crate::support::{BrokerProcess, free_port, run, stdout_of};
-
-struct TestBroker {
-    process: BrokerProcess,
-    address: String,
-    dir: tempfile::TempDir,
-}
-
-impl TestBroker {
-    /// Starts a broker that is the only member of its cluster, and waits until it responds.
-    fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        let process = BrokerProcess::start_on(free_port(), dir.path(), &[]);
-        let address = process.address.to_string();
-        Self { process, address, dir }
-    }
-
-    /// Ends the broker with SIGTERM, and returns its directory.
-    fn stop(self) -> tempfile::TempDir {
-        assert_eq!(self.process.terminate().code(), Some(0));
-        self.dir
-    }
-
-    fn produce(&self, topic: &str, key: &str, payload: &str) {
-        stdout_of(&["produce", topic, key, payload, &format!("--brokers={}", self.address)]);
-    }
+fn produce(broker: &TestBroker, payload: &str) {
+    broker.cli(&["produce", "a/b", "key", payload]);
 }
 
 /// Compares brokers. Returns the exit code and the standard output.
 fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
-    let addresses: Vec<_> = brokers.iter().map(|broker| broker.address.as_str()).collect();
+    let addresses: Vec<_> =
+        brokers.iter().map(|broker| broker.process.address.to_string()).collect();
     let output = run(&["debug", "verify", "--brokers", &addresses.join(",")]);
     (output.status.code(), String::from_utf8(output.stdout).expect("text"))
 }
@@ -43,29 +20,30 @@ fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
 #[test]
 fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
     let (one, other) = (TestBroker::start(), TestBroker::start());
+    let [one_address, other_address] = [&one, &other].map(|it| it.process.address.to_string());
     for n in 0..20 {
         for broker in [&one, &other] {
-            broker.produce("a/b", "key", &format!("payload {n}"));
+            produce(broker, &format!("payload {n}"));
         }
     }
     let (code, text) = verify(&[&one, &other]);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("2 partitions, 20 records") && text.contains(": 0 findings"), "{text}");
 
-    one.produce("a/b", "key", "mine");
+    produce(&one, "mine");
     let (code, text) = verify(&[&one, &other]);
     assert_eq!(code, Some(0), "a record that only one has yet is no difference: {text}");
 
-    other.produce("a/b", "key", "yours");
-    other.produce("a/b", "key", "and more");
+    produce(&other, "yours");
+    produce(&other, "and more");
     let (code, text) = verify(&[&one, &other]);
     assert_eq!(code, Some(1), "{text}");
     let line = text.lines().next().expect("a finding");
     assert!(line.starts_with("offset 20 of partition "), "{text}");
-    assert!(line.contains(&one.address) && line.contains(&other.address), "{text}");
+    assert!(line.contains(&one_address) && line.contains(&other_address), "{text}");
     assert!(text.contains(": 1 findings"), "{text}");
 
-    let output = run(&["debug", "verify", "--output=json", "--brokers", &one.address]);
+    let output = run(&["debug", "verify", "--output=json", "--brokers", &one_address]);
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("json");
     assert_eq!(
         (&report["checked"]["records"], &report["more"]),
@@ -73,12 +51,10 @@ fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
         "{report}"
     );
 
-    let TestBroker { process: mut ended, address, .. } = other;
-    ended.signal(Signal::SIGKILL);
-    ended.wait();
-    let output = run(&["debug", "verify", "--brokers", &format!("{},{address}", one.address)]);
-    assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains(&address), "the silent one is named");
+    other.process.kill();
+    let error =
+        error_of(&["debug", "verify", "--brokers", &format!("{one_address},{other_address}")]);
+    assert!(error.contains(&other_address), "the silent one is named");
 }
 
 #[test]
@@ -90,25 +66,25 @@ fn usage_errors_exit_with_code_2() {
     ] {
         assert_eq!(run(invalid).status.code(), Some(2), "{invalid:?}");
     }
-    let empty = tempfile::tempdir().expect("a directory");
-    let output = run(&["debug", "verify", &empty.path().display().to_string()]);
-    assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("holds no log"));
+    let empty = temp_dir();
+    let error = error_of(&["debug", "verify", &empty.path().display().to_string()]);
+    assert!(error.contains("holds no log"));
 }
 
-/// Starts a broker, stores the payloads one after another, and stops the broker. Returns its data directory.
+/// Starts a broker, stores the payloads one after another, and stops the broker. Returns the parent of its data
+/// directory.
 fn data_dir_with(payloads: &[&str]) -> tempfile::TempDir {
     let broker = TestBroker::start();
     for payload in payloads {
-        broker.produce("a/b", "key", payload);
+        produce(&broker, payload);
     }
-    broker.stop()
+    assert_eq!(broker.process.terminate().code(), Some(0));
+    broker.dir
 }
 
 fn verify_dirs(dirs: &[&Path]) -> (Option<i32>, String) {
-    let mut args = vec!["debug", "verify"];
-    args.extend(dirs.iter().map(|dir| dir.to_str().expect("text")));
-    let output = run(&args);
+    let data_dirs = dirs.iter().map(|dir| dir.join("data"));
+    let output = aklight(&["debug", "verify"]).args(data_dirs).output().expect("ran");
     let text = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8(text).expect("text"))
 }
@@ -127,21 +103,16 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Returns the segment that contains a payload, and the position of the payload in it.
-fn find(dir: &Path, payload: &[u8]) -> (PathBuf, usize) {
-    for partition in ["partition_0.log", "partition_1.log"] {
-        let path = dir.join(partition).join("00000000000000000000.log");
-        let bytes = fs::read(&path).expect("read");
-        if let Some(at) = bytes.windows(payload.len()).position(|part| part == payload) {
-            return (path, at);
-        }
-    }
-    panic!("nowhere below {}", dir.display());
+fn find(dir: &Path, payload: &str) -> (PathBuf, usize) {
+    (0..2)
+        .find_map(|partition| find_payload(&dir.join("data"), partition, payload))
+        .expect("stored")
 }
 
 #[test]
 fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
     let whole = data_dir_with(&["payload one", "payload two", "payload three", "payload four"]);
-    let parent = tempfile::tempdir().expect("a directory");
+    let parent = temp_dir();
     let (flipped, cut) = (parent.path().join("flipped"), parent.path().join("cut"));
     copy(whole.path(), &flipped);
     copy(whole.path(), &cut);
@@ -150,16 +121,14 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
     assert!(text.contains("3 directories, 9 logs") && text.contains("12 records"), "{text}");
     assert!(!text.contains(" 0 entries compared") && text.contains(": 0 findings"), "{text}");
 
-    let (path, at) = find(&flipped, b"payload two");
-    let mut bytes = fs::read(&path).expect("read");
-    bytes[at] ^= 1;
-    fs::write(&path, bytes).expect("written");
+    let (path, at) = find(&flipped, "payload two");
+    flip_bit(&path, at);
     let (code, text) = verify_dirs(&[whole.path(), &flipped]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains(&format!("{} is corrupt at byte ", path.display())), "{text}");
     assert!(text.contains("offset 1 up to") && text.contains(": 1 findings"), "{text}");
 
-    let (path, at) = find(&cut, b"payload three");
+    let (path, at) = find(&cut, "payload three");
     fs::OpenOptions::new().write(true).open(&path).expect("open").set_len(at as u64).expect("cut");
     let (code, text) = verify_dirs(&[&cut]);
     assert_eq!(code, Some(1), "{text}");

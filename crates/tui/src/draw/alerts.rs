@@ -28,7 +28,6 @@ const RULE_WIDTH_MAX: usize = 24;
 const RULE: usize = 2;
 const SUBJECT: usize = 3;
 
-/// Draws the page of alerts.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let consumers = consumer_lines(app, theme);
     let consumer_height = u16::try_from(consumers.len()).unwrap_or(u16::MAX).min(area.height / 3);
@@ -43,13 +42,8 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut scroll = app.scroll;
     let alerts = app.alerts();
     let count = |state: &str| alerts.iter().filter(|(_, alert)| alert.state == state).count();
-    let title = vec![
-        Span::styled("Alerts ", theme.accent()),
-        Span::styled(
-            format!("{} firing · {} pending", count("firing"), count("pending")),
-            theme.quiet(),
-        ),
-    ];
+    let counts = format!("{} firing · {} pending", count("firing"), count("pending"));
+    let title = vec![Span::styled("Alerts ", theme.accent()), Span::styled(counts, theme.quiet())];
     frame.render_widget(section_title(theme, title, area.width), line);
     if alerts.is_empty() {
         let lines = if app.loaded {
@@ -57,7 +51,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         } else {
             ["Reading stored records…", "", ""]
         };
-        return placeholder(theme, frame, list, &lines.map(str::to_owned));
+        return placeholder(theme, frame, list, &lines);
     }
     let selected = app.selected_alert.as_ref();
     let selected = alerts.iter().position(|(topic, _)| Some(*topic) == selected).unwrap_or(0);
@@ -96,10 +90,8 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_stateful_widget(table, list, &mut scroll);
     let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(text);
     let (_, alert) = alerts[selected];
-    let mut title = vec![Span::styled(
-        fit_name(&alert.subject_label(), usize::from(area.width) / 2),
-        theme.accent(),
-    )];
+    let subject = fit_name(&alert.subject_label(), usize::from(area.width) / 2);
+    let mut title = vec![Span::styled(subject, theme.accent())];
     if !alert.acknowledged_by.is_empty() {
         let text = format!(" · acknowledged by {}", alert.acknowledged_by);
         title.push(Span::styled(text, theme.quiet()));
@@ -124,12 +116,8 @@ fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
         let tone = if consumer.is_active { Tone::Neutral } else { Tone::Bad };
         lines.push(Line::styled(consumer.describe(), theme.tone(tone)));
     }
-    let mutes: BTreeSet<_> = consumers
-        .iter()
-        .filter(|it| it.is_active)
-        .flat_map(ConsumerStatus::mutes)
-        .map(format_mute)
-        .collect();
+    let active = consumers.iter().filter(|consumer| consumer.is_active);
+    let mutes: BTreeSet<_> = active.flat_map(ConsumerStatus::mutes).map(format_mute).collect();
     lines.extend(mutes.into_iter().map(|mute| Line::styled(mute, theme.tone(Tone::Warn))));
     lines
 }

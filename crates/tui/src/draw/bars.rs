@@ -15,7 +15,7 @@ use super::theme::Theme;
 /// The glyphs of a sparkline, from the lowest to the highest value.
 const STEPS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
 
-/// Returns a horizontal bar of `width` characters. Its thick part shows `share`, the used fraction of a resource.
+/// Returns a horizontal bar of `width` characters. Its thick part shows `ratio`, the used fraction of a resource.
 pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
     let width = usize::from(width);
     let ratio = if ratio.is_finite() { ratio.clamp(0.0, 1.0) } else { 0.0 };

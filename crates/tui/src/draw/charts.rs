@@ -18,7 +18,7 @@ const BYTES_AXIS_MIN: f64 = 1024.0;
 
 /// The unit of a chart's numbers.
 #[derive(Debug, Clone, Copy)]
-pub enum Scale {
+pub enum AxisUnit {
     /// A percentage: of one CPU in a CPU chart, or of the available memory in a memory chart.
     Percent,
     /// Bytes per second.
@@ -27,8 +27,7 @@ pub enum Scale {
     Plain,
 }
 
-impl Scale {
-    /// Returns the label of a value on the axis.
+impl AxisUnit {
     fn label(self, value: f64) -> String {
         match self {
             Self::Percent => format!("{:>5}", format!("{}%", compact::number(value))),
@@ -57,12 +56,10 @@ pub struct ChartSpec<'a> {
     pub title: Vec<Span<'a>>,
     /// The samples and the drawing style of each line.
     pub series: Vec<(&'a Series, Style)>,
-    /// The unit of the numbers.
-    pub scale: Scale,
+    pub scale: AxisUnit,
     /// The value at which the resource is fully used, or `None` if there is no such value. The vertical axis goes
     /// beyond this value only if a sample is higher.
     pub max: Option<f64>,
-    /// The time span of the chart.
     pub span_ms: u64,
     /// The longest time between two samples that a line still connects.
     pub gap_ms: u64,
@@ -70,7 +67,6 @@ pub struct ChartSpec<'a> {
     pub start_label: String,
 }
 
-/// Draws a chart.
 pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_>, area: Rect) {
     let from_ms = now_ms.saturating_sub(spec.span_ms);
     let segments: Vec<(Vec<(f64, f64)>, Style)> = spec
@@ -81,13 +77,11 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
             segments.into_iter().map(|segment| (segment, *style))
         })
         .collect();
-    let highest =
-        segments.iter().flat_map(|(points, _)| points).map(|(_, y)| *y).fold(0.0, f64::max);
+    let values = || segments.iter().flat_map(|(points, _)| points).map(|(_, y)| *y);
+    let (lowest, highest) = (values().fold(0.0, f64::min), values().fold(0.0, f64::max));
     let top = spec.scale.top(highest);
     // The top of the axis is limited to `max`, the value for full use of the resource, unless a sample is higher.
     let top = spec.max.filter(|max| highest <= *max).map_or(top, |max| top.min(max));
-    let lowest =
-        segments.iter().flat_map(|(points, _)| points).map(|(_, y)| *y).fold(0.0, f64::min);
     let bottom = if lowest < 0.0 { -round_up(-lowest) } else { 0.0 };
     let datasets = segments
         .iter()
@@ -105,11 +99,8 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
         .bounds([0.0, spec.span_ms as f64])
         .style(theme.track())
         .labels([Span::styled(spec.start_label.clone(), quiet), Span::styled("now", quiet)]);
-    let y = Axis::default().bounds([bottom, top]).style(theme.track()).labels([
-        label(bottom),
-        label(bottom.midpoint(top)),
-        label(top),
-    ]);
+    let labels = [bottom, bottom.midpoint(top), top].map(label);
+    let y = Axis::default().bounds([bottom, top]).style(theme.track()).labels(labels);
     let block = Block::new()
         .borders(Borders::TOP)
         .border_style(theme.track())
@@ -157,7 +148,7 @@ mod tests {
     fn axes_end_with_round_numbers() {
         let round = [0.35, 1.0, 13.0, 55.0, 61.0, 4_100.0].map(round_up);
         assert_eq!(round, [0.4, 1.0, 15.0, 60.0, 80.0, 6_000.0]);
-        let bytes = [0.0, 1_500.0, 700_000.0, 5e6].map(|value| Scale::Bytes.top(value) / 1024.0);
+        let bytes = [0.0, 1_500.0, 700_000.0, 5e6].map(|value| AxisUnit::Bytes.top(value) / 1024.0);
         assert_eq!(bytes, [1.0, 1.5, 800.0, 6.0 * 1024.0]);
     }
 

@@ -10,18 +10,17 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Cell, Row, Table};
 
 use super::theme::Theme;
-use super::{placeholder, section_title};
+use super::{placeholder, text_title};
 use crate::app::App;
-use crate::requests::ClusterSnapshot;
 use crate::rows::Tone;
+use crate::snapshots::ClusterSnapshot;
 
 /// The heading and the rows of a table.
 type TableText = (Vec<String>, Vec<Vec<String>>);
 
-/// Draws the page that shows the state of the cluster.
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let Some((snapshot, before)) = &app.cluster else {
-        return placeholder(theme, frame, area, &["Loading…".to_owned()]);
+        return placeholder(theme, frame, area, &["Loading…"]);
     };
     let replicas = snapshot.view.as_ref().map(groups_table);
     let sections = [
@@ -38,8 +37,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     for ((title, texts), area) in sections.into_iter().zip(areas) {
         let parts = [Constraint::Length(1), Constraint::Min(0)];
         let [line, below] = Layout::vertical(parts).areas(area);
-        let title = vec![Span::styled(title, theme.accent())];
-        frame.render_widget(section_title(theme, title, area.width), line);
+        frame.render_widget(text_title(theme, title.to_owned(), area.width), line);
         match texts {
             Some(texts) => frame.render_widget(table(theme, texts), below),
             None => {
@@ -64,7 +62,7 @@ fn brokers(snapshot: &ClusterSnapshot) -> TableText {
 }
 
 fn partitions(snapshot: &ClusterSnapshot, before: Option<&ClusterSnapshot>) -> TableText {
-    let header = ["PARTITION", "LEADER", "RECORDS KEPT", "NEXT OFFSET", "RECORDS/S"];
+    let header = ["PARTITION", "LEADER", "RETAINED", "NEXT OFFSET", "RECORDS/S"];
     let rows = snapshot.info.partitions.iter().map(|partition| {
         let previous = before.and_then(|before| {
             let seconds = snapshot.at_ms.saturating_sub(before.at_ms) as f64 / 1000.0;

@@ -9,14 +9,13 @@ use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Row, Table, TableState};
 
 use super::bars::{bar, fit_name, sparkline};
-use super::charts::{self, ChartSpec, Scale};
+use super::charts::{self, AxisUnit, ChartSpec};
 use super::theme::Theme;
 use super::{ago, placeholder, section_title};
 use crate::app::App;
-use crate::container::{Container, ContainerEvent, ContainerInfo};
-use crate::detail::{ContainerDetail, RxTxSeries, TIME_RANGES, TimeRange as Reach};
-use crate::rows;
-use crate::rows::Tone;
+use crate::container::{Container, ContainerEvent, ContainerInfo, Throughput};
+use crate::detail::{ContainerDetail, RxTxSeries, TIME_RANGES, TimeRange};
+use crate::rows::{ContainerRow, Tone};
 use crate::series::Series;
 
 /// The number of screen lines for the container's description (`SUMMARY_LINES`) and for its events (`EVENT_LINES`).
@@ -40,12 +39,10 @@ const LABELS_WIDTH: usize = 11;
 const SAMPLE_GAP_MS: u64 = 15_000;
 const ROLLUP_GAP_MS: u64 = 180_000;
 
-/// Draws the page of the container.
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let Some(detail) = &app.detail else { return };
     let Some(container) = app.model.containers.get(&detail.key) else {
-        let lines =
-            ["This container was removed.".to_owned(), String::new(), "esc goes back".to_owned()];
+        let lines = ["This container was removed.", "", "esc goes back"];
         return placeholder(theme, frame, area, &lines);
     };
     let parts = [
@@ -75,7 +72,7 @@ fn summary(
     width: u16,
 ) -> Text<'static> {
     let alerts = app.model.firing().get(&detail.key).copied().unwrap_or_default();
-    let row = rows::ContainerRow::new(&detail.key, container, alerts, app.now_ms);
+    let row = ContainerRow::new(&detail.key, container, alerts, app.now_ms);
     let none = ContainerInfo::default();
     let info = container.info().unwrap_or(&none);
     let quiet = theme.quiet();
@@ -119,9 +116,9 @@ fn summary(
         };
         add_field(&metric.short.to_lowercase(), in_unit(value, metric.unit) + &of);
     }
-    add_field("formerly", info.previous_name.clone());
+    add_field("previous name", info.previous_name.clone());
     add_field("network", info.network.clone());
-    add_field("read from", info.source.clone());
+    add_field("source", info.source.clone());
     let mut spans = vec![Span::styled("Charts ", theme.accent())];
     for span in TIME_RANGES {
         let style = if span == detail.span { theme.selected() } else { quiet };
@@ -140,7 +137,7 @@ fn chart_specs<'a>(
 ) -> [ChartSpec<'a>; 4] {
     let usage = &container.usage;
     let (primary, second, quiet) = (theme.primary_line(), theme.secondary_line(), theme.quiet());
-    let live = detail.span == Reach::Minutes5;
+    let live = detail.span == TimeRange::Minutes5;
     let spec = |title, series, scale, max| ChartSpec {
         title,
         series,
@@ -155,11 +152,9 @@ fn chart_specs<'a>(
 
     let mut cpu = vec![title_span("CPU")];
     if let Some(now) = usage.cpu.get().filter(|_| container.is_running()) {
-        cpu.push(Span::styled(
-            format!("{}% ", percent(now.percent)),
-            theme.utilization(now.utilization()),
-        ));
-        cpu.extend(bar(theme, now.utilization(), 8));
+        let share = now.utilization();
+        cpu.push(Span::styled(format!("{}% ", percent(now.percent)), theme.utilization(share)));
+        cpu.extend(bar(theme, share, 8));
         let of = match info.map_or(now.limit_cpus, |info| info.limit_cpus) {
             limit if limit > 0.0 => format!(" limit {} CPUs ", format_decimal(limit)),
             _ => format!(" of {} CPUs ", format_decimal(now.cpus)),
@@ -176,41 +171,35 @@ fn chart_specs<'a>(
         let of = format!(" {} {of} {} ", bytes(now.bytes), bytes(now.limit_bytes));
         memory.push(Span::styled(of, quiet));
     }
-    let throughput_title =
-        |name, throughput: Option<&crate::container::Throughput>, labels: [&'static str; 2]| {
-            let mut title = vec![title_span(name)];
-            if let Some(throughput) = throughput.filter(|_| container.is_running()) {
-                title.push(Span::styled(
-                    format!("{} {}/s ", labels[0], bytes(throughput.inbound)),
-                    primary,
-                ));
-                title.push(Span::styled(
-                    format!("{} {}/s ", labels[1], bytes(throughput.outbound)),
-                    second,
-                ));
-            }
-            title
-        };
+    let throughput_title = |name, throughput: Option<&Throughput>, labels: [&'static str; 2]| {
+        let mut title = vec![title_span(name)];
+        if let Some(throughput) = throughput.filter(|_| container.is_running()) {
+            let [inbound, outbound] = [throughput.inbound, throughput.outbound].map(bytes);
+            title.push(Span::styled(format!("{} {inbound}/s ", labels[0]), primary));
+            title.push(Span::styled(format!("{} {outbound}/s ", labels[1]), second));
+        }
+        title
+    };
     let network = throughput_title("Network", usage.network.get(), ["received", "sent"]);
     let disk = throughput_title("Disk", usage.disk.get(), ["read", "written"]);
     if live {
         let pair = |(into, out): &'a (Series, Series)| vec![(into, primary), (out, second)];
         [
-            spec(cpu, vec![(&usage.cpu_series, primary)], Scale::Percent, None),
-            spec(memory, vec![(&usage.memory_series, primary)], Scale::Percent, Some(100.0)),
-            spec(network, pair(&usage.network_series), Scale::Bytes, None),
-            spec(disk, pair(&usage.disk_series), Scale::Bytes, None),
+            spec(cpu, vec![(&usage.cpu_series, primary)], AxisUnit::Percent, None),
+            spec(memory, vec![(&usage.memory_series, primary)], AxisUnit::Percent, Some(100.0)),
+            spec(network, pair(&usage.network_series), AxisUnit::Bytes, None),
+            spec(disk, pair(&usage.disk_series), AxisUnit::Bytes, None),
         ]
     } else {
         let rx_tx = |rx_tx: &'a RxTxSeries| {
-            let RxTxSeries { inbound: into, outbound: out, combined: together } = rx_tx;
-            vec![(&together.series, quiet), (&into.series, primary), (&out.series, second)]
+            let RxTxSeries { inbound, outbound, combined } = rx_tx;
+            vec![(&combined.series, quiet), (&inbound.series, primary), (&outbound.series, second)]
         };
         [
-            spec(cpu, vec![(&detail.cpu.series, primary)], Scale::Percent, None),
-            spec(memory, vec![(&detail.memory.series, primary)], Scale::Percent, Some(100.0)),
-            spec(network, rx_tx(&detail.network), Scale::Bytes, None),
-            spec(disk, rx_tx(&detail.disk), Scale::Bytes, None),
+            spec(cpu, vec![(&detail.cpu.series, primary)], AxisUnit::Percent, None),
+            spec(memory, vec![(&detail.memory.series, primary)], AxisUnit::Percent, Some(100.0)),
+            spec(network, rx_tx(&detail.network), AxisUnit::Bytes, None),
+            spec(disk, rx_tx(&detail.disk), AxisUnit::Bytes, None),
         ]
     }
 }

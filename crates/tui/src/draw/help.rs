@@ -33,7 +33,6 @@ const KEYS: [(&str, &str); 20] = [
 
 const WIDTH: u16 = 72;
 
-/// Draws the list of keys.
 pub fn draw(theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let lines: Vec<Line<'_>> = KEYS
         .iter()

@@ -10,13 +10,13 @@ use ratatui::widgets::{Cell, Row, Table};
 use super::bars::{bar, fit_name, fit_names, sparkline};
 use super::theme::Theme;
 use crate::app::App;
-use crate::container::{Host, Throughput};
+use crate::container::{MonitoredHost, Throughput};
 use crate::record::unescape;
 use crate::rows::Tone;
 
 /// The maximum number of screen lines for the list of hosts. If there are more hosts, the last line says how many are
 /// not shown.
-pub const LINES_MAX: usize = 4;
+const LINES_MAX: usize = 4;
 
 /// The widths of the columns after a host's name.
 #[derive(Clone, Copy)]
@@ -30,7 +30,7 @@ struct HostLayout {
 /// The possible column widths (layouts) of a host's line, the widest first. The first layout that leaves enough space
 /// for the host names is used. If no layout does, the last one is used.
 const LAYOUTS: [HostLayout; 4] = [
-    HostLayout { bar: 10, sparkline_width: 12, disk: 26, agent_usage: 17 },
+    HostLayout { bar: 10, sparkline_width: 12, disk: 26, agent_usage: 24 },
     HostLayout { bar: 10, sparkline_width: 12, disk: 26, agent_usage: 0 },
     HostLayout { bar: 10, sparkline_width: 12, disk: 0, agent_usage: 0 },
     HostLayout { bar: 6, sparkline_width: 0, disk: 0, agent_usage: 0 },
@@ -50,7 +50,6 @@ pub fn lines(app: &App) -> u16 {
     u16::try_from(app.model.hosts.len().min(LINES_MAX)).unwrap_or(0)
 }
 
-/// Draws the hosts.
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut hosts: Vec<_> = app.model.hosts.iter().collect();
     // Hosts that have stopped sending samples are sorted last, so that they are the first to be left out if there is no
@@ -79,7 +78,6 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 }
 
 impl HostLayout {
-    /// Returns the widths of the columns.
     fn widths(self) -> impl Iterator<Item = u16> {
         let Self { bar, sparkline_width, disk, agent_usage } = self;
         let optional = [disk, agent_usage].into_iter().filter(|width| *width > 0);
@@ -106,7 +104,7 @@ fn row<'a>(
     theme: Theme,
     name: String,
     clock: String,
-    host: &Host,
+    host: &MonitoredHost,
     layout: HostLayout,
 ) -> Row<'a> {
     let usage = &host.usage;
@@ -119,18 +117,14 @@ fn row<'a>(
     ];
     match usage.cpu.get() {
         Some(cpu) => {
-            let sparkline_data =
+            let (used, cpus) = (percent(100.0 * cpu.utilization()), cpu.available());
+            let peaks =
                 usage.cpu_series.peaks(app.now_ms, SPAN_MS, usize::from(layout.sparkline_width));
             cells.extend([
                 Cell::from(Span::styled("CPU", quiet)),
                 Line::from(bar(theme, cpu.utilization(), layout.bar)).into(),
-                right(format!(
-                    "{}% of {}",
-                    percent(100.0 * cpu.utilization()),
-                    format_decimal(cpu.available())
-                )),
-                sparkline(&sparkline_data, PERCENT_AXIS_MIN * cpu.available(), theme.sparkline())
-                    .into(),
+                right(format!("{used}% of {}", format_decimal(cpus))),
+                sparkline(&peaks, PERCENT_AXIS_MIN * cpus, theme.sparkline()).into(),
             ]);
         }
         None => cells.extend([const { "" }; 4].map(Cell::from)),
@@ -159,7 +153,7 @@ fn row<'a>(
     if layout.agent_usage > 0 {
         let agent_usage = host.agent_usage.get().map(|(cpu, memory)| {
             Line::from(vec![
-                Span::styled("cost ", quiet),
+                Span::styled("agent usage ", quiet),
                 Span::raw(format!("{}% {}", percent(*cpu), bytes(*memory))),
             ])
         });

@@ -3,22 +3,21 @@
 //! Errors and the hint for dead letters have lines of their own below the table, because a row has no space for them.
 
 use aklight_cli_support::output::printable;
-use aklight_protocol::jobs::{JobState, Stage, Status, Worker, check_name};
+use aklight_protocol::jobs::{JobState, JobStatus, StageProgress, WorkerStatus, check_name};
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Paragraph, Wrap};
 
 use super::bars::{fit, fit_name};
-use super::queues::{Columns, NAME_WIDTH_DIVISOR, table};
+use super::queues::{NAME_WIDTH_DIVISOR, TableColumns, table};
 use super::theme::Theme;
-use super::{ago, placeholder, section_title};
+use super::{ago, loaded, placeholder, scrolled, text_title};
 use crate::app::App;
-use crate::jobs::{JobsSnapshot, ServerState};
 use crate::rows::Tone;
+use crate::snapshots::{JobsSnapshot, ServerState};
 
-const JOBS: &Columns = &[
+const JOBS: &TableColumns = &[
     ("JOB", false),
     ("STATE", false),
     ("TASKS", true),
@@ -29,7 +28,7 @@ const JOBS: &Columns = &[
     ("COMPLETED", true),
 ];
 
-const WORKERS: &Columns =
+const WORKERS: &TableColumns =
     &[("WORKER", false), ("SCORE", true), ("BUSY", true), ("DONE", true), ("FAILED", true)];
 
 const NO_JOBS: [&str; 4] = [
@@ -39,22 +38,13 @@ const NO_JOBS: [&str; 4] = [
     "  aklight-jobs server",
 ];
 
-/// Draws the page of jobs.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let JobsSnapshot { jobs, server } = match &app.jobs {
-        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
-        Some(Err(error)) => {
-            let text = format!("The jobs cannot be loaded: {}", printable(error.as_bytes()));
-            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
-            return frame.render_widget(text.wrap(Wrap { trim: true }), area);
-        }
-        Some(Ok(all)) => all,
-    };
+    let Some(snapshot) = loaded(app.jobs.as_ref(), "jobs", theme, frame, area) else { return };
+    let JobsSnapshot { jobs, server } = snapshot;
     if jobs.is_empty() && !matches!(server, ServerState::Present(_)) {
-        return placeholder(theme, frame, area, &NO_JOBS.map(str::to_owned));
+        return placeholder(theme, frame, area, &NO_JOBS);
     }
-    let title =
-        |text: String| section_title(theme, vec![Span::styled(text, theme.accent())], area.width);
+    let title = |text: String| text_title(theme, text, area.width);
     let width = usize::from(area.width);
     let short = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_WIDTH_DIVISOR);
     let mut lines = vec![title(format!("Jobs {}", jobs.len()))];
@@ -85,14 +75,12 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             }
         }
     }
-    let first = app.scroll.offset().min(lines.len().saturating_sub(area.height.into()));
-    *app.scroll.offset_mut() = first;
-    frame.render_widget(Paragraph::new(lines.split_off(first)), area);
+    scrolled(lines, &mut app.scroll, frame, area);
 }
 
 fn job(
     name: String,
-    status: &Status,
+    status: &JobStatus,
     server: &ServerState,
     now_ms: u64,
     theme: Theme,
@@ -104,7 +92,8 @@ fn job(
         (state @ JobState::Stopped, _) => (state.as_str(), Tone::Neutral),
     };
     // The sum saturates, because the numbers come from a record and may be arbitrarily large.
-    let sum = |of: fn(&Stage) -> u64| status.stages.iter().map(of).fold(0, u64::saturating_add);
+    let sum =
+        |of: fn(&StageProgress) -> u64| status.stages.iter().map(of).fold(0, u64::saturating_add);
     let dead = if status.dead > 0 { theme.tone(Tone::Warn) } else { Style::new() };
     vec![
         Span::raw(name),
@@ -119,7 +108,7 @@ fn job(
 }
 
 /// Returns the job's error, and the command that lists its dead letters.
-fn problems(name: &str, status: &Status) -> impl Iterator<Item = (String, Tone)> + use<> {
+fn problems(name: &str, status: &JobStatus) -> impl Iterator<Item = (String, Tone)> + use<> {
     let tone = if status.state == JobState::Failed { Tone::Bad } else { Tone::Warn };
     let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), tone));
     // Only a valid name is safe to copy into a shell.
@@ -129,8 +118,8 @@ fn problems(name: &str, status: &Status) -> impl Iterator<Item = (String, Tone)>
     error.into_iter().chain((status.dead > 0).then(hint))
 }
 
-fn worker(name: String, worker: &Worker) -> Vec<Span<'static>> {
-    let Worker { score, busy, slots, done, failed, .. } = worker;
+fn worker(name: String, worker: &WorkerStatus) -> Vec<Span<'static>> {
+    let WorkerStatus { score, busy, slots, done, failed, .. } = worker;
     let busy = format!("{busy}/{slots}");
     [name, score.to_string(), busy, done.to_string(), failed.to_string()].map(Span::raw).into()
 }

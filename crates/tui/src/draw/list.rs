@@ -13,9 +13,7 @@ use super::bars::{bar, fit, fit_name, fit_names, sparkline};
 use super::theme::Theme;
 use super::{hosts, placeholder, section_title};
 use crate::app::App;
-use crate::container::Throughput;
-use crate::rows;
-use crate::rows::{SortColumn, Tone};
+use crate::rows::{ContainerRow, SortColumn, Tone};
 
 /// The time span that a container's sparkline covers, independent of the sparkline's width.
 const SPARKLINE_MS: u64 = 60_000;
@@ -102,7 +100,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let rows = app.rows();
     frame.render_widget(section_title(theme, title(app, theme, rows.len()), area.width), line);
     if rows.is_empty() {
-        return placeholder(theme, frame, below, &empty_text(app));
+        return placeholder(theme, frame, below, empty_text(app));
     }
     let selected = app.selected.as_ref();
     let selected = rows.iter().position(|row| Some(row.key) == selected).unwrap_or(0);
@@ -160,9 +158,9 @@ fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
 }
 
 /// Returns the text that is shown if the list is empty.
-fn empty_text(app: &App) -> Vec<String> {
+fn empty_text(app: &App) -> &'static [&'static str] {
     let any = app.model.shown(app.now_ms).next().is_some();
-    let lines: &[&str] = match (app.loaded, any) {
+    match (app.loaded, any) {
         (false, _) => &["Reading stored records…"],
         (true, true) => &["No container matches that filter.", "", "esc shows all of them"],
         (true, false) => &[
@@ -173,14 +171,13 @@ fn empty_text(app: &App) -> Vec<String> {
             "",
             "Containers appear here as soon as their first samples are stored.",
         ],
-    };
-    lines.iter().map(|line| (*line).to_owned()).collect()
+    }
 }
 
 /// Returns the columns that fit, with their widths.
 fn fit_columns(
     app: &App,
-    rows: &[rows::ContainerRow<'_>],
+    rows: &[ContainerRow<'_>],
     width: u16,
 ) -> Vec<(&'static ColumnSpec, u16)> {
     let one_host = app.model.hosts.len() < 2
@@ -197,7 +194,7 @@ fn fit_columns(
         shown.retain(|column| column.0 != *optional);
     }
     let mut left = width.saturating_sub(used(&shown));
-    let longest = |text: &dyn Fn(&rows::ContainerRow<'_>) -> usize, max: usize| {
+    let longest = |text: &dyn Fn(&ContainerRow<'_>) -> usize, max: usize| {
         u16::try_from(rows.iter().map(text).max().unwrap_or(0).min(max)).unwrap_or(0)
     };
     let preferred = [
@@ -244,7 +241,7 @@ fn is_number(kind: ColumnKind) -> bool {
 fn cell<'a>(
     app: &App,
     theme: Theme,
-    row: &rows::ContainerRow<'_>,
+    row: &ContainerRow<'_>,
     kind: ColumnKind,
     width: u16,
 ) -> Cell<'a> {
@@ -252,6 +249,10 @@ fn cell<'a>(
     let quiet = theme.quiet();
     let usage = &row.container.usage;
     let live = row.is_running() && !row.stale;
+    let rate = |rate: Option<f64>| {
+        let Some(rate) = rate else { return blank() };
+        number(bytes(rate), if row.stale || rate < 1.0 { quiet } else { Style::new() })
+    };
     match kind {
         ColumnKind::Mark if row.alerts > 0 => Span::styled("▲", theme.tone(Tone::Bad)).into(),
         // The caller draws the names, because all names of a column are shortened together.
@@ -277,10 +278,8 @@ fn cell<'a>(
         }
         ColumnKind::Cpu => usage.cpu.get().map_or_else(blank, |cpu| {
             let idle = row.stale || cpu.percent < 0.05;
-            number(
-                percent(cpu.percent),
-                if idle { quiet } else { theme.utilization(cpu.utilization()) },
-            )
+            let style = if idle { quiet } else { theme.utilization(cpu.utilization()) };
+            number(percent(cpu.percent), style)
         }),
         ColumnKind::CpuBar => usage
             .cpu
@@ -299,27 +298,14 @@ fn cell<'a>(
             let text = if limit > 0.0 { bytes(limit) } else { "–".to_owned() };
             number(text, quiet)
         }
-        ColumnKind::Received => {
-            rate(theme, row, usage.network.get(), |throughput| throughput.inbound)
-        }
-        ColumnKind::Sent => rate(theme, row, usage.network.get(), |throughput| throughput.outbound),
-        ColumnKind::Read => rate(theme, row, usage.disk.get(), |throughput| throughput.inbound),
-        ColumnKind::Written => rate(theme, row, usage.disk.get(), |throughput| throughput.outbound),
+        ColumnKind::Received => rate(usage.network.get().map(|it| it.inbound)),
+        ColumnKind::Sent => rate(usage.network.get().map(|it| it.outbound)),
+        ColumnKind::Read => rate(usage.disk.get().map(|it| it.inbound)),
+        ColumnKind::Written => rate(usage.disk.get().map(|it| it.outbound)),
         ColumnKind::Pids => row.container.number(Metric::Pids).map_or_else(blank, |count| {
             number(count.to_string(), if row.stale { quiet } else { Style::new() })
         }),
     }
-}
-
-fn rate<'a>(
-    theme: Theme,
-    row: &rows::ContainerRow<'_>,
-    throughput: Option<&Throughput>,
-    side: fn(&Throughput) -> f64,
-) -> Cell<'a> {
-    let Some(rate) = throughput.map(side) else { return blank() };
-    let style = if row.stale || rate < 1.0 { theme.quiet() } else { Style::new() };
-    number(bytes(rate), style)
 }
 
 /// Returns an empty cell. The default cell of ratatui is not suitable, because its column span is 0.

@@ -8,15 +8,14 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, Wrap};
 
 use super::bars::{fit, fit_name};
-use super::charts::{self, ChartSpec, Scale};
-use super::queues::{Columns, table};
+use super::charts::{self, AxisUnit, ChartSpec};
+use super::queues::{TableColumns, table};
 use super::theme::Theme;
-use super::{placeholder, section_title};
+use super::{loaded, placeholder, text_title};
 use crate::app::App;
 use crate::metrics::{CHART_MS, MetricRow};
-use crate::rows::Tone;
 
-const COLUMNS: &Columns = &[("METRIC", false), ("VALUE", true), ("LABELS", false)];
+const COLUMNS: &TableColumns = &[("METRIC", false), ("VALUE", true), ("LABELS", false)];
 
 /// A line has a gap where two samples are further apart than `GAP_INTERVALS` sampling intervals. Samples that are at
 /// most `GAP_MS_MIN` apart are always connected.
@@ -31,33 +30,21 @@ const NO_METRICS: [&str; 5] = [
     "  curl -d 42 http://127.0.0.1:7070/metrics/shop/orders",
 ];
 
-/// Draws the page of metrics.
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let query = &app.metrics.query;
-    let listing = match &app.metrics.listing {
-        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
-        Some(Err(error)) => {
-            let text = format!("The metrics cannot be loaded: {}", printable(error.as_bytes()));
-            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
-            return frame.render_widget(text.wrap(Wrap { trim: true }), area);
-        }
-        Some(Ok(listing)) => listing,
-    };
+    let listing = app.metrics.listing.as_ref();
+    let Some(listing) = loaded(listing, "metrics", theme, frame, area) else { return };
     let index = listing.selected_index(query);
     let Some(selected) = listing.rows.get(index) else {
-        let none = [format!("No metric matches {}. Esc shows all.", query.search)];
-        let all = NO_METRICS.map(str::to_owned);
-        return placeholder(theme, frame, area, if query.search.is_empty() { &all } else { &none });
+        let none = format!("No metric matches {}. Esc shows all.", query.search);
+        let lines: &[&str] = if query.search.is_empty() { &NO_METRICS } else { &[none.as_str()] };
+        return placeholder(theme, frame, area, lines);
     };
     let parts = [Constraint::Fill(1), Constraint::Fill(1), Constraint::Length(2)];
     let [list, chart, labels] = Layout::vertical(parts).areas(area);
     let count = listing.rows.len();
     let title = format!("Metrics {count} of {} {}", count as u64 + listing.omitted, query.search);
-    let mut lines = vec![section_title(
-        theme,
-        vec![Span::styled(title.trim().to_owned(), theme.accent())],
-        area.width,
-    )];
+    let mut lines = vec![text_title(theme, title.trim().to_owned(), area.width)];
     let width = usize::from(area.width);
     let cells = |row: &MetricRow| {
         let [name, labels] = [&row.name, &row.labels].map(|text| printable(text.as_bytes()));
@@ -72,18 +59,12 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     lines.extend(table(theme, COLUMNS, shown.map(cells).collect()));
     lines[2 + index % page_size].spans.iter_mut().for_each(|span| span.style = theme.selected());
     frame.render_widget(Paragraph::new(lines), list);
+    let title = printable(format!("{} {} ", selected.name, value(selected)).as_bytes());
+    let series = listing.chart.iter().filter(|(topic, _)| *topic == selected.topic);
     let spec = ChartSpec {
-        title: vec![Span::styled(
-            printable(format!("{} {} ", selected.name, value(selected)).as_bytes()),
-            theme.accent(),
-        )],
-        series: listing
-            .chart
-            .iter()
-            .filter(|it| it.0 == selected.topic)
-            .map(|it| (&it.1, theme.primary_line()))
-            .collect(),
-        scale: Scale::Plain,
+        title: vec![Span::styled(title, theme.accent())],
+        series: series.map(|(_, series)| (series, theme.primary_line())).collect(),
+        scale: AxisUnit::Plain,
         max: None,
         span_ms: CHART_MS,
         gap_ms: selected.interval_ms.saturating_mul(GAP_INTERVALS).max(GAP_MS_MIN),

@@ -18,15 +18,15 @@ mod queues;
 mod theme;
 
 use aklight_app::format::compact;
+use aklight_cli_support::output::printable;
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::text::{Line, Span, Text};
-use ratatui::widgets::Paragraph;
+use ratatui::widgets::{Paragraph, TableState, Wrap};
 pub use theme::Theme;
 
-use super::app::{App, ConnectionState};
+use super::app::{App, ConnectionState, PAGES, Page};
 use super::metrics::InputMode;
-use super::pages::{PAGES, Page};
 use super::rows::{self, Tone};
 
 /// The smallest screen on which everything fits.
@@ -66,7 +66,7 @@ fn too_small(frame: &mut Frame<'_>) {
         "aklight top needs {COLUMNS_MIN} columns and {LINES_MIN} lines.\nThis terminal has {} and {}.\n\nq quits",
         area.width, area.height
     );
-    frame.render_widget(Paragraph::new(text).wrap(ratatui::widgets::Wrap { trim: true }), area);
+    frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
 }
 
 fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
@@ -211,10 +211,42 @@ fn section_title(theme: Theme, title: Vec<Span<'static>>, width: u16) -> Line<'s
     Line::from(spans)
 }
 
+/// Returns a [`section_title`] that consists of plain text.
+fn text_title(theme: Theme, text: String, width: u16) -> Line<'static> {
+    section_title(theme, vec![Span::styled(text, theme.accent())], width)
+}
+
+/// Returns the data of a page that shows `what`. If there is none, draws that it is being loaded, or the error.
+fn loaded<'a, T>(
+    data: Option<&'a Result<T, String>>,
+    what: &str,
+    theme: Theme,
+    frame: &mut Frame<'_>,
+    area: Rect,
+) -> Option<&'a T> {
+    match data {
+        Some(Ok(data)) => return Some(data),
+        Some(Err(error)) => {
+            let text = format!("The {what} cannot be loaded: {}", printable(error.as_bytes()));
+            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
+            frame.render_widget(text.wrap(Wrap { trim: true }), area);
+        }
+        None => placeholder(theme, frame, area, &["Loading…"]),
+    }
+    None
+}
+
+/// Draws `lines` from the position in `scroll` on, which is first limited so that the area stays filled.
+fn scrolled(mut lines: Vec<Line<'_>>, scroll: &mut TableState, frame: &mut Frame<'_>, area: Rect) {
+    let first = scroll.offset().min(lines.len().saturating_sub(area.height.into()));
+    *scroll.offset_mut() = first;
+    frame.render_widget(Paragraph::new(lines.split_off(first)), area);
+}
+
 /// Draws a text in the middle of the area, in place of a table.
-fn placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[String]) {
+fn placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[&str]) {
     let lines: Vec<Line<'_>> =
-        lines.iter().map(|line| Line::styled(line.clone(), theme.quiet())).collect();
+        lines.iter().map(|line| Line::styled(*line, theme.quiet())).collect();
     let height = u16::try_from(lines.len()).unwrap_or(area.height).min(area.height);
     let top = area.y + (area.height - height) / 3;
     let area = Rect { y: top, height, ..area };

@@ -8,19 +8,18 @@ use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::{Modifier, Style};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Paragraph, Wrap};
 
 use super::bars::fit_name;
 use super::theme::Theme;
-use super::{placeholder, section_title};
+use super::{loaded, placeholder, scrolled, text_title};
 use crate::app::App;
-use crate::queues::{QueueWorker, QueuesSnapshot};
 use crate::rows::Tone;
+use crate::snapshots::{QueueWorker, QueuesSnapshot};
 
 /// The titles of the columns, and whether each holds numbers, which are aligned to the right.
-pub type Columns = [(&'static str, bool)];
+pub type TableColumns = [(&'static str, bool)];
 
-const QUEUES: &Columns = &[
+const QUEUES: &TableColumns = &[
     ("QUEUE", false),
     ("READY", true),
     ("DELAYED", true),
@@ -31,7 +30,7 @@ const QUEUES: &Columns = &[
     ("OLDEST", true),
 ];
 
-const WORKERS: &Columns = &[
+const WORKERS: &TableColumns = &[
     ("QUEUE", false),
     ("WORKER", false),
     ("BREAKER", false),
@@ -52,22 +51,13 @@ const NO_QUEUES: [&str; 4] = [
     "  aklight work jobs -- ./resize.sh",
 ];
 
-/// Draws the page of queues.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let QueuesSnapshot { queues, workers } = match &app.queues {
-        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
-        Some(Err(error)) => {
-            let text = format!("The queues cannot be loaded: {}", printable(error.as_bytes()));
-            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
-            return frame.render_widget(text.wrap(Wrap { trim: true }), area);
-        }
-        Some(Ok(all)) => all,
-    };
+    let Some(snapshot) = loaded(app.queues.as_ref(), "queues", theme, frame, area) else { return };
+    let QueuesSnapshot { queues, workers } = snapshot;
     if queues.is_empty() && workers.as_ref().is_none_or(Vec::is_empty) {
-        return placeholder(theme, frame, area, &NO_QUEUES.map(str::to_owned));
+        return placeholder(theme, frame, area, &NO_QUEUES);
     }
-    let title =
-        |text: String| section_title(theme, vec![Span::styled(text, theme.accent())], area.width);
+    let title = |text: String| text_title(theme, text, area.width);
     let name_width = usize::from(area.width) / NAME_WIDTH_DIVISOR;
     let mut lines = vec![title(format!("Queues {}", queues.len()))];
     let rows: Vec<_> = queues.iter().map(|it| queue(it, app.now_ms, theme, name_width)).collect();
@@ -84,19 +74,15 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             lines.extend(table(theme, WORKERS, rows));
         }
     }
-    let first = app.scroll.offset().min(lines.len().saturating_sub(area.height.into()));
-    *app.scroll.offset_mut() = first;
-    frame.render_widget(Paragraph::new(lines.split_off(first)), area);
+    scrolled(lines, &mut app.scroll, frame, area);
 }
 
 fn queue(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
-    let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = view.counts;
-    let has_dead_letters = view.name.source_queue().is_some() && waiting > 0;
+    let QueueCounts { sent, ready, delayed, in_flight, moving, done } = view.counts;
+    let has_dead_letters = view.name.source_queue().is_some() && ready > 0;
     let style = if has_dead_letters { theme.tone(Tone::Warn) } else { Style::new() };
     let mut cells = vec![Span::styled(fit_name(view.name.as_str(), name_width), style)];
-    cells.extend(
-        [waiting, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())),
-    );
+    cells.extend([ready, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())));
     let age = view.oldest_ms.map(|ms| compact::duration(now_ms.saturating_sub(ms)));
     cells.push(Span::raw(age.unwrap_or_default()));
     cells
@@ -128,7 +114,7 @@ fn worker(
 /// Returns the lines of a table with its heading. Each column is as wide as its widest cell.
 pub fn table(
     theme: Theme,
-    columns: &Columns,
+    columns: &TableColumns,
     mut rows: Vec<Vec<Span<'static>>>,
 ) -> Vec<Line<'static>> {
     let heading = theme.quiet().add_modifier(Modifier::BOLD);

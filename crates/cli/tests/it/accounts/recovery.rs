@@ -1,32 +1,27 @@
 //! Tests that `aklight serve` reports its own failures, and recovers from them without help.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::Read;
 use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
 
+use aklight_testkit::http::try_http;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::{TestServer, read, stdout_text};
-use crate::support::{RunningProcess, aklight, children, free_port, send, wait_until};
+use crate::support::{RunningProcess, aklight, children, free_port, send, temp_dir, wait_until};
 
-/// Returns the whole HTTP response to a GET request without a credential, or an empty text if there is none.
-fn get(port: u16, path: &str) -> String {
-    let mut response = String::new();
-    if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port + 70)) {
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        let sent = stream.write_all(request.as_bytes());
-        let _ = sent.and_then(|()| stream.read_to_string(&mut response));
-    }
-    response
+/// Sends a GET request without a credential. Returns the status and the body, which are 0 and empty if there is no
+/// response.
+fn get(port: u16, path: &str) -> (u16, String) {
+    let head = format!("GET {path} HTTP/1.1\r\n");
+    try_http(([127, 0, 0, 1], port + 70).into(), &head, "").unwrap_or_default()
 }
 
 impl TestServer {
     fn is_ready(&self) -> bool {
-        get(self.port, "/readyz").starts_with("HTTP/1.1 200")
+        get(self.port, "/readyz").0 == 200
     }
 
     /// Runs the health check of the images. Returns whether it passed, and its output.
@@ -56,7 +51,7 @@ impl TestServer {
 }
 
 fn recovers_from_a_failed_fsync(log: &str) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let (library, trigger) = (dir.path().join("fail_fsync.so"), dir.path().join("trigger"));
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/accounts/fail_fsync.c");
     let compiled =
@@ -97,7 +92,9 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
     send(consumer, Signal::SIGSTOP);
     // A stopped process would outlive a failed test, so the results are checked after it has been resumed.
     let results = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        wait_until("alerting is down", || get(server.port, "/readyz").contains("alerting is down"));
+        wait_until("alerting is down", || {
+            get(server.port, "/readyz").1.contains("alerting is down")
+        });
         wait_until("the check passes without alerting", || {
             server.health_check(&["exclude=alerting"]).0
         });
@@ -138,7 +135,7 @@ fn the_keys_that_the_server_uses_cannot_be_broken() {
 
 #[test]
 fn commands_wait_for_a_broker_that_is_starting() {
-    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+    let (dir, port) = (temp_dir(), free_port());
     let lines = [&["keys", "add", "early", "--role=viewer"][..], &["cluster"], &["alerts", "list"]];
     let commands = lines.map(|line| {
         let mut command = aklight(line);
@@ -156,7 +153,7 @@ fn commands_wait_for_a_broker_that_is_starting() {
     let mut broker = aklight(&["broker", "--require-auth", &format!("--listen=127.0.0.1:{port}")]);
     broker.env("AKLIGHT_DATA_DIR", dir.path());
     let _broker = RunningProcess::start(broker);
-    wait_until("the broker listens", || get(port, "/livez").contains("alive"));
+    wait_until("the broker listens", || get(port, "/livez").1.contains("alive"));
     commands.iter().for_each(|child| send(child.id(), Signal::SIGCONT));
     let outputs = commands.map(|child| stdout_text(&child.wait_with_output().expect("ended")));
     assert!(outputs[0].starts_with("early."), "{outputs:?}");

@@ -19,7 +19,7 @@ use aklight_producer::record::{PipeMessage, parse_line};
 use aklight_producer::sample::mark_interval;
 use serde_json::{Value, json};
 
-use super::harness::{Harness, MINUTE, SECOND, START_MS};
+use super::test_consumer::{MINUTE, SECOND, START_MS, TestConsumer};
 
 /// The producer's `--interval`. It is longer than the default so that the hours of these tests take little time.
 const INTERVAL_MS: u64 = 5 * SECOND;
@@ -32,7 +32,7 @@ const PERIODS_S: [u64; 12] = [10, 30, 55, 65, 70, 125, 195, 240, 295, 330, 480, 
 
 /// What happens to the container in each period.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Fault {
+enum FailureMode {
     /// It exits with code 1.
     Crash,
     /// Its memory is nearly full for most of the period, and then the kernel kills it.
@@ -49,7 +49,7 @@ struct Pipeline {
     lines: PipeBuffer,
     pipe: (PipeReader, PipeWriter),
     clock: SharedClock,
-    consumer: Harness,
+    consumer: TestConsumer,
     inspected: Value,
     at_ms: u64,
     spool: tempfile::TempDir,
@@ -81,7 +81,7 @@ impl Pipeline {
             lines: PipeBuffer::default(),
             pipe: std::io::pipe().expect("a pipe"),
             clock: SystemClock::shared(),
-            consumer: Harness::new(DEFAULTS, GROUP_WAIT_MS),
+            consumer: TestConsumer::new(DEFAULTS, GROUP_WAIT_MS),
             inspected: json!({"Id": "ab", "Name": "/web", "RestartCount": 0,
                 "State": {"Status": "running", "StartedAt": timestamp(0)}}),
             at_ms: 0,
@@ -100,11 +100,8 @@ impl Pipeline {
         let details =
             ContainerDetails::new(serde_json::from_value(self.inspected.clone()).expect("valid"));
         let cause = action.map(|action| ContainerEvent { action, ts_ms: now.wall_ms });
-        self.containers.apply(
-            DockerUpdate::Inspected(Box::new(details), cause),
-            now,
-            &mut self.lines,
-        );
+        let update = DockerUpdate::Inspected(Box::new(details), cause);
+        self.containers.apply(update, now, &mut self.lines);
     }
 
     fn set_health(&mut self, status: &str) {
@@ -153,11 +150,8 @@ impl Pipeline {
         let now = self.now();
         let stats = json!({"memory_stats": {"usage": memory_percent, "limit": 100}});
         let stats = Box::new(serde_json::from_value(stats).expect("valid"));
-        self.containers.apply(
-            DockerUpdate::Stats("ab".to_owned(), stats, now),
-            now,
-            &mut self.lines,
-        );
+        let update = DockerUpdate::Stats("ab".to_owned(), stats, now);
+        self.containers.apply(update, now, &mut self.lines);
         self.containers.tick(now, &mut self.lines);
         self.lines.write(self.pipe.1.as_fd(), &self.clock).expect("written");
         let mut bytes = [0; 1 << 15];
@@ -173,18 +167,20 @@ impl Pipeline {
         self.consumer.tick(self.at_ms);
     }
 
-    fn run_period(&mut self, fault: Fault, period_ms: u64) {
+    fn run_period(&mut self, fault: FailureMode, period_ms: u64) {
         let steps = period_ms / INTERVAL_MS;
         for step in 0..steps {
-            if step == steps / 2 && matches!(fault, Fault::Unhealthy | Fault::UnhealthyThenCrash) {
+            if step == steps / 2
+                && matches!(fault, FailureMode::Unhealthy | FailureMode::UnhealthyThenCrash)
+            {
                 self.set_health("unhealthy");
             }
-            self.measure(if fault == Fault::OutOfMemory && step > 0 { 98 } else { 20 });
+            self.measure(if fault == FailureMode::OutOfMemory && step > 0 { 98 } else { 20 });
         }
         match fault {
-            Fault::Crash | Fault::UnhealthyThenCrash => self.crash(1),
-            Fault::OutOfMemory => self.crash(137),
-            Fault::Unhealthy => self.set_health("healthy"),
+            FailureMode::Crash | FailureMode::UnhealthyThenCrash => self.crash(1),
+            FailureMode::OutOfMemory => self.crash(137),
+            FailureMode::Unhealthy => self.set_health("healthy"),
         }
     }
 
@@ -194,7 +190,7 @@ impl Pipeline {
 }
 
 /// Runs each period for 20 minutes, so that the first hour includes the end of the incident, and some for the whole hour.
-fn check_all_periods(fault: Fault) {
+fn check_all_periods(fault: FailureMode) {
     let mut failures = Vec::new();
     let cases = PERIODS_S.map(|s| (s, 20)).into_iter().chain([70, 240, 600].map(|s| (s, 60)));
     for (period_s, minutes) in cases {
@@ -209,7 +205,7 @@ fn check_all_periods(fault: Fault) {
             sent.iter().filter(|(_, notification)| state(notification) == "firing").count();
         let resolved: Vec<_> = sent.iter().filter(|(_, it)| state(it) == "resolved").collect();
         let is_prompt = |(at_ms, _): &(u64, _)| *at_ms <= period_ms + INTERVAL_MS + GROUP_WAIT_MS;
-        let is_right = if fault == Fault::Unhealthy && period_ms / 2 <= MINUTE {
+        let is_right = if fault == FailureMode::Unhealthy && period_ms / 2 <= MINUTE {
             // The rule waits for a minute.
             sent.is_empty()
         } else {
@@ -228,22 +224,22 @@ fn check_all_periods(fault: Fault) {
 
 #[test]
 fn a_crash_loop_of_any_period_sends_at_most_three_notifications() {
-    check_all_periods(Fault::Crash);
+    check_all_periods(FailureMode::Crash);
 }
 
 #[test]
 fn an_oom_loop_of_any_period_sends_at_most_three_notifications() {
-    check_all_periods(Fault::OutOfMemory);
+    check_all_periods(FailureMode::OutOfMemory);
 }
 
 #[test]
 fn flapping_health_of_any_period_sends_at_most_three_notifications() {
-    check_all_periods(Fault::Unhealthy);
+    check_all_periods(FailureMode::Unhealthy);
 }
 
 #[test]
 fn an_unhealthy_crash_loop_of_any_period_sends_at_most_three_notifications() {
-    check_all_periods(Fault::UnhealthyThenCrash);
+    check_all_periods(FailureMode::UnhealthyThenCrash);
 }
 
 #[test]
@@ -275,7 +271,7 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
 #[test]
 fn an_inhibited_alert_is_sent_if_it_outlasts_the_failure() {
     let mut pipeline = Pipeline::new();
-    pipeline.run_period(Fault::Crash, MINUTE);
+    pipeline.run_period(FailureMode::Crash, MINUTE);
     pipeline.set_health("unhealthy");
     pipeline.run_stable(11 * MINUTE);
     assert_eq!(pipeline.consumer.sent.len(), 1, "{}", pipeline.consumer.transcript());
@@ -287,7 +283,7 @@ fn an_inhibited_alert_is_sent_if_it_outlasts_the_failure() {
 #[test]
 fn an_unhealthy_alert_quotes_the_health_check() {
     let mut pipeline = Pipeline::new();
-    pipeline.run_period(Fault::Unhealthy, 3 * MINUTE);
+    pipeline.run_period(FailureMode::Unhealthy, 3 * MINUTE);
     let transcript = pipeline.consumer.transcript();
     let expected = "is unhealthy, for 1m; health check: Failed to connect to localhost port 9200";
     assert!(transcript.contains(expected), "{transcript}");

@@ -1,14 +1,16 @@
 //! Rules fire for records that arrive at `aklight serve` through each real protocol.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream, UdpSocket};
-use std::sync::{Arc, Mutex};
+use std::io::{Read as _, Write as _};
+use std::net::{TcpStream, UdpSocket};
 
+use aklight_testkit::http::try_http;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::now_ms;
-use crate::support::{RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+use crate::support::{
+    RunningProcess, aklight, free_port, http_server, now_ms, run, serve_command, stdout_of, string,
+    temp_dir, wait_until,
+};
 
 const RULES: &str = r#"rule = [
   { name = "mqtt-json", match = "home/+", field = "temperature", fire = "> 8" },
@@ -23,40 +25,11 @@ const RULES: &str = r#"rule = [
   { name = "misspelt", match = "home/+", field = "temprature", fire = "> 8" },
 ]"#;
 
-/// Starts an HTTP server that responds to every request with `body`. Returns its URL and the bodies of the requests.
-fn http_server(body: &'static str) -> (String, Arc<Mutex<String>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}/", listener.local_addr().expect("an address"));
-    let received = Arc::new(Mutex::new(String::new()));
-    let bodies = Arc::clone(&received);
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let mut reader = BufReader::new(&stream);
-            let head = (&mut reader).lines().map_while(Result::ok).take_while(|it| !it.is_empty());
-            let lengths =
-                head.filter_map(|it| it.strip_prefix("content-length: ")?.parse::<u64>().ok());
-            let length: u64 = lengths.sum();
-            let _ = reader.take(length).read_to_string(&mut bodies.lock().expect("a lock"));
-            let _ = write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
-        }
-    });
-    (url, received)
-}
-
 fn post(port: u16, path: &str, content_type: &str, body: &str) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    let head = format!("POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: {content_type}");
-    write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect("a response");
-    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
-    assert!(head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')), "{response}");
-    body.to_owned()
-}
-
-/// Prefixes a text with its length, as MQTT and Kafka do.
-fn string(text: &str) -> Vec<u8> {
-    [&u16::try_from(text.len()).expect("short").to_be_bytes(), text.as_bytes()].concat()
+    let head = format!("POST {path} HTTP/1.0\r\nContent-Type: {content_type}\r\n");
+    let (status, body) = try_http(([127, 0, 0, 1], port).into(), &head, body).expect("a response");
+    assert!((200..300).contains(&status), "{status} {body}");
+    body
 }
 
 /// Publishes one message with MQTT 3.1.1 at QoS 1, and waits for the acknowledgement.
@@ -78,7 +51,7 @@ fn produce(port: u16, topic: &str, value: &str) {
     };
     let varint = |length: usize| u8::try_from(2 * length).expect("short");
     let record = [&[0, 0, 0, 1, varint(value.len())], value.as_bytes(), &[0]].concat();
-    let ts = u64::try_from(now_ms()).expect("a time").to_be_bytes();
+    let ts = now_ms().to_be_bytes();
     let count = [0, 0, 0, 1, varint(record.len())];
     let checked = [&[0; 6][..], &ts, &ts, &[0xff; 14], &count, &record].concat();
     let crc = crc32c::crc32c(&checked).to_be_bytes();
@@ -100,16 +73,13 @@ fn produce(port: u16, topic: &str, value: &str) {
 
 #[test]
 fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let (rules, line) = (dir.path().join("rules.toml"), free_port());
     let text = "rule = [{ name = 'audit', match = '$SYS/audit', fire = '> 1' },
         { name = 'any-memory', match = 'metrics/docker/+/memory', fire = '> 0' }]";
     std::fs::write(&rules, text).expect("written");
-    let mut serve =
-        aklight(&["serve", "--require-auth", &format!("--dir={}", dir.path().display())]);
-    serve.env("AKLIGHT_LISTEN", format!("127.0.0.1:{line}")).env("AKLIGHT_RULES", &rules);
-    serve.env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", line + 70));
-    serve.env("AKLIGHT_DOCKER", "off");
+    let mut serve = serve_command(dir.path(), line, &["--require-auth"]);
+    serve.env("AKLIGHT_RULES", &rules).env("AKLIGHT_DOCKER", "off");
     let mut serve = RunningProcess::start(serve);
     serve.wait_for(&["THRESHOLD", "any-memory"]);
     wait_until("doctor names the rule", || {
@@ -122,12 +92,12 @@ fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
 
 #[test]
 fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, RULES).expect("written");
     let [line, mqtt, kafka, statsd] = [(); 4].map(|()| free_port());
     let http = line + 70;
-    let (webhook, notifications) = http_server("");
+    let (webhook, bodies) = http_server("");
     let (exporter, _) = http_server("# TYPE old_total counter\nold_total 900\ndepth 21\n");
     let mut serve = aklight(&[
         "serve",
@@ -143,7 +113,11 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
     serve.env("AKLIGHT_SCRAPE", exporter).env("AKLIGHT_SCRAPE_INTERVAL", "1s");
     serve.env("AKLIGHT_STATSD", format!("127.0.0.1:{statsd}"));
     let mut serve = RunningProcess::start(serve);
-    let has = |text: &str| notifications.lock().expect("a lock").contains(text);
+    let mut notifications = String::new();
+    let mut has = |text: &str| {
+        notifications.extend(bodies.try_iter());
+        notifications.contains(text)
+    };
     // This alert shows that the consumer has subscribed and that the collector of applications runs.
     wait_until("the scraped gauge fires", || has("] scrape: "));
 

@@ -6,7 +6,7 @@ use aklight_consumer::rules::ChangeKind;
 use aklight_producer::sample::{Sample, mark_interval};
 use serde_json::{Value, json};
 
-use super::harness::{Harness, MINUTE, SECOND, START_MS};
+use super::test_consumer::{MINUTE, SECOND, START_MS, TestConsumer};
 
 /// The gaps between samples in seconds. Each list is repeated.
 type Gaps = &'static [u64];
@@ -14,26 +14,26 @@ const REGULAR: &[Gaps] = &[&[5], &[75], &[1200]];
 const ANY: &[Gaps] = &[&[5], &[75], &[1200], &[3, 200, 40, 1500, 7]];
 
 /// What a source measures: the time, the previous gap, a number, and a word.
-struct Point {
+struct Measurement {
     ts: u64,
     gap_ms: u64,
     number: f64,
     word: &'static str,
 }
 
-struct Source {
+struct SampleSource {
     name: &'static str,
     gaps: &'static [Gaps],
     /// The field with the number, and the field with the word, if the payloads have them.
     fields: (Option<&'static str>, Option<&'static str>),
-    record: fn(&Point) -> (String, Vec<u8>),
+    record: fn(&Measurement) -> (String, Vec<u8>),
 }
 
 fn text(topic: &str, payload: impl ToString) -> (String, Vec<u8>) {
     (topic.to_owned(), payload.to_string().into_bytes())
 }
 
-fn series(point: &Point, kind: SeriesKind, interval_ms: u64) -> (String, Vec<u8>) {
+fn series(point: &Measurement, kind: SeriesKind, interval_ms: u64) -> (String, Vec<u8>) {
     let series =
         Series::new(MetricFamily { name: "errors", kind, unit: "" }, vec![("job", "shop")]);
     let series = series.expect("a series");
@@ -42,8 +42,8 @@ fn series(point: &Point, kind: SeriesKind, interval_ms: u64) -> (String, Vec<u8>
 
 const VALUE: (Option<&str>, Option<&str>) = (Some("value"), None);
 
-const SOURCES: [Source; 11] = [
-    Source {
+const SOURCES: [SampleSource; 11] = [
+    SampleSource {
         name: "the producer",
         gaps: REGULAR,
         fields: (Some("value"), Some("health")),
@@ -54,13 +54,13 @@ const SOURCES: [Source; 11] = [
             ("metrics/docker/vm/web/state".to_owned(), payload)
         },
     },
-    Source {
+    SampleSource {
         name: "MQTT JSON",
         gaps: ANY,
         fields: (Some("temperature"), Some("door")),
         record: |it| text("home/fridge", json!({"temperature": it.number, "door": it.word})),
     },
-    Source {
+    SampleSource {
         name: "MQTT JSON, nested, with a quoted number",
         gaps: ANY,
         fields: (Some("AM2301.Temperature"), Some("Switch.0")),
@@ -69,25 +69,25 @@ const SOURCES: [Source; 11] = [
             text("tele/fridge/SENSOR", json!({"AM2301": sensor, "Switch": [it.word]}))
         },
     },
-    Source {
+    SampleSource {
         name: "a plain number",
         gaps: ANY,
         fields: VALUE,
         record: |it| text("home/fridge", it.number),
     },
-    Source {
+    SampleSource {
         name: "a plain word",
         gaps: ANY,
         fields: (None, Some("value")),
         record: |it| text("home/door", it.word),
     },
-    Source {
+    SampleSource {
         name: "HTTP",
         gaps: ANY,
         fields: VALUE,
         record: |it| text("metrics/shop/orders", json!({"ts": it.ts, "value": it.number})),
     },
-    Source {
+    SampleSource {
         name: "Kafka JSON, with a time in seconds",
         gaps: ANY,
         fields: (Some("amount"), Some("status")),
@@ -95,26 +95,26 @@ const SOURCES: [Source; 11] = [
             text("shop/orders", json!({"ts": it.ts / 1000, "amount": it.number, "status": it.word}))
         },
     },
-    Source {
+    SampleSource {
         name: "StatsD",
         gaps: &[&[1], &[15], &[1, 15, 4, 11]],
         fields: VALUE,
         record: |it| series(it, SeriesKind::Gauge, 15_000),
     },
-    Source {
+    SampleSource {
         name: "OTLP and remote write",
         gaps: ANY,
         fields: VALUE,
         // The broker estimates the interval from the gap, up to five minutes.
         record: |it| series(it, SeriesKind::Gauge, it.gap_ms.min(5 * MINUTE)),
     },
-    Source {
+    SampleSource {
         name: "a scraped gauge",
         gaps: REGULAR,
         fields: VALUE,
         record: |it| series(it, SeriesKind::Gauge, it.gap_ms),
     },
-    Source {
+    SampleSource {
         name: "a scraped counter",
         gaps: REGULAR,
         fields: VALUE,
@@ -140,17 +140,12 @@ fn rule(pattern: &str, keys: &str) -> String {
     format!("[[rule]]\nname = 'r'\nmatch = '{pattern}'\n{keys}\n")
 }
 
-fn kinds(consumer: &Harness) -> Vec<ChangeKind> {
-    consumer
-        .sent
-        .iter()
-        .flat_map(|(_, notification)| notification.alerts())
-        .map(|it| it.kind)
-        .collect()
+fn kinds(consumer: &TestConsumer) -> Vec<ChangeKind> {
+    consumer.sent.iter().flat_map(|(_, sent)| sent.alerts()).map(|it| it.kind).collect()
 }
 
 /// Runs a normal phase, a phase with the problem, and another normal phase. Returns what is wrong.
-fn check(source: &Source, gaps: Gaps, form: &str) -> Result<(), String> {
+fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
     let (is_absent, is_increase) = (form.contains("absent"), form.contains("increase"));
     let is_word = form.contains("open") || form.contains("closed");
     let keys = match if is_word { source.fields.1 } else { source.fields.0 } {
@@ -158,10 +153,10 @@ fn check(source: &Source, gaps: Gaps, form: &str) -> Result<(), String> {
         Some(field) => format!("field = '{field}'\n{form}"),
         None => return Ok(()),
     };
-    let mut consumer = Harness::new(&rule("#", &keys), 0);
+    let mut consumer = TestConsumer::new(&rule("#", &keys), 0);
     let (mut gaps, mut at_ms) = (gaps.iter().cycle(), 0);
     // A phase has three samples, and more if that is needed to outlast the rule's minute.
-    let mut phase = |consumer: &mut Harness, number: f64, word, is_silent: bool| {
+    let mut phase = |consumer: &mut TestConsumer, number: f64, word, is_silent: bool| {
         let (mut first_ms, mut count) = (None, 0);
         while count < 3 || at_ms < first_ms.unwrap_or(at_ms) + 2 * MINUTE {
             let gap_ms =
@@ -171,7 +166,7 @@ fn check(source: &Source, gaps: Gaps, form: &str) -> Result<(), String> {
                 consumer.tick(at_ms);
             }
             if !is_silent {
-                let point = Point { ts: START_MS + at_ms, gap_ms, number, word };
+                let point = Measurement { ts: START_MS + at_ms, gap_ms, number, word };
                 let (topic, payload) = (source.record)(&point);
                 consumer.record(at_ms, &topic, &payload);
                 consumer.tick(at_ms);
@@ -205,18 +200,14 @@ fn every_form_of_rule_fires_and_resolves_for_every_source() {
 
 /// Delivers each payload at its second, while the clock runs for ten minutes. Returns the notifications.
 fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, ChangeKind)> {
-    let mut consumer = Harness::new(&rule("#", keys), 0);
+    let mut consumer = TestConsumer::new(&rule("#", keys), 0);
     for second in 0..600 {
         for (_, payload) in payloads.iter().filter(|(at, _)| *at == second) {
             consumer.record(second * SECOND, topic, payload.as_bytes());
         }
         consumer.tick(second * SECOND);
     }
-    consumer
-        .sent
-        .iter()
-        .map(|(at_ms, notification)| (at_ms / SECOND, notification.alert.kind))
-        .collect()
+    consumer.sent.iter().map(|(at_ms, sent)| (at_ms / SECOND, sent.alert.kind)).collect()
 }
 
 #[test]
@@ -251,7 +242,7 @@ fn an_old_total_fires_nothing_and_a_restarted_counter_counts_from_zero() {
 fn the_consumer_reports_rules_that_it_cannot_evaluate() {
     let warnings = |pattern: &str, records: &[(&str, &str)]| -> Value {
         let rules = rule(pattern, "field = 'temperature'\nfire = '> 8'");
-        let mut consumer = Harness::new(&(rules + aklight_consumer::rules::DEFAULTS), 0);
+        let mut consumer = TestConsumer::new(&(rules + aklight_consumer::rules::DEFAULTS), 0);
         for (topic, payload) in records {
             consumer.record(0, topic, payload.as_bytes());
         }
@@ -298,7 +289,7 @@ fn a_total_that_is_no_longer_sent_has_stalled() {
 #[test]
 fn an_outage_pauses_the_time_of_a_rule_and_does_not_start_it_again() {
     for keys in ["absent = '90s'", "fire = '== OPEN'\nfor = '90s'"] {
-        let mut consumer = Harness::new(&rule("#", keys), 0);
+        let mut consumer = TestConsumer::new(&rule("#", keys), 0);
         consumer.record(0, "home/door", b"OPEN");
         for second in 1..300 {
             match second % 50 {
@@ -315,18 +306,18 @@ fn an_outage_pauses_the_time_of_a_rule_and_does_not_start_it_again() {
 
 #[test]
 fn the_consumer_reports_a_rule_that_it_does_not_add() {
-    let mut consumer = Harness::new("", 0);
+    let mut consumer = TestConsumer::new("", 0);
     let action = json!({"action": "add_rule", "rule": "r", "match": "a", "fire": "= 1"});
     consumer.record(0, "actions/alerts", action.to_string().as_bytes());
     let warnings = consumer.engine.status().rule_warnings;
     assert!(matches!(&warnings[..], [it] if it.error && it.text.contains("rule r was not added")));
-    let consumer = Harness::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
+    let consumer = TestConsumer::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
     assert!(consumer.engine.status().rule_warnings[0].text.contains("notifies nobody"));
 }
 
 #[test]
 fn long_actions_and_labels_do_not_reach_the_state() {
-    let mut consumer = Harness::new("", 0);
+    let mut consumer = TestConsumer::new("", 0);
     let long = "x".repeat(100_000);
     let mute =
         json!({"action": "mute", "rule": "+", "match": "#", "until": u64::MAX, "reason": long});
@@ -341,13 +332,13 @@ fn long_actions_and_labels_do_not_reach_the_state() {
 
 #[test]
 fn an_unresponsive_container_engine_is_one_incident() {
-    let mut consumer = Harness::new(aklight_consumer::rules::DEFAULTS, 0);
+    let mut consumer = TestConsumer::new(aklight_consumer::rules::DEFAULTS, 0);
     for second in (0..600).step_by(10) {
-        let cost = match second {
+        let usage = match second {
             100..400 => json!({"value": 1, "engine_lost": 1, "engine_error": "connection refused"}),
             _ => json!({"value": 1, "engine_lost": 0}),
         };
-        consumer.record(second * SECOND, "metrics/docker/vm/cost", cost.to_string().as_bytes());
+        consumer.record(second * SECOND, "metrics/docker/vm/cost", usage.to_string().as_bytes());
         consumer.tick(second * SECOND);
     }
     assert_eq!(kinds(&consumer), [ChangeKind::Fired, ChangeKind::Resolved]);

@@ -19,8 +19,8 @@ use aklight_client::{
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{Fixture, block_on};
-use crate::support::{DEADLINE, free_port};
+use super::SecuredBroker;
+use crate::support::{DEADLINE, block_on, free_port};
 
 /// Runs a test in a task of its own, which also checks that the futures of the clients are `Send`.
 fn run_as_task(test: impl Future<Output = Result<(), ClientError>> + Send + 'static) {
@@ -30,7 +30,7 @@ fn run_as_task(test: impl Future<Output = Result<(), ClientError>> + Send + 'sta
 
 #[test]
 fn the_examples_work() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     fixture.write("root.key", &fixture.secrets.key("root", 0));
     let [root, shop, ca] =
         ["root.key", "shop.key", "ca.pem"].map(|name| fixture.path(name).display().to_string());
@@ -53,7 +53,7 @@ fn the_examples_work() {
 
 #[test]
 fn every_client_says_whether_to_retry_and_passes_over_a_dead_broker() {
-    let fixture = Fixture::start_broker();
+    let fixture = SecuredBroker::start_broker();
     fixture.add_key("shop", &["read orders/#", "write orders/#", "write $queue/q", "work q"]);
     let dead = format!("127.0.0.1:{}", free_port());
     let builder = ClientConfig::builder(&format!("{dead},127.0.0.1:{}", fixture.port), "test")

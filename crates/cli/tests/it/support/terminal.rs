@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use super::{children, wait_until};
 
 /// The content of the screen.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Screen {
     cells: Vec<Vec<char>>,
     row: usize,
@@ -26,18 +26,6 @@ pub struct Screen {
 }
 
 impl Screen {
-    fn new(rows: usize, columns: usize) -> Self {
-        Self {
-            cells: vec![vec![' '; columns]; rows],
-            row: 0,
-            column: 0,
-            is_alternate: false,
-            hidden: false,
-            log: String::new(),
-            escape: None,
-        }
-    }
-
     /// Returns the lines, without blanks at their ends.
     pub fn text(&self) -> String {
         let lines = self.cells.iter().map(|line| line.iter().collect::<String>());
@@ -124,7 +112,8 @@ impl Terminal {
             .expect("script is part of util-linux");
         let keys = script.stdin.take();
         let mut output = script.stdout.take().expect("piped");
-        let screen = Arc::new(Mutex::new(Screen::new(rows, columns)));
+        let cells = vec![vec![' '; columns]; rows];
+        let screen = Arc::new(Mutex::new(Screen { cells, ..Screen::default() }));
         let writing = Arc::clone(&screen);
         std::thread::spawn(move || {
             let (mut chunk, mut rest) = ([0; 4096], Vec::new());
@@ -170,12 +159,7 @@ impl Terminal {
     /// Waits until the shell in the terminal has started the command `name`, and returns its process
     /// id.
     pub fn process(&self, name: &str) -> u32 {
-        let mut found = None;
-        wait_until(name, || {
-            found = descendant(self.script.id(), name);
-            found.is_some()
-        });
-        found.expect("found")
+        wait_until(name, || descendant(self.script.id(), name))
     }
 
     /// Closes the terminal, like a user who closes its window.

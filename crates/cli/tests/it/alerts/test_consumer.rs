@@ -4,7 +4,7 @@ use std::path::Path;
 
 use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::dead_letter::DeadLetterFile;
+use aklight_consumer::alerts::DeadLetterFile;
 use aklight_consumer::alerts::{AlertEvent, ConsumerState, Destination, PendingNotification};
 use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
 use aklight_consumer::notify::console::{Console, OutputFormat};
@@ -18,7 +18,7 @@ pub const START_MS: u64 = 1_795_229_527_000;
 pub const SECOND: u64 = 1_000;
 pub const MINUTE: u64 = 60 * SECOND;
 
-pub struct Harness {
+pub struct TestConsumer {
     pub engine: Engine,
     /// Each notification with the time at which it was sent, in milliseconds after `START_MS`.
     pub sent: Vec<(u64, PendingNotification)>,
@@ -27,7 +27,7 @@ pub struct Harness {
     offset: u64,
 }
 
-impl Harness {
+impl TestConsumer {
     pub fn new(rules: &str, group_wait_ms: u64) -> Self {
         let (commands_tx, commands) = mpsc::channel(256);
         let (alert_events_tx, alert_events) = mpsc::channel(256);
@@ -76,10 +76,8 @@ impl Harness {
         }
         self.engine.commit(now_ms);
         while let Ok(SendRequest { notification, .. }) = self.commands.try_recv() {
-            self.engine.on_event(
-                DeliveryEvent::Delivered { id: notification.id, confirmed: true },
-                now_ms,
-            );
+            let delivered = DeliveryEvent::Delivered { id: notification.id, confirmed: true };
+            self.engine.on_event(delivered, now_ms);
             self.sent.push((at_ms, notification));
         }
         while let Ok(alert_event) = self.alert_events.try_recv() {

@@ -1,0 +1,97 @@
+//! The state of the cluster, the queues and the jobs, as a broker reported it. Does no I/O.
+
+use std::collections::BTreeMap;
+
+use aklight_client::{ClusterInfo, Message};
+use aklight_common::queue::QueueView;
+use aklight_protocol::api::ClusterView;
+use aklight_protocol::jobs::{JobStatus, Lease};
+use aklight_protocol::worker::{WorkerReport, parse_topic};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// Two descriptions of the cluster: the one that clients get (`info`), and the brokers' internal state (`view`).
+#[derive(Debug, Default)]
+pub struct ClusterSnapshot {
+    /// The information that every broker gives over the line protocol.
+    pub info: ClusterInfo,
+    /// The state of the cluster, as one broker reports it over HTTP. `None` if no broker responded over HTTP,
+    /// or if the response was about another cluster.
+    pub view: Option<ClusterView>,
+    /// When the information was requested, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
+/// A queue worker (`aklight work`) that has recently written a status report.
+#[derive(Debug)]
+pub struct QueueWorker {
+    pub queue: String,
+    pub name: String,
+    /// The worker's newest status report.
+    pub report: WorkerReport,
+}
+
+/// All queues and workers that the user may see.
+#[derive(Debug)]
+pub struct QueuesSnapshot {
+    /// The queues, ordered by name.
+    pub queues: Vec<QueueView>,
+    /// The workers, ordered by queue and name. `None` if the reports could not be read.
+    pub workers: Option<Vec<QueueWorker>>,
+}
+
+impl QueuesSnapshot {
+    /// Reads the responses of `/messages/queues` and `/api/last`. A record that is not a report is left out.
+    pub fn new(queues: &Value, reports: Option<&Value>) -> serde_json::Result<Self> {
+        let worker = |record: &Value| {
+            let (queue, name) = parse_topic(record["topic"].as_str()?)?;
+            let report =
+                WorkerReport::deserialize(&record["payload"]).ok().filter(|it| !it.ended)?;
+            Some(QueueWorker { queue: queue.to_owned(), name: name.to_owned(), report })
+        };
+        let records = reports.and_then(|reports| reports["records"].as_array());
+        let workers = records.map(|records| records.iter().filter_map(worker).collect());
+        Ok(Self { queues: Vec::deserialize(&queues["queues"])?, workers })
+    }
+}
+
+/// The state of the jobs server, according to its lease record.
+#[derive(Debug)]
+pub enum ServerState {
+    /// A server holds this lease.
+    Present(Lease),
+    /// No server runs.
+    Absent,
+    /// The user may not read the lease.
+    Hidden,
+}
+
+/// All jobs that the user may see, and their server.
+#[derive(Debug)]
+pub struct JobsSnapshot {
+    /// Maps the name of each job to its status. The name is the last level of the status record's topic.
+    pub jobs: BTreeMap<String, JobStatus>,
+    pub server: ServerState,
+}
+
+impl JobsSnapshot {
+    /// Reads the newest records of `jobs/status/+` and `jobs/server`. Malformed records are left out. `leases` is
+    /// `None` if the user may not read `jobs/server`, which holds the server's lease.
+    ///
+    /// The lease's expiry is checked only once, against `now_ms`. If it were checked again when the page is drawn, a
+    /// slow reply from the broker would make the lease look expired.
+    pub fn new(statuses: &[Message], leases: Option<&[Message]>, now_ms: u64) -> Self {
+        let job = |message: &Message| {
+            let (_, name) = message.topic.as_str().rsplit_once('/')?;
+            Some((name.to_owned(), serde_json::from_slice(&message.payload).ok()?))
+        };
+        let server = leases.map_or(ServerState::Hidden, |leases| {
+            let lease =
+                leases.last().and_then(|it| serde_json::from_slice::<Lease>(&it.payload).ok());
+            lease
+                .filter(|lease| lease.is_live(now_ms))
+                .map_or(ServerState::Absent, ServerState::Present)
+        });
+        Self { jobs: statuses.iter().filter_map(job).collect(), server }
+    }
+}
