@@ -31,6 +31,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
+use aklight_common::record::RecordAttributes;
 use aklight_common::{Offset, PartitionId};
 use aklight_protocol::wire::WireError;
 use bytes::Buf;
@@ -41,10 +42,10 @@ use super::config::ClientConfig;
 use super::dialer::Dialer;
 use super::dns_cache::DnsCache;
 use super::login::{Credentials, LoginError};
-use super::nonblocking_socket::NonblockingSocket;
 pub use super::pipeline::WindowFull;
-use super::pipeline::{DeliveryResult, Pipeline};
-use super::socket::{self, eof_error, error_text};
+use super::pipeline::{DeliveryResult, ProducerPipeline};
+use super::socket::{self, NonblockingSocket, eof_error, error_text};
+use super::types::RecordMetadata;
 
 /// The maximum number of bytes that one call of `drive` reads, give or take one chunk. Without this
 /// limit, a broker that never stops sending would keep the caller's loop from serving its other
@@ -87,17 +88,6 @@ pub enum ProducerEvent {
     },
 }
 
-impl From<DeliveryResult> for ProducerEvent {
-    fn from(result: DeliveryResult) -> Self {
-        match result {
-            DeliveryResult::Stored { sequence, offset, partition } => {
-                Self::Stored { sequence, offset, partition }
-            }
-            DeliveryResult::Rejected { sequence, error } => Self::Rejected { sequence, error },
-        }
-    }
-}
-
 #[derive(Debug)]
 enum LinkState {
     Idle {
@@ -120,7 +110,7 @@ pub struct ProducerLink {
     clock: SharedClock,
     dialer: Dialer,
     dns_cache: DnsCache,
-    pipeline: Pipeline,
+    pipeline: ProducerPipeline,
     state: LinkState,
     connect_reported: bool,
 }
@@ -143,7 +133,7 @@ impl ProducerLink {
         Self {
             dialer: Dialer::new(config.brokers.clone(), config.backoff),
             dns_cache: DnsCache::default(),
-            pipeline: Pipeline::new(config.clone(), next_sequence),
+            pipeline: ProducerPipeline::new(config.clone(), next_sequence),
             config,
             clock,
             state: LinkState::Idle { retry_at_ms: 0 },
@@ -174,7 +164,7 @@ impl ProducerLink {
         key: &[u8],
         payload: &[u8],
     ) -> Result<(), WindowFull> {
-        self.pipeline.send_with_sequence(sequence, topic, key, payload)
+        self.pipeline.add(sequence, topic, (key, payload), RecordAttributes::NONE)
     }
 
     /// Changes the producer id under which records are sent. While there is a connection, call it only when no
@@ -273,7 +263,13 @@ impl ProducerLink {
     }
 
     fn collect_results(&mut self, events: &mut Vec<ProducerEvent>) {
-        events.extend(self.pipeline.take_results().into_iter().map(ProducerEvent::from));
+        let event = |(sequence, result): DeliveryResult| match result {
+            Ok(RecordMetadata { offset, partition }) => {
+                ProducerEvent::Stored { sequence, offset, partition }
+            }
+            Err(error) => ProducerEvent::Rejected { sequence, error },
+        };
+        events.extend(self.pipeline.take_results().into_iter().map(event));
     }
 
     /// Advances the connection by one step. Returns the reason as an error if connecting fails or the connection ends.
@@ -335,12 +331,12 @@ impl ProducerLink {
                 socket::configure(&SockRef::from(&socket), self.config.request_timeout)
                     .map_err(|error| format!("the socket cannot be set up: {error}"))?;
                 let peer = peer.as_socket().ok_or("the broker has no IP address")?;
-                let greeting = self.config.handshake(&credentials, peer.ip())?;
+                let handshake = self.config.handshake(&credentials, peer.ip())?;
                 let broker = self.dialer.broker().unwrap_or_default();
                 let stream =
                     NonblockingSocket::new(socket.into(), credentials.tls_config(), broker);
                 self.state = LinkState::Connected { stream: stream.map_err(LoginError)? };
-                return self.pipeline.on_connected(greeting, now_ms);
+                return self.pipeline.on_connected(handshake, now_ms);
             }
             (Ok(None), Err(_)) if now_ms < deadline_ms => {
                 self.state = LinkState::Connecting { socket, deadline_ms, remaining, credentials };
@@ -400,10 +396,8 @@ impl ProducerLink {
         if self.pipeline.is_ready() && !self.connect_reported {
             self.connect_reported = true;
             self.dialer.on_connected();
-            if let Some(broker) = self.dialer.broker() {
-                self.dns_cache.on_success(broker);
-            }
             let broker = self.dialer.broker().unwrap_or_default().to_owned();
+            self.dns_cache.on_success(&broker);
             events.push(ProducerEvent::Connected { broker });
         }
         if self.pipeline.has_made_progress() {

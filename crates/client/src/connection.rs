@@ -18,10 +18,9 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::config::ClientConfig;
-use super::dial::{DialError, dial};
 use super::error::ClientError;
 use super::login::LoginError;
-use super::stream::MaybeTlsStream;
+use super::stream::{DialError, MaybeTlsStream, dial};
 use super::types::{
     BrokerInfo, ClusterInfo, FetchRequest, FetchResponse, Message, PartitionInfo, RecordMetadata,
     TopicCount,
@@ -79,11 +78,11 @@ impl Client {
     }
 
     async fn open(config: &ClientConfig, broker: &str) -> Result<Self, DialError> {
-        let (stream, greeting) = dial(config, broker).await?;
+        let (stream, handshake) = dial(config, broker).await?;
         let decoder = LineDecoder::new(config.reply_bytes_max());
         let (config, broker) = (config.clone(), broker.to_owned());
         let mut client = Self { config, broker, stream, decoder, out: Vec::new() };
-        match client.handshake(greeting.auth).await {
+        match client.handshake(handshake.auth).await {
             Ok(()) => Ok(client),
             Err(ClientError::Login { error, .. }) => Err(error.into()),
             Err(error) => Err(DialError::Other(error.to_string())),
@@ -99,7 +98,7 @@ impl Client {
         }
         self.ping().await?;
         if self.config.include_headers {
-            match self.request(&Command::Headers, |reply| matches!(reply, Reply::Ok)).await {
+            match self.request_ok(&Command::Headers).await {
                 // This error is ignored, because it only means that the broker is too old to know the HEADERS command.
                 Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => {}
                 result => result?,
@@ -259,10 +258,8 @@ impl Client {
     /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn last(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         let mut messages = Vec::new();
-        self.request_list(&Command::Last { pattern: pattern.as_str() }, &mut |reply| {
-            take_message(reply, &mut messages)
-        })
-        .await?;
+        let command = Command::Last { pattern: pattern.as_str() };
+        self.request_list(&command, &mut |reply| take_message(reply, &mut messages)).await?;
         Ok(messages)
     }
 
@@ -272,16 +269,14 @@ impl Client {
     /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn topics(&mut self, pattern: &Pattern) -> Result<Vec<TopicCount>, ClientError> {
         let mut topics = Vec::new();
-        self.request_list(
-            &Command::Topics { pattern: pattern.as_str() },
-            &mut |reply| match reply {
-                Reply::Topic { name, records } => {
-                    topics.extend(Topic::new(name).map(|topic| TopicCount { topic, records }));
-                    true
-                }
-                _ => false,
-            },
-        )
+        let command = Command::Topics { pattern: pattern.as_str() };
+        self.request_list(&command, &mut |reply| match reply {
+            Reply::Topic { name, records } => {
+                topics.extend(Topic::new(name).map(|topic| TopicCount { topic, records }));
+                true
+            }
+            _ => false,
+        })
         .await?;
         Ok(topics)
     }
@@ -315,11 +310,8 @@ impl Client {
     /// Returns an error if the broker does not respond.
     pub async fn ping(&mut self) -> Result<(), ClientError> {
         const TOKEN: &[u8] = b"client";
-        self.request(
-            &Command::Ping { token: TOKEN },
-            |reply| matches!(reply, Reply::Pong(token) if *token == TOKEN),
-        )
-        .await
+        let is_pong = |reply: &Reply<'_>| matches!(reply, Reply::Pong(token) if *token == TOKEN);
+        self.request(&Command::Ping { token: TOKEN }, is_pong).await
     }
 
     /// Returns the broker's time, in Unix milliseconds.
@@ -345,8 +337,7 @@ impl Client {
     /// # Errors
     /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn forget_consumer(&mut self, id: &str) -> Result<(), ClientError> {
-        let command = Command::ForgetConsumer { id };
-        self.request(&command, |reply| matches!(reply, Reply::Ok)).await
+        self.request_ok(&Command::ForgetConsumer { id }).await
     }
 
     /// Sends QUIT, which closes the connection.
@@ -355,6 +346,11 @@ impl Client {
     /// Returns an error if the connection was already lost.
     pub async fn quit(mut self) -> Result<(), ClientError> {
         self.request(&Command::Quit, |reply| matches!(reply, Reply::Bye)).await
+    }
+
+    /// Sends a command whose reply is OK.
+    pub(super) async fn request_ok(&mut self, command: &Command<'_>) -> Result<(), ClientError> {
+        self.request(command, |reply| matches!(reply, Reply::Ok)).await
     }
 
     /// Sends a command that has a one-line reply.
@@ -420,7 +416,7 @@ impl Client {
         outcome
     }
 
-    /// Sends the encoded commands and passes the replies to `take` until `take` returns false. Replies are
+    /// Sends the encoded commands and passes the replies to `on_reply` until it returns false. Replies are
     /// read while commands are still being written. Otherwise the socket buffers could fill up, and client
     /// and broker would each wait for the other to read.
     async fn exchange(
@@ -441,7 +437,7 @@ impl Client {
                     return Err(ClientError::unexpected(broker, "a line that is too long"));
                 };
                 let reply = Reply::decode(&line)
-                    .map_err(|error| ClientError::invalid_reply(broker, &error))?;
+                    .map_err(|error| ClientError::unexpected(broker, error.to_string()))?;
                 if let Reply::Err(error) = &reply
                     && error.code == ErrorCode::Unauthorized
                 {

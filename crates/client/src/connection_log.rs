@@ -104,7 +104,7 @@ impl ConnectionLog {
         }
         self.failures += 1;
         // An outage is logged only after every broker has been tried once. If the client was connected before
-        // (`self.at`), one of the `failures` is just the loss of that connection, so one more is needed.
+        // (`self.current`), one of the `failures` is just the loss of that connection, so one more is needed.
         let threshold = self.brokers + usize::from(self.current.is_some());
         if self.outage_logged || self.failures < threshold {
             return None;

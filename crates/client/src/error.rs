@@ -4,7 +4,6 @@ use std::io;
 use std::time::Duration;
 
 use aklight_common::PatternError;
-use aklight_protocol::wire::reply::InvalidReply;
 use aklight_protocol::wire::{ErrorCode, WireError};
 
 use super::login::LoginError;
@@ -146,10 +145,6 @@ impl ClientError {
 
     pub(crate) fn unexpected(broker: &str, detail: impl Into<String>) -> Self {
         Self::NotABroker { broker: broker.to_owned(), detail: detail.into() }
-    }
-
-    pub(crate) fn invalid_reply(broker: &str, error: &InvalidReply) -> Self {
-        Self::unexpected(broker, error.to_string())
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, Pattern, PatternError};
 use aklight_protocol::jobs::{
-    COMMANDS, Commit, Job, JobAction, JobCommand, KEY, Lease, SERVER, STAGED, STATUS, Status,
+    COMMANDS, Commit, Job, JobAction, JobCommand, JobStatus, KEY, Lease, SERVER, STAGED, STATUS,
 };
 use aklight_protocol::wire::ErrorCode;
 use serde::de::DeserializeOwned;
@@ -94,7 +94,7 @@ impl Journal {
     }
 
     /// Returns the status of each named job.
-    pub async fn jobs(&self) -> Result<Vec<Status>> {
+    pub async fn jobs(&self) -> Result<Vec<JobStatus>> {
         Ok(self.latest(&format!("{STATUS}/+")).await?.into_iter().map(|(_, it)| it).collect())
     }
 
@@ -108,12 +108,12 @@ impl Journal {
     }
 
     /// Returns the newest status of each query of the last 24 hours, in the order of their submission.
-    pub async fn queries(&self) -> Result<Vec<Status>> {
+    pub async fn queries(&self) -> Result<Vec<JobStatus>> {
         let Some(latest) = self.pool.last(&Pattern::new(STATUS)?).await?.pop() else {
             return Ok(Vec::new());
         };
         let mut feed = self.feed(STATUS, self.recent(latest.partition.0).await?);
-        let statuses = feed.until::<Status>(latest.offset.next().0).await?;
+        let statuses = feed.until::<JobStatus>(latest.offset.next().0).await?;
         let by_id: BTreeMap<_, _> =
             statuses.into_iter().map(|(_, it)| (it.job.id.clone(), it)).collect();
         let mut queries: Vec<_> = by_id.into_values().collect();

@@ -32,12 +32,10 @@
 mod admin;
 #[doc(hidden)]
 pub mod blocking;
-mod builder;
 mod config;
 mod connection;
 mod connection_log;
 mod consumer;
-mod dial;
 mod dialer;
 mod dns_cache;
 mod error;
@@ -45,7 +43,6 @@ mod failover;
 #[doc(hidden)]
 pub mod journal;
 mod login;
-mod nonblocking_socket;
 mod offset_for_time;
 mod pipeline;
 mod pool;
@@ -62,8 +59,7 @@ pub use aklight_common::queue::Receipt;
 pub use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
 pub use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Topic};
 pub use aklight_protocol::wire::{ErrorCode, WireError};
-pub use builder::ClientBuilder;
-pub use config::{Backoff, ClientConfig};
+pub use config::{Backoff, ClientBuilder, ClientConfig};
 pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
 pub use error::ClientError;
@@ -82,9 +78,9 @@ pub use types::{
 #[doc(hidden)]
 pub use {
     config::{default_http_address, parse_brokers},
-    dial::can_connect,
     failover::FailoverConnection,
     pool::ConnectionPool,
+    stream::can_connect,
 };
 
 #[cfg(doctest)]

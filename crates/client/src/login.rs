@@ -35,15 +35,15 @@ const ERROR_PREFIX: &str = "cannot log in: ";
 
 /// A key (`id.secret`) or a token. Its `Debug` output hides the text.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Key(pub(crate) String);
+pub(crate) struct AuthKey(pub(crate) String);
 
-impl fmt::Debug for Key {
+impl fmt::Debug for AuthKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Key(…)")
     }
 }
 
-impl Key {
+impl AuthKey {
     /// Returns the key if it is well-formed. `source` names its origin.
     fn validated(self, source: impl fmt::Display) -> Result<Self, LoginError> {
         let is_valid = self.0.len() <= KEY_BYTES_MAX
@@ -57,7 +57,7 @@ impl Key {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeySource {
-    Given(Key),
+    Given(AuthKey),
     File(PathBuf),
 }
 
@@ -89,7 +89,7 @@ impl Login {
     #[doc(hidden)]
     #[must_use]
     pub fn or_key(self, key: String) -> Self {
-        Self { key: self.key.or(Some(KeySource::Given(Key(key)))), ..self }
+        Self { key: self.key.or(Some(KeySource::Given(AuthKey(key)))), ..self }
     }
 
     /// Turns TLS on with the certificates in `pem`, unless it is on already.
@@ -111,7 +111,7 @@ impl Login {
             Some(KeySource::File(path)) => {
                 let text = read("--key-file", path, 2 * KEY_BYTES_MAX)?;
                 Some(
-                    Key(String::from_utf8_lossy(&text).trim().to_owned())
+                    AuthKey(String::from_utf8_lossy(&text).trim().to_owned())
                         .validated(path.display())?,
                 )
             }
@@ -148,15 +148,14 @@ fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError
 /// The key and the TLS settings for one connection.
 #[derive(Debug)]
 pub(crate) struct Credentials {
-    key: Option<Key>,
+    key: Option<AuthKey>,
     tls_config: Option<TlsConfig>,
     allows_plaintext_auth: bool,
 }
 
 impl Credentials {
     /// Returns the TLS settings. If there are any, the connection must use TLS.
-    #[must_use]
-    pub const fn tls_config(&self) -> Option<&TlsConfig> {
+    pub(super) const fn tls_config(&self) -> Option<&TlsConfig> {
         self.tls_config.as_ref()
     }
 
@@ -164,7 +163,7 @@ impl Credentials {
     ///
     /// # Errors
     /// When the key would cross a network in clear text.
-    pub fn key_for(&self, peer: IpAddr) -> Result<Option<&str>, LoginError> {
+    pub(super) fn key_for(&self, peer: IpAddr) -> Result<Option<&str>, LoginError> {
         let Some(key) = &self.key else { return Ok(None) };
         self.check_transport("key", peer).map(|()| Some(key.0.as_str()))
     }
@@ -173,7 +172,7 @@ impl Credentials {
     ///
     /// # Errors
     /// When the secret would cross a network in clear text, and the user has not allowed that.
-    pub fn check_transport(&self, kind: &str, peer: IpAddr) -> Result<(), LoginError> {
+    pub(super) fn check_transport(&self, kind: &str, peer: IpAddr) -> Result<(), LoginError> {
         if self.tls_config.is_some()
             || peer.to_canonical().is_loopback()
             || self.allows_plaintext_auth
@@ -204,7 +203,6 @@ impl LoginError {
     }
 
     /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
-    #[must_use]
     pub(crate) fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
         super::tls::explain(error).map(Self)
     }

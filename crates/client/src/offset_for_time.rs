@@ -33,7 +33,7 @@ impl Client {
         time_of: impl Fn(&Message) -> Option<u64>,
     ) -> Result<Offset, ClientError> {
         let is_older = |found: &Message| time_of(found).is_some_and(|ms| ms < from_ms);
-        let mut search = BinarySearch::new(partition.start, partition.end);
+        let mut search = BinarySearch { low: partition.start, high: partition.end };
         while let Some(offset) = search.next() {
             let found = self.probe(pattern, partition, offset).await?;
             let older = found.iter().filter(|found| is_older(found)).count();
@@ -67,10 +67,6 @@ struct BinarySearch {
 }
 
 impl BinarySearch {
-    fn new(low: Offset, high: Offset) -> Self {
-        Self { low, high }
-    }
-
     /// Returns the offset to fetch from in the next step of the binary search, or `None` when the search is over.
     fn next(&self) -> Option<Offset> {
         let left = self.high.0.checked_sub(self.low.0).filter(|left| *left > 0)?;
@@ -109,7 +105,7 @@ mod tests {
                 log.push(matches.then_some(at));
             }
             let (first, end) = (Offset(start), Offset(start + log.len() as u64));
-            let mut search = BinarySearch::new(first, end);
+            let mut search = BinarySearch { low: first, high: end };
             let mut probes = 0;
             while let Some(probed) = search.next() {
                 let records = (start..).zip(&log).skip_while(|(offset, _)| *offset < probed.0);

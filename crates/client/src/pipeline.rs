@@ -33,7 +33,6 @@ use std::ops::Range;
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::record::RecordAttributes;
 use aklight_common::topic::check_topic;
-use aklight_common::{Offset, PartitionId};
 use aklight_protocol::wire::command::check_client_id;
 use aklight_protocol::wire::{
     Command, ErrorCode, Line, LineDecoder, ProduceOptions, ProducerMode, Reply, WireError,
@@ -42,11 +41,12 @@ use bytes::{Bytes, BytesMut};
 
 use super::config::{ClientConfig, Handshake, prefixed};
 use super::login::LoginError;
+use super::types::RecordMetadata;
 
 /// The maximum total size of the unacknowledged records, in bytes. Their number is limited too
 /// ([`SEQUENCE_WINDOW`]), but that limit alone would allow 8 GiB if all lines had the maximum length. A
 /// single record is always accepted, whatever its size.
-pub(crate) const UNACKED_BYTES_MAX: usize = 64 << 20;
+const UNACKED_BYTES_MAX: usize = 64 << 20;
 
 /// The size of the output buffer, in bytes, at which no more records are added to it. It is large enough to fill the
 /// socket's buffer with one write, and small enough that a pause after a temporary error takes effect soon.
@@ -64,14 +64,8 @@ const STUCK_MS_MAX: u64 = 3_000;
 #[error("too many records are unacknowledged: send this one again later")]
 pub struct WindowFull;
 
-/// The final result for a record.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum DeliveryResult {
-    /// The record is stored durably.
-    Stored { sequence: u64, offset: Offset, partition: PartitionId },
-    /// The record is rejected permanently.
-    Rejected { sequence: u64, error: WireError },
-}
+/// The sequence number of a record, and its final result: it is stored durably, or rejected permanently.
+pub(crate) type DeliveryResult = (u64, Result<RecordMetadata, WireError>);
 
 #[derive(Debug)]
 struct UnackedRecord {
@@ -93,7 +87,7 @@ enum ConnectionPhase {
 }
 
 /// The state of one producer. This type has no `Debug`, because the buffer `out` may hold the login key.
-pub(crate) struct Pipeline {
+pub(crate) struct ProducerPipeline {
     config: ClientConfig,
     /// The text that is put before the producer id on this connection: `KEY_ID:`, or nothing.
     id_prefix: String,
@@ -119,7 +113,7 @@ pub(crate) struct Pipeline {
     made_progress: bool,
 }
 
-impl Pipeline {
+impl ProducerPipeline {
     pub(crate) fn new(config: ClientConfig, next_sequence: u64) -> Self {
         let decoder = LineDecoder::new(config.reply_bytes_max());
         Self {
@@ -159,19 +153,8 @@ impl Pipeline {
         payload: &[u8],
     ) -> Result<u64, WindowFull> {
         let sequence = self.next_sequence;
-        self.send_with_sequence(sequence, topic, key, payload)?;
+        self.add(sequence, topic, (key, payload), RecordAttributes::NONE)?;
         Ok(sequence)
-    }
-
-    /// Adds a record under a sequence number that the caller chooses.
-    pub(crate) fn send_with_sequence(
-        &mut self,
-        sequence: u64,
-        topic: &str,
-        key: &[u8],
-        payload: &[u8],
-    ) -> Result<(), WindowFull> {
-        self.add(sequence, topic, (key, payload), RecordAttributes::NONE)
     }
 
     /// Adds a record that may have headers, under a sequence number that the caller chooses.
@@ -196,10 +179,8 @@ impl Pipeline {
         let (command, pipes_before_topic) = if attributes.is_none() {
             (Command::ProduceOnce { sequence, topic, key, payload }, 2)
         } else {
-            let options = Box::new(ProduceOptions {
-                sequence: Some(sequence),
-                attributes: attributes.to_buf(),
-            });
+            let attributes = attributes.to_buf();
+            let options = Box::new(ProduceOptions { sequence: Some(sequence), attributes });
             (Command::ProduceWith { options, topic, key, payload }, 3)
         };
         command.encode(&mut line);
@@ -237,7 +218,7 @@ impl Pipeline {
 
     fn reject_unsent(&mut self, sequence: u64, error: WireError) {
         self.next_sequence = self.next_sequence.max(sequence.saturating_add(1));
-        self.results.push(DeliveryResult::Rejected { sequence, error });
+        self.results.push((sequence, Err(error)));
     }
 
     /// Changes the producer id. While there is a connection, all records must have been acknowledged before this call.
@@ -330,7 +311,8 @@ impl Pipeline {
                 return Err(format!("the broker refused the registration: {error}"));
             }
             (ConnectionPhase::Ready, Reply::Ack { topic, offset, partition }) => {
-                let sequence = self.oldest_in_flight()?;
+                let sequence =
+                    self.in_flight.pop_front().ok_or("the broker sent too many replies")?;
                 let record = self.take(sequence);
                 if record.line.get(record.topic.clone()) != Some(topic.as_bytes()) {
                     // The ACK names a different topic, so it belongs to another record. This record stays
@@ -340,7 +322,7 @@ impl Pipeline {
                 }
                 self.made_progress = true;
                 self.retryable_errors = 0;
-                self.results.push(DeliveryResult::Stored { sequence, offset, partition });
+                self.results.push((sequence, Ok(RecordMetadata { offset, partition })));
             }
             (ConnectionPhase::Ready, Reply::Err(error)) => {
                 let Some(sequence) = self.in_flight.pop_front() else {
@@ -351,9 +333,9 @@ impl Pipeline {
                     self.pause(now_ms);
                     self.check_stuck(sequence, &error, now_ms)?;
                 } else {
-                    self.discard(sequence);
+                    self.take(sequence);
                     self.made_progress = true;
-                    self.results.push(DeliveryResult::Rejected { sequence, error });
+                    self.results.push((sequence, Err(error)));
                 }
             }
             (_, reply) => return Err(format!("the broker sent an unexpected line: {reply:?}")),
@@ -362,19 +344,11 @@ impl Pipeline {
         Ok(())
     }
 
-    fn oldest_in_flight(&mut self) -> Result<u64, String> {
-        self.in_flight.pop_front().ok_or_else(|| "the broker sent too many replies".to_owned())
-    }
-
     fn take(&mut self, sequence: u64) -> UnackedRecord {
         let record = self.records.remove(&sequence).expect("what is in flight is in `records`");
         self.stuck = self.stuck.filter(|(stuck, _)| *stuck != sequence);
         self.bytes -= record.line.len();
         record
-    }
-
-    fn discard(&mut self, sequence: u64) {
-        drop(self.take(sequence));
     }
 
     fn restore(&mut self, sequence: u64, record: UnackedRecord) {
@@ -495,8 +469,8 @@ mod tests {
     use super::*;
 
     /// Returns a pipeline that is registered and has sent `count` records at time 0.
-    fn sent(count: usize) -> Pipeline {
-        let mut pipeline = Pipeline::new(ClientConfig::new(Vec::new(), "p"), 1);
+    fn sent(count: usize) -> ProducerPipeline {
+        let mut pipeline = ProducerPipeline::new(ClientConfig::new(Vec::new(), "p"), 1);
         pipeline.on_connected(Handshake::default(), 0).expect("a good id");
         pipeline.on_input(b"OK\n", 0).expect("registered");
         for n in 0..count {

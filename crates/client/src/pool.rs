@@ -30,10 +30,10 @@ const IDLE_MAX: usize = 16;
 
 /// Shared connections to the brokers of a cluster. Clones share them.
 #[derive(Debug, Clone)]
-pub struct ConnectionPool(Arc<PoolInner>);
+pub struct ConnectionPool(Arc<PoolState>);
 
 #[derive(Debug)]
-struct PoolInner {
+struct PoolState {
     config: ClientConfig,
     idle: Mutex<Vec<Client>>,
     /// The number of failed attempts. It selects the broker that a new connection tries first.
@@ -68,7 +68,7 @@ impl ConnectionPool {
     #[must_use]
     pub fn new(config: ClientConfig) -> Self {
         let (idle, failures, has_connected) = Default::default();
-        Self(Arc::new(PoolInner { config, idle, failures, has_connected }))
+        Self(Arc::new(PoolState { config, idle, failures, has_connected }))
     }
 
     /// Waits until every partition has a leader, and returns the partitions. Every acknowledged record is then before
@@ -175,7 +175,7 @@ impl ConnectionPool {
         for (first, part) in (first..).step_by(PART).zip(payloads.chunks(PART)) {
             let stored: Result<_, ClientError> = with_retry!(self, client => {
                 let register = Command::RegisterProducer { id: producer, mode: ProducerMode::PerRecord };
-                client.request(&register, |reply| matches!(reply, Reply::Ok)).await?;
+                client.request_ok(&register).await?;
                 for (sequence, payload) in (first..).zip(part) {
                     let (key, payload) = (key.into(), (*payload).into());
                     Command::ProduceOnce { sequence, topic, key, payload }.encode(&mut client.out);

@@ -27,11 +27,10 @@ use tokio::task::JoinHandle;
 
 use super::config::{ClientConfig, Handshake};
 use super::connection::Client;
-use super::dial::dial;
 use super::dialer::Dialer;
 use super::error::ClientError;
-use super::pipeline::{DeliveryResult, Pipeline};
-use super::stream::MaybeTlsStream;
+use super::pipeline::ProducerPipeline;
+use super::stream::{MaybeTlsStream, dial};
 use super::types::RecordMetadata;
 
 /// The buffer space that is reserved for each read from the socket, in bytes. Replies are short.
@@ -40,11 +39,11 @@ const CHUNK_BYTES: usize = 16 << 10;
 type SendResult = Result<RecordMetadata, ClientError>;
 
 struct ProducerState {
-    pipeline: Pipeline,
+    pipeline: ProducerPipeline,
     waiters: HashMap<u64, oneshot::Sender<SendResult>>,
 }
 
-struct ProducerInner {
+struct SharedProducerState {
     state: Mutex<ProducerState>,
     /// Wakes the background task after a record was added.
     record_added: Notify,
@@ -66,7 +65,7 @@ struct ProducerInner {
 /// # Ok(()) }
 /// ```
 pub struct Producer {
-    shared: Arc<ProducerInner>,
+    shared: Arc<SharedProducerState>,
     /// Makes callers add their records one at a time, in the order in which they came. A caller keeps this
     /// lock even while it waits because too many records are unacknowledged.
     enqueue_lock: tokio::sync::Mutex<()>,
@@ -123,10 +122,10 @@ impl Producer {
     #[must_use]
     pub fn open(config: ClientConfig, next_sequence: u64, clock: SharedClock) -> Self {
         let state = ProducerState {
-            pipeline: Pipeline::new(config.clone(), next_sequence),
+            pipeline: ProducerPipeline::new(config.clone(), next_sequence),
             waiters: HashMap::new(),
         };
-        let shared = Arc::new(ProducerInner {
+        let shared = Arc::new(SharedProducerState {
             state: Mutex::new(state),
             record_added: Notify::new(),
             capacity_freed: Notify::new(),
@@ -219,23 +218,17 @@ impl Drop for Producer {
 impl ProducerState {
     /// Passes results on to the callers that wait for them.
     fn complete_waiters(&mut self) {
-        for delivery in self.pipeline.take_results() {
-            let (sequence, result) = match delivery {
-                DeliveryResult::Stored { sequence, offset, partition } => {
-                    (sequence, Ok(RecordMetadata { offset, partition }))
-                }
-                DeliveryResult::Rejected { sequence, error } => (sequence, Err(error.into())),
-            };
+        for (sequence, result) in self.pipeline.take_results() {
             if let Some(waiter) = self.waiters.remove(&sequence) {
                 // `send` fails if the caller has dropped the receiving end, and so no longer needs the result.
-                let _ = waiter.send(result);
+                let _ = waiter.send(result.map_err(ClientError::Rejected));
             }
         }
     }
 }
 
 /// Connects, serves the connection until it breaks, waits, and starts again. Never returns.
-async fn run(shared: Arc<ProducerInner>, config: ClientConfig, clock: SharedClock) {
+async fn run(shared: Arc<SharedProducerState>, config: ClientConfig, clock: SharedClock) {
     let mut dialer = Dialer::new(config.brokers.clone(), config.backoff);
     loop {
         let broker = dialer.broker().map(str::to_owned);
@@ -244,10 +237,8 @@ async fn run(shared: Arc<ProducerInner>, config: ClientConfig, clock: SharedCloc
             Some(broker) => match dial(&config, &broker).await {
                 Err(reason) => reason.into(),
                 Ok((stream, handshake)) => {
-                    match serve(stream, handshake, &shared, &mut dialer, &clock).await {
-                        Ok(never) => match never {},
-                        Err(reason) => reason,
-                    }
+                    let Err(reason) = serve(stream, handshake, &shared, &mut dialer, &clock).await;
+                    reason
                 }
             },
         };
@@ -261,7 +252,7 @@ async fn run(shared: Arc<ProducerInner>, config: ClientConfig, clock: SharedCloc
 async fn serve(
     mut stream: MaybeTlsStream,
     handshake: Handshake,
-    shared: &ProducerInner,
+    shared: &SharedProducerState,
     dialer: &mut Dialer,
     clock: &SharedClock,
 ) -> Result<std::convert::Infallible, String> {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::failover::FailoverConnection;
-use super::{Client, ClientConfig, ClientError};
+use super::{ClientConfig, ClientError};
 
 /// [`QueueClient::change_visibility`] waits at least this long for a reply. The time is enough for the brokers to elect
 /// a new leader.
@@ -56,7 +56,7 @@ impl QueueClient {
     /// Connects to a broker. The queue need not exist: its first message creates it.
     ///
     /// # Errors
-    /// [`ClientError::InvalidInput`] for an invalid name, and the errors of [`Client::connect`].
+    /// [`ClientError::InvalidInput`] for an invalid name, and the errors of [`Client::connect`](crate::Client::connect).
     pub async fn connect(config: ClientConfig, queue: &str) -> Result<Self, ClientError> {
         let queue = queue
             .parse::<QueueName>()
@@ -135,7 +135,7 @@ impl QueueClient {
         let mut joined = Vec::new();
         receipts.iter().for_each(|receipt| receipt.add_to(&mut joined));
         let command = Command::Done { queue: self.queue.as_str(), receipts: joined };
-        let result = request_ok(self.connection.begin().await?, &command).await;
+        let result = self.connection.begin().await?.request_ok(&command).await;
         self.connection.end(result)
     }
 
@@ -152,7 +152,7 @@ impl QueueClient {
     ) -> Result<(), ClientError> {
         let (queue, reason) = (self.queue.as_str(), reason.as_bytes().into());
         let command = Command::Return { queue, receipt, delay_ms: to_ms(delay)?, reason };
-        let result = request_ok(self.connection.begin().await?, &command).await;
+        let result = self.connection.begin().await?.request_ok(&command).await;
         self.connection.end(result)
     }
 
@@ -171,7 +171,7 @@ impl QueueClient {
         let client = self.connection.begin().await?;
         let (broker, waited) =
             (client.broker().to_owned(), (visibility_timeout / 3).max(EXTEND_TIMEOUT_MIN));
-        let result = timeout(waited, request_ok(client, &command)).await;
+        let result = timeout(waited, client.request_ok(&command)).await;
         self.connection.end(result.unwrap_or(Err(ClientError::TimedOut { broker, waited })))
     }
 
@@ -180,11 +180,6 @@ impl QueueClient {
     pub fn retry_delay(&self) -> Duration {
         self.connection.retry_delay()
     }
-}
-
-/// Sends a command whose reply is OK.
-async fn request_ok(client: &mut Client, command: &Command<'_>) -> Result<(), ClientError> {
-    client.request(command, |reply| matches!(reply, Reply::Ok)).await
 }
 
 fn to_ms(duration: Duration) -> Result<u32, ClientError> {

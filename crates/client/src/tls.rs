@@ -58,15 +58,12 @@ impl TlsConfig {
         Ok(Self { config: Arc::new(config), is_cluster_ca })
     }
 
-    /// Returns the settings for rustls.
-    #[must_use]
-    pub fn config(&self) -> Arc<ClientConfig> {
+    pub(super) fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.config)
     }
 
     /// Returns the host name that the broker's certificate must contain. `broker` has the form `host:port`.
-    #[must_use]
-    pub fn expected_host<'a>(&self, broker: &'a str) -> &'a str {
+    pub(super) fn expected_host<'a>(&self, broker: &'a str) -> &'a str {
         match self.is_cluster_ca {
             true => BROKER_NAME,
             false => broker.rsplit_once(':').map_or(broker, |(host, _)| host),

@@ -24,9 +24,7 @@ pub struct Message {
 
 impl Message {
     /// Returns the record of a MESSAGE line, or `None` for any other line.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn from_reply(reply: Reply<'_>) -> Option<Self> {
+    pub(crate) fn from_reply(reply: Reply<'_>) -> Option<Self> {
         let Reply::Message { topic, offset, partition, key, payload, attributes } = reply else {
             return None;
         };

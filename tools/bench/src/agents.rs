@@ -16,7 +16,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use memchr::memmem;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -40,7 +40,7 @@ const PLUGINS: [&str; 8] = ["cpu", "memory", "load", "disk", "interface", "df", 
 
 /// A monitoring program that measures the host: AKLight's producer, or a program that it is compared with.
 #[derive(Debug, Clone)]
-pub enum Agent {
+pub enum MonitoringAgent {
     /// `aklight producer`, which sends to a broker.
     Producer(Aklight),
     /// collectd, which writes files.
@@ -50,12 +50,15 @@ pub enum Agent {
 }
 
 /// Returns the monitoring programs (agents) that the bench compares. AKLight's producer comes first.
-pub fn all(aklight: &Path) -> [Agent; 3] {
-    [Agent::Producer(Aklight::new(aklight)), Agent::Collectd, Agent::NodeExporter]
+pub fn all(aklight: &Path) -> [MonitoringAgent; 3] {
+    [
+        MonitoringAgent::Producer(Aklight::new(aklight)),
+        MonitoringAgent::Collectd,
+        MonitoringAgent::NodeExporter,
+    ]
 }
 
-impl Agent {
-    /// Returns the name under which this monitoring agent appears in reports.
+impl MonitoringAgent {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Producer(_) => "aklight producer",
@@ -74,10 +77,7 @@ impl Agent {
     }
 
     /// Starts the monitoring agent, and the broker or client that receives its values.
-    ///
-    /// # Errors
-    /// When one of its programs does not start.
-    pub fn start(&self) -> anyhow::Result<RunningAgent<'_>> {
+    pub fn start(&self) -> Result<RunningAgent<'_>> {
         let program = self.program().context("its program is not installed")?;
         let dir = TempDir::with_prefix("aklight-bench-agent-").context("creating a directory")?;
         let mut command = Command::new(program);
@@ -120,7 +120,6 @@ fn collectd_config(dir: &Path) -> String {
     )
 }
 
-/// A running agent.
 pub struct RunningAgent<'a> {
     child: Child,
     output: AgentOutput<'a>,
@@ -136,7 +135,6 @@ enum AgentOutput<'a> {
 }
 
 impl RunningAgent<'_> {
-    /// Returns the ids of all processes of the agent.
     pub fn pids(&self) -> Vec<u32> {
         process_tree(self.child.id())
     }
@@ -145,21 +143,19 @@ impl RunningAgent<'_> {
     ///
     /// # Errors
     /// When the agent has ended or has produced no output.
-    pub fn check(&mut self) -> anyhow::Result<()> {
+    pub fn check(&mut self) -> Result<()> {
         let log = || fs::read_to_string(self.dir.path().join("agent.log")).unwrap_or_default();
         let status = self.child.try_wait()?;
         ensure!(status.is_none(), "it ended with {status:?}; its log:\n{}", log());
         let has_output = match &self.output {
             AgentOutput::Broker(broker) => {
                 let mut is_empty = true;
-                Connection::connect(broker.address(0))?.round_trip(
-                    b"TOPICS|metrics/#\n",
-                    |bytes| {
-                        let Some(end) = memmem::rfind(bytes, b"END|") else { return Ok(None) };
-                        is_empty = bytes[end..] == *b"END|0\n";
-                        Ok(bytes.ends_with(b"\n").then_some(bytes.len()))
-                    },
-                )?;
+                let mut conn = Connection::connect(broker.address(0))?;
+                conn.round_trip(b"TOPICS|metrics/#\n", |bytes| {
+                    let Some(end) = memmem::rfind(bytes, b"END|") else { return Ok(None) };
+                    is_empty = bytes[end..] == *b"END|0\n";
+                    Ok(bytes.ends_with(b"\n").then_some(bytes.len()))
+                })?;
                 !is_empty
             }
             AgentOutput::Directory(dir) => disk_bytes(dir) > 0,

@@ -6,7 +6,6 @@
 use std::sync::OnceLock;
 use std::time::Instant;
 
-/// Nanoseconds in a second.
 pub const SECOND_NS: u64 = 1_000_000_000;
 
 /// Returns the nanoseconds since the first call; monotonic.
@@ -21,7 +20,6 @@ pub fn seconds_since(begin_ns: u64) -> f64 {
     seconds(now_ns().saturating_sub(begin_ns))
 }
 
-/// Converts nanoseconds to seconds.
 #[expect(clippy::cast_precision_loss, reason = "a span of a run is far below 2^53 ns")]
 pub fn seconds(ns: u64) -> f64 {
     ns as f64 / SECOND_NS as f64

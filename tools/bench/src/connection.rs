@@ -10,7 +10,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll, ppoll};
 use nix::sys::time::TimeSpec;
@@ -51,11 +51,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects.
-    ///
-    /// # Errors
-    /// When no server listens at the address.
-    pub fn connect(address: SocketAddr) -> anyhow::Result<Self> {
+    pub fn connect(address: SocketAddr) -> Result<Self> {
         let socket =
             TcpStream::connect(address).with_context(|| format!("connecting to {address}"))?;
         Self::new(socket).with_context(|| format!("preparing the connection to {address}"))
@@ -84,7 +80,6 @@ impl Connection {
         Ok(conn)
     }
 
-    /// Returns the number of bytes that are not sent yet.
     pub fn unsent(&self) -> usize {
         self.out.len() - self.sent
     }
@@ -93,7 +88,7 @@ impl Connection {
     ///
     /// # Errors
     /// When the peer has closed.
-    pub fn flush(&mut self) -> anyhow::Result<bool> {
+    pub fn flush(&mut self) -> Result<bool> {
         let mut any = false;
         while self.sent < self.out.len() {
             match self.socket.write(&self.out[self.sent..]) {
@@ -122,8 +117,8 @@ impl Connection {
     /// When the peer has closed, or `parse` refuses the input.
     pub fn receive(
         &mut self,
-        parse: impl FnOnce(&[u8], &mut Vec<u8>) -> anyhow::Result<usize>,
-    ) -> anyhow::Result<bool> {
+        parse: impl FnOnce(&[u8], &mut Vec<u8>) -> Result<usize>,
+    ) -> Result<bool> {
         let received = match self.socket.read(&mut self.input[self.read_at..][..READ_BYTES]) {
             Ok(0) => {
                 let eof = io::Error::from(ErrorKind::UnexpectedEof);
@@ -159,7 +154,7 @@ impl Connection {
     ///
     /// # Errors
     /// When the peer does not respond within `timeout_ms`.
-    pub fn wait(&self) -> anyhow::Result<()> {
+    pub fn wait(&self) -> Result<()> {
         wait_for(&mut [self.poll_fd()], self.timeout_ms)
     }
 
@@ -171,8 +166,8 @@ impl Connection {
     pub fn round_trip(
         &mut self,
         request: &[u8],
-        mut done: impl FnMut(&[u8]) -> anyhow::Result<Option<usize>>,
-    ) -> anyhow::Result<()> {
+        mut done: impl FnMut(&[u8]) -> Result<Option<usize>>,
+    ) -> Result<()> {
         self.out.extend_from_slice(request);
         let mut is_complete = false;
         while !is_complete {
@@ -215,15 +210,12 @@ pub fn is_broken(error: &anyhow::Error) -> bool {
 ///
 /// # Errors
 /// When none becomes ready within 30 seconds.
-pub fn wait(fds: &mut [PollFd<'_>]) -> anyhow::Result<()> {
+pub fn wait(fds: &mut [PollFd<'_>]) -> Result<()> {
     wait_for(fds, DEFAULT_TIMEOUT_MS)
 }
 
 /// Waits until one of the connections can be read or written, or until `timeout_ns` nanoseconds have passed.
-///
-/// # Errors
-/// When the system cannot wait.
-pub fn wait_ns(fds: &mut [PollFd<'_>], timeout_ns: u64) -> anyhow::Result<()> {
+pub fn wait_ns(fds: &mut [PollFd<'_>], timeout_ns: u64) -> Result<()> {
     let timeout = TimeSpec::from_duration(Duration::from_nanos(timeout_ns));
     match ppoll(fds, Some(timeout), None) {
         Ok(_) | Err(Errno::EINTR) => Ok(()),
@@ -231,7 +223,7 @@ pub fn wait_ns(fds: &mut [PollFd<'_>], timeout_ns: u64) -> anyhow::Result<()> {
     }
 }
 
-fn wait_for(fds: &mut [PollFd<'_>], timeout_ms: u16) -> anyhow::Result<()> {
+fn wait_for(fds: &mut [PollFd<'_>], timeout_ms: u16) -> Result<()> {
     loop {
         match poll(fds, PollTimeout::from(timeout_ms)) {
             Ok(0) => bail!("the peer did not respond within {timeout_ms} ms"),

@@ -7,18 +7,18 @@
 //! Only the instructions and allocations of the two programs are counted. Most of the remaining cost is in
 //! the kernel, which reads, writes and wakes up threads for each record.
 
+use std::env::current_exe;
 use std::fmt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use serde::Serialize;
 
-use crate::programs;
 use crate::server::ServerGroup;
 use crate::systems::Durability;
 use crate::systems::aklight::Aklight;
-use crate::valgrind::{ValgrindDriver, ValgrindTool, ensure_success};
+use crate::valgrind::{ValgrindTool, ensure_success};
 use crate::workloads::float;
 
 /// The maximum number of instructions that a record may cost the broker and the client together.
@@ -64,18 +64,14 @@ const WORKLOADS: [CountedWorkload; 4] = [
 /// The cost of one record, either in the broker or in the client.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct ResourceCost {
-    /// The number of CPU instructions.
     pub instructions: f64,
-    /// The number of memory allocations.
     pub allocations: f64,
 }
 
 /// What one record costs the broker and the client in one workload, such as sending or reading back.
 #[derive(Debug, Clone, Serialize)]
 pub struct WorkloadCost {
-    /// The title of the measured workload.
     pub title: &'static str,
-    /// The instructions and allocations per record in the broker.
     pub server: ResourceCost,
     /// The cost on the side of the client, which is the bench.
     pub client: ResourceCost,
@@ -108,7 +104,7 @@ pub fn measure(
     records: u64,
     dir: &Path,
     on_cost: &mut dyn FnMut(&WorkloadCost),
-) -> anyhow::Result<Vec<WorkloadCost>> {
+) -> Result<Vec<WorkloadCost>> {
     std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     // The path must be absolute, because the broker runs in a directory of its own.
     let runner = CountRunner { aklight, records, dir: &dir.canonicalize()? };
@@ -136,8 +132,8 @@ impl CountRunner<'_> {
         &self,
         workload: &CountedWorkload,
         side: MeasuredSide,
-    ) -> anyhow::Result<ResourceCost> {
-        let per_record = |tool| -> anyhow::Result<f64> {
+    ) -> Result<ResourceCost> {
+        let per_record = |tool| -> Result<f64> {
             let once = self.total(workload, side, tool, 1)?;
             let twice = self.total(workload, side, tool, 2)?;
             // `once` and `twice` are the counts for doing the work once and twice. If the work costs nothing per
@@ -156,15 +152,13 @@ impl CountRunner<'_> {
         side: MeasuredSide,
         tool: ValgrindTool,
         times: u64,
-    ) -> anyhow::Result<u64> {
+    ) -> Result<u64> {
         let name = format!("{}-{side:?}-{tool:?}-{times}.log", workload.key).to_lowercase();
         let log = self.dir.join(name);
-        let server = ValgrindDriver {
-            inner: Aklight::new(self.aklight),
-            tool: (side == MeasuredSide::Server).then(|| (tool, log.clone())),
-        };
+        let valgrind = (side == MeasuredSide::Server).then(|| (tool, log.clone()));
+        let server = Aklight { valgrind, ..Aklight::new(self.aklight) };
         let mut servers = ServerGroup::start(&server, Durability::Cached, false, 1)?;
-        let mut client = Command::new(programs::current_program()?);
+        let mut client = Command::new(current_exe().context("looking for this program")?);
         client.args(["load", "--broker", &servers.address(0).to_string()]).args(workload.flags);
         let (sends, reads) = if workload.is_reading { (1, times) } else { (times, 0) };
         client.args(["--records", &(sends * self.records).to_string()]);

@@ -6,7 +6,7 @@
 
 use std::io::Write as _;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use serde::Serialize;
 
@@ -24,9 +24,7 @@ const APPENDS: usize = 500;
 /// How long `fdatasync` takes after an append of 4 KiB, in microseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct SyncLatency {
-    /// The median.
     pub p50_us: f64,
-    /// The 99th percentile.
     pub p99_us: f64,
 }
 
@@ -34,7 +32,7 @@ pub struct SyncLatency {
 ///
 /// # Errors
 /// When that directory is in memory, or cannot be written to.
-pub fn measure() -> anyhow::Result<SyncLatency> {
+pub fn measure() -> Result<SyncLatency> {
     let mut file = tempfile::tempfile().context("creating a file in the temporary directory")?;
     let kind = fstatfs(&file).context("reading the file system type")?.filesystem_type();
     ensure!(
@@ -42,7 +40,7 @@ pub fn measure() -> anyhow::Result<SyncLatency> {
         "the temporary directory is in memory, where a sync costs nothing: set TMPDIR to a directory on \
          a disk"
     );
-    let mut latencies = histogram()?;
+    let mut latencies = histogram();
     for _ in 0..APPENDS {
         file.write_all(&APPEND)?;
         let begin_ns = now_ns();

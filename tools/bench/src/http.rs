@@ -1,13 +1,13 @@
 //! Parses the two kinds of HTTP/1.1 responses that the bench reads: a body of a known length, and server-sent events in
 //! chunks (RFC 9112, section 7.1). Any status other than 200 is an error.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use memchr::memmem;
 
 use crate::load::record_number;
 
 /// Returns the header of a response in lower case, including the final empty line, or `None` if it is incomplete.
-fn parse_head(bytes: &[u8]) -> anyhow::Result<Option<String>> {
+fn parse_head(bytes: &[u8]) -> Result<Option<String>> {
     let Some(end) = memmem::find(bytes, b"\r\n\r\n") else { return Ok(None) };
     ensure!(
         bytes.starts_with(b"HTTP/1.1 200 "),
@@ -21,7 +21,7 @@ fn parse_head(bytes: &[u8]) -> anyhow::Result<Option<String>> {
 ///
 /// # Errors
 /// When the status is not 200, or the response has no length.
-pub fn parse_response(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
+pub fn parse_response(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
     let Some(head) = parse_head(bytes)? else { return Ok(None) };
     let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
     let end =
@@ -46,7 +46,7 @@ impl SseParser {
     ///
     /// # Errors
     /// When the status is not 200, or the stream ends or reports a gap.
-    pub fn parse(&mut self, bytes: &[u8], sink: &mut dyn FnMut(u64)) -> anyhow::Result<()> {
+    pub fn parse(&mut self, bytes: &[u8], sink: &mut dyn FnMut(u64)) -> Result<()> {
         self.chunked.extend_from_slice(bytes);
         if !self.has_head {
             let Some(head) = parse_head(&self.chunked)? else { return Ok(()) };
@@ -96,7 +96,7 @@ mod tests {
         assert!(parse_response(b"HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").is_err());
     }
 
-    fn numbers(chunks: &[&str], step: usize) -> anyhow::Result<Vec<u64>> {
+    fn numbers(chunks: &[&str], step: usize) -> Result<Vec<u64>> {
         let mut input = String::from("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n");
         input.extend(chunks.iter().map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())));
         let (mut events, mut found) = (SseParser::default(), Vec::new());

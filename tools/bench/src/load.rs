@@ -8,7 +8,11 @@
 //! All data is generated before a measurement begins, so sending a record copies bytes and allocates
 //! nothing.
 
-use anyhow::ensure;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+
+use crate::systems::LoadShard;
 
 /// Each payload begins with the record's number, written with this many hexadecimal digits.
 pub const NUMBER_BYTES: usize = 16;
@@ -24,11 +28,34 @@ const TEXT_BYTES: usize = 256 << 10;
 /// The maximum number of different payload tails. A payload consists of the record's serial number and a tail of text.
 const TAILS_MAX: usize = 1_024;
 
+/// Byte strings in one allocation, so that using them round-robin reads memory in order.
+#[derive(Default)]
+struct PackedStrings {
+    bytes: Vec<u8>,
+    // The position in `bytes` at which each string ends.
+    ends: Vec<usize>,
+}
+
+impl PackedStrings {
+    fn new(strings: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
+        let mut packed = Self::default();
+        for string in strings {
+            packed.bytes.extend_from_slice(string.as_ref());
+            packed.ends.push(packed.bytes.len());
+        }
+        packed
+    }
+
+    #[inline]
+    fn get(&self, index: usize) -> &[u8] {
+        let begin = if index == 0 { 0 } else { self.ends[index - 1] };
+        &self.bytes[begin..self.ends[index]]
+    }
+}
+
 /// The topics and the payloads of a run.
 pub struct Load {
-    names: Vec<u8>,
-    // The position in `names` at which the name of each topic ends.
-    ends: Vec<usize>,
+    names: PackedStrings,
     tails: Vec<u8>,
     tail_bytes: usize,
     tails_count: u64,
@@ -39,52 +66,44 @@ impl Load {
     ///
     /// # Errors
     /// When there is no topic, or `payload_bytes` is too small to hold the record's serial number.
-    pub fn new(topics: usize, payload_bytes: usize) -> anyhow::Result<Self> {
+    pub fn new(topics: usize, payload_bytes: usize) -> Result<Self> {
         ensure!(topics > 0, "use at least one topic");
         ensure!(
             payload_bytes >= NUMBER_BYTES,
             "a payload contains its record's number: use at least {NUMBER_BYTES} bytes"
         );
-        let (mut names, mut ends) = (Vec::new(), Vec::with_capacity(topics));
-        for topic in 0..topics {
-            let kind = KINDS[topic % KINDS.len()];
-            names.extend_from_slice(
-                format!("metrics/docker/web{}/{kind}", topic / KINDS.len()).as_bytes(),
-            );
-            ends.push(names.len());
-        }
+        let names = PackedStrings::new((0..topics).map(|topic| {
+            format!("metrics/docker/web{}/{}", topic / KINDS.len(), KINDS[topic % KINDS.len()])
+        }));
         let tail_bytes = payload_bytes - NUMBER_BYTES;
         let tails_count = (TEXT_BYTES / tail_bytes.max(1)).clamp(1, TAILS_MAX);
         let tails = text(tail_bytes * tails_count);
-        Ok(Self { names, ends, tails, tail_bytes, tails_count: tails_count as u64 })
+        Ok(Self { names, tails, tail_bytes, tails_count: tails_count as u64 })
     }
 
     /// Creates a load whose records all go to one topic or queue.
     ///
     /// # Errors
     /// When `payload_bytes` is too small to hold the record's serial number.
-    pub fn with_topic(name: &str, payload_bytes: usize) -> anyhow::Result<Self> {
-        Ok(Self { names: name.into(), ends: vec![name.len()], ..Self::new(1, payload_bytes)? })
+    pub fn with_topic(name: &str, payload_bytes: usize) -> Result<Self> {
+        Ok(Self { names: PackedStrings::new([name]), ..Self::new(1, payload_bytes)? })
     }
 
-    /// Returns the number of topics.
     pub fn topics(&self) -> usize {
-        self.ends.len()
+        self.names.ends.len()
     }
 
     /// Returns the name of topic `number`, with `/` between its levels.
     pub fn topic(&self, number: usize) -> &[u8] {
-        let begin = if number == 0 { 0 } else { self.ends[number - 1] };
-        &self.names[begin..self.ends[number]]
+        self.names.get(number)
     }
 
     /// Returns the index of the topic that record `n` belongs to.
     #[inline]
     pub fn topic_index(&self, n: u64) -> usize {
-        usize::try_from(n % self.ends.len() as u64).unwrap_or(0)
+        usize::try_from(n % self.topics() as u64).unwrap_or(0)
     }
 
-    /// Returns the size of a payload.
     pub fn payload_bytes(&self) -> usize {
         NUMBER_BYTES + self.tail_bytes
     }
@@ -95,6 +114,32 @@ impl Load {
         put_number(n, out);
         let begin = usize::try_from(n % self.tails_count).unwrap_or(0) * self.tail_bytes;
         out.extend_from_slice(&self.tails[begin..begin + self.tail_bytes]);
+    }
+}
+
+/// Encodes the records of one connection, for protocols in which a request begins with a prefix that depends only on
+/// the topic, and continues with the payload.
+pub struct RecordEncoder {
+    pub load: Arc<Load>,
+    pub shard: LoadShard,
+    pub sent: u64,
+    prefixes: PackedStrings,
+}
+
+impl RecordEncoder {
+    /// Calls `prefix` once with the name of each topic.
+    pub fn new(load: &Arc<Load>, shard: LoadShard, prefix: impl Fn(&[u8]) -> Vec<u8>) -> Self {
+        let prefixes = PackedStrings::new((0..load.topics()).map(|at| prefix(load.topic(at))));
+        Self { load: Arc::clone(load), shard, sent: 0, prefixes }
+    }
+
+    /// Appends the prefix and the payload of the next record.
+    #[inline]
+    pub fn put_next(&mut self, out: &mut Vec<u8>) {
+        let n = self.shard.record_number(self.sent);
+        out.extend_from_slice(self.prefixes.get(self.load.topic_index(n)));
+        self.load.payload(n, out);
+        self.sent += 1;
     }
 }
 

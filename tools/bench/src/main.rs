@@ -1,25 +1,61 @@
-//! `aklight-bench`: compares AKLight with similar systems, or puts load on a running broker.
+//! `aklight-bench`: puts the same load on AKLight and on similar systems, and compares the results. It can also put
+//! load on a running broker.
+//!
+//! In each round, all systems do the same work one after the other. Results are compared as ratios within a round
+//! (`plan`, `stats`), because the speed of a shared host drifts by 15 % from minute to minute.
+//!
+//! The module `systems` has a small driver for each system. `sender` is the load generator, and `server` runs the
+//! processes that are measured. `workloads` has the measurements, each of which is a row of the report. `report` writes
+//! the report. `counts` counts instructions and allocations under `valgrind`.
+#![expect(clippy::disallowed_methods, reason = "measures real processes in real time")]
+
+mod agents;
+mod clock;
+mod connection;
+mod counts;
+mod disk;
+mod http;
+mod load;
+mod order;
+mod plan;
+mod port;
+mod programs;
+mod queue_consumer;
+mod receiver;
+mod report;
+mod rows;
+mod sender;
+mod server;
+mod sizes;
+mod stats;
+mod systems;
+mod tail;
+#[cfg(test)]
+mod tests;
+mod usage;
+mod valgrind;
+mod workloads;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aklight_bench::agents::{self, Agent};
-use aklight_bench::counts::{self, WorkloadCost};
-use aklight_bench::load::Load;
-use aklight_bench::plan::{SystemSet, run_row};
-use aklight_bench::receiver::Receiver;
-use aklight_bench::rows::{QUEUE_ROWS, ROWS, ReportRow};
-use aklight_bench::sender::{Sender, pipelined};
-use aklight_bench::sizes::WorkloadSizes;
-use aklight_bench::systems::aklight::{AckMode, AklightPublisher, Fetcher, Subscription};
-use aklight_bench::systems::{self, Durability, LoadShard, ReadCodec, SystemDriver};
-use aklight_bench::tail::{self, TailConfig};
-use aklight_bench::workloads::float;
-use aklight_bench::workloads::pubsub::PubSubClients;
-use aklight_bench::{disk, programs, report};
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
+
+use crate::agents::MonitoringAgent;
+use crate::counts::WorkloadCost;
+use crate::load::Load;
+use crate::plan::{SystemSet, run_row};
+use crate::receiver::RecordReceiver;
+use crate::rows::{QUEUE_ROWS, ROWS, ReportRow};
+use crate::sender::{RecordSender, pipelined};
+use crate::sizes::WorkloadSizes;
+use crate::systems::aklight::{AckMode, AklightFetcher, AklightPublisher, AklightSubscriber};
+use crate::systems::{Durability, LoadShard, ReadCodec, SystemDriver};
+use crate::tail::TailConfig;
+use crate::workloads::float;
+use crate::workloads::pubsub::PubSubClients;
 
 /// Compare AKLight with similar systems on this host, or put load on a running broker
 #[derive(Parser)]
@@ -177,7 +213,7 @@ struct CountArgs {
 /// a cost as small as 0.001 allocations per record.
 const COUNTED_RECORDS: u64 = 100_000;
 
-fn main() -> anyhow::Result<()> {
+fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Load(args) => load(&args),
         Command::Instructions(args) => instructions(&args),
@@ -188,17 +224,14 @@ fn main() -> anyhow::Result<()> {
                 !args.run.require_auth,
                 "the bench has no key for queues: leave out --require-auth"
             );
-            run(
-                QUEUE_ROWS,
-                if args.full { &WorkloadSizes::FULL } else { &WorkloadSizes::QUICK },
-                &args.run,
-            )
+            let sizes = if args.full { &WorkloadSizes::FULL } else { &WorkloadSizes::QUICK };
+            run(QUEUE_ROWS, sizes, &args.run)
         }
         Command::Tail(args) => run_tail(&args),
     }
 }
 
-fn run_tail(args: &TailArgs) -> anyhow::Result<()> {
+fn run_tail(args: &TailArgs) -> Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
     #[expect(
         clippy::cast_possible_truncation,
@@ -223,18 +256,18 @@ fn run_tail(args: &TailArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn load(args: &LoadArgs) -> anyhow::Result<()> {
+fn load(args: &LoadArgs) -> Result<()> {
     let load = Arc::new(Load::new(args.topics, args.size)?);
     let acks = if args.cumulative { AckMode::Cumulative } else { AckMode::PerRecord };
     let senders = (0..args.connections).map(|first| {
         let share = LoadShard { first, step: args.connections };
         let publisher = AklightPublisher::new(&load, share, acks);
-        Sender::connect(args.broker, Box::new(publisher))
+        RecordSender::connect(args.broker, Box::new(publisher))
     });
-    let mut senders = senders.collect::<anyhow::Result<Vec<_>>>()?;
-    let reader = |feed: Box<dyn ReadCodec>| Receiver::connect(args.broker, feed);
+    let mut senders = senders.collect::<Result<Vec<_>>>()?;
+    let reader = |codec: Box<dyn ReadCodec>| RecordReceiver::connect(args.broker, codec);
     if args.follow {
-        let follower = reader(Box::<Subscription>::default())?;
+        let follower = reader(Box::<AklightSubscriber>::default())?;
         let sender = senders.pop().context("there is one connection")?;
         PubSubClients::new(sender, vec![follower], args.window)?
             .run(args.records, f64::INFINITY)?;
@@ -251,27 +284,23 @@ fn load(args: &LoadArgs) -> anyhow::Result<()> {
         );
     }
     for _ in 0..args.read {
-        reader(Box::new(Fetcher::new(b"metrics/#".to_vec())))?.read_until(args.records)?;
+        reader(Box::new(AklightFetcher::new(b"metrics/#".to_vec())))?.read_until(args.records)?;
     }
     Ok(())
 }
 
-fn instructions(args: &CountArgs) -> anyhow::Result<()> {
+fn instructions(args: &CountArgs) -> Result<()> {
     let costs = measure_costs(args.aklight.as_deref(), args.records, &args.out)?;
     print!("{}", report::costs::table(&costs));
     Ok(())
 }
 
-fn measure_costs(
-    aklight: Option<&Path>,
-    records: u64,
-    out: &Path,
-) -> anyhow::Result<Vec<WorkloadCost>> {
+fn measure_costs(aklight: Option<&Path>, records: u64, out: &Path) -> Result<Vec<WorkloadCost>> {
     let aklight = programs::aklight(aklight)?;
     counts::measure(&aklight, records, out, &mut |cost| eprintln!("{cost}"))
 }
 
-fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> anyhow::Result<()> {
+fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
     let all = systems::all(&program, args.require_auth);
     let agents = agents::all(&program);
@@ -280,7 +309,8 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> any
     let is_selected = |name: &str| has_row(name) && (args.systems.is_empty() || has_prefix(name));
     let drivers: Vec<&dyn SystemDriver> =
         all.iter().map(AsRef::as_ref).filter(|driver| is_selected(driver.name())).collect();
-    let agents: Vec<&Agent> = agents.iter().filter(|agent| is_selected(agent.name())).collect();
+    let agents: Vec<&MonitoringAgent> =
+        agents.iter().filter(|agent| is_selected(agent.name())).collect();
     let systems = SystemSet { drivers, agents };
     let is_known = |key: &String| rows.iter().any(|row| row.key == key);
     if let Some(unknown) = args.only.iter().find(|key| !is_known(key)) {

@@ -9,7 +9,7 @@
 //!
 //! The number is the one that the producer wrote into the payload. It grows with every record that is sent.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::load::Load;
 use crate::systems::{ReceivedRecord, SystemDriver};
@@ -34,7 +34,7 @@ impl OrderChecker {
         load: &Load,
         number: u64,
         record: ReceivedRecord<'_>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let (position, topic) =
             driver.parse_position(record.head).context("a record without its offset")?;
         let expected = load.topic(load.topic_index(number));
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
     use crate::systems::aklight::Aklight;
 
-    fn check(records: &[(u64, &str)]) -> anyhow::Result<()> {
+    fn check(records: &[(u64, &str)]) -> Result<()> {
         let (driver, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
         let mut checker = OrderChecker::default();
         records.iter().try_for_each(|(number, head)| {

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::agents::Agent;
+use anyhow::Result;
+
+use crate::agents::MonitoringAgent;
 use crate::clock::{now_ns, seconds_since};
 use crate::load::Load;
 use crate::rows::{ReportRow, Workload};
@@ -23,7 +25,6 @@ use crate::workloads::{Measurement, WorkloadContext};
 pub struct RoundResult {
     /// The key of the measurement, which is a row of the report.
     pub row: &'static str,
-    /// The system's name.
     pub system: &'static str,
     /// The number of the round, from 0.
     pub round: u32,
@@ -32,7 +33,6 @@ pub struct RoundResult {
     /// The measured figures; empty if the round failed.
     #[serde(rename = "measures")]
     pub measurements: Vec<Measurement>,
-    /// The error, if the round failed.
     pub error: Option<String>,
 }
 
@@ -50,26 +50,22 @@ impl fmt::Display for RoundResult {
     }
 }
 
-/// The systems that are measured.
 pub struct SystemSet<'a> {
     /// The server configurations, such as Redis with one stream for all topics.
     pub drivers: Vec<&'a dyn SystemDriver>,
     /// The agents: programs that measure the host they run on.
-    pub agents: Vec<&'a Agent>,
+    pub agents: Vec<&'a MonitoringAgent>,
 }
 
 /// A measured system, and the work that is repeated with it in each round.
 struct Participant<'a> {
     name: &'static str,
-    work: Box<dyn FnMut() -> anyhow::Result<Vec<Measurement>> + 'a>,
+    work: Box<dyn FnMut() -> Result<Vec<Measurement>> + 'a>,
     failures: u32,
 }
 
 impl<'a> Participant<'a> {
-    fn new(
-        name: &'static str,
-        work: impl FnMut() -> anyhow::Result<Vec<Measurement>> + 'a,
-    ) -> Self {
+    fn new(name: &'static str, work: impl FnMut() -> Result<Vec<Measurement>> + 'a) -> Self {
         Self { name, work: Box::new(work), failures: 0 }
     }
 }
@@ -81,16 +77,13 @@ const FAILURES_MAX: u32 = 2;
 
 /// Runs one row of the report, round by round, and passes each result to `on_result`. A system that fails twice
 /// is left out of the remaining rounds.
-///
-/// # Errors
-/// When the topics and payloads cannot be created.
 pub fn run_row(
     row: &'static ReportRow,
     systems: &SystemSet<'_>,
     sizes: &WorkloadSizes,
     rounds: u32,
     on_result: &mut dyn FnMut(RoundResult),
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let mut participants = participants(row, systems, sizes)?;
     for round in 0..rounds {
         participants.retain_mut(|participant| {
@@ -112,7 +105,7 @@ fn participants<'a>(
     row: &'static ReportRow,
     systems: &SystemSet<'a>,
     sizes: &'a WorkloadSizes,
-) -> anyhow::Result<Vec<Participant<'a>>> {
+) -> Result<Vec<Participant<'a>>> {
     let load = Arc::new(Load::new(sizes.topics, sizes.payload_bytes)?);
     let is_in = |name: &str| row.systems.contains(&name);
     Ok(match row.workload {
@@ -147,7 +140,7 @@ fn participants<'a>(
         Workload::Agents(work) => {
             let agents = systems.agents.iter().copied();
             let agents = agents.filter(|agent| is_in(agent.name()) && agent.program().is_some());
-            let participant = |agent: &'a Agent| {
+            let participant = |agent: &'a MonitoringAgent| {
                 let mut agent_ctx = AgentContext::new(agent, sizes.agent_seconds);
                 Participant::new(agent.name(), move || work(&mut agent_ctx))
             };

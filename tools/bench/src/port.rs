@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use nix::sys::socket::sockopt::ReuseAddr;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, getsockname, setsockopt, socket,
@@ -15,7 +15,6 @@ use nix::sys::socket::{
 
 /// A port that is reserved until this value is dropped.
 pub struct ReservedPort {
-    /// The address on which a server may listen.
     pub address: SocketAddr,
     _socket: OwnedFd,
 }
@@ -25,7 +24,7 @@ impl ReservedPort {
     ///
     /// # Errors
     /// When no port is free.
-    pub fn reserve() -> anyhow::Result<Self> {
+    pub fn reserve() -> Result<Self> {
         let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
         bind(fd.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).context("reserving a port")?;
         setsockopt(&fd, ReuseAddr, &true)?;

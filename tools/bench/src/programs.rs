@@ -1,10 +1,10 @@
 //! Finds the programs of the measured systems on this host.
 
-use std::env::{current_exe, split_paths, var_os};
+use std::env::{split_paths, var_os};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
 /// Returns the path of a program. Searches `PATH` and the directories for system administration programs (`sbin`).
 pub fn find_in_path(name: &str) -> Option<PathBuf> {
@@ -36,21 +36,13 @@ pub fn version(program: &Path) -> Option<String> {
     Some(line?.trim().to_owned())
 }
 
-/// Returns the path of this program.
-///
-/// # Errors
-/// When the operating system does not report the path.
-pub fn current_program() -> anyhow::Result<PathBuf> {
-    current_exe().context("looking for this program")
-}
-
 /// Returns the path of the `aklight` program to measure. This is `path` if it is set. Otherwise it is the
 /// optimized build of this repository, which is built now if it is missing. The path is absolute, because
 /// servers are started in directories of their own.
 ///
 /// # Errors
 /// When the given program does not exist, or the build fails.
-pub fn aklight(path: Option<&Path>) -> anyhow::Result<PathBuf> {
+pub fn aklight(path: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = path {
         return path.canonicalize().with_context(|| format!("looking for {}", path.display()));
     }

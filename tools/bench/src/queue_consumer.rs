@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::connection::Connection;
 use crate::load::record_number;
@@ -19,11 +19,7 @@ pub struct QueueConsumer {
 }
 
 impl QueueConsumer {
-    /// Connects.
-    ///
-    /// # Errors
-    /// When the server cannot be reached, or refuses the connection.
-    pub fn connect(address: SocketAddr, worker: Box<dyn WorkerCodec>) -> anyhow::Result<Self> {
+    pub fn connect(address: SocketAddr, worker: Box<dyn WorkerCodec>) -> Result<Self> {
         let mut conn = Connection::connect(address)?;
         worker.open(&mut conn)?;
         Ok(Self { conn, worker, received: 0 })
@@ -34,7 +30,7 @@ impl QueueConsumer {
     ///
     /// # Errors
     /// When the server fails, or a message is not the next one.
-    pub fn drain(&mut self, messages: u64) -> anyhow::Result<()> {
+    pub fn drain(&mut self, messages: u64) -> Result<()> {
         let end = self.received + messages;
         while self.received < end {
             self.request(BATCH_SIZE.min(end - self.received))?;
@@ -48,7 +44,7 @@ impl QueueConsumer {
     ///
     /// # Errors
     /// When the server fails, or a message is not the next one.
-    pub fn receive_without_ack(&mut self, messages: u64) -> anyhow::Result<()> {
+    pub fn receive_without_ack(&mut self, messages: u64) -> Result<()> {
         let end = self.received + messages;
         while self.received < end {
             self.request(BATCH_SIZE.min(end - self.received))?;
@@ -61,7 +57,7 @@ impl QueueConsumer {
     ///
     /// # Errors
     /// When the server has closed the connection.
-    pub fn request(&mut self, count: u64) -> anyhow::Result<()> {
+    pub fn request(&mut self, count: u64) -> Result<()> {
         self.worker.request(count, &mut self.conn.out);
         self.conn.flush().map(drop)
     }
@@ -70,20 +66,20 @@ impl QueueConsumer {
     ///
     /// # Errors
     /// When the server fails, or a message is not the next one.
-    pub fn complete(&mut self) -> anyhow::Result<()> {
+    pub fn complete(&mut self) -> Result<()> {
         self.await_messages()?;
         self.worker.ack(&mut self.conn.out);
         self.await_responses()
     }
 
-    fn await_messages(&mut self) -> anyhow::Result<()> {
+    fn await_messages(&mut self) -> Result<()> {
         let before = self.received;
         self.await_responses()?;
         ensure!(self.received > before, "the queue is empty, but message {before} is expected");
         Ok(())
     }
 
-    fn await_responses(&mut self) -> anyhow::Result<()> {
+    fn await_responses(&mut self) -> Result<()> {
         let Self { conn, worker, received } = self;
         conn.flush()?;
         while !worker.is_idle() {

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use nix::poll::PollFd;
 
 use crate::connection::Connection;
@@ -11,22 +11,18 @@ use crate::load::record_number;
 use crate::systems::{ReadCodec, ReceivedRecord};
 
 /// A connection that receives records.
-pub struct Receiver {
+pub struct RecordReceiver {
     conn: Connection,
     codec: Box<dyn ReadCodec>,
-    /// The number of received records.
     pub records: u64,
     /// A checksum that shows whether each record arrived exactly once. Each payload begins with a serial number, and
     /// this is the wrapping sum of the numbers received.
     pub sum: u64,
 }
 
-impl Receiver {
+impl RecordReceiver {
     /// Connects, and waits until the server is ready to deliver, so that the connection misses no new record.
-    ///
-    /// # Errors
-    /// When the peer cannot be reached, or refuses the connection.
-    pub fn connect(address: SocketAddr, mut codec: Box<dyn ReadCodec>) -> anyhow::Result<Self> {
+    pub fn connect(address: SocketAddr, mut codec: Box<dyn ReadCodec>) -> Result<Self> {
         let mut conn = Connection::connect(address)?;
         codec.authenticate(&mut conn)?;
         codec.start(&mut conn.out);
@@ -39,6 +35,11 @@ impl Receiver {
         Ok(receiver)
     }
 
+    /// Whether the received records are those numbered `0..records`, each exactly once.
+    pub fn has_each_once(&self, records: u64) -> bool {
+        self.records == records && self.sum == records * records.saturating_sub(1) / 2
+    }
+
     /// Returns the socket and the `poll` events to wait for on it.
     pub fn poll_fd(&self) -> PollFd<'_> {
         self.conn.poll_fd()
@@ -49,10 +50,7 @@ impl Receiver {
     ///
     /// # Errors
     /// When the peer refuses something, or sends a record that the bench did not send.
-    pub fn receive(
-        &mut self,
-        sink: &mut dyn FnMut(u64, ReceivedRecord<'_>),
-    ) -> anyhow::Result<bool> {
+    pub fn receive(&mut self, sink: &mut dyn FnMut(u64, ReceivedRecord<'_>)) -> Result<bool> {
         let Self { conn, codec, records, sum } = self;
         let mut unknown_payload = None;
         let received = conn.receive(|bytes, out| {
@@ -76,10 +74,7 @@ impl Receiver {
     ///
     /// # Errors
     /// When the peer refuses a request or times out.
-    pub fn read_to_end(
-        &mut self,
-        sink: &mut dyn FnMut(u64, ReceivedRecord<'_>),
-    ) -> anyhow::Result<()> {
+    pub fn read_to_end(&mut self, sink: &mut dyn FnMut(u64, ReceivedRecord<'_>)) -> Result<()> {
         while !self.codec.is_finished() {
             if !self.receive(sink)? {
                 self.conn.wait().with_context(|| format!("received {} records", self.records))?;
@@ -92,7 +87,7 @@ impl Receiver {
     ///
     /// # Errors
     /// When the server refuses a request or stops sending.
-    pub fn read_until(&mut self, records: u64) -> anyhow::Result<()> {
+    pub fn read_until(&mut self, records: u64) -> Result<()> {
         while self.records < records {
             if !self.receive(&mut |_, _| {})? {
                 self.conn.wait().with_context(|| format!("received {} records", self.records))?;

@@ -1,9 +1,8 @@
 //! Writes the results of a run: `report.md`, `results.json`, and a chart for each row.
 
-mod chart;
+mod bar_chart;
 pub mod costs;
-mod host;
-mod line;
+mod line_chart;
 mod number;
 mod results;
 mod svg;
@@ -12,9 +11,9 @@ mod tail;
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::thread::available_parallelism;
 
-use anyhow::Context;
-use host::HostInfo;
+use anyhow::{Context, Result};
 use results::ResultSet;
 use serde::Serialize;
 
@@ -57,7 +56,7 @@ pub fn write(
     sync: SyncLatency,
     outcomes: &[RoundResult],
     costs: &[WorkloadCost],
-) -> anyhow::Result<()> {
+) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     let host = HostInfo::detect(sync);
     let version = |program: Option<PathBuf>| program.and_then(|p| crate::programs::version(&p));
@@ -76,8 +75,11 @@ pub fn write(
     let mut charts = Vec::new();
     for row in rows::all().filter(|row| results.has(row.key)) {
         let is_line = row.key.starts_with("scale-");
-        let svg =
-            if is_line { Some(line::draw(row, &results)) } else { chart::draw(row, &results) };
+        let svg = if is_line {
+            Some(line_chart::draw(row, &results))
+        } else {
+            bar_chart::draw(row, &results)
+        };
         let Some(svg) = svg else { continue };
         let name = format!("{}.svg", row.key);
         save(&dir.join(&name), svg.as_bytes())?;
@@ -98,13 +100,45 @@ pub fn write(
 ///
 /// # Errors
 /// When the directory cannot be written to.
-pub fn write_tail(dir: &Path, tail: &TailResults, sync: SyncLatency) -> anyhow::Result<()> {
+pub fn write_tail(dir: &Path, tail: &TailResults, sync: SyncLatency) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     save(&dir.join("tail.svg"), tail::draw(tail).as_bytes())?;
     let text = tail::write(tail, &HostInfo::detect(sync), "tail.svg");
     save(&dir.join("tail.md"), text.as_bytes())
 }
 
-fn save(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+fn save(path: &Path, bytes: &[u8]) -> Result<()> {
     fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))
+}
+
+/// The host on which the bench ran. It is reported because results of different hosts cannot be compared.
+#[derive(Debug, Serialize)]
+struct HostInfo {
+    /// The number of CPUs that a process may use.
+    cores: usize,
+    /// The model name of the CPU.
+    processor: String,
+    kernel: String,
+    /// The one-minute load average at the end of the run. It includes the load of the bench itself.
+    load: String,
+    /// How long a sync takes on the host's disk, measured at the beginning of the run.
+    sync: SyncLatency,
+}
+
+impl HostInfo {
+    fn detect(sync: SyncLatency) -> Self {
+        let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+        let cpuinfo = read("/proc/cpuinfo");
+        let processor = cpuinfo.lines().find_map(|line| {
+            let (name, value) = line.split_once(':')?;
+            (name.trim() == "model name").then(|| value.trim().to_owned())
+        });
+        Self {
+            cores: available_parallelism().map_or(0, usize::from),
+            processor: processor.unwrap_or_else(|| "unknown".to_owned()),
+            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
+            load: read("/proc/loadavg").split(' ').next().unwrap_or_default().to_owned(),
+            sync,
+        }
+    }
 }

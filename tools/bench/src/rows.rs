@@ -9,15 +9,14 @@
 //! The goals for reading back, for memory and for recovery assume two million stored records, as in the
 //! `full` run. The `quick` run stores only a tenth as many.
 
-mod queue;
+use anyhow::Result;
 
-pub use queue::QUEUE_ROWS;
-
-use crate::systems::Durability;
+use self::GoalTarget::{Absolute, Best, Times};
+use crate::systems::Durability::{self, Cached, Synced};
 use crate::workloads::agent::AgentContext;
 use crate::workloads::{
-    Measurement, WorkloadContext, agent, failover, fanout, footprint, ingest, kill, live, readback,
-    scaling, single, slow,
+    MESSAGE_CPU, Measurement, WorkloadContext, agent, failover, fanout, footprint, ingest, kill,
+    live, queue, readback, scaling, single, slow, sqs, sse,
 };
 
 /// A row of the report: one kind of work, which is measured with several systems.
@@ -26,17 +25,13 @@ pub struct ReportRow {
     pub key: &'static str,
     /// The row's name in the report.
     pub title: &'static str,
-    /// Whether records must be on the disk before they are acknowledged, or only in the page cache.
     pub durability: Durability,
     /// Whether servers are configured for low latency and not for high throughput.
     pub low_latency: bool,
     /// Whether the row takes too long for the quick run.
     pub is_full_only: bool,
-    /// The names of the systems that are measured in this row.
     pub systems: &'static [&'static str],
-    /// The function that runs one round of the measurement.
     pub workload: Workload,
-    /// The target values that AKLight should reach in this row of the report.
     pub goals: &'static [Goal],
 }
 
@@ -44,9 +39,9 @@ pub struct ReportRow {
 #[derive(Clone, Copy)]
 pub enum Workload {
     /// Measures servers under a load.
-    Servers(fn(&mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>>),
+    Servers(fn(&mut WorkloadContext<'_>) -> Result<Vec<Measurement>>),
     /// Measures monitoring agents, such as collectd. They need no load.
-    Agents(fn(&mut AgentContext<'_>) -> anyhow::Result<Vec<Measurement>>),
+    Agents(fn(&mut AgentContext<'_>) -> Result<Vec<Measurement>>),
 }
 
 /// A target value for one of AKLight's measured results.
@@ -55,7 +50,6 @@ pub struct Goal {
     pub system: &'static str,
     /// The name of the measured value that the goal applies to, such as `records`.
     pub measure: &'static str,
-    /// The value to reach.
     pub target: GoalTarget,
 }
 
@@ -79,7 +73,7 @@ const fn row(
     title: &'static str,
     durability: Durability,
     systems: &'static [&'static str],
-    workload: fn(&mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>>,
+    workload: fn(&mut WorkloadContext<'_>) -> Result<Vec<Measurement>>,
     goals: &'static [Goal],
 ) -> ReportRow {
     let workload = Workload::Servers(workload);
@@ -134,93 +128,84 @@ pub const ROWS: &[ReportRow] = &[
     row(
         "ingest-synced",
         "ingest, fsync before ACK",
-        Durability::Synced,
+        Synced,
         &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, STREAMS],
-        ingest::single_server,
+        |ctx| ingest::run(ctx, 1),
         &[
-            goal(AKLIGHT, "records", GoalTarget::Times(12.0, STREAMS)),
+            goal(AKLIGHT, "records", Times(12.0, STREAMS)),
             // The goal is 3 times the rate of Iggy (another message broker) with fsync. Iggy reaches 6 times
             // the rate of Redis with `appendfsync always`, so the goal is 18 times the rate of Redis.
-            goal(CUMULATIVE, "records", GoalTarget::Times(18.0, STREAMS)),
+            goal(CUMULATIVE, "records", Times(18.0, STREAMS)),
         ],
     ),
     row(
         "ingest-cached",
         "ingest, page cache",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
-        ingest::single_server,
+        |ctx| ingest::run(ctx, 1),
         &[
             // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy reaches 6.2
             // times the rate of Redis (`STREAMS`), so the goal is 1.5 × 6.2 = 9.3 times the rate of Redis.
-            goal(AKLIGHT, "records", GoalTarget::Times(9.3, STREAMS)),
-            goal(CUMULATIVE, "records", GoalTarget::Times(15.0, STREAMS)),
+            goal(AKLIGHT, "records", Times(9.3, STREAMS)),
+            goal(CUMULATIVE, "records", Times(15.0, STREAMS)),
         ],
     ),
     row(
         "single-cached",
         "one record in flight, page cache",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
-        single::single_server,
-        &[
-            goal(AKLIGHT, "p50", GoalTarget::Best(0.95)),
-            goal(AKLIGHT, "p99", GoalTarget::Best(1.0)),
-        ],
+        |ctx| single::run(ctx, 1),
+        &[goal(AKLIGHT, "p50", Best(0.95)), goal(AKLIGHT, "p99", Best(1.0))],
     ),
     row(
         "single-synced",
         "one record in flight, fsync",
-        Durability::Synced,
+        Synced,
         &[AKLIGHT, STREAMS],
-        single::single_server,
-        &[
-            goal(AKLIGHT, "p50", GoalTarget::Times(1.0, STREAMS)),
-            goal(AKLIGHT, "p99", GoalTarget::Times(1.0, STREAMS)),
-        ],
+        |ctx| single::run(ctx, 1),
+        &[goal(AKLIGHT, "p50", Times(1.0, STREAMS)), goal(AKLIGHT, "p99", Times(1.0, STREAMS))],
     ),
     row(
         "read-all",
         "read everything back",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, KAFKA, STREAMS, JETSTREAM],
         readback::all,
         // The goal is to be 1.5 times as fast as Iggy, another message broker. With 10,000 records in each poll, Iggy
         // is 5.1 times as fast as Redis. So the goal is 7.6 times the rate of Redis (`STREAMS`).
-        &[goal(AKLIGHT, "records", GoalTarget::Times(7.6, STREAMS))],
+        &[goal(AKLIGHT, "records", Times(7.6, STREAMS))],
     ),
     row(
         "read-topic",
         "read one topic of 1,000",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, STREAMS, JETSTREAM],
         readback::topic,
-        &[goal(AKLIGHT, "time", GoalTarget::Absolute(2.5))],
+        &[goal(AKLIGHT, "time", Absolute(2.5))],
     ),
     row(
         "read-quarter",
         "read a quarter of the records by wildcard",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, JETSTREAM],
         readback::quarter,
-        &[goal(AKLIGHT, "records", GoalTarget::Times(10.0, JETSTREAM))],
+        &[goal(AKLIGHT, "records", Times(10.0, JETSTREAM))],
     ),
     row(
         "live",
         "live at 10,000/s",
-        Durability::Cached,
+        Cached,
         LIVE,
         live::one_subscriber,
-        &[
-            goal(AKLIGHT, "p50", GoalTarget::Times(1.0, PUBSUB)),
-            goal(AKLIGHT, "p99", GoalTarget::Times(1.0, PUBSUB)),
-        ],
+        &[goal(AKLIGHT, "p50", Times(1.0, PUBSUB)), goal(AKLIGHT, "p99", Times(1.0, PUBSUB))],
     )
     .with_low_latency(),
     row(
         "live-synced",
         "live at 10,000/s, fsync",
-        Durability::Synced,
+        Synced,
         &[AKLIGHT, STREAM],
         live::one_subscriber,
         &[],
@@ -229,24 +214,24 @@ pub const ROWS: &[ReportRow] = &[
     row(
         "fanout-10",
         "one producer, 10 subscribers",
-        Durability::Cached,
+        Cached,
         LIVE,
-        fanout::ten_subscribers,
-        &[goal(AKLIGHT, "deliveries", GoalTarget::Times(1.5, PUBSUB))],
+        |ctx| fanout::run(ctx, 10),
+        &[goal(AKLIGHT, "deliveries", Times(1.5, PUBSUB))],
     ),
     row(
         "fanout-100",
         "one producer, 100 subscribers",
-        Durability::Cached,
+        Cached,
         LIVE,
-        fanout::hundred_subscribers,
+        |ctx| fanout::run(ctx, 100),
         &[],
     )
     .full_only(),
     row(
         "slow-reader",
         "9 of 10 subscribers, one stops reading",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, STREAM, PUBSUB, JETSTREAM, CORE],
         slow::one_stops,
         &[],
@@ -254,88 +239,175 @@ pub const ROWS: &[ReportRow] = &[
     row(
         "footprint",
         "memory, disk, start",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, STREAMS, JETSTREAM, QOS_1],
         footprint::server,
         &[
-            goal(AKLIGHT, "start", GoalTarget::Absolute(15.0)),
-            goal(AKLIGHT, "memory idle", GoalTarget::Absolute(24.0)),
-            goal(AKLIGHT, "memory after", GoalTarget::Absolute(32.0)),
-            goal(AKLIGHT, "disk a record", GoalTarget::Absolute(132.0)),
-            goal(AKLIGHT, "back after kill", GoalTarget::Absolute(30.0)),
+            goal(AKLIGHT, "start", Absolute(15.0)),
+            goal(AKLIGHT, "memory idle", Absolute(24.0)),
+            goal(AKLIGHT, "memory after", Absolute(32.0)),
+            goal(AKLIGHT, "disk a record", Absolute(132.0)),
+            goal(AKLIGHT, "back after kill", Absolute(30.0)),
         ],
     ),
     row(
         "kill-synced",
         "kill -9 in the middle of ingest, fsync before ACK",
-        Durability::Synced,
+        Synced,
         &[AKLIGHT, CUMULATIVE, STREAMS],
         kill::during_ingest,
-        &[
-            goal(AKLIGHT, "lost", GoalTarget::Absolute(0.0)),
-            goal(CUMULATIVE, "lost", GoalTarget::Absolute(0.0)),
-        ],
+        &[goal(AKLIGHT, "lost", Absolute(0.0)), goal(CUMULATIVE, "lost", Absolute(0.0))],
     ),
     row(
         "kill-cached",
         "kill -9 in the middle of ingest, page cache",
-        Durability::Cached,
+        Cached,
         &[AKLIGHT, CUMULATIVE, STREAMS],
         kill::during_ingest,
-        &[
-            goal(AKLIGHT, "lost", GoalTarget::Absolute(0.0)),
-            goal(CUMULATIVE, "lost", GoalTarget::Absolute(0.0)),
-        ],
+        &[goal(AKLIGHT, "lost", Absolute(0.0)), goal(CUMULATIVE, "lost", Absolute(0.0))],
     ),
     // In the rows with three brokers, AKLight syncs each record before the acknowledgement. NATS 2.9 cannot do that.
     row(
         "cluster",
         "three brokers, fsync, pipelined",
-        Durability::Synced,
+        Synced,
         &[AKLIGHT, CUMULATIVE, JETSTREAM],
-        ingest::cluster,
-        &[goal(AKLIGHT, "records", GoalTarget::Times(10.0, JETSTREAM))],
+        |ctx| ingest::run(ctx, 3),
+        &[goal(AKLIGHT, "records", Times(10.0, JETSTREAM))],
     ),
     row(
         "cluster-single",
         "three brokers, fsync, one record in flight",
-        Durability::Synced,
+        Synced,
         &[AKLIGHT, JETSTREAM],
-        single::cluster,
-        &[goal(AKLIGHT, "p50", GoalTarget::Times(1.5, JETSTREAM))],
+        |ctx| single::run(ctx, 3),
+        &[goal(AKLIGHT, "p50", Times(1.5, JETSTREAM))],
     ),
     row(
         "failover",
         "time without ACKs after kill -9 of a leader",
-        Durability::Synced,
+        Synced,
         &[ONE_PARTITION, JETSTREAM],
         failover::downtime,
-        &[goal(ONE_PARTITION, "silence", GoalTarget::Times(0.2, JETSTREAM))],
+        &[goal(ONE_PARTITION, "silence", Times(0.2, JETSTREAM))],
     ),
     ReportRow {
         key: "agent",
         title: "measuring the host each second",
-        durability: Durability::Synced,
+        durability: Synced,
         low_latency: false,
         is_full_only: false,
         systems: &[PRODUCER, COLLECTD, NODE_EXPORTER],
         workload: Workload::Agents(agent::cost),
         goals: &[
-            goal(PRODUCER, "CPU", GoalTarget::Times(0.3, COLLECTD)),
-            goal(PRODUCER, "memory, PSS", GoalTarget::Absolute(12.0)),
+            goal(PRODUCER, "CPU", Times(0.3, COLLECTD)),
+            goal(PRODUCER, "memory, PSS", Absolute(12.0)),
         ],
     },
-    row("scale-sizes", "bytes of a record", Durability::Cached, &[CUMULATIVE], scaling::sizes, &[])
+    row("scale-sizes", "bytes of a record", Cached, &[CUMULATIVE], scaling::sizes, &[]).full_only(),
+    row("scale-connections", "connections", Cached, &[CUMULATIVE], scaling::connections, &[])
         .full_only(),
+    row("scale-topics", "topics", Cached, &[CUMULATIVE], scaling::topics, &[]).full_only(),
+];
+
+/// The names of the systems that have a work queue.
+const QUEUES: &[&str] = &[AKLIGHT, STREAMS, JETSTREAM, "rabbitmq quorum"];
+
+/// The goals for a cluster. They apply to the total CPU time of all three brokers.
+const CLUSTER: &[Goal] =
+    &[goal(AKLIGHT, "CPU to send", Absolute(5.0)), goal(AKLIGHT, "CPU to finish", Absolute(5.0))];
+
+const MEMORY: &[Goal] = &[
+    goal(AKLIGHT, "a waiting message", Absolute(8.0)),
+    goal(AKLIGHT, "more in flight", Absolute(64.0)),
+];
+
+/// The goals for server-sent events. The goal for memory is 128 MiB, which is 134.2 MB.
+const SSE: &[Goal] =
+    &[goal(AKLIGHT, "memory", Absolute(134.2)), goal(AKLIGHT, "CPU an event", Absolute(25.0))];
+
+/// The rows of the run `queue`: work queues, server-sent events and SQS. All servers sync before they acknowledge,
+/// except NATS 2.9, which cannot do that.
+pub const QUEUE_ROWS: &[ReportRow] = &[
     row(
-        "scale-connections",
-        "connections",
-        Durability::Cached,
-        &[CUMULATIVE],
-        scaling::connections,
-        &[],
+        "queue-send",
+        "send",
+        Synced,
+        QUEUES,
+        queue::send,
+        &[
+            goal(AKLIGHT, "messages", Times(5.0, STREAMS)),
+            goal(AKLIGHT, MESSAGE_CPU, Absolute(1.0)),
+        ],
+    ),
+    row(
+        "queue-receive",
+        "receive and finish",
+        Synced,
+        QUEUES,
+        queue::receive,
+        &[
+            goal(AKLIGHT, "messages", Times(5.0, STREAMS)),
+            goal(AKLIGHT, "messages", Absolute(500_000.0)),
+            goal(AKLIGHT, MESSAGE_CPU, Absolute(1.5)),
+        ],
+    ),
+    row(
+        "queue-cluster",
+        "three brokers, at the leader",
+        Synced,
+        &[AKLIGHT],
+        |ctx| queue::cluster(ctx, 0),
+        CLUSTER,
+    ),
+    row(
+        "queue-cluster-follower",
+        "three brokers, at a follower",
+        Synced,
+        &[AKLIGHT],
+        |ctx| queue::cluster(ctx, 1),
+        CLUSTER,
+    ),
+    row(
+        "queue-single",
+        "send, receive and finish one at a time",
+        Synced,
+        QUEUES,
+        queue::single,
+        &[goal(AKLIGHT, "p50", Times(0.7, STREAMS))],
+    ),
+    row(
+        "queue-memory",
+        "memory, no groups",
+        Synced,
+        &[AKLIGHT],
+        |ctx| queue::memory(ctx, false),
+        MEMORY,
+    ),
+    row(
+        "queue-memory-groups",
+        "memory, a group each",
+        Synced,
+        &[AKLIGHT],
+        |ctx| queue::memory(ctx, true),
+        MEMORY,
+    ),
+    row("sse", "SSE clients of one topic", Synced, &[AKLIGHT], |ctx| sse::run(ctx, 1), SSE),
+    row(
+        "sse-topics",
+        "SSE clients, a topic each",
+        Synced,
+        &[AKLIGHT],
+        |ctx| sse::run(ctx, ctx.sizes.sse_clients),
+        SSE,
     )
     .full_only(),
-    row("scale-topics", "topics", Durability::Cached, &[CUMULATIVE], scaling::topics, &[])
-        .full_only(),
+    row(
+        "sqs",
+        "SQS, ten messages a request",
+        Synced,
+        &[AKLIGHT],
+        sqs::batches,
+        &[goal(AKLIGHT, "requests a core", Absolute(10_000.0))],
+    ),
 ];

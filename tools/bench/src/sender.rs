@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::ensure;
+use anyhow::{Result, ensure};
 use hdrhistogram::Histogram;
 use nix::poll::PollFd;
 
@@ -27,7 +27,7 @@ pub struct SendStats {
 }
 
 /// A connection that sends records.
-pub struct Sender {
+pub struct RecordSender {
     conn: Connection,
     publisher: Box<dyn PublishCodec>,
     target: u64,
@@ -38,40 +38,21 @@ pub struct Sender {
     filling: bool,
 }
 
-impl Sender {
+impl RecordSender {
     /// Connects, and waits until the peer is ready for records.
-    ///
-    /// # Errors
-    /// When the peer cannot be reached, or refuses the connection.
-    pub fn connect(address: SocketAddr, publisher: Box<dyn PublishCodec>) -> anyhow::Result<Self> {
+    pub fn connect(address: SocketAddr, publisher: Box<dyn PublishCodec>) -> Result<Self> {
         Self::handshake(Connection::connect(address)?, publisher)
     }
 
-    /// Connects like `connect`, but fails when the peer does not respond within `timeout_ms`.
-    ///
-    /// # Errors
-    /// When the peer cannot be reached, times out, or refuses the connection.
-    pub fn connect_with_timeout(
-        address: SocketAddr,
-        publisher: Box<dyn PublishCodec>,
-        timeout_ms: u16,
-    ) -> anyhow::Result<Self> {
-        let mut conn = Connection::connect(address)?;
-        conn.timeout_ms = timeout_ms;
-        Self::handshake(conn, publisher)
-    }
-
-    fn handshake(
-        mut conn: Connection,
-        mut publisher: Box<dyn PublishCodec>,
-    ) -> anyhow::Result<Self> {
+    /// Like `connect`, for a connection that is already open.
+    pub fn handshake(mut conn: Connection, mut publisher: Box<dyn PublishCodec>) -> Result<Self> {
         publisher.authenticate(&mut conn)?;
         publisher.start(&mut conn.out);
         conn.flush()?;
         while !publisher.is_ready() {
             conn.wait()?;
             conn.flush()?;
-            conn.receive(|bytes, out| Ok(publisher.parse(bytes, out)?.consumed))?;
+            conn.receive(|bytes, out| publisher.parse(bytes, out, &mut 0))?;
         }
         Ok(Self { conn, publisher, target: 0, sent: 0, acknowledged: 0, filling: true })
     }
@@ -95,7 +76,7 @@ impl Sender {
     ///
     /// # Errors
     /// When the peer has closed.
-    pub fn flush(&mut self) -> anyhow::Result<bool> {
+    pub fn flush(&mut self) -> Result<bool> {
         self.conn.flush()
     }
 
@@ -114,7 +95,7 @@ impl Sender {
     ///
     /// # Errors
     /// When the peer refuses the record, closes the connection or times out.
-    pub fn send_one(&mut self) -> anyhow::Result<()> {
+    pub fn send_one(&mut self) -> Result<()> {
         self.publish();
         self.conn.flush()?;
         while self.in_flight() > 0 {
@@ -129,17 +110,15 @@ impl Sender {
     ///
     /// # Errors
     /// When the peer refuses a record.
-    pub fn receive(&mut self) -> anyhow::Result<bool> {
+    pub fn receive(&mut self) -> Result<bool> {
         let Self { conn, publisher, acknowledged, sent, .. } = self;
         conn.receive(|bytes, out| {
-            let progress = publisher.parse(bytes, out)?;
-            *acknowledged += progress.acknowledged;
+            let consumed = publisher.parse(bytes, out, acknowledged)?;
             ensure!(*acknowledged <= *sent, "more acknowledgements than records");
-            Ok(progress.consumed)
+            Ok(consumed)
         })
     }
 
-    /// Returns the number of acknowledged records.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
@@ -149,7 +128,6 @@ impl Sender {
         self.sent
     }
 
-    /// Returns the encoder and parser of the server's protocol for this connection.
     pub fn publisher(&self) -> &dyn PublishCodec {
         self.publisher.as_ref()
     }
@@ -164,7 +142,7 @@ impl Sender {
     ///
     /// # Errors
     /// When the peer refuses a record, or has closed the connection.
-    pub fn pump(&mut self, window: u64) -> anyhow::Result<bool> {
+    pub fn pump(&mut self, window: u64) -> Result<bool> {
         self.fill(window);
         let flushed = self.conn.flush()?;
         Ok(self.receive()? || flushed)
@@ -195,11 +173,11 @@ impl Sender {
 /// # Errors
 /// When a server refuses a record, closes the connection or stops responding.
 pub fn pipelined(
-    senders: &mut [Sender],
+    senders: &mut [RecordSender],
     records: u64,
     window: u64,
     seconds_max: f64,
-) -> anyhow::Result<SendStats> {
+) -> Result<SendStats> {
     let before: u64 = senders.iter().map(|sender| sender.acknowledged).sum();
     let count = senders.len() as u64;
     ensure!(count > 0 && window > 0, "use at least one connection and a window of 1");
@@ -221,7 +199,7 @@ pub fn pipelined(
             break;
         }
         if !progress {
-            let mut fds: Vec<_> = senders.iter().map(Sender::poll_fd).collect();
+            let mut fds: Vec<_> = senders.iter().map(RecordSender::poll_fd).collect();
             wait(&mut fds)?;
         }
     }
@@ -231,11 +209,8 @@ pub fn pipelined(
 }
 
 /// Creates a histogram of nanoseconds with a precision of three digits.
-///
-/// # Errors
-/// Never, because the fixed bounds of the histogram are valid.
-pub fn histogram() -> anyhow::Result<Histogram<u64>> {
-    Ok(Histogram::new_with_bounds(1_000, 120_000_000_000, 3)?)
+pub fn histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1_000, 120_000_000_000, 3).expect("the bounds are valid")
 }
 
 /// Sends records one at a time for `seconds` seconds, and waits for each acknowledgement. Returns a
@@ -244,10 +219,10 @@ pub fn histogram() -> anyhow::Result<Histogram<u64>> {
 /// # Errors
 /// When the server refuses a record, closes the connection or stops responding.
 pub fn one_in_flight(
-    sender: &mut Sender,
+    sender: &mut RecordSender,
     seconds: f64,
-) -> anyhow::Result<(SendStats, Histogram<u64>)> {
-    let mut latencies = histogram()?;
+) -> Result<(SendStats, Histogram<u64>)> {
+    let mut latencies = histogram();
     let (begin_ns, cpu_before) = (now_ns(), own_cpu_seconds());
     while seconds_since(begin_ns) < seconds {
         let sent_ns = now_ns();

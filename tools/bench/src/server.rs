@@ -11,7 +11,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -61,7 +61,7 @@ impl<'a> ServerGroup<'a> {
         durability: Durability,
         low_latency: bool,
         count: usize,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self> {
         let program = driver
             .program()
             .with_context(|| format!("{}: its server is not installed", driver.name()))?;
@@ -108,10 +108,7 @@ impl<'a> ServerGroup<'a> {
 
     /// Starts a killed server again with the same directory and address, and waits until it is ready. Returns how many
     /// seconds that took.
-    ///
-    /// # Errors
-    /// When it does not start.
-    pub fn restart(&mut self, number: usize) -> anyhow::Result<f64> {
+    pub fn restart(&mut self, number: usize) -> Result<f64> {
         let begin_ns = now_ns();
         self.spawn(number)?;
         self.await_ready(number)?;
@@ -122,7 +119,7 @@ impl<'a> ServerGroup<'a> {
     ///
     /// # Errors
     /// When it was not running.
-    pub fn kill(&mut self, number: usize) -> anyhow::Result<()> {
+    pub fn kill(&mut self, number: usize) -> Result<()> {
         let mut child = self.children[number].take().context("the server is not running")?;
         child.kill()?;
         child.wait()?;
@@ -133,7 +130,7 @@ impl<'a> ServerGroup<'a> {
     ///
     /// # Errors
     /// When it was not running, or does not end.
-    pub fn stop(&mut self, number: usize) -> anyhow::Result<ExitStatus> {
+    pub fn stop(&mut self, number: usize) -> Result<ExitStatus> {
         let child = self.children[number].as_mut().context("the server is not running")?;
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
         let begin_ns = now_ns();
@@ -176,7 +173,6 @@ impl<'a> ServerGroup<'a> {
         (0..self.members.len()).map(|number| disk_bytes(&self.data_dir(number))).sum()
     }
 
-    /// Returns the process id of a server, if it is running.
     pub fn pid(&self, number: usize) -> Option<u32> {
         self.children[number].as_ref().map(Child::id)
     }
@@ -194,7 +190,7 @@ impl<'a> ServerGroup<'a> {
         self.dir.path().join(format!("server-{number}.log"))
     }
 
-    fn spawn(&mut self, number: usize) -> anyhow::Result<()> {
+    fn spawn(&mut self, number: usize) -> Result<()> {
         let dir = self.data_dir(number);
         fs::create_dir_all(&dir)?;
         let members = if self.members.len() > 1 { self.members.as_slice() } else { &[] };
@@ -215,7 +211,7 @@ impl<'a> ServerGroup<'a> {
         Ok(())
     }
 
-    fn await_ready(&mut self, number: usize) -> anyhow::Result<()> {
+    fn await_ready(&mut self, number: usize) -> Result<()> {
         let begin_ns = now_ns();
         loop {
             let result = Connection::connect(self.address(number))
@@ -239,18 +235,13 @@ impl Drop for ServerGroup<'_> {
     fn drop(&mut self) {
         // SIGKILL is safe here, because the data is deleted with its directory anyway.
         for mut child in self.children.drain(..).flatten().chain(self.companions.drain(..)) {
-            if let Ok(pid) = i32::try_from(child.id()) {
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-            }
+            let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
 /// Starts a process that writes its output to `log`. The kernel kills it when the bench ends.
-///
-/// # Errors
-/// When it does not start.
 pub fn spawn(mut command: Command, log: File) -> std::io::Result<Child> {
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     // SAFETY: prctl is a system call. It needs no lock that another thread could hold during the fork.

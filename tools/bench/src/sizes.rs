@@ -2,12 +2,10 @@
 
 use serde::Serialize;
 
-/// The amount of work for each system.
 #[derive(Debug, Clone, Serialize)]
 pub struct WorkloadSizes {
     /// The number of topics, which are used round-robin.
     pub topics: usize,
-    /// The size of a payload.
     pub payload_bytes: usize,
     /// The maximum number of unacknowledged records.
     pub window: u64,

@@ -8,9 +8,7 @@
 pub struct Spread {
     /// The middle value, or the mean of the two middle values.
     pub median: f64,
-    /// The smallest value.
     pub min: f64,
-    /// The largest value.
     pub max: f64,
 }
 

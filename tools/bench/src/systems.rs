@@ -1,15 +1,19 @@
 //! The systems that are measured. Each has a driver that implements the same few traits.
 //!
 //! A driver is only a codec: it appends requests to a buffer and parses responses from a slice, which may end
-//! in the middle of a response. The load generator (`drive`) handles sockets, clocks and the limit on
+//! in the middle of a response. The load generator (`sender`) handles sockets, clocks and the limit on
 //! unacknowledged records. Every system therefore gets the same load from the same code. Requests are
 //! pipelined as the system's best client would pipeline them. The code that starts a system's server is in
 //! the same file as its codec.
+//!
+//! Each method that reads a response fails if the server refuses the request.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+
+use anyhow::Result;
 
 use crate::connection::Connection;
 use crate::load::Load;
@@ -35,46 +39,37 @@ pub struct LoadShard {
 impl LoadShard {
     /// The whole load: one connection sends all records.
     pub const ALL: Self = Self { first: 0, step: 1 };
-}
 
-/// The result of parsing bytes received from the measured server.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct AckProgress {
-    /// The number of bytes that are parsed. The remaining bytes are passed again when more have arrived.
-    pub consumed: usize,
-    /// The number of records that these bytes acknowledge.
-    pub acknowledged: u64,
+    /// Returns the number of the record that the connection sends after `sent` others.
+    pub const fn record_number(self, sent: u64) -> u64 {
+        self.first + sent * self.step
+    }
 }
 
 /// Encodes the records that a connection sends, and parses the server's acknowledgements.
 pub trait PublishCodec {
     /// Authenticates a new connection, if the server requires it.
-    ///
-    /// # Errors
-    /// When the server refuses.
-    fn authenticate(&self, _wire: &mut Connection) -> anyhow::Result<()> {
+    fn authenticate(&self, _conn: &mut Connection) -> Result<()> {
         Ok(())
     }
 
     /// Appends the first bytes that a client sends on a connection.
-    fn start(&mut self, out: &mut Vec<u8>);
+    fn start(&mut self, _out: &mut Vec<u8>) {}
 
     /// Whether the handshake is complete, so that records can be sent.
-    fn is_ready(&self) -> bool;
+    fn is_ready(&self) -> bool {
+        true
+    }
 
     /// Appends this connection's next record to `out`.
     fn publish(&mut self, out: &mut Vec<u8>);
 
-    /// Parses the bytes received from the server. If the server expects a reply, appends it to `out`.
+    /// Parses the bytes received from the server, and adds the number of acknowledged records to `acked`. If the server
+    /// expects a reply, appends it to `out`. Returns the number of parsed bytes; the rest is passed again later.
     ///
     /// # Errors
     /// When the server refuses something, or sends a wrong acknowledgement.
-    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> anyhow::Result<AckProgress>;
-
-    /// Whether the server acknowledges records.
-    fn is_acknowledged(&self) -> bool {
-        true
-    }
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, acked: &mut u64) -> Result<usize>;
 
     /// Makes the publisher remember the partition and offset of each record that is acknowledged after this
     /// call. Has no effect if the server's acknowledgements do not contain them.
@@ -90,16 +85,13 @@ pub trait PublishCodec {
 /// Where a record is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordPosition {
-    /// The partition.
     pub partition: u64,
-    /// The offset in the partition.
     pub offset: u64,
 }
 
 /// A record that a reading connection received.
 #[derive(Debug, Clone, Copy)]
 pub struct ReceivedRecord<'a> {
-    /// The payload.
     pub payload: &'a [u8],
     /// The bytes that the server sent before the record's payload. [`SystemDriver::parse_position`] can parse the
     /// record's partition, offset and topic from them.
@@ -113,23 +105,41 @@ impl<'a> ReceivedRecord<'a> {
     }
 }
 
+/// The function to which a parser passes each received record.
+pub type RecordSink<'a> = &'a mut dyn FnMut(ReceivedRecord<'_>);
+
+/// Passes each complete frame in `bytes` to `handle`, and returns their total length. `decode` must return the first
+/// frame of its input with its length, or `None` if that frame is incomplete.
+#[inline]
+fn parse_frames<'a, T>(
+    bytes: &'a [u8],
+    decode: impl Fn(&'a [u8]) -> Result<Option<(T, usize)>>,
+    mut handle: impl FnMut(T) -> Result<()>,
+) -> Result<usize> {
+    let mut consumed = 0;
+    while let Some((frame, length)) = decode(&bytes[consumed..])? {
+        handle(frame)?;
+        consumed += length;
+    }
+    Ok(consumed)
+}
+
 /// Parses the records that a connection receives. Either the server pushes the records, or the client
 /// requests them in batches.
 pub trait ReadCodec {
     /// Authenticates a new connection, if the server requires it.
-    ///
-    /// # Errors
-    /// When the server refuses.
-    fn authenticate(&self, _wire: &mut Connection) -> anyhow::Result<()> {
+    fn authenticate(&self, _conn: &mut Connection) -> Result<()> {
         Ok(())
     }
 
     /// Appends the first bytes that a client sends on a connection.
-    fn start(&mut self, out: &mut Vec<u8>);
+    fn start(&mut self, _out: &mut Vec<u8>) {}
 
     /// Whether the server has accepted the client's opening request. From then on, the connection misses no new
     /// record.
-    fn is_ready(&self) -> bool;
+    fn is_ready(&self) -> bool {
+        true
+    }
 
     /// Whether all stored records have been received. Always false if the server's responses do not mark the end.
     fn is_finished(&self) -> bool {
@@ -138,15 +148,7 @@ pub trait ReadCodec {
 
     /// Parses the records in `bytes`, passes each to `sink`, and appends the requests for further records to `out`.
     /// Returns the number of parsed bytes.
-    ///
-    /// # Errors
-    /// When the peer refuses something.
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize>;
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize>;
 }
 
 /// The name of the measured work queue. AKLight assigns this name to partition 0, so [`SystemDriver::leader`] returns
@@ -157,15 +159,14 @@ pub const QUEUE_NAME: &str = "work";
 pub const BATCH_SIZE: u64 = 1_000;
 
 /// The work queue of a measured system.
-pub trait QueueDriver {
+pub trait QueueDriver: SystemDriver {
     /// Prepares a new server, so that messages can be sent to the queue [`QUEUE_NAME`].
-    ///
-    /// # Errors
-    /// When the server refuses.
-    fn create(&self, server: SocketAddr) -> anyhow::Result<()>;
+    fn create(&self, server: SocketAddr) -> Result<()>;
 
     /// Creates the encoder and parser for a connection that sends messages. The only topic of `load` is [`QUEUE_NAME`].
-    fn sender(&self, load: &Arc<Load>) -> Box<dyn PublishCodec>;
+    fn sender(&self, load: &Arc<Load>) -> Box<dyn PublishCodec> {
+        self.publisher(load, LoadShard::ALL)
+    }
 
     /// Creates the encoder and parser for a connection that receives messages and acknowledges them.
     fn worker(&self) -> Box<dyn WorkerCodec>;
@@ -174,10 +175,7 @@ pub trait QueueDriver {
 /// Encodes the requests and parses the responses of a worker, which receives and acknowledges messages.
 pub trait WorkerCodec {
     /// Prepares a new connection, if the server requires it.
-    ///
-    /// # Errors
-    /// When the server refuses.
-    fn open(&self, _wire: &mut Connection) -> anyhow::Result<()> {
+    fn open(&self, _conn: &mut Connection) -> Result<()> {
         Ok(())
     }
 
@@ -191,15 +189,7 @@ pub trait WorkerCodec {
     fn is_idle(&self) -> bool;
 
     /// Parses the responses in `bytes`, and passes each message to `sink`. Returns the number of parsed bytes.
-    ///
-    /// # Errors
-    /// When the server refuses something.
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize>;
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize>;
 }
 
 /// How durably a record must be stored before it is acknowledged.
@@ -230,9 +220,7 @@ pub enum ReadSelection {
 pub struct ServerConfig<'a> {
     /// The server's directory. It is either empty or holds the data from an earlier run of the server.
     pub dir: &'a Path,
-    /// The addresses of this server.
     pub own: ServerAddresses,
-    /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
     pub durability: Durability,
     /// Whether to configure the server for low latency and not for high throughput, if it has such a setting.
     pub low_latency: bool,
@@ -245,7 +233,6 @@ pub struct ServerConfig<'a> {
 /// The addresses of one server.
 #[derive(Debug, Clone, Copy)]
 pub struct ServerAddresses {
-    /// The address for clients.
     pub clients: SocketAddr,
     /// The address that the other servers of the cluster connect to.
     pub peers: SocketAddr,
@@ -268,7 +255,7 @@ pub trait SystemDriver: Sync {
     ///
     /// # Errors
     /// When the configuration cannot be written to the server's directory.
-    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command>;
+    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> Result<Command>;
 
     /// Returns the command of a process that must run alongside the server. That process is not measured.
     fn companion(&self, _own: ServerAddresses) -> Option<Command> {
@@ -279,23 +266,17 @@ pub trait SystemDriver: Sync {
     ///
     /// # Errors
     /// When the server is not ready yet.
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()>;
+    fn handshake(&self, conn: &mut Connection) -> Result<()>;
 
     /// Prepares a new server to receive records, for example by creating a stream.
-    ///
-    /// # Errors
-    /// When the server refuses.
-    fn prepare(&self, _server: SocketAddr, _replicas: usize) -> anyhow::Result<()> {
+    fn prepare(&self, _server: SocketAddr, _replicas: usize) -> Result<()> {
         Ok(())
     }
 
     /// Queries a server for the leader of the partition or stream that stores the records. Returns the leader's
     /// index among the servers of the cluster. Returns `None` if there is currently no leader, or if the system
     /// does not use leaders.
-    ///
-    /// # Errors
-    /// When the server does not respond.
-    fn leader(&self, _server: SocketAddr) -> anyhow::Result<Option<usize>> {
+    fn leader(&self, _server: SocketAddr) -> Result<Option<usize>> {
         Ok(None)
     }
 
@@ -325,8 +306,8 @@ pub fn all(aklight: &Path, require_auth: bool) -> Vec<Box<dyn SystemDriver>> {
         Box::new(own(aklight::AklightMode::PerRecord)),
         Box::new(own(aklight::AklightMode::Cumulative)),
         Box::new(own(aklight::AklightMode::OnePartition)),
-        Box::new(listeners::AklightListener::new(aklight, listeners::Protocol::Mqtt)),
-        Box::new(listeners::AklightListener::new(aklight, listeners::Protocol::Kafka)),
+        Box::new(listeners::AklightListener::new(aklight, listeners::ListenerProtocol::Mqtt)),
+        Box::new(listeners::AklightListener::new(aklight, listeners::ListenerProtocol::Kafka)),
         Box::new(redis::Redis::Streams),
         Box::new(redis::Redis::Stream),
         Box::new(redis::Redis::PubSub),

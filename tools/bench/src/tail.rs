@@ -11,43 +11,37 @@
 //! The sender and the subscribers run in one thread, as in the other measurements of the bench. This thread
 //! also collects statistics every second, so the latencies include the time for collecting them.
 
-mod sampler;
-
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::fs::read_dir;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-pub use sampler::SecondStats;
-use sampler::StatsSampler;
 
 use crate::clock::{SECOND_NS, now_ns, seconds, seconds_since};
 use crate::connection::wait_ns;
 use crate::load::Load;
 use crate::order::OrderChecker;
-use crate::receiver::Receiver;
-use crate::sender::{Sender, histogram, pipelined};
+use crate::receiver::RecordReceiver;
+use crate::sender::{RecordSender, histogram, pipelined};
 use crate::server::ServerGroup;
 use crate::systems::aklight::Aklight;
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
-use crate::usage::{CpuTime, own_cpu_seconds};
+use crate::usage::{CpuTime, disk_bytes, own_cpu_seconds};
 use crate::workloads::float;
 
-/// The settings of the measurement.
 #[derive(Debug, Clone)]
 pub struct TailConfig {
-    /// The length of the run.
     pub seconds: u64,
     /// The number of records to send per second. If `None`, half of the broker's measured maximum rate is used.
     pub rate: Option<u64>,
-    /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
     pub durability: Durability,
     /// The retention limit of a partition, in bytes. If `None`, the limit is 1.5 times the bytes that a partition
     /// receives during the pause that the benchmark imposes on one subscriber.
     pub retention_bytes: Option<u64>,
     /// The number of topics, which are used round-robin.
     pub topics: usize,
-    /// The size of a payload.
     pub payload_bytes: usize,
     /// The maximum number of unacknowledged records while the highest rate is measured.
     pub window: u64,
@@ -76,9 +70,7 @@ const STALL_TIMEOUT_SECONDS: f64 = 30.0;
 /// at the highest rate.
 const UNSENT_BYTES_MAX: usize = 1 << 30;
 
-/// The results of the measurement.
 pub struct TailResults {
-    /// The settings.
     pub config: TailConfig,
     /// The highest rate that the broker reached, in records per second. `None` if it was not measured, because the user
     /// gave a rate.
@@ -112,7 +104,7 @@ pub struct TailResults {
 ///
 /// # Errors
 /// When the broker fails, sends a wrong acknowledgement, or does not deliver each record once in order.
-pub fn run(program: &Path, config: TailConfig) -> anyhow::Result<TailResults> {
+pub fn run(program: &Path, config: TailConfig) -> Result<TailResults> {
     let load = Arc::new(Load::new(config.topics, config.payload_bytes)?);
     let pause_seconds = PAUSE_SECONDS_MAX.min(config.seconds / 5);
     let max_rate = match config.rate {
@@ -145,20 +137,15 @@ pub fn run(program: &Path, config: TailConfig) -> anyhow::Result<TailResults> {
 
 /// Measures the broker's maximum rate, in records per second. The sender always has as many unacknowledged records
 /// as `config.window` allows.
-fn measure_max_rate(
-    driver: &Aklight,
-    load: &Arc<Load>,
-    config: &TailConfig,
-) -> anyhow::Result<f64> {
+fn measure_max_rate(driver: &Aklight, load: &Arc<Load>, config: &TailConfig) -> Result<f64> {
     let servers = ServerGroup::start(driver, config.durability, false, 1)?;
     let publisher = driver.publisher(load, LoadShard::ALL);
-    let mut senders = [Sender::connect(servers.address(0), publisher)?];
+    let mut senders = [RecordSender::connect(servers.address(0), publisher)?];
     pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
     let sent = pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
     Ok(float(sent.records) / sent.seconds)
 }
 
-/// The state of a run of the measurement.
 struct TailRun<'a> {
     driver: &'a Aklight,
     load: &'a Load,
@@ -167,9 +154,9 @@ struct TailRun<'a> {
     first_ns: u64,
     // When the second subscriber stops reading, and when it resumes.
     pause_ns: (u64, u64),
-    sender: Sender,
-    steady: Receiver,
-    pausing: Receiver,
+    sender: RecordSender,
+    steady: RecordReceiver,
+    pausing: RecordReceiver,
     checkers: [OrderChecker; 2],
     acks: Histogram<u64>,
     deliveries: Histogram<u64>,
@@ -188,14 +175,15 @@ impl<'a> TailRun<'a> {
         rate: u64,
         seconds: u64,
         pause_seconds: u64,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self> {
         let receiver = || {
-            let feed =
+            let codec =
                 driver.read_codec(load, ReadSelection::Live).context("it pushes no records")?;
-            Receiver::connect(servers.address(0), feed)
+            RecordReceiver::connect(servers.address(0), codec)
         };
         let (steady, pausing) = (receiver()?, receiver()?);
-        let sender = Sender::connect(servers.address(0), driver.publisher(load, LoadShard::ALL))?;
+        let sender =
+            RecordSender::connect(servers.address(0), driver.publisher(load, LoadShard::ALL))?;
         let first_ns = now_ns() + LEAD_NS;
         let stops_ns = first_ns + seconds * SECOND_NS / 2 - pause_seconds * SECOND_NS / 2;
         Ok(Self {
@@ -209,9 +197,9 @@ impl<'a> TailRun<'a> {
             steady,
             pausing,
             checkers: [OrderChecker::default(), OrderChecker::default()],
-            acks: histogram()?,
-            deliveries: histogram()?,
-            sampler: StatsSampler::new(first_ns)?,
+            acks: histogram(),
+            deliveries: histogram(),
+            sampler: StatsSampler::new(first_ns),
             lag: 0,
             caught_up_ns: None,
             cpu: servers.cpu(),
@@ -227,7 +215,7 @@ impl<'a> TailRun<'a> {
         (self.pause_ns.0..self.pause_ns.1).contains(&now)
     }
 
-    fn run(&mut self, servers: &ServerGroup<'_>) -> anyhow::Result<()> {
+    fn run(&mut self, servers: &ServerGroup<'_>) -> Result<()> {
         let mut progress_ns = self.first_ns;
         while !self.is_finished() {
             let now = now_ns();
@@ -260,7 +248,7 @@ impl<'a> TailRun<'a> {
         received.min(self.sender.acknowledged()) == self.records
     }
 
-    fn send(&mut self, now: u64) -> anyhow::Result<()> {
+    fn send(&mut self, now: u64) -> Result<()> {
         while self.sender.sent() < self.records && self.due_ns(self.sender.sent()) <= now {
             self.sender.publish();
         }
@@ -276,7 +264,7 @@ impl<'a> TailRun<'a> {
         Ok(())
     }
 
-    fn receive_acks(&mut self) -> anyhow::Result<bool> {
+    fn receive_acks(&mut self) -> Result<bool> {
         let before = self.sender.acknowledged();
         let received = self.sender.receive()?;
         let now = now_ns();
@@ -288,7 +276,7 @@ impl<'a> TailRun<'a> {
         Ok(received)
     }
 
-    fn receive_deliveries(&mut self) -> anyhow::Result<bool> {
+    fn receive_deliveries(&mut self) -> Result<bool> {
         let Self { steady, checkers, driver, load, deliveries, sampler, first_ns, rate, .. } = self;
         let (mut received_ns, mut error) = (None, None);
         let received = steady.receive(&mut |number, record| {
@@ -301,7 +289,7 @@ impl<'a> TailRun<'a> {
         error.map_or(Ok(received), Err)
     }
 
-    fn receive_late_deliveries(&mut self, now: u64) -> anyhow::Result<bool> {
+    fn receive_late_deliveries(&mut self, now: u64) -> Result<bool> {
         let Self { pausing, checkers, driver, load, .. } = self;
         let mut error = None;
         let received = pausing.receive(&mut |number, record| {
@@ -317,7 +305,7 @@ impl<'a> TailRun<'a> {
 
     // Waits until the next record is due, or until an acknowledgement or a delivery arrives. Deliveries to the
     // subscriber that pauses are ignored during its pause.
-    fn wait_for_io(&self, now: u64) -> anyhow::Result<()> {
+    fn wait_for_io(&self, now: u64) -> Result<()> {
         let sent = self.sender.sent();
         let next_ns = if sent < self.records { self.due_ns(sent) } else { now + SECOND_NS };
         let left_ns = next_ns.saturating_sub(now_ns());
@@ -333,10 +321,9 @@ impl<'a> TailRun<'a> {
         config: TailConfig,
         max_rate: Option<f64>,
         servers: &ServerGroup<'_>,
-    ) -> anyhow::Result<TailResults> {
-        let sum = self.records * (self.records - 1) / 2;
+    ) -> Result<TailResults> {
         let is_complete =
-            [&self.steady, &self.pausing].iter().all(|r| r.records == self.records && r.sum == sum);
+            self.steady.has_each_once(self.records) && self.pausing.has_each_once(self.records);
         ensure!(is_complete, "not every record was received exactly once");
         let elapsed = seconds_since(self.first_ns);
         Ok(TailResults {
@@ -361,6 +348,99 @@ impl<'a> TailRun<'a> {
 fn due_ns(first_ns: u64, rate: u64, number: u64) -> u64 {
     // Whole seconds are computed separately, because `number * SECOND_NS` would overflow in a long run.
     first_ns + number / rate * SECOND_NS + number % rate * SECOND_NS / rate
+}
+
+/// The interval, in seconds, between scans of the broker's directory for segments. Retention deletes segments only
+/// every ten seconds, so few are deleted before a scan has seen them.
+const SCAN_INTERVAL: usize = 5;
+
+/// The figures of one second of a run.
+#[derive(Debug, Clone, Copy)]
+pub struct SecondStats {
+    /// The 99th percentile and the maximum latency of acknowledgements, in microseconds.
+    pub acks_us: (f64, f64),
+    /// The 99th percentile and the maximum latency of deliveries, in microseconds.
+    pub deliveries_us: (f64, f64),
+    /// The broker's resident memory at the end of the second.
+    pub memory_bytes: u64,
+    /// The disk usage of the broker's directory at its last scan.
+    pub disk_bytes: u64,
+}
+
+/// Collects the latencies and other measurements of a run, second by second.
+struct StatsSampler {
+    /// The latencies of the current second's acknowledgements.
+    acks: Histogram<u64>,
+    /// The latencies of the current second's deliveries.
+    deliveries: Histogram<u64>,
+    /// The statistics for each completed second of the run.
+    seconds: Vec<SecondStats>,
+    segments: SegmentTracker,
+    next_ns: u64,
+    disk_bytes: u64,
+}
+
+impl StatsSampler {
+    /// Creates a collector of per-second statistics. The first second begins at `first_ns`, the scheduled send time of
+    /// the first record.
+    fn new(first_ns: u64) -> Self {
+        Self {
+            acks: histogram(),
+            deliveries: histogram(),
+            seconds: Vec::new(),
+            segments: SegmentTracker::default(),
+            next_ns: first_ns + SECOND_NS,
+            disk_bytes: 0,
+        }
+    }
+
+    /// Stores the measurements of the current one-second interval, if that interval has ended.
+    fn sample(&mut self, now: u64, servers: &ServerGroup<'_>) {
+        if now < self.next_ns {
+            return;
+        }
+        self.next_ns = now + SECOND_NS;
+        if self.seconds.len().is_multiple_of(SCAN_INTERVAL) {
+            let dir = servers.data_dir(0);
+            self.disk_bytes = disk_bytes(&dir);
+            self.segments.scan(&dir);
+        }
+        let us =
+            |of: &Histogram<u64>| (float(of.value_at_quantile(0.99)) / 1e3, float(of.max()) / 1e3);
+        self.seconds.push(SecondStats {
+            acks_us: us(&self.acks),
+            deliveries_us: us(&self.deliveries),
+            memory_bytes: servers.memory().resident,
+            disk_bytes: self.disk_bytes,
+        });
+        self.acks.reset();
+        self.deliveries.reset();
+    }
+}
+
+/// Tracks the log segments in the broker's directory. `seen` has every segment that was ever found there, and `present`
+/// is the number of segments at the last check.
+#[derive(Debug, Default)]
+struct SegmentTracker {
+    seen: BTreeSet<PathBuf>,
+    present: usize,
+}
+
+impl SegmentTracker {
+    fn scan(&mut self, dir: &Path) {
+        let inner = read_dir(dir).into_iter().flatten().flatten();
+        let files = inner.flat_map(|log| read_dir(log.path()).into_iter().flatten());
+        let paths = files.filter_map(|file| Some(file.ok()?.path()));
+        let is_segment = |path: &PathBuf| path.extension().is_some_and(|e| e == "log");
+        let now: BTreeSet<_> = paths.filter(is_segment).collect();
+        self.present = now.len();
+        self.seen.extend(now);
+    }
+
+    /// Returns the number of segments that no longer exist.
+    fn deleted(&self) -> usize {
+        self.seen.len() - self.present
+    }
 }
 
 #[cfg(test)]

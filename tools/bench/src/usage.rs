@@ -70,7 +70,6 @@ fn process_ns(pid: u32) -> Option<u64> {
 /// The current and the maximum memory of a process, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MemoryUsage {
-    /// The current resident memory.
     pub resident: u64,
     /// The maximum resident memory since the start of the process.
     pub peak: u64,

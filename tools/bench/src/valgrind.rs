@@ -5,19 +5,12 @@
 //! kernel's work for the program is not counted.
 
 use std::fs;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitStatus};
-use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
-use crate::connection::Connection;
-use crate::load::Load;
 use crate::programs::find_in_path;
-use crate::systems::{
-    LoadShard, PublishCodec, ReadCodec, ReadSelection, ServerConfig, SystemDriver,
-};
 
 /// What valgrind counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +27,7 @@ impl ValgrindTool {
     ///
     /// # Errors
     /// When valgrind is not on this host.
-    pub fn wrap(self, command: &Command, log: &Path) -> anyhow::Result<Command> {
+    pub fn wrap(self, command: &Command, log: &Path) -> Result<Command> {
         let valgrind = find_in_path("valgrind").context("valgrind is not installed")?;
         let mut wrapped = Command::new(valgrind);
         match self {
@@ -63,7 +56,7 @@ impl ValgrindTool {
     ///
     /// # Errors
     /// When the log contains no count.
-    pub fn total(self, log: &Path) -> anyhow::Result<u64> {
+    pub fn total(self, log: &Path) -> Result<u64> {
         let text = fs::read_to_string(log).with_context(|| format!("reading {}", log.display()))?;
         let total = self.find(&text);
         total.with_context(|| format!("valgrind reported no count; its output:\n{text}"))
@@ -80,59 +73,10 @@ impl ValgrindTool {
 }
 
 /// Checks that a process ended successfully.
-///
-/// # Errors
-/// When the process failed.
-pub fn ensure_success(what: &str, status: ExitStatus, log: &Path) -> anyhow::Result<()> {
+pub fn ensure_success(what: &str, status: ExitStatus, log: &Path) -> Result<()> {
     let log_text = || fs::read_to_string(log).unwrap_or_default();
     ensure!(status.success(), "{what} ended with {status}; valgrind's log:\n{}", log_text());
     Ok(())
-}
-
-/// A system whose server runs under valgrind if `tool` is set.
-pub struct ValgrindDriver<W> {
-    /// The system whose server is started.
-    pub inner: W,
-    /// The tool, and the path of valgrind's log.
-    pub tool: Option<(ValgrindTool, PathBuf)>,
-}
-
-impl<W: SystemDriver> SystemDriver for ValgrindDriver<W> {
-    fn name(&self) -> &'static str {
-        self.inner.name()
-    }
-
-    fn is_persistent(&self) -> bool {
-        self.inner.is_persistent()
-    }
-
-    fn program(&self) -> Option<PathBuf> {
-        self.inner.program()
-    }
-
-    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command> {
-        let command = self.inner.command(program, config)?;
-        match &self.tool {
-            Some((tool, log)) => tool.wrap(&command, log),
-            None => Ok(command),
-        }
-    }
-
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
-        self.inner.handshake(conn)
-    }
-
-    fn prepare(&self, server: SocketAddr, replicas: usize) -> anyhow::Result<()> {
-        self.inner.prepare(server, replicas)
-    }
-
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
-        self.inner.publisher(load, shard)
-    }
-
-    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
-        self.inner.read_codec(load, selection)
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! The workloads of the bench. Each row of the report has one workload, which defines what the compared systems do and
 //! what is measured.
+//!
+//! A workload returns the figures of one round. It fails if the measured system fails or loses a record.
 
 pub mod agent;
 pub mod failover;
@@ -19,13 +21,15 @@ pub mod sse;
 
 use std::sync::Arc;
 
+use anyhow::{Context, Result};
 use serde::Serialize;
 
 use crate::load::Load;
-use crate::sender::{SendStats, Sender};
+use crate::receiver::RecordReceiver;
+use crate::sender::{RecordSender, SendStats};
 use crate::server::ServerGroup;
 use crate::sizes::WorkloadSizes;
-use crate::systems::{Durability, LoadShard, SystemDriver};
+use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
 use crate::usage::CpuTime;
 
 /// The unit of a figure, which also determines whether more or less is better.
@@ -36,11 +40,9 @@ pub enum Unit {
     PerSecond,
     /// Microseconds. Less is better for this unit and for all following ones except `Records`.
     Micros,
-    /// Milliseconds.
     Millis,
     /// Millions of bytes.
     Megabytes,
-    /// Bytes.
     Bytes,
     /// Percent of one CPU.
     Percent,
@@ -83,7 +85,6 @@ impl Unit {
         !matches!(self, Self::Lost | Self::Records | Self::Times)
     }
 
-    /// Whether the larger of two figures is the better one.
     pub fn more_is_better(self) -> bool {
         self == Self::PerSecond
     }
@@ -92,41 +93,34 @@ impl Unit {
 /// A value that was measured in one round of the benchmark, with its name and unit.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Measurement {
-    /// The name of the figure.
     pub name: &'static str,
-    /// The value of the figure.
     pub value: f64,
-    /// The unit of the figure.
     pub unit: Unit,
 }
 
-/// Creates a `Measurement`: one measured value with its name and unit.
 pub fn measure(name: &'static str, value: f64, unit: Unit) -> Measurement {
     Measurement { name, value, unit }
 }
 
-/// The name of the figure for the server's CPU time.
+pub fn megabytes(name: &'static str, bytes: u64) -> Measurement {
+    measure(name, float(bytes) / 1e6, Unit::Megabytes)
+}
+
 pub const SERVER_CPU: &str = "server CPU a record";
-/// The name of the figure for the bench's CPU time.
 pub const CLIENT_CPU: &str = "client CPU a record";
 /// The name of the figure for the server's CPU time per message. Rows that have a goal for this time use this
 /// name, so that the report shows the figure on a line of its own.
 pub const MESSAGE_CPU: &str = "CPU a message";
-/// The name under which the server's peak memory use is reported.
 pub const PEAK_MEMORY: &str = "peak memory";
 
 /// The state of one system during one measurement (a row of the report). It is kept between the rounds of the
 /// measurement.
 pub struct WorkloadContext<'a> {
-    /// The measured system.
     pub driver: &'a dyn SystemDriver,
-    /// Whether records must be on the disk before they are acknowledged, or only in the page cache.
     pub durability: Durability,
     /// Whether the system's servers are configured for low latency and not for high throughput.
     pub low_latency: bool,
-    /// The sizes of the measurements, such as the number of records and the duration of a round.
     pub sizes: &'a WorkloadSizes,
-    /// The topics and payloads that are sent to the system.
     pub load: Arc<Load>,
     /// The running servers, if they are kept from one round to the next.
     pub servers: Option<ServerGroup<'a>>,
@@ -135,20 +129,23 @@ pub struct WorkloadContext<'a> {
 }
 
 impl<'a> WorkloadContext<'a> {
-    /// Starts new servers.
-    ///
-    /// # Errors
-    /// When they do not start.
-    pub fn start(&self, server_count: usize) -> anyhow::Result<ServerGroup<'a>> {
+    pub fn start(&self, server_count: usize) -> Result<ServerGroup<'a>> {
         ServerGroup::start(self.driver, self.durability, self.low_latency, server_count)
     }
 
     /// Opens a connection to the first server. This one connection sends all records of the workload.
-    ///
-    /// # Errors
-    /// When the server refuses it.
-    pub fn sender(&self, servers: &ServerGroup<'_>) -> anyhow::Result<Sender> {
-        Sender::connect(servers.address(0), self.driver.publisher(&self.load, LoadShard::ALL))
+    pub fn sender(&self, servers: &ServerGroup<'_>) -> Result<RecordSender> {
+        RecordSender::connect(servers.address(0), self.driver.publisher(&self.load, LoadShard::ALL))
+    }
+
+    /// Opens a connection to the first server that reads the selected records.
+    pub fn receiver(
+        &self,
+        servers: &ServerGroup<'_>,
+        selection: ReadSelection,
+    ) -> Result<RecordReceiver> {
+        let codec = self.driver.read_codec(&self.load, selection);
+        RecordReceiver::connect(servers.address(0), codec.context("it cannot read these records")?)
     }
 }
 
@@ -160,7 +157,7 @@ pub fn costs(servers: &ServerGroup<'_>, before: &CpuTime, sent: &SendStats) -> [
     [
         measure(SERVER_CPU, server * 1e6 / records, Unit::Micros),
         measure(CLIENT_CPU, sent.client_cpu_seconds * 1e6 / records, Unit::Micros),
-        measure(PEAK_MEMORY, float(servers.memory().peak) / 1e6, Unit::Megabytes),
+        megabytes(PEAK_MEMORY, servers.memory().peak),
     ]
 }
 
@@ -171,7 +168,6 @@ pub fn percentiles(latencies: &hdrhistogram::Histogram<u64>) -> [Measurement; 3]
     })
 }
 
-/// Converts a count to a floating-point number.
 #[expect(clippy::cast_precision_loss, reason = "counts of a run are far below 2^53")]
 pub fn float(count: u64) -> f64 {
     count as f64

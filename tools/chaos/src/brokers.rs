@@ -22,7 +22,6 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A broker of the test cluster. Its process may be running or stopped.
 pub struct TestBroker {
-    /// The broker's id.
     pub id: BrokerId,
     /// The directory of the broker. If the broker has a disk of its own, the disk is mounted here.
     pub home: PathBuf,
@@ -30,9 +29,7 @@ pub struct TestBroker {
     pub data: PathBuf,
     /// The address for the line protocol.
     pub line: SocketAddr,
-    /// The address for HTTP.
     pub http: SocketAddr,
-    /// The process.
     pub process: ChildProcess,
 }
 
@@ -74,7 +71,6 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
 }
 
 impl TestBroker {
-    /// Returns the number of bytes that the broker's data takes on the disk.
     pub fn disk_bytes(&self) -> u64 {
         disk_bytes(&self.data)
     }

@@ -19,7 +19,7 @@ use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::context::{ChaosContext, Stage};
+use super::context::{ChaosContext, RunStage};
 use super::producers::{encode_fields, random_key, random_topic};
 use super::recorder::SendAttempt;
 
@@ -45,7 +45,7 @@ pub async fn run(context: ChaosContext, number: u32, records_per_second: f64) {
     let mut stage_watch = context.clone();
     tokio::select! {
         () = produce(&context, &producer, number, records_per_second, &mut in_flight) => {}
-        () = stage_watch.wait_for(Stage::Finished) => {
+        () = stage_watch.wait_for(RunStage::Finished) => {
             let text = format!(
                 "producer {number}, which uses the client library, got no reply for {} records",
                 producer.unacked()
@@ -66,13 +66,13 @@ async fn produce(
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut due = 0.0;
-    while !(context.has_reached(Stage::Draining) && in_flight.is_empty()) {
+    while !(context.has_reached(RunStage::Draining) && in_flight.is_empty()) {
         tokio::select! {
             _ = tick.tick() => {
                 due += records_per_second * TICK.as_secs_f64();
                 while due >= 1.0 {
                     due -= 1.0;
-                    if in_flight.len() < IN_FLIGHT_MAX && !context.has_reached(Stage::Draining) {
+                    if in_flight.len() < IN_FLIGHT_MAX && !context.has_reached(RunStage::Draining) {
                         let (record, receipt) = send(context, producer, number, &mut rng).await;
                         in_flight.spawn(record_outcome(context.clone(), record, receipt));
                     }

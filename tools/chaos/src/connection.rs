@@ -9,6 +9,7 @@ use std::time::Duration;
 use aklight_client::PartitionInfo;
 use aklight_common::clock::SharedClock;
 use aklight_common::limits::LINE_BYTES_MAX;
+use aklight_common::{Offset, PartitionId};
 use aklight_protocol::wire::{Command, Line, LineDecoder, Reply};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -142,6 +143,24 @@ impl LineConnection {
         }
     }
 
+    /// Like [`LineConnection::request`], for a reply of one line. Fails if `parse` returns `None` for it.
+    pub async fn call<T>(
+        &mut self,
+        command: &Command<'_>,
+        parse: impl Fn(&Reply<'_>) -> Option<T>,
+    ) -> Result<T, String> {
+        let mut parsed = None;
+        self.request(command, |reply| {
+            parsed = parse(&reply);
+            match parsed {
+                Some(_) => Ok(true),
+                None => Err(format!("unexpected reply to {command:?}: {reply:?}")),
+            }
+        })
+        .await?;
+        Ok(parsed.expect("the request succeeds only with a parsed reply"))
+    }
+
     /// Requests the first offset, the end offset and the leader of each partition.
     ///
     /// # Errors
@@ -160,4 +179,10 @@ impl LineConnection {
         .await?;
         Ok(found)
     }
+}
+
+/// Returns the position in an ACK, or `None` for any other reply.
+pub fn parse_ack(reply: &Reply<'_>) -> Option<(PartitionId, Offset)> {
+    let Reply::Ack { partition, offset, .. } = reply else { return None };
+    Some((*partition, *offset))
 }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId};
+use aklight_oracle::Event;
 use aklight_protocol::wire::{Command, Reply};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{interval, sleep};
 
 use super::connection::LineConnection;
-use super::context::{ChaosContext, Stage};
+use super::context::{ChaosContext, RunStage};
 use super::recorder::TopicSet;
 
 /// How long a consumer keeps a connection while producers send records.
@@ -55,7 +56,7 @@ pub struct ConsumerTask {
 
 /// The state of one connection of a consumer.
 #[derive(Default)]
-struct Session {
+struct ConsumerSession {
     subscribed: bool,
     /// For each partition, the topic and offset of the latest received record, if that record is not
     /// acknowledged yet.
@@ -83,7 +84,7 @@ impl ConsumerTask {
         let mut context = self.context.clone();
         tokio::select! {
             () = self.run_sessions() => {}
-            () = context.wait_for(Stage::Finished) => {}
+            () = context.wait_for(RunStage::Finished) => {}
         }
     }
 
@@ -105,7 +106,7 @@ impl ConsumerTask {
         self.register(&mut conn).await?;
         let pattern = self.context.recorder.pattern(self.topics).map_err(|e| e.to_string())?;
         conn.enqueue(&Command::Subscribe { pattern: pattern.as_str() });
-        let mut session = Session::default();
+        let mut session = ConsumerSession::default();
         let mut tick = interval(TICK);
         let mut acks_at_ms = 0;
         loop {
@@ -117,7 +118,7 @@ impl ConsumerTask {
                 done = conn.drive_io() => done?,
                 _ = tick.tick() => {
                     let now_ms = self.context.clock.monotonic_ms();
-                    if now_ms >= until_ms && !self.context.has_reached(Stage::Draining) {
+                    if now_ms >= until_ms && !self.context.has_reached(RunStage::Draining) {
                         return Ok(());
                     }
                     if session.acks_in_flight.is_some() || !session.subscribed {
@@ -133,27 +134,22 @@ impl ConsumerTask {
 
     async fn register(&mut self, conn: &mut LineConnection) -> Result<(), String> {
         let id = format!("chaos-{}-c{}", self.context.run_id, self.number);
-        let mut positions = None;
-        conn.request(
-            &Command::RegisterConsumer { id: &id, persistent: true },
-            |reply| match reply {
-                Reply::OkPositions(offsets) => {
-                    positions = Some(offsets);
-                    Ok(true)
-                }
-                other => Err(format!("unexpected reply to REGISTER_CONSUMER: {other:?}")),
-            },
-        )
-        .await?;
-        self.context.recorder.registered(self.number, self.topics, positions.unwrap_or_default());
+        let command = Command::RegisterConsumer { id: &id, persistent: true };
+        let positions = conn
+            .call(&command, |reply| match reply {
+                Reply::OkPositions(positions) => Some(positions.clone()),
+                _ => None,
+            })
+            .await?;
+        let (consumer, topics) = (self.number, Some(self.topics.numbers()));
+        self.context.recorder.observe(&Event::Registered { consumer, topics, positions });
         Ok(())
     }
 
-    fn handle_reply(&self, reply: &Reply<'_>, session: &mut Session) -> Result<(), String> {
-        if let (Some(seen), Reply::Message { topic, .. }) =
-            (self.context.recorder.parse_record(reply), reply)
-        {
-            self.context.recorder.delivered(self.number, seen);
+    fn handle_reply(&self, reply: &Reply<'_>, session: &mut ConsumerSession) -> Result<(), String> {
+        let (recorder, consumer) = (&self.context.recorder, self.number);
+        if let (Some(seen), Reply::Message { topic, .. }) = (recorder.parse_record(reply), reply) {
+            recorder.observe(&Event::Delivered { consumer, seen });
             session.unacked.insert(seen.partition, ((*topic).to_owned(), seen.offset));
             self.progress.send_modify(|progress| {
                 let highest = progress.entry(seen.partition).or_insert(seen.offset);
@@ -165,7 +161,7 @@ impl ConsumerTask {
             Reply::Ok if !session.subscribed => session.subscribed = true,
             Reply::Pong(TOKEN) => {
                 for (partition, upto) in session.acks_in_flight.take().unwrap_or_default() {
-                    self.context.recorder.confirmed(self.number, partition, upto);
+                    recorder.observe(&Event::Confirmed { consumer, partition, upto });
                 }
             }
             // The broker has refused an acknowledgement or the subscription with a temporary error. The consumer
@@ -173,7 +169,7 @@ impl ConsumerTask {
             Reply::Err(error) if error.code.is_retryable() => return Err(error.to_string()),
             Reply::Err(error) => {
                 let text = format!("consumer {} got a permanent error: {error}", self.number);
-                self.context.recorder.record_error(text.clone());
+                recorder.record_error(text.clone());
                 return Err(text);
             }
             other => return Err(format!("the broker sent an unexpected reply: {other:?}")),
@@ -183,10 +179,11 @@ impl ConsumerTask {
 
     /// Acknowledges the received records and sends a PING. If there are no new records, the PING only checks that the
     /// broker responds.
-    fn acknowledge(&self, conn: &mut LineConnection, session: &mut Session) {
+    fn acknowledge(&self, conn: &mut LineConnection, session: &mut ConsumerSession) {
         let mut acks_in_flight = Vec::new();
         for (partition, (topic, offset)) in std::mem::take(&mut session.unacked) {
-            self.context.recorder.acking(self.number, partition, offset);
+            let acking = Event::Acking { consumer: self.number, partition, upto: offset };
+            self.context.recorder.observe(&acking);
             conn.enqueue(&Command::Ack { topic: &topic, offset, partition });
             acks_in_flight.push((partition, offset));
         }

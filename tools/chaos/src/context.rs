@@ -17,7 +17,7 @@ use super::recorder::HistoryRecorder;
 
 /// The stage of an `aklight-chaos` run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub enum RunStage {
     Loading,
     Draining,
     Finished,
@@ -30,13 +30,11 @@ pub struct ChaosContext {
     pub addresses: Arc<[String]>,
     /// Collects what clients observe, and passes it to the oracle, which finds lost or changed records.
     pub recorder: Arc<HistoryRecorder>,
-    /// The clock that all tasks use.
     pub clock: SharedClock,
-    /// The name of this run.
     pub run_id: Arc<str>,
     /// The seed of all random choices.
     pub seed: u64,
-    stage: watch::Receiver<Stage>,
+    stage: watch::Receiver<RunStage>,
 }
 
 impl ChaosContext {
@@ -47,26 +45,18 @@ impl ChaosContext {
         clock: SharedClock,
         run_id: &str,
         seed: u64,
-    ) -> (Self, watch::Sender<Stage>) {
-        let (sender, stage) = watch::channel(Stage::Loading);
-        let context = Self {
-            addresses: addresses.into(),
-            recorder,
-            clock,
-            run_id: run_id.into(),
-            seed,
-            stage,
-        };
-        (context, sender)
+    ) -> (Self, watch::Sender<RunStage>) {
+        let (sender, stage) = watch::channel(RunStage::Loading);
+        let (addresses, run_id) = (addresses.into(), run_id.into());
+        (Self { addresses, recorder, clock, run_id, seed, stage }, sender)
     }
 
-    /// Whether the run has reached the stage.
-    pub fn has_reached(&self, stage: Stage) -> bool {
+    pub fn has_reached(&self, stage: RunStage) -> bool {
         *self.stage.borrow() >= stage
     }
 
     /// Waits until the run has reached the stage.
-    pub async fn wait_for(&mut self, stage: Stage) {
+    pub async fn wait_for(&mut self, stage: RunStage) {
         // An error means that the channel's sender was dropped, which happens only after the run is over.
         let _ = self.stage.wait_for(|now| *now >= stage).await;
     }

@@ -14,18 +14,18 @@ use std::time::Duration;
 use aklight_client::PartitionInfo;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{BrokerId, Offset, PartitionId};
-use aklight_oracle::{ObservedRecord, ProduceOutcome};
+use aklight_oracle::{Event, ObservedRecord, ProduceOutcome};
 use aklight_protocol::wire::{Command, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::connection::LineConnection;
+use super::connection::{LineConnection, parse_ack};
 use super::consumers::ConsumedOffsets;
-use super::context::{ChaosContext, Stage};
+use super::context::{ChaosContext, RunStage};
 use super::producers::encode_fields;
 use super::recorder::{SETTLE_MAX_S, SendAttempt, TopicSet};
-use super::timeline::Timeline;
+use super::report::Timeline;
 
 /// How long a broker may take to respond while no fault is active.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,13 +43,13 @@ pub type ConsumerProgress = (TopicSet, watch::Receiver<ConsumedOffsets>);
 /// same end offsets. Reports an error if this takes too long.
 pub async fn settle(
     context: &ChaosContext,
-    stage: &watch::Sender<Stage>,
+    stage: &watch::Sender<RunStage>,
     producers: &mut JoinSet<()>,
     consumers: &[ConsumerProgress],
     timeline: &Timeline,
 ) {
-    context.recorder.healed();
-    stage.send_replace(Stage::Draining);
+    context.recorder.observe(&Event::Healed { at_us: context.clock.monotonic_us() });
+    stage.send_replace(RunStage::Draining);
     let mut waiting_for = "the last replies to producers and workers".to_owned();
     let steps = async {
         while producers.join_next().await.is_some() {}
@@ -63,7 +63,7 @@ pub async fn settle(
         while !end_offsets_agree(context).await {
             sleep(POLL_INTERVAL).await;
         }
-        context.recorder.settled();
+        context.recorder.observe(&Event::Converged { at_us: context.clock.monotonic_us() });
     };
     let settled = timeout(Duration::from_secs(SETTLE_MAX_S), steps).await;
     if settled.is_err() {
@@ -71,15 +71,15 @@ pub async fn settle(
         timeline.event(&text);
         context.recorder.record_error(text);
     }
-    stage.send_replace(Stage::Finished);
+    stage.send_replace(RunStage::Finished);
 }
 
-type Probes = BTreeMap<(PartitionId, bool), Offset>;
+type ProbeOffsets = BTreeMap<(PartitionId, bool), Offset>;
 
 /// Appends two marker records (probes) to each partition, and returns their offsets. One has an even-numbered topic and
 /// one an odd-numbered topic, because a consumer may subscribe to only one of these two sets.
-async fn probe(context: &ChaosContext) -> Probes {
-    let mut probes = Probes::new();
+async fn probe(context: &ChaosContext) -> ProbeOffsets {
+    let mut probes = ProbeOffsets::new();
     let mut broker = 0;
     loop {
         match probe_at(context, broker, &mut probes).await {
@@ -94,7 +94,7 @@ async fn probe(context: &ChaosContext) -> Probes {
 async fn probe_at(
     context: &ChaosContext,
     broker: usize,
-    probes: &mut Probes,
+    probes: &mut ProbeOffsets,
 ) -> Result<(), String> {
     let mut conn =
         LineConnection::open(&context.addresses[broker], REPLY_TIMEOUT, &context.clock).await?;
@@ -104,29 +104,18 @@ async fn probe_at(
         // `key: 0` means that the record has no key. The broker assigns such records to the partitions round-robin, so
         // this loop reaches every partition.
         while partitions.iter().any(|p| !probes.contains_key(&(p.id, topic == 1))) {
-            let record = context.recorder.record_send(SendAttempt {
-                connection,
-                key: 0,
-                topic,
-                sequence: None,
-            });
+            let attempt = SendAttempt { connection, key: 0, topic, sequence: None };
+            let record = context.recorder.record_send(attempt);
             let ((key, payload), name) = (encode_fields(0, record), context.recorder.topic(topic));
             let (key, payload) = (key.into(), payload.into());
-            let mut outcome = ProduceOutcome::Unknown;
-            let result = conn
-                .request(&Command::Produce { topic: &name, key, payload }, |reply| match reply {
-                    Reply::Ack { offset, partition, .. } => {
-                        outcome = ProduceOutcome::Acked(partition, offset);
-                        Ok(true)
-                    }
-                    other => Err(format!("unexpected reply to PRODUCE: {other:?}")),
-                })
-                .await;
+            let ack = conn.call(&Command::Produce { topic: &name, key, payload }, parse_ack).await;
+            let outcome = match ack {
+                Ok((partition, offset)) => ProduceOutcome::Acked(partition, offset),
+                Err(_) => ProduceOutcome::Unknown,
+            };
             context.recorder.record_outcome(record, outcome);
-            result?;
-            if let ProduceOutcome::Acked(partition, offset) = outcome {
-                probes.insert((partition, topic == 1), offset);
-            }
+            let (partition, offset) = ack?;
+            probes.insert((partition, topic == 1), offset);
         }
     }
     Ok(())
@@ -137,7 +126,7 @@ async fn probe_at(
 async fn wait_for_catch_up(
     topics: TopicSet,
     mut progress: watch::Receiver<ConsumedOffsets>,
-    probes: &Probes,
+    probes: &ProbeOffsets,
 ) {
     let has_caught_up = |progress: &ConsumedOffsets| {
         probes
@@ -175,9 +164,8 @@ pub async fn read_replicas(context: &ChaosContext) -> Vec<u64> {
         let broker = BrokerId(n as u64 + 1);
         let mut records = 0;
         if let Err(reason) = read_replica(context, address, broker, &mut records).await {
-            context
-                .recorder
-                .record_error(format!("broker{broker} cannot be read at the end: {reason}"));
+            let text = format!("broker{broker} cannot be read at the end: {reason}");
+            context.recorder.record_error(text);
         }
         all.push(records);
     }
@@ -200,9 +188,9 @@ async fn read_replica(
             all.sort_by_key(|seen| seen.offset);
         }
         *records += all.len() as u64;
-        context.recorder.replica_start(broker, id, start);
-        all.into_iter().for_each(|seen| context.recorder.stored(broker, seen));
-        context.recorder.replica_end(broker, id, end);
+        context.recorder.observe(&Event::ReplicaStart { broker, partition: id, start });
+        all.into_iter().for_each(|seen| context.recorder.observe(&Event::Stored { broker, seen }));
+        context.recorder.observe(&Event::ReplicaEnd { broker, partition: id, end });
     }
     Ok(())
 }
@@ -220,22 +208,20 @@ async fn fetch(
     while at < offsets.end {
         let (partition, max) = (Some(id), FETCH_BATCH_RECORDS);
         let mut next = None;
-        conn.request(
-            &Command::Fetch { pattern, offset: at, partition, max, wait_ms: 0 },
-            |reply| {
-                if let Some(seen) = context.recorder.parse_record(&reply) {
-                    all.push(seen);
-                    return Ok(false);
+        let command = Command::Fetch { pattern, offset: at, partition, max, wait_ms: 0 };
+        conn.request(&command, |reply| {
+            if let Some(seen) = context.recorder.parse_record(&reply) {
+                all.push(seen);
+                return Ok(false);
+            }
+            match reply {
+                Reply::End { next: next_offsets, .. } => {
+                    next = next_offsets.unwrap_or_default().into_iter().find(|(p, _)| *p == id);
+                    Ok(true)
                 }
-                match reply {
-                    Reply::End { next: next_offsets, .. } => {
-                        next = next_offsets.unwrap_or_default().into_iter().find(|(p, _)| *p == id);
-                        Ok(true)
-                    }
-                    other => Err(format!("FETCH at offset {at} of partition {id}: {other:?}")),
-                }
-            },
-        )
+                other => Err(format!("FETCH at offset {at} of partition {id}: {other:?}")),
+            }
+        })
         .await?;
         at = match next {
             Some((_, next)) if next > at => next,

@@ -15,7 +15,7 @@ use std::time::Duration;
 use aklight_app::settings::EXIT_SUCCESS;
 use aklight_client::{ClientConfig, ConnectionPool};
 use aklight_common::Pattern;
-use aklight_protocol::jobs::Status;
+use aklight_protocol::jobs::JobStatus;
 use anyhow::{Context, anyhow, ensure};
 use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
@@ -65,10 +65,7 @@ pub async fn run(
     let list = addresses.join(",");
     let mut processes: Vec<_> = brokers.into_iter().map(|broker| broker.process).collect();
     processes.iter_mut().try_for_each(ChildProcess::start)?;
-    chaos
-        .wait_until_serving(&addresses, STARTUP_TIMEOUT.as_millis() as u64)
-        .await
-        .map_err(|it| anyhow!(it))?;
+    chaos.wait_until_serving(&addresses, STARTUP_TIMEOUT).await.map_err(|it| anyhow!(it))?;
     let run = JobsTest {
         chaos,
         dir,
@@ -199,7 +196,10 @@ impl JobsTest<'_> {
         retry: &[&str],
     ) -> anyhow::Result<String> {
         let mut result = self.command(name, first).await;
-        while result.as_ref().is_err_and(|error| error.to_string().contains(Status::SERVERS_DIED)) {
+        while result
+            .as_ref()
+            .is_err_and(|error| error.to_string().contains(JobStatus::SERVERS_DIED))
+        {
             self.chaos
                 .timeline
                 .event(&format!("{name} repeats a run during which two servers died"));

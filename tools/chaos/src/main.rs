@@ -21,7 +21,7 @@
 //! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers. It is not
 //! used with `--against`, because its queue would remain in the user's cluster. [`watch`] observes the brokers.
 //! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
-//! repeated records. [`final_check`] waits until the repaired cluster has settled and reads it, and [`timeline`] prints
+//! repeated records. [`final_check`] waits until the repaired cluster has settled and reads it, and [`report`] prints
 //! the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
@@ -45,7 +45,6 @@ mod queue;
 mod recorder;
 mod report;
 mod sales;
-mod timeline;
 mod watch;
 
 use std::fs;
@@ -58,7 +57,7 @@ use aklight_app::file_mode;
 use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::findings::Findings;
-use aklight_cli_support::jobs_program::ProgramArgs;
+use aklight_cli_support::jobs_program::JobsProgramArgs;
 use aklight_cli_support::log_check;
 use aklight_cli_support::log_check::CheckStats;
 use aklight_client::parse_brokers;
@@ -74,21 +73,20 @@ use tokio::time::sleep;
 
 use self::brokers::TestBroker;
 use self::consumers::ConsumerTask;
-use self::context::{ChaosContext, Stage};
+use self::context::{ChaosContext, RunStage};
 use self::disk::SmallDisk;
 use self::final_check::ConsumerProgress;
 use self::nemesis::Nemesis;
 use self::producers::ProducerTask;
 use self::recorder::{HistoryRecorder, TopicSet};
-use self::report::ChaosReport;
-use self::timeline::Timeline;
+use self::report::{ChaosReport, Timeline};
 use self::watch::ChaosHttpClient;
 
 /// How long a new cluster may take until it serves clients.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the brokers of an external cluster (`--against`) may take to recover at the end of a run.
-const EXTERNAL_RECOVERY_TIMEOUT_MS: u64 = 180_000;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The number of producers of each kind. There are several, so that records of many connections mix in each batch.
 const PLAIN_PRODUCERS: u32 = 3;
@@ -130,20 +128,20 @@ struct ChaosArgs {
     /// Load and check these running brokers, without causing any faults
     #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses,
           conflicts_with_all = ["brokers", "dir", "keep"])]
-    against: Option<Addresses>,
+    against: Option<BrokerAddresses>,
     /// Test SQL and jobs: four clients run queries while brokers, jobs servers and workers are killed
     #[arg(long, conflicts_with_all = ["brokers", "against", "records_per_second"])]
     jobs: bool,
     #[command(flatten)]
-    program: ProgramArgs,
+    program: JobsProgramArgs,
 }
 
 /// A list of broker addresses whose format has been checked.
 #[derive(Debug, Clone)]
-struct Addresses(Vec<String>);
+struct BrokerAddresses(Vec<String>);
 
-fn addresses(list: &str) -> Result<Addresses, String> {
-    parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
+fn addresses(list: &str) -> Result<BrokerAddresses, String> {
+    parse_brokers(list).map(BrokerAddresses).map_err(|error| error.to_string())
 }
 
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
@@ -172,7 +170,7 @@ fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
         clock,
     };
     match &args.against {
-        Some(Addresses(addresses)) => {
+        Some(BrokerAddresses(addresses)) => {
             chaos.timeline.line(&format!("load and checks only, seed {seed}"));
             block_on(chaos.run_external(addresses.clone()))
         }
@@ -261,7 +259,7 @@ struct ChaosRun {
 /// The tasks of a run and their shared state. The task that injects faults into the brokers is not included.
 struct Workload {
     context: ChaosContext,
-    stage: Sender<Stage>,
+    stage: Sender<RunStage>,
     producers: JoinSet<()>,
     consumers: Vec<ConsumerProgress>,
     background: JoinSet<()>,
@@ -272,12 +270,8 @@ impl ChaosRun {
     /// whether no error was found.
     async fn run_with_nemesis(&self, nemesis: &mut Nemesis) -> anyhow::Result<(ExitCode, bool)> {
         let mut signals = ShutdownSignals::new()?;
-        let formed = async {
-            nemesis.heal().await?;
-            nemesis.wait_until_serving(STARTUP_TIMEOUT).await
-        };
         let formed = tokio::select! {
-            formed = formed => formed,
+            formed = nemesis.heal_and_wait(STARTUP_TIMEOUT) => formed,
             exit = signals.next() => return Ok((ExitCode::from(exit), true)),
         };
         if let Err(reason) = formed {
@@ -300,11 +294,7 @@ impl ChaosRun {
         }
         self.timeline.event("repairing all faults");
         let result = async {
-            let healed = async {
-                nemesis.heal().await?;
-                nemesis.wait_until_serving(STARTUP_TIMEOUT).await
-            };
-            if let Err(reason) = healed.await {
+            if let Err(reason) = nemesis.heal_and_wait(STARTUP_TIMEOUT).await {
                 self.timeline.event(&reason);
                 recorder.record_error(reason);
             }
@@ -344,9 +334,7 @@ impl ChaosRun {
     /// Sends records to an external cluster (`--against`) and checks it. This command causes no faults in that cluster.
     async fn run_external(&self, addresses: Vec<String>) -> anyhow::Result<ExitCode> {
         let mut signals = ShutdownSignals::new()?;
-        if let Err(reason) =
-            self.wait_until_serving(&addresses, STARTUP_TIMEOUT.as_millis() as u64).await
-        {
+        if let Err(reason) = self.wait_until_serving(&addresses, STARTUP_TIMEOUT).await {
             bail!("{reason}: every broker must serve before the load begins");
         }
         self.timeline.event("the cluster is ready; starting the load");
@@ -359,9 +347,7 @@ impl ChaosRun {
         }
         self.timeline.event("waiting for every broker to serve");
         let result = async {
-            if let Err(reason) =
-                self.wait_until_serving(&addresses, EXTERNAL_RECOVERY_TIMEOUT_MS).await
-            {
+            if let Err(reason) = self.wait_until_serving(&addresses, RECOVERY_TIMEOUT).await {
                 self.timeline.event(&reason);
                 recorder.record_error(reason);
             }
@@ -375,8 +361,12 @@ impl ChaosRun {
         Ok(self.finish(workload, recorder, &report, exit).0)
     }
 
-    async fn wait_until_serving(&self, addresses: &[String], limit_ms: u64) -> Result<(), String> {
-        let until_ms = self.clock.monotonic_ms() + limit_ms;
+    async fn wait_until_serving(
+        &self,
+        addresses: &[String],
+        limit: Duration,
+    ) -> Result<(), String> {
+        let until_ms = self.clock.monotonic_ms() + limit.as_millis() as u64;
         for address in addresses {
             while let Err(reason) = nemesis::check_serving(address, &self.clock).await {
                 if self.clock.monotonic_ms() >= until_ms {

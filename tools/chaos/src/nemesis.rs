@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::brokers::TestBroker;
 use super::connection::LineConnection;
 use super::disk::SmallDisk;
-use super::timeline::Timeline;
+use super::report::Timeline;
 use super::watch::ChaosHttpClient;
 
 /// How long a broker is paused. This is long enough for an election: if the paused broker leads a partition, the other
@@ -56,7 +56,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CLEAR_FAULT_ATTEMPTS_MAX: usize = 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum FaultKind {
     Kill,
     RollingKill,
     KillAll,
@@ -121,64 +121,80 @@ impl Nemesis {
             }
             let fault = self.choose();
             self.inject(fault).await?;
-            self.heal().await?;
-            self.wait_until_serving(RECOVERY_TIMEOUT).await?;
+            self.heal_and_wait(RECOVERY_TIMEOUT).await?;
         }
     }
 
-    fn choose(&mut self) -> Fault {
-        let mut faults = vec![Fault::Kill, Fault::Kill, Fault::Restart, Fault::Pause];
+    /// Repairs every fault, and waits at most `limit` until all brokers serve.
+    pub async fn heal_and_wait(&mut self, limit: Duration) -> Result<(), String> {
+        self.heal().await?;
+        self.wait_until_serving(limit).await
+    }
+
+    fn choose(&mut self) -> FaultKind {
+        let mut faults =
+            vec![FaultKind::Kill, FaultKind::Kill, FaultKind::Restart, FaultKind::Pause];
         if self.brokers.len() > 1 {
-            faults.extend([Fault::Kill, Fault::KillAll, Fault::RollingKill, Fault::Pause]);
-            faults.extend([Fault::Isolate, Fault::Isolate, Fault::SimulateCrash, Fault::Slow]);
+            faults.extend([
+                FaultKind::Kill,
+                FaultKind::KillAll,
+                FaultKind::RollingKill,
+                FaultKind::Pause,
+            ]);
+            faults.extend([
+                FaultKind::Isolate,
+                FaultKind::Isolate,
+                FaultKind::SimulateCrash,
+                FaultKind::Slow,
+            ]);
         }
-        faults.extend(self.small_disk.iter().map(|_| Fault::FullDisk));
-        *faults.choose(&mut self.rng).unwrap_or(&Fault::Kill)
+        faults.extend(self.small_disk.iter().map(|_| FaultKind::FullDisk));
+        *faults.choose(&mut self.rng).unwrap_or(&FaultKind::Kill)
     }
 
-    async fn inject(&mut self, fault: Fault) -> Result<(), String> {
+    async fn inject(&mut self, fault: FaultKind) -> Result<(), String> {
         let victim = self.rng.random_range(0..self.brokers.len());
         let name = self.brokers[victim].id;
         match fault {
-            Fault::Kill => {
+            FaultKind::Kill => {
                 self.kill(victim);
                 let downtime_ms = self.rng.random_range(DOWNTIME_MS);
                 self.wait_ms(downtime_ms).await
             }
-            Fault::RollingKill => self.rolling_kill(victim).await,
-            Fault::KillAll => {
+            FaultKind::RollingKill => self.rolling_kill(victim).await,
+            FaultKind::KillAll => {
                 self.fault_counts.cluster_kills += 1;
                 self.timeline.event("kill -9    all brokers at once");
                 self.brokers.iter_mut().for_each(|broker| broker.process.kill());
                 let downtime_ms = self.rng.random_range(DOWNTIME_MS);
                 self.wait_ms(downtime_ms).await
             }
-            Fault::Restart => {
+            FaultKind::Restart => {
                 self.fault_counts.restarts += 1;
                 self.timeline.event(&format!("restart    broker{name}, after an orderly shutdown"));
                 self.brokers[victim].process.terminate().await
             }
-            Fault::Pause => {
+            FaultKind::Pause => {
                 self.fault_counts.pauses += 1;
                 let pause_ms = self.rng.random_range(PAUSE_MS);
                 self.timeline.event(&format!("SIGSTOP    broker{name} for {pause_ms} ms"));
                 self.brokers[victim].process.signal(Signal::SIGSTOP);
                 self.wait_ms(pause_ms).await
             }
-            Fault::Isolate => {
+            FaultKind::Isolate => {
                 self.fault_counts.isolations += 1;
                 self.simulate(victim, "isolate", None).await
             }
-            Fault::SimulateCrash => {
+            FaultKind::SimulateCrash => {
                 self.fault_counts.isolations += 1;
                 self.simulate(victim, "dead", None).await
             }
-            Fault::Slow => {
+            FaultKind::Slow => {
                 self.fault_counts.slowdowns += 1;
                 let slow_ms = self.rng.random_range(SLOW_MS);
                 self.simulate(victim, "slow", Some(slow_ms)).await
             }
-            Fault::FullDisk => self.fill_disk().await,
+            FaultKind::FullDisk => self.fill_disk().await,
         }
     }
 
@@ -236,7 +252,7 @@ impl Nemesis {
     ///
     /// # Errors
     /// When a broker cannot be started, or does not end its simulated failure.
-    pub async fn heal(&mut self) -> Result<(), String> {
+    async fn heal(&mut self) -> Result<(), String> {
         if let Some((_, disk)) = &self.small_disk {
             disk.free();
         }
@@ -276,7 +292,7 @@ impl Nemesis {
     ///
     /// # Errors
     /// The broker that does not respond or knows no leader, and the reason.
-    pub async fn wait_until_serving(&mut self, limit: Duration) -> Result<(), String> {
+    async fn wait_until_serving(&mut self, limit: Duration) -> Result<(), String> {
         let started_ms = self.clock.monotonic_ms();
         let mut number = 0;
         let mut reason = String::new();

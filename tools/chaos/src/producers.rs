@@ -29,7 +29,7 @@ use rand::{Rng, SeedableRng};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::connection::LineConnection;
-use super::context::{ChaosContext, Stage};
+use super::context::{ChaosContext, RunStage};
 use super::recorder::{SendAttempt, TOPICS};
 
 /// How often a producer sends the records that are due.
@@ -77,7 +77,6 @@ struct InFlightRequest {
 }
 
 impl ProducerTask {
-    /// Creates a producer that has not sent anything yet.
     pub fn new(
         context: ChaosContext,
         number: u32,
@@ -96,7 +95,7 @@ impl ProducerTask {
         let mut context = self.context.clone();
         tokio::select! {
             () = self.connections() => {}
-            () = context.wait_for(Stage::Finished) => {}
+            () = context.wait_for(RunStage::Finished) => {}
         }
         let left = self.unacked.len();
         if left > 0 {
@@ -109,7 +108,7 @@ impl ProducerTask {
     }
 
     async fn connections(&mut self) {
-        while !(self.context.has_reached(Stage::Draining) && self.unacked.is_empty()) {
+        while !(self.context.has_reached(RunStage::Draining) && self.unacked.is_empty()) {
             if let Err(reason) = self.connection().await {
                 tracing::debug!(producer = self.number, %reason, "the connection ended");
             }
@@ -123,13 +122,9 @@ impl ProducerTask {
         let address = self.context.addresses[self.broker].clone();
         let mut conn = LineConnection::open(&address, timeout, &self.context.clock).await?;
         if self.idempotent {
-            let (id, mode) =
-                (format!("chaos-{}-{}", self.context.run_id, self.number), ProducerMode::PerRecord);
-            conn.request(&Command::RegisterProducer { id: &id, mode }, |reply| match reply {
-                Reply::Ok => Ok(true),
-                other => Err(format!("unexpected reply to REGISTER_PRODUCER: {other:?}")),
-            })
-            .await?;
+            let id = format!("chaos-{}-{}", self.context.run_id, self.number);
+            let command = Command::RegisterProducer { id: &id, mode: ProducerMode::PerRecord };
+            conn.call(&command, |reply| matches!(reply, Reply::Ok).then_some(())).await?;
         }
         let connection = self.context.recorder.next_connection_id();
         let mut in_flight = VecDeque::new();
@@ -162,7 +157,7 @@ impl ProducerTask {
             }
             // Before disconnecting, the producer waits for the outstanding replies, so that fewer records have an
             // unknown outcome.
-            disconnecting |= self.context.has_reached(Stage::Draining);
+            disconnecting |= self.context.has_reached(RunStage::Draining);
             if disconnecting && in_flight.is_empty() {
                 return Ok(());
             }
@@ -196,39 +191,33 @@ impl ProducerTask {
         retry_sequence: Option<u64>,
     ) {
         let recorder = &self.context.recorder;
-        let old =
-            retry_sequence.and_then(|sequence| Some((sequence, *self.unacked.get(&sequence)?)));
-        let (record, sequence) = match old {
-            Some((sequence, record)) => {
-                let TestRecord { id, key, topic } = record;
-                let producer_sequence = Some(ProducerSequence { producer: self.number, sequence });
-                recorder.record_resend(
-                    id,
-                    SendAttempt { connection, key, topic, sequence: producer_sequence },
-                );
-                (record, Some(sequence))
-            }
-            None => {
-                let sequence = self.idempotent.then_some(self.sequence + 1);
-                let producer_sequence =
-                    sequence.map(|sequence| ProducerSequence { producer: self.number, sequence });
-                let (key, topic) =
-                    (random_key(&mut self.rng, self.number), random_topic(&mut self.rng));
-                let id = recorder.record_send(SendAttempt {
-                    connection,
-                    key,
-                    topic,
-                    sequence: producer_sequence,
-                });
-                let record = TestRecord { id, key, topic };
-                if let Some(sequence) = sequence {
-                    self.sequence = sequence;
-                    self.unacked.insert(sequence, record);
-                }
-                (record, sequence)
-            }
+        let sequence = retry_sequence.or(self.idempotent.then_some(self.sequence + 1));
+        let attempt = |key, topic| {
+            let sequence =
+                sequence.map(|sequence| ProducerSequence { producer: self.number, sequence });
+            SendAttempt { connection, key, topic, sequence }
         };
-        enqueue_produce(conn, &self.context.recorder.topic(record.topic), record, sequence);
+        let record = if let Some(sequence) = retry_sequence {
+            let record = self.unacked[&sequence];
+            recorder.record_resend(record.id, attempt(record.key, record.topic));
+            record
+        } else {
+            let key = random_key(&mut self.rng, self.number);
+            let topic = random_topic(&mut self.rng);
+            let record = TestRecord { id: recorder.record_send(attempt(key, topic)), key, topic };
+            if let Some(sequence) = sequence {
+                self.sequence = sequence;
+                self.unacked.insert(sequence, record);
+            }
+            record
+        };
+        let topic = &recorder.topic(record.topic);
+        let (key, payload) = encode_fields(record.key, record.id);
+        let (key, payload) = (key.into(), payload.into());
+        conn.enqueue(&match sequence {
+            Some(sequence) => Command::ProduceOnce { sequence, topic, key, payload },
+            None => Command::Produce { topic, key, payload },
+        });
         in_flight.push_back(InFlightRequest { record, sequence });
     }
 
@@ -285,7 +274,6 @@ pub fn random_key(rng: &mut SmallRng, producer: u32) -> u32 {
     }
 }
 
-/// Returns a random topic id.
 pub fn random_topic(rng: &mut SmallRng) -> u16 {
     rng.random_range(0..TOPICS)
 }
@@ -294,18 +282,4 @@ pub fn random_topic(rng: &mut SmallRng) -> u16 {
 pub fn encode_fields(key: u32, record: RecordId) -> (Vec<u8>, Vec<u8>) {
     let key = if key == 0 { String::new() } else { key.to_string() };
     (key.into_bytes(), record.0.to_string().into_bytes())
-}
-
-fn enqueue_produce(
-    conn: &mut LineConnection,
-    topic: &str,
-    record: TestRecord,
-    sequence: Option<u64>,
-) {
-    let (key, payload) = encode_fields(record.key, record.id);
-    let (key, payload) = (key.into(), payload.into());
-    conn.enqueue(&match sequence {
-        Some(sequence) => Command::ProduceOnce { sequence, topic, key, payload },
-        None => Command::Produce { topic, key, payload },
-    });
 }

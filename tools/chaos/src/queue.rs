@@ -10,15 +10,15 @@
 use std::time::Duration;
 
 use aklight_common::queue::{QueueSettings, Receipt, TOPIC_PREFIX};
-use aklight_oracle::{QueueClientEvent, ReceivedMessage, RecordId};
+use aklight_oracle::{Event, QueueClientEvent, ReceivedMessage, RecordId};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::connection::LineConnection;
-use super::context::{ChaosContext, Stage};
+use super::connection::{LineConnection, parse_ack};
+use super::context::{ChaosContext, RunStage};
 use super::producers::encode_fields;
 use super::recorder::{SETTLE_MAX_S, number};
 
@@ -90,7 +90,7 @@ impl QueueTestClient {
     }
 
     fn record(&self, event: QueueClientEvent) {
-        self.context.recorder.record_queue_event(event);
+        self.context.recorder.observe(&Event::Queue(event));
     }
 
     fn now_us(&self) -> u64 {
@@ -124,14 +124,8 @@ impl QueueSender {
             let (key, payload) = encode_fields(group, RecordId(message));
             let (sequence, key, payload) = (message + 1, key.into(), payload.into());
             let command = Command::ProduceOnce { sequence, topic: &topic, key, payload };
-            conn.request(&command, |reply| match reply {
-                Reply::Ack { offset, .. } => {
-                    self.client.record(QueueClientEvent::Accepted { message, id: offset.0 });
-                    Ok(true)
-                }
-                other => Err(format!("unexpected reply to PRODUCE_ONCE: {other:?}")),
-            })
-            .await?;
+            let (_, offset) = conn.call(&command, parse_ack).await?;
+            self.client.record(QueueClientEvent::Accepted { message, id: offset.0 });
             self.pending = None;
             sleep(PAUSE).await;
         }
@@ -141,7 +135,7 @@ impl QueueSender {
     /// Returns the number and the group of a new message, or `None` if the load has ended.
     fn next(&mut self) -> Option<(u64, u32)> {
         let client = &mut self.client;
-        if client.context.has_reached(Stage::Draining) {
+        if client.context.has_reached(RunStage::Draining) {
             return None;
         }
         let message = client.context.recorder.queue_counts().sent;
@@ -173,7 +167,7 @@ impl QueueWorker {
             }
         };
         let deadline = async {
-            context.wait_for(Stage::Draining).await;
+            context.wait_for(RunStage::Draining).await;
             sleep(DRAIN_MAX).await;
         };
         tokio::select! {
@@ -191,7 +185,7 @@ impl QueueWorker {
                 self.client.record(QueueClientEvent::ConnectionAlive { connection, requested_us });
                 self.tasks.pop();
             }
-            let is_draining = self.client.context.has_reached(Stage::Draining);
+            let is_draining = self.client.context.has_reached(RunStage::Draining);
             let counts = self.client.context.recorder.queue_counts();
             self.receive(conn, connection).await?;
             if self.tasks.is_empty() {
@@ -216,14 +210,8 @@ impl QueueWorker {
             Reply::Task { receipt: Receipt { id, attempt, .. }, group, payload, .. } => {
                 let message = number(&payload).unwrap_or(u64::MAX);
                 let group = number(&group).and_then(|n| n.try_into().ok()).unwrap_or(u32::MAX);
-                let task = ReceivedMessage {
-                    message,
-                    queue: 0,
-                    is_dead: *is_dead_letter,
-                    group,
-                    id,
-                    attempt,
-                };
+                let is_dead = *is_dead_letter;
+                let task = ReceivedMessage { message, queue: 0, is_dead, group, id, attempt };
                 let at_us = client.now_us();
                 client.record(QueueClientEvent::Received {
                     task,
@@ -265,15 +253,10 @@ impl QueueWorker {
 
 /// Sends a command whose reply is OK. Returns false if the receipt is stale.
 async fn request_ok(conn: &mut LineConnection, command: &Command<'_>) -> Result<bool, String> {
-    let mut is_ok = false;
-    conn.request(command, |reply| {
-        is_ok = reply == Reply::Ok;
-        match reply {
-            Reply::Ok => Ok(true),
-            Reply::Err(error) if error.code == ErrorCode::StaleReceipt => Ok(true),
-            other => Err(format!("unexpected reply to {command:?}: {other:?}")),
-        }
+    conn.call(command, |reply| match reply {
+        Reply::Ok => Some(true),
+        Reply::Err(error) if error.code == ErrorCode::StaleReceipt => Some(false),
+        _ => None,
     })
-    .await?;
-    Ok(is_ok)
+    .await
 }

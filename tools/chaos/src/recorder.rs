@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aklight_common::clock::SharedClock;
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Term};
+use aklight_common::{BrokerId, Pattern, Term};
 use aklight_oracle::{
-    Event, Limits, ObservedRecord, Oracle, ProduceOutcome, ProducerSequence, QueueClientEvent,
-    QueueCounts, RecordCounts, RecordId, Violation,
+    Event, ObservedRecord, Oracle, ProduceOutcome, ProducerSequence, QueueCounts, RecordCounts,
+    RecordId, TimeLimits, Violation,
 };
 use aklight_protocol::wire::Reply;
 
@@ -31,8 +31,8 @@ pub const SETTLE_MAX_S: u64 = 60;
 /// How long brokers keep records. They run with the default of `--retention`, which is seven days.
 const RETENTION_US: u64 = 7 * 24 * 3600 * 1_000_000;
 
-const LIMITS: Limits =
-    Limits { converge_us_max: SETTLE_MAX_S * 1_000_000, retention_us: RETENTION_US };
+const LIMITS: TimeLimits =
+    TimeLimits { converge_us_max: SETTLE_MAX_S * 1_000_000, retention_us: RETENTION_US };
 
 /// Placeholders for the key number and the topic number. They are reported for a record that does not
 /// belong to this run.
@@ -49,7 +49,7 @@ pub enum TopicSet {
 
 impl TopicSet {
     /// Returns the index of each topic in this set.
-    fn numbers(self) -> Vec<u16> {
+    pub fn numbers(self) -> Vec<u16> {
         (0..TOPICS).filter(|topic| self.contains(*topic)).collect()
     }
 
@@ -65,11 +65,9 @@ impl TopicSet {
 /// Describes one attempt to send a record, for the report to the oracle.
 #[derive(Debug, Clone, Copy)]
 pub struct SendAttempt {
-    /// The id of the connection.
     pub connection: u32,
     /// The id of the record's key, or 0 if the record has no key.
     pub key: u32,
-    /// The id of the record's topic.
     pub topic: u16,
     /// The producer and the sequence number, if the record is sent with PRODUCE_ONCE.
     pub sequence: Option<ProducerSequence>,
@@ -129,7 +127,8 @@ impl HistoryRecorder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn observe(&self, event: &Event) {
+    /// Passes an event to the oracle.
+    pub fn observe(&self, event: &Event) {
         self.state().oracle.observe(event);
     }
 
@@ -152,7 +151,6 @@ impl HistoryRecorder {
         })?)
     }
 
-    /// Returns an id for a new connection.
     pub fn next_connection_id(&self) -> u32 {
         let mut state = self.state();
         state.next_connection += 1;
@@ -187,31 +185,6 @@ impl HistoryRecorder {
         }
     }
 
-    /// Reports that a persistent consumer is registered.
-    pub fn registered(
-        &self,
-        consumer: u32,
-        topics: TopicSet,
-        positions: Vec<(PartitionId, Offset)>,
-    ) {
-        self.observe(&Event::Registered { consumer, topics: Some(topics.numbers()), positions });
-    }
-
-    /// Reports that a persistent consumer has received a record.
-    pub fn delivered(&self, consumer: u32, seen: ObservedRecord) {
-        self.observe(&Event::Delivered { consumer, seen });
-    }
-
-    /// Reports that a persistent consumer is about to acknowledge records.
-    pub fn acking(&self, consumer: u32, partition: PartitionId, upto: Offset) {
-        self.observe(&Event::Acking { consumer, partition, upto });
-    }
-
-    /// Reports that an acknowledgement of a persistent consumer is durable.
-    pub fn confirmed(&self, consumer: u32, partition: PartitionId, upto: Offset) {
-        self.observe(&Event::Confirmed { consumer, partition, upto });
-    }
-
     /// Reports that a broker is about to be queried for the end offsets of the partitions. Returns an id for this
     /// request.
     pub fn record_end_offsets_request(&self) -> u64 {
@@ -220,21 +193,6 @@ impl HistoryRecorder {
         state.next_request_id += 1;
         state.oracle.observe(&Event::EndOffsetsRequested { request_id });
         request_id
-    }
-
-    /// Reports the end offset that a broker returned for a partition. `incarnation` is a number that must change
-    /// whenever the broker restarts. The caller passes the id of its connection as `incarnation`, because no connection
-    /// survives a restart.
-    pub fn record_end_offset(
-        &self,
-        broker: BrokerId,
-        incarnation: u32,
-        end: (PartitionId, Offset),
-        request_id: u64,
-    ) {
-        let (partition, end) = end;
-        let request_id = Some(request_id);
-        self.observe(&Event::EndOffsetObserved { broker, incarnation, partition, end, request_id });
     }
 
     /// Reports that `broker` leads a Raft group (a partition or the metadata) in `term`. Returns true if the term is
@@ -252,44 +210,13 @@ impl HistoryRecorder {
         is_new
     }
 
-    /// Returns the number of elections that were observed.
     pub fn elections(&self) -> u64 {
         self.state().elections
-    }
-
-    /// Reports an event of the queue's sender or of a worker.
-    pub fn record_queue_event(&self, event: QueueClientEvent) {
-        self.observe(&Event::Queue(event));
     }
 
     /// Returns how many messages of the queue were sent, received and finished so far.
     pub fn queue_counts(&self) -> QueueCounts {
         self.state().oracle.queue_counts()
-    }
-
-    /// Reports that all faults are repaired.
-    pub fn healed(&self) {
-        self.observe(&Event::Healed { at_us: self.clock.monotonic_us() });
-    }
-
-    /// Reports that the cluster works again and that all brokers hold the same records.
-    pub fn settled(&self) {
-        self.observe(&Event::Converged { at_us: self.clock.monotonic_us() });
-    }
-
-    /// Reports the first offset of a broker's replica of a partition.
-    pub fn replica_start(&self, broker: BrokerId, partition: PartitionId, start: Offset) {
-        self.observe(&Event::ReplicaStart { broker, partition, start });
-    }
-
-    /// Reports that a record was found in a broker's replica of a partition.
-    pub fn stored(&self, broker: BrokerId, seen: ObservedRecord) {
-        self.observe(&Event::Stored { broker, seen });
-    }
-
-    /// Reports the end offset of a broker's replica of a partition.
-    pub fn replica_end(&self, broker: BrokerId, partition: PartitionId, end: Offset) {
-        self.observe(&Event::ReplicaEnd { broker, partition, end });
     }
 
     /// Adds an error that cannot be found by comparing records, such as a broker that ended by itself.
@@ -367,19 +294,14 @@ fn digest(fields: &[&[u8]]) -> u64 {
 #[cfg(test)]
 mod tests {
     use aklight_common::clock::{ManualClock, SystemClock};
+    use aklight_common::{Offset, PartitionId};
 
     use super::*;
 
     fn message<'a>(topic: &'a str, key: &'a [u8], payload: &'a [u8]) -> Reply<'a> {
         let (key, payload) = (key.into(), payload.into());
-        Reply::Message {
-            topic,
-            offset: Offset(4),
-            partition: PartitionId(1),
-            key,
-            payload,
-            attributes: Default::default(),
-        }
+        let (offset, partition, attributes) = (Offset(4), PartitionId(1), Default::default());
+        Reply::Message { topic, offset, partition, key, payload, attributes }
     }
 
     #[test]
@@ -389,10 +311,8 @@ mod tests {
         let seen = recorder.parse_record(&message(&topic, b"12", b"99")).expect("a record");
         assert_eq!((seen.record, seen.key, seen.topic), (RecordId(99), 12, 3));
         assert_eq!((seen.partition, seen.offset), (PartitionId(1), Offset(4)));
-        assert_eq!(
-            recorder.parse_record(&message(&topic, b"", b"1")).map(|seen| seen.key),
-            Some(0)
-        );
+        let keyless = recorder.parse_record(&message(&topic, b"", b"1")).expect("a record");
+        assert_eq!(keyless.key, 0);
         assert!(recorder.pattern(TopicSet::Odd).expect("a pattern").matches(&topic));
         assert!(!recorder.pattern(TopicSet::Even).expect("a pattern").matches(&topic));
     }

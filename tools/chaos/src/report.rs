@@ -1,10 +1,14 @@
-//! Prints the report at the end of a run: the faults, the counts, and the errors.
+//! Prints the events of a run, and the report at its end: the faults, the counts, and the errors.
+//!
+//! If the reader closes the output (`| head`), the run continues, because the brokers must be stopped in any case.
 
+use std::io::Write;
+
+use aklight_common::clock::SharedClock;
 use aklight_oracle::{QueueCounts, Rule};
 
 use super::nemesis::FaultCounts;
 use super::recorder::{AckGap, HistoryRecorder};
-use super::timeline::Timeline;
 
 /// The results of a chaos run, apart from what its clients observed.
 pub struct ChaosReport {
@@ -68,7 +72,7 @@ impl ChaosReport {
         let at_least = if omitted > 0 { "at least " } else { "" };
         let count_violations =
             |rules: &[Rule]| violations.iter().filter(|v| rules.contains(&v.rule)).count();
-        let lost = count_violations(&[Rule::Durable, Rule::Delivered, Rule::NoLoss]);
+        let lost = count_violations(&[Rule::Durability, Rule::AtLeastOnce, Rule::NoMessageLoss]);
         timeline.line(&format!("lost         {at_least}{lost}"));
         timeline.line(&format!(
             "duplicated   {at_least}{}",
@@ -97,5 +101,29 @@ fn print_queue(timeline: &Timeline, QueueCounts { sent, finished, dead, received
         timeline.line(&format!(
             "queue        {sent} messages sent, {finished} finished, {dead} of them as dead letters; {received} attempts"
         ));
+    }
+}
+
+/// Prints the events of a run, one line for each, with the seconds since the beginning. Cheap to clone.
+#[derive(Clone)]
+pub struct Timeline {
+    clock: SharedClock,
+}
+
+impl Timeline {
+    pub fn new(clock: SharedClock) -> Self {
+        Self { clock }
+    }
+
+    /// Prints an event with its time.
+    pub fn event(&self, text: &str) {
+        let seconds = self.clock.monotonic_ms() as f64 / 1000.0;
+        self.line(&format!("{seconds:8.1} s  {text}"));
+    }
+
+    /// Prints a line without a time.
+    pub fn line(&self, text: &str) {
+        let mut out = anstream::stdout();
+        let _ = writeln!(out, "{text}").and_then(|()| out.flush());
     }
 }

@@ -36,7 +36,6 @@ pub struct TestQuery {
 }
 
 impl Sales {
-    /// Generates random sales.
     pub fn new(rng: &mut impl Rng) -> Self {
         let mut below = |end| rng.random_range(0..end);
         let sale = |_| Sale { store: below(STORES), user: below(USERS), cents: below(CENTS_MAX) };

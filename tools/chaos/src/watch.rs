@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use aklight_client::{PartitionInfo, default_http_address};
 use aklight_common::{BrokerId, Term};
+use aklight_oracle::Event;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::connection::LineConnection;
 use super::context::ChaosContext;
-use super::timeline::Timeline;
+use super::report::Timeline;
 
 /// How often the brokers are polled for their end offsets and leaders.
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
@@ -44,19 +45,18 @@ async fn poll_one_incarnation(
 ) -> Result<(), String> {
     let mut conn =
         LineConnection::open(&context.addresses[number], REPLY_TIMEOUT, &context.clock).await?;
+    // The incarnation must change whenever the broker restarts. No connection survives a restart.
     let incarnation = context.recorder.next_connection_id();
     loop {
-        let request_id = context.recorder.record_end_offsets_request();
+        let request_id = Some(context.recorder.record_end_offsets_request());
         // Partitions without a known leader are skipped. For such a partition, the broker reports the end offset
         // of its own replica, which may be incomplete.
         let has_leader = |partition: &PartitionInfo| partition.leader.is_some();
-        for partition in conn.partitions().await?.into_iter().filter(has_leader) {
-            context.recorder.record_end_offset(
-                broker,
-                incarnation,
-                (partition.id, partition.end),
-                request_id,
-            );
+        for info in conn.partitions().await?.into_iter().filter(has_leader) {
+            let PartitionInfo { id: partition, end, .. } = info;
+            let event =
+                Event::EndOffsetObserved { broker, incarnation, partition, end, request_id };
+            context.recorder.observe(&event);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -95,8 +95,6 @@ pub struct ChaosHttpClient {
 }
 
 impl ChaosHttpClient {
-    /// # Errors
-    /// When the HTTP client cannot be created.
     pub fn new() -> anyhow::Result<Self> {
         // Brokers are contacted directly, even if the environment names a proxy.
         Ok(Self { client: reqwest::Client::builder().no_proxy().timeout(HTTP_TIMEOUT).build()? })
@@ -145,12 +143,8 @@ fn parse_leader(group: &Value) -> Option<GroupLeader> {
         None => 0,
     };
     let leader = BrokerId(group["leader"].as_u64()?);
-    Some(GroupLeader {
-        group: name.to_owned(),
-        number,
-        leader,
-        term: Term(group["term"].as_u64()?),
-    })
+    let term = Term(group["term"].as_u64()?);
+    Some(GroupLeader { group: name.to_owned(), number, leader, term })
 }
 
 #[cfg(test)]

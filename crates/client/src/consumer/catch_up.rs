@@ -16,7 +16,7 @@ use aklight_common::{Offset, PartitionId};
 use aklight_protocol::wire::ErrorCode;
 
 use super::ConsumerEvent;
-use super::connection::{Connection, ServerMessage};
+use super::connection::{ConsumerConnection, ServerMessage};
 use super::progress::DeliveryProgress;
 use super::task::{ConsumerTask, next_message};
 use crate::connection::Client;
@@ -37,7 +37,7 @@ impl ConsumerTask {
     /// subscribing, and the rest afterwards.
     pub(super) async fn begin_live(
         &mut self,
-        connection: &mut Connection,
+        connection: &mut ConsumerConnection,
         broker: &str,
         connected: ConsumerEvent,
     ) -> Result<(), String> {
@@ -83,8 +83,7 @@ impl ConsumerTask {
         let mut config = self.config.clone();
         config.brokers = vec![broker.to_owned()];
         let mut client = Client::connect(config).await.map_err(|error| error.to_string())?;
-        for (pattern_index, partition, from) in live.gaps() {
-            let mut from = from;
+        for (pattern_index, partition, mut from) in live.gaps() {
             loop {
                 let fetched =
                     self.fetch_gap(&mut client, pattern_index, partition, &mut from).await?;

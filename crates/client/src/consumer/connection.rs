@@ -64,7 +64,7 @@ pub(super) enum ServerMessage {
 }
 
 /// A socket with its pending requests. This type has no `Debug`, because the buffer `out` may hold the login key.
-pub(super) struct Connection {
+pub(super) struct ConsumerConnection {
     stream: MaybeTlsStream,
     decoder: LineDecoder,
     out: BytesMut,
@@ -72,8 +72,7 @@ pub(super) struct Connection {
     reply_timeout: Duration,
 }
 
-impl Connection {
-    /// Creates a connection.
+impl ConsumerConnection {
     pub(super) fn new(
         stream: MaybeTlsStream,
         reply_bytes_max: usize,

@@ -30,6 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::acks::AckTracker;
+use self::task::ConsumerTask;
 use super::config::ClientConfig;
 use super::connection::Client;
 use super::error::ClientError;
@@ -69,7 +70,7 @@ pub enum ConsumerEvent {
 
 /// The state that a [`Consumer`] and its background task share.
 #[derive(Debug, Default)]
-struct ConsumerInner {
+struct SharedAcks {
     acks: Mutex<AckTracker>,
     /// Wakes the background task after an acknowledgement was queued.
     acked: Notify,
@@ -92,7 +93,7 @@ struct ConsumerInner {
 /// ```
 #[derive(Debug)]
 pub struct Consumer {
-    shared: Arc<ConsumerInner>,
+    shared: Arc<SharedAcks>,
     persistent: bool,
     close_timeout: Duration,
     events: mpsc::Receiver<ConsumerEvent>,
@@ -126,9 +127,8 @@ impl Consumer {
     ) -> Result<Self, ClientError> {
         let patterns = patterns.iter().map(|it| Pattern::new(it)).collect::<Result<Vec<_>, _>>()?;
         if patterns.is_empty() {
-            return Err(ClientError::InvalidInput(
-                "a consumer needs at least one pattern".to_owned(),
-            ));
+            let text = "a consumer needs at least one pattern";
+            return Err(ClientError::InvalidInput(text.to_owned()));
         }
         // The background task would retry a wrong address or key for ever.
         Client::connect(config.clone()).await?.quit().await?;
@@ -152,18 +152,11 @@ impl Consumer {
     #[doc(hidden)]
     #[must_use]
     pub fn open(config: ClientConfig, persistent: bool, patterns: Vec<Pattern>) -> Self {
-        let shared = Arc::new(ConsumerInner::default());
+        let shared = Arc::new(SharedAcks::default());
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (closing, closed) = watch::channel(false);
         let close_timeout = config.request_timeout;
-        let task = task::ConsumerTask::new(
-            config,
-            persistent,
-            patterns,
-            Arc::clone(&shared),
-            sender,
-            closed,
-        );
+        let task = ConsumerTask::new(config, persistent, patterns, shared.clone(), sender, closed);
         let task = tokio::spawn(task.run());
         Self { shared, persistent, close_timeout, events, closing, task }
     }

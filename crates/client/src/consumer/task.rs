@@ -22,34 +22,20 @@ use aklight_protocol::wire::WireError;
 use aklight_protocol::wire::command::check_client_id;
 use tokio::sync::{mpsc, watch};
 
-use super::connection::{Connection, ServerMessage};
+use super::connection::{ConsumerConnection, ServerMessage};
 use super::progress::{DeliveredOffsets, DeliveryProgress, LivePositions};
-use super::{ConsumerEvent, ConsumerInner};
+use super::{ConsumerEvent, SharedAcks};
 use crate::config::{ClientConfig, prefixed};
-use crate::dial::dial;
 use crate::dialer::Dialer;
 use crate::login::LoginError;
+use crate::stream::dial;
 use crate::types::Message;
-
-/// Why a connection ended.
-enum DisconnectReason {
-    /// The connection was lost and the task will connect again. Holds the reason.
-    Lost(String),
-    /// The caller closed the subscription. Holds whether every acknowledgement is durable.
-    Closed(bool),
-}
-
-impl From<String> for DisconnectReason {
-    fn from(reason: String) -> Self {
-        Self::Lost(reason)
-    }
-}
 
 pub(super) struct ConsumerTask {
     pub(super) config: ClientConfig,
     persistent: bool,
     pub(super) patterns: Vec<Pattern>,
-    shared: Arc<ConsumerInner>,
+    shared: Arc<SharedAcks>,
     events: mpsc::Sender<ConsumerEvent>,
     closing: watch::Receiver<bool>,
     dialer: Dialer,
@@ -66,7 +52,7 @@ impl ConsumerTask {
         config: ClientConfig,
         persistent: bool,
         patterns: Vec<Pattern>,
-        shared: Arc<ConsumerInner>,
+        shared: Arc<SharedAcks>,
         events: mpsc::Sender<ConsumerEvent>,
         closing: watch::Receiver<bool>,
     ) -> Self {
@@ -94,8 +80,8 @@ impl ConsumerTask {
     pub(super) async fn run(mut self) -> bool {
         loop {
             let reason = match self.run_connection().await {
-                DisconnectReason::Closed(is_drained) => return is_drained,
-                DisconnectReason::Lost(reason) => reason,
+                Ok(is_drained) => return is_drained,
+                Err(reason) => reason,
             };
             self.shared.acks.lock().requeue();
             let retry_in = Duration::from_millis(self.dialer.on_failure(&reason));
@@ -114,32 +100,28 @@ impl ConsumerTask {
         }
     }
 
-    async fn run_connection(&mut self) -> DisconnectReason {
+    /// Returns whether every acknowledgement is durable if the caller closes the subscription, and the reason as an
+    /// error if the connection is lost.
+    async fn run_connection(&mut self) -> Result<bool, String> {
         let mut closing = self.closing.clone();
-        let opened = tokio::select! {
-            opened = self.open() => opened,
+        let mut connection = tokio::select! {
+            opened = self.open() => opened?,
             _ = closing.wait_for(|closing| *closing) => {
-                return DisconnectReason::Closed(self.shared.acks.lock().is_drained());
+                return Ok(self.shared.acks.lock().is_drained());
             }
         };
-        match opened {
-            Ok(mut connection) => match self.stream(&mut connection).await {
-                Ok(is_drained) => DisconnectReason::Closed(is_drained),
-                Err(reason) => DisconnectReason::Lost(reason),
-            },
-            Err(reason) => DisconnectReason::Lost(reason),
-        }
+        self.stream(&mut connection).await
     }
 
     /// Connects to a broker, registers and subscribes.
-    async fn open(&mut self) -> Result<Connection, String> {
+    async fn open(&mut self) -> Result<ConsumerConnection, String> {
         let broker = self.dialer.broker().ok_or("no broker was given")?.to_owned();
         let (stream, handshake) = dial(&self.config, &broker).await?;
         let id = prefixed(&handshake.id_prefix, &self.config.id);
         check_client_id(id.as_bytes())?;
         let (reply_bytes_max, reply_timeout) =
             (self.config.reply_bytes_max(), self.config.handshake_timeout);
-        let mut connection = Connection::new(stream, reply_bytes_max, reply_timeout);
+        let mut connection = ConsumerConnection::new(stream, reply_bytes_max, reply_timeout);
         connection.log_in(&handshake.auth);
         if self.config.include_headers {
             connection.request_headers();
@@ -162,7 +144,7 @@ impl ConsumerTask {
 
     async fn await_registration(
         &mut self,
-        connection: &mut Connection,
+        connection: &mut ConsumerConnection,
     ) -> Result<Vec<(PartitionId, Offset)>, String> {
         match next_message(connection).await? {
             ServerMessage::Registered(positions) => {
@@ -181,7 +163,10 @@ impl ConsumerTask {
         }
     }
 
-    async fn begin_persistent(&mut self, connection: &mut Connection) -> Result<(), String> {
+    async fn begin_persistent(
+        &mut self,
+        connection: &mut ConsumerConnection,
+    ) -> Result<(), String> {
         // The previous connection may have lost acknowledgements. They are sent again before the SUBSCRIBE, so
         // that the broker does not resend the acknowledged records.
         let batch = self.next_batch();
@@ -203,7 +188,7 @@ impl ConsumerTask {
 
     /// Receives records from the broker and passes them to the caller, until the connection breaks or the caller closes
     /// the subscription.
-    async fn stream(&mut self, connection: &mut Connection) -> Result<bool, String> {
+    async fn stream(&mut self, connection: &mut ConsumerConnection) -> Result<bool, String> {
         let mut closing = self.closing.clone();
         let mut is_closing = false;
         loop {
@@ -348,7 +333,9 @@ fn send_next(pending: &mut VecDeque<ConsumerEvent>, permit: mpsc::Permit<'_, Con
 }
 
 /// Waits for the broker's next line, and returns it in decoded form.
-pub(super) async fn next_message(connection: &mut Connection) -> Result<ServerMessage, String> {
+pub(super) async fn next_message(
+    connection: &mut ConsumerConnection,
+) -> Result<ServerMessage, String> {
     loop {
         if let Some(server_message) = connection.next_message()? {
             return Ok(server_message);

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
-use super::{CaSource, Key, KeySource, Login};
+use super::{AuthKey, CaSource, KeySource, Login};
 
 /// With this value of `--ca`, the client trusts the certificate authorities of the operating system.
 const SYSTEM: &str = "system";
@@ -15,7 +15,7 @@ pub struct LoginArgs {
     /// The key for brokers that require one; `aklight keys` makes keys
     #[arg(id = "login_key", long = "key", env = "AKLIGHT_KEY", hide_env_values = true, value_name = "ID.SECRET",
           value_parser = key, help_heading = "Login")]
-    key: Option<Key>,
+    key: Option<AuthKey>,
     /// A file that holds the key; it is read again for each connection, and takes precedence over --key
     #[arg(long, env = "AKLIGHT_KEY_FILE", value_name = "FILE", value_parser = path, help_heading = "Login")]
     key_file: Option<PathBuf>,
@@ -31,8 +31,8 @@ pub struct LoginArgs {
 /// Parses `--key`. It accepts any text, because clap would print a rejected key in its error message. The key is
 /// checked when it is used.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn key(text: &str) -> Result<Key, Infallible> {
-    Ok(Key(text.trim().to_owned()))
+fn key(text: &str) -> Result<AuthKey, Infallible> {
+    Ok(AuthKey(text.trim().to_owned()))
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
@@ -63,8 +63,12 @@ mod tests {
     #[test]
     fn an_empty_setting_is_absent() {
         let (key_file, ca) = (Some(PathBuf::new()), Some(PathBuf::new()));
-        let args =
-            LoginArgs { key: Some(Key(String::new())), key_file, ca, allow_plaintext_auth: false };
+        let args = LoginArgs {
+            key: Some(AuthKey(String::new())),
+            key_file,
+            ca,
+            allow_plaintext_auth: false,
+        };
         assert!(args.login().is_empty());
     }
 }

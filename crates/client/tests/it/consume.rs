@@ -3,21 +3,17 @@
 use std::time::Duration;
 
 use aklight_client::{
-    Client, ClientConfig, ClientError, Consumer, ConsumerEvent, FetchRequest, Message, Producer,
+    Client, ClientError, Consumer, ConsumerEvent, FetchRequest, Message, Producer,
 };
 use aklight_common::clock::SystemClock;
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use aklight_protocol::wire::ErrorCode;
 use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
+use aklight_testkit::until;
 use tokio::time::timeout;
 
-fn config(brokers: &[String]) -> ClientConfig {
-    let mut config = ClientConfig::new(brokers.to_vec(), "consumer1");
-    config.backoff.initial = Duration::from_millis(4);
-    config.backoff.max = Duration::from_millis(50);
-    config
-}
+use crate::config;
 
 fn pattern(text: &str) -> Pattern {
     Pattern::new(text).expect("a pattern")
@@ -193,15 +189,13 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
     let topic = Topic::new("metrics/a").expect("a topic");
     first.ack(&topic, Offset(4), PartitionId(0));
     first.ack(&topic, Offset(8), PartitionId(0));
-    eventually_async("the ack is durable", || {
-        first.acknowledged().get(&PartitionId(0)) == Some(&Offset(8))
-    })
-    .await;
+    until("the ack is durable", || first.acknowledged().get(&PartitionId(0)) == Some(&Offset(8)))
+        .await;
     // This record is acknowledged just before closing, and `close` must still send the
     // acknowledgement.
     first.ack(&topic, Offset(10), PartitionId(0));
     assert!(first.close().await, "everything acknowledged is durable");
-    assert_eq!(broker.lock().positions["consumer1"][&0], 11);
+    assert_eq!(broker.lock().positions["client1"][&0], 11);
     assert_eq!(broker.lock().lines.last().map(String::as_str), Some("QUIT"));
     let mut second = open();
     let (_, positions) = connected(&mut second).await;
@@ -212,17 +206,14 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
 #[tokio::test]
 async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
     let broker = FakeBroker::start(vec![FaultPlan { chunk: Some(5), ..FaultPlan::default() }]);
-    let mut subscription = Consumer::open(
-        config(&[broker.name()]),
-        true,
-        vec![pattern("metrics/a"), pattern("metrics/#")],
-    );
+    let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
+    let mut subscription = Consumer::open(config(&[broker.name()]), true, patterns);
     connected(&mut subscription).await;
     let topic = Topic::new("metrics/a").expect("a topic");
     let mut expect = Vec::new();
     let mut got = Vec::new();
     for round in 0..6 {
-        eventually_async("it is back", || broker.lock().connections as u64 > round).await;
+        until("it is back", || broker.lock().connections as u64 > round).await;
         for n in 0..20 {
             let payload = format!("{round}.{n}");
             broker.append(if n % 2 == 0 { "metrics/a" } else { "metrics/b" }, &payload, n % 2);
@@ -272,7 +263,7 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
 #[tokio::test]
 async fn an_early_record_does_not_acknowledge_another_pattern() {
     let broker = FakeBroker::start(vec![]);
-    broker.lock().positions.insert("consumer1".to_owned(), [(0, 0), (1, 0)].into());
+    broker.lock().positions.insert("client1".to_owned(), [(0, 0), (1, 0)].into());
     broker.append("b", "older", 0);
     broker.append("a", "ran ahead", 0);
     let patterns = vec![pattern("a"), pattern("b")];
@@ -282,9 +273,7 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
     subscription.ack(&first.topic, first.offset, first.partition);
     // Wait until the fake broker has received the subscription to `b`. Otherwise it would send the
     // record "later" before the record "older".
-    while !broker.lock().lines.iter().any(|line| line == "SUBSCRIBE|b") {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until("b is subscribed", || broker.lock().lines.iter().any(|it| it == "SUBSCRIBE|b")).await;
     broker.append("a", "later", 0);
     assert_eq!(payloads(&mut subscription, 1).await, ["older"]);
     let last = message(&mut subscription).await;
@@ -321,7 +310,7 @@ async fn a_live_subscription_fetches_what_it_missed() {
     assert_eq!(payloads(&mut live, 1).await, ["pushed again"]);
     // After reconnecting, the client fetches the missed records before it sends SUBSCRIBE. It then fetches again, to
     // get any records that were stored between the first fetch and the SUBSCRIBE.
-    eventually_async("a FETCH after the second SUBSCRIBE", || {
+    until("a FETCH after the second SUBSCRIBE", || {
         let inner = broker.lock();
         let mut kinds = inner.lines.iter().filter_map(|line| line.split('|').next());
         kinds.find(|kind| *kind == "SUBSCRIBE").expect("the first");
@@ -342,11 +331,8 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
         let broker = std::sync::Arc::clone(&broker);
         std::thread::spawn(move || {
             for n in 0..RECORDS {
-                broker.append(
-                    if n % 3 == 0 { "metrics/a" } else { "metrics/b" },
-                    &n.to_string(),
-                    0,
-                );
+                let topic = if n % 3 == 0 { "metrics/a" } else { "metrics/b" };
+                broker.append(topic, &n.to_string(), 0);
                 if n % 500 == 499 {
                     broker.disconnect_all(false);
                 }
@@ -357,11 +343,8 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
             }
         })
     };
-    let mut got: Vec<usize> = payloads(&mut live, RECORDS)
-        .await
-        .iter()
-        .map(|payload| payload.parse().expect("a number"))
-        .collect();
+    let received = payloads(&mut live, RECORDS).await;
+    let mut got: Vec<usize> = received.iter().map(|it| it.parse().expect("a number")).collect();
     writer.join().expect("written");
     broker.append("metrics/a", "last", 0);
     assert_eq!(payloads(&mut live, 1).await, ["last"], "no record comes twice");
@@ -412,7 +395,7 @@ async fn a_silent_broker_is_detected_on_an_idle_connection() {
     assert_eq!(connected(&mut live).await.0, broker.name());
     // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
     // client must keep the connection and not subscribe again.
-    eventually_async("a health check on an idle connection", || {
+    until("a health check on an idle connection", || {
         broker.lock().lines.iter().filter(|line| *line == "CLUSTER").count() > 2
     })
     .await;
@@ -467,22 +450,7 @@ async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
     // The queue of events is full and the caller does not read it. The acknowledgement must still
     // reach the broker.
     subscription.ack(&first.topic, first.offset, first.partition);
-    eventually_async("the ack arrives", || {
-        broker.lock().positions["consumer1"].get(&0) == Some(&1)
-    })
-    .await;
+    until("the ack arrives", || broker.lock().positions["client1"].get(&0) == Some(&1)).await;
     let rest = payloads(&mut subscription, 299).await;
     assert!(rest.iter().enumerate().all(|(n, p)| p.starts_with(&format!("{} ", n + 1))));
-}
-
-async fn eventually_async(what: &str, condition: impl FnMut() -> bool) {
-    // The wait must be asynchronous, because the other tasks of a current-thread runtime run only while this task
-    // yields.
-    let mut condition = condition;
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    assert!(timeout(Duration::from_secs(10), wait).await.is_ok(), "not within ten seconds: {what}");
 }

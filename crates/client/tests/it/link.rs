@@ -12,13 +12,7 @@ use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_protocol::wire::ErrorCode;
 use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
 
-fn config(brokers: &[String]) -> ClientConfig {
-    let mut config = ClientConfig::new(brokers.to_vec(), "producer1");
-    // The pauses are short enough for a test, and still grow exponentially.
-    config.backoff.initial = Duration::from_millis(4);
-    config.backoff.max = Duration::from_millis(50);
-    config
-}
+use crate::config;
 
 fn link(brokers: &[String]) -> ProducerLink {
     ProducerLink::new(config(brokers), 1, SystemClock::shared())
@@ -51,6 +45,14 @@ fn stored(events: &[ProducerEvent]) -> BTreeMap<u64, (u32, u64)> {
         }
     }
     positions
+}
+
+fn rejected(events: &[ProducerEvent]) -> Vec<(u64, ErrorCode)> {
+    let rejections = events.iter().filter_map(|event| match event {
+        ProducerEvent::Rejected { sequence, error } => Some((*sequence, error.code)),
+        _ => None,
+    });
+    rejections.collect()
 }
 
 /// Sends `count` records, and calls `drive` until all are acknowledged. Then checks the records that
@@ -147,14 +149,7 @@ fn retryable_errors_are_retried_and_permanent_ones_reported() {
     let events = send_all(&broker, &mut link, 10);
     let stored_sequences: Vec<u64> = stored(&events).into_keys().collect();
     assert_eq!(stored_sequences, [1, 2, 3, 4, 6, 7, 8, 10]);
-    let rejected: Vec<_> = events
-        .iter()
-        .filter_map(|event| match event {
-            ProducerEvent::Rejected { sequence, error } => Some((*sequence, error.code)),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(rejected, [(5, ErrorCode::TooLarge), (9, ErrorCode::Forbidden)]);
+    assert_eq!(rejected(&events), [(5, ErrorCode::TooLarge), (9, ErrorCode::Forbidden)]);
     assert_eq!(broker.lock().connections, 1, "an error ends no connection");
 }
 
@@ -169,14 +164,7 @@ fn an_invalid_record_is_rejected_locally() {
     drive_until(&mut link, &mut events, |events, link| {
         link.unacked() == 0 && !stored(events).is_empty()
     });
-    let codes: Vec<_> = events
-        .iter()
-        .filter_map(|event| match event {
-            ProducerEvent::Rejected { sequence, error } => Some((*sequence, error.code)),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(codes, [(1, ErrorCode::BadTopic), (2, ErrorCode::TooLarge)]);
+    assert_eq!(rejected(&events), [(1, ErrorCode::BadTopic), (2, ErrorCode::TooLarge)]);
     let inner = broker.lock();
     let record = inner.partitions.iter().flatten().next().expect("the third");
     assert_eq!(

@@ -18,11 +18,11 @@ pub struct Job {
     /// The name of the job; `None` for a query.
     pub name: Option<String>,
     /// What is computed.
-    pub work: Work,
+    pub work: Computation,
     /// Where the output goes.
-    pub into: Target,
+    pub into: OutputTarget,
     /// How rows are written.
-    pub format: Format,
+    pub format: RowFormat,
     /// The time between two runs of a continuous job, in milliseconds.
     pub every_ms: Option<u64>,
     /// The end offset of each partition when the job was submitted. The first run reads no later record.
@@ -34,7 +34,7 @@ pub struct Job {
 /// What a job computes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Work {
+pub enum Computation {
     /// SQL statements. The output is the result of the last one.
     Sql {
         /// The statements, separated by semicolons.
@@ -64,7 +64,7 @@ pub enum Work {
 /// Where the output of a job goes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Target {
+pub enum OutputTarget {
     /// The output is stored in the log (staged), and the client reads it from there.
     Client,
     /// Each row becomes a record of this topic.
@@ -76,7 +76,7 @@ pub enum Target {
 /// How rows are written. Programs write lines, which are not converted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Format {
+pub enum RowFormat {
     /// A table with aligned columns.
     Table,
     /// CSV. It has a header line, except in a topic.
@@ -107,7 +107,7 @@ impl Job {
     }
 }
 
-impl Target {
+impl OutputTarget {
     /// Decides whether a location that a user wrote is a file or a topic. It is a file if it is a URL, begins with `/`,
     /// `./` or `../`, or has an extension such as `.csv`. Everything else is a topic, and so is `aklight:///…`.
     #[must_use]
@@ -124,7 +124,7 @@ impl Target {
     }
 }
 
-impl Format {
+impl RowFormat {
     /// Returns the format that a file's extension indicates, or `None` for an unknown extension.
     #[must_use]
     pub fn from_extension(location: &str) -> Option<Self> {
@@ -156,11 +156,14 @@ mod tests {
     #[test]
     fn a_location_is_a_topic_unless_it_looks_like_a_file() {
         for file in ["./out", "../out", "/out", "out.csv", "a/b.parquet", "s3://bucket/key"] {
-            assert_eq!(Target::from_location(file), Target::File(file.into()));
+            assert_eq!(OutputTarget::from_location(file), OutputTarget::File(file.into()));
         }
         for topic in ["shop/answers", "$queue/mails", "v1.2"] {
-            assert_eq!(Target::from_location(topic), Target::Topic(topic.into()));
+            assert_eq!(OutputTarget::from_location(topic), OutputTarget::Topic(topic.into()));
         }
-        assert_eq!(Target::from_location("aklight:///a/b.csv"), Target::Topic("a/b.csv".into()));
+        assert_eq!(
+            OutputTarget::from_location("aklight:///a/b.csv"),
+            OutputTarget::Topic("a/b.csv".into())
+        );
     }
 }

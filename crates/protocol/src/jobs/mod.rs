@@ -3,7 +3,7 @@
 //! | topic | payload | written by |
 //! |---|---|---|
 //! | [`COMMANDS`] | [`JobCommand`]: run, stop or retry a job | clients |
-//! | `jobs/status/NAME`; `jobs/status` for queries | [`Status`] | the server |
+//! | `jobs/status/NAME`; `jobs/status` for queries | [`JobStatus`] | the server |
 //! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the accepted result of each run | the server |
 //! | [`STAGED`] | the output of attempts, in chunks | the server |
 //! | [`SERVER`] | [`Lease`]: the active server and its workers | the server |
@@ -17,9 +17,10 @@
 mod job;
 mod reports;
 
-pub use job::{Format, Job, Target, Work, check_name};
+pub use job::{Computation, Job, OutputTarget, RowFormat, check_name};
 pub use reports::{
-    Commit, DeadLetter, JobAction, JobCommand, JobState, Lease, Stage, Status, Worker, unretried,
+    Commit, DeadLetter, JobAction, JobCommand, JobState, JobStatus, Lease, StageProgress,
+    WorkerStatus, unretried,
 };
 
 /// The record key of all records about jobs, except staged output. It keeps them in one partition, and so in order.

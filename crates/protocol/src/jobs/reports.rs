@@ -112,7 +112,7 @@ impl JobState {
 
 /// The status of a job, as the server reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct JobStatus {
     /// When the status was written, in Unix milliseconds by the broker's clock.
     pub ts: u64,
     /// The definition of the job. It is included so that a server that takes over can continue the job.
@@ -138,7 +138,7 @@ pub struct Status {
     /// How often a run or a program was started again after a failure.
     pub retries: u64,
     /// The stages of the current run, or of the last one.
-    pub stages: Vec<Stage>,
+    pub stages: Vec<StageProgress>,
     /// Why the job has failed, or why its run is being repeated.
     pub error: Option<String>,
     /// The server processes ([`Lease::instance`]) that have begun the current run and have not ended it. A server
@@ -147,7 +147,7 @@ pub struct Status {
     pub attempted_by: Vec<String>,
 }
 
-impl Status {
+impl JobStatus {
     /// The beginning of the error of a job or query during which two servers have died.
     pub const SERVERS_DIED: &str = "a jobs server has died twice during this run";
 
@@ -181,7 +181,7 @@ impl Status {
 
 /// A step of a run, whose tasks can run in parallel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stage {
+pub struct StageProgress {
     /// The number of tasks.
     pub tasks: u64,
     /// The number of finished tasks.
@@ -204,7 +204,7 @@ pub struct Lease {
     /// The number of running queries.
     pub queries: u64,
     /// The workers.
-    pub workers: Vec<Worker>,
+    pub workers: Vec<WorkerStatus>,
 }
 
 impl Lease {
@@ -221,7 +221,7 @@ impl Lease {
 
 /// The state of a worker, as the server sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Worker {
+pub struct WorkerStatus {
     /// The name of the worker.
     pub name: String,
     /// The number of tasks that it can run at a time.

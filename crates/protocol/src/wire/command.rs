@@ -1,22 +1,28 @@
 //! The commands that a client sends, one per line.
 //!
-//! This file decodes them, `queues` decodes the commands for workers, and `encode` writes all of them.
-
-mod encode;
-mod queues;
+//! Each command has one canonical line, which names all its fields. RECEIVE and RETURN may omit their last fields. An
+//! omitted or empty field gets its default value. Numbers are checked against the limits of [`aklight_common::queue`]
+//! here, so that the error can name the field.
 
 use std::borrow::Cow;
+use std::ops::RangeInclusive;
 
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, FETCH_RECORDS_DEFAULT};
 use aklight_common::pattern::check_pattern;
-use aklight_common::queue::Receipt;
+use aklight_common::queue::{
+    DELAY_MS_MAX, QueueError, QueueName, RECEIVE_MAX, Receipt, VISIBILITY_TIMEOUT_MS_MAX,
+    WAIT_MS_MAX,
+};
 use aklight_common::record::RecordAttributesBuf;
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId};
 
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
-use super::field::{field_count_error, number, printable, split_exact, split_with_rest};
+use super::field::{
+    field_count_error, number, printable, put_escaped, put_fields, put_nullable, split_exact,
+    split_with_rest,
+};
 use super::headers::{self, NULL};
 
 /// How the records of a producer are acknowledged.
@@ -217,6 +223,7 @@ impl<'a> Command<'a> {
         let name_end = memchr::memchr(b'|', line).unwrap_or(line.len());
         let (name, rest) = line.split_at(name_end);
         let rest = rest.get(1..);
+        let pattern = |syntax| split_exact(rest, syntax).and_then(|[field]| pattern_field(field));
         match name {
             b"PRODUCE" => Err(field_count_error(PRODUCE_SYNTAX)),
             b"PRODUCE_ONCE" => {
@@ -245,26 +252,14 @@ impl<'a> Command<'a> {
                 })
             }
             b"FETCH" => decode_fetch(rest),
-            b"RECEIVE" => queues::decode_receive(rest),
-            b"DONE" => queues::decode_done(rest),
-            b"RETURN" => queues::decode_return(rest),
-            b"HOLD" => queues::decode_hold(rest),
-            b"SUBSCRIBE" => {
-                let [pattern] = split_exact(rest, "SUBSCRIBE|pattern")?;
-                Ok(Self::Subscribe { pattern: pattern_field(pattern)? })
-            }
-            b"UNSUBSCRIBE" => {
-                let [pattern] = split_exact(rest, "UNSUBSCRIBE|pattern")?;
-                Ok(Self::Unsubscribe { pattern: pattern_field(pattern)? })
-            }
-            b"LAST" => {
-                let [pattern] = split_exact(rest, "LAST|pattern")?;
-                Ok(Self::Last { pattern: pattern_field(pattern)? })
-            }
-            b"TOPICS" => {
-                let [pattern] = split_exact(rest, "TOPICS|pattern")?;
-                Ok(Self::Topics { pattern: pattern_field(pattern)? })
-            }
+            b"RECEIVE" => decode_receive(rest),
+            b"DONE" => decode_done(rest),
+            b"RETURN" => decode_return(rest),
+            b"HOLD" => decode_hold(rest),
+            b"SUBSCRIBE" => Ok(Self::Subscribe { pattern: pattern("SUBSCRIBE|pattern")? }),
+            b"UNSUBSCRIBE" => Ok(Self::Unsubscribe { pattern: pattern("UNSUBSCRIBE|pattern")? }),
+            b"LAST" => Ok(Self::Last { pattern: pattern("LAST|pattern")? }),
+            b"TOPICS" => Ok(Self::Topics { pattern: pattern("TOPICS|pattern")? }),
             b"CLUSTER" => split_exact(rest, "CLUSTER").map(|[]| Self::Cluster),
             b"PING" => split_exact(rest, "PING|token").map(|[token]| Self::Ping { token }),
             b"TIME" => split_exact(rest, "TIME").map(|[]| Self::Time),
@@ -305,12 +300,8 @@ fn produce_with<'a>(
     let (key, payload) =
         (if null_key { b"" } else { key }, if null_payload { b"" } else { payload });
     let (topic, key, payload) = record_fields(topic, key, payload)?;
-    Ok(Command::ProduceWith {
-        options: Box::new(ProduceOptions { sequence, attributes }),
-        topic,
-        key,
-        payload,
-    })
+    let options = Box::new(ProduceOptions { sequence, attributes });
+    Ok(Command::ProduceWith { options, topic, key, payload })
 }
 
 fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
@@ -415,6 +406,181 @@ pub fn check_client_id(id: &[u8]) -> Result<&str, String> {
         return Err(rule());
     }
     check_topic(id).map_err(|_| rule())
+}
+
+fn decode_receive(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    const SYNTAX: &str = "RECEIVE|queue|max|wait_ms|hold_ms";
+    let [queue, max, wait_ms, timeout_ms] = split_at_least(1, rest, SYNTAX)?;
+    if timeout_ms.contains(&b'|') {
+        return Err(field_count_error(SYNTAX));
+    }
+    Ok(Command::Receive {
+        queue: queue_field(queue)?,
+        max: optional_number(max, "a number of messages", 1..=RECEIVE_MAX)?.unwrap_or(1),
+        wait_ms: optional_number(wait_ms, "a wait in milliseconds", 0..=WAIT_MS_MAX)?.unwrap_or(0),
+        visibility_timeout_ms: (!timeout_ms.is_empty())
+            .then(|| timeout_field(timeout_ms))
+            .transpose()?,
+    })
+}
+
+fn decode_done(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    let [queue, list] = split_exact(rest, "DONE|queue|receipt,receipt")?;
+    let queue = queue_field(queue)?;
+    if memchr::memchr_iter(b',', list).count() >= RECEIVE_MAX as usize {
+        let text = format!("a DONE has at most {RECEIVE_MAX} receipts: send several");
+        return Err(ErrorCode::TooLarge.with_message(&text));
+    }
+    let receipts = list.split(|byte| *byte == b',').map(receipt_field).collect::<Result<_, _>>()?;
+    Ok(Command::Done { queue, receipts })
+}
+
+fn decode_return(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    let [queue, receipt, delay_ms, reason] =
+        split_at_least(2, rest, "RETURN|queue|receipt|delay_ms|reason")?;
+    Ok(Command::Return {
+        queue: queue_field(queue)?,
+        receipt: receipt_field(receipt)?,
+        delay_ms: optional_number(delay_ms, "a delay in milliseconds", 0..=DELAY_MS_MAX)?
+            .unwrap_or(0),
+        reason: unescape(reason).map_err(|_| bad_escape("reason"))?,
+    })
+}
+
+fn decode_hold(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    let [queue, receipt, visibility_timeout_ms] = split_exact(rest, "HOLD|queue|receipt|ms")?;
+    Ok(Command::Hold {
+        queue: queue_field(queue)?,
+        receipt: receipt_field(receipt)?,
+        visibility_timeout_ms: timeout_field(visibility_timeout_ms)?,
+    })
+}
+
+/// Splits a line into N fields, of which the first `required` are required. A missing optional field is returned as
+/// empty. The last field may contain the separator `|`.
+fn split_at_least<'a, const N: usize>(
+    required: usize,
+    rest: Option<&'a [u8]>,
+    syntax: &str,
+) -> Result<[&'a [u8]; N], WireError> {
+    let mut input = rest.into_iter().flat_map(|rest| rest.splitn(N, |byte| *byte == b'|'));
+    let parts: [_; N] = std::array::from_fn(|_| input.next());
+    if parts[..required].contains(&None) {
+        return Err(field_count_error(syntax));
+    }
+    Ok(parts.map(Option::unwrap_or_default))
+}
+
+fn queue_field(field: &[u8]) -> Result<&str, WireError> {
+    QueueName::check(field).map_err(|error| ErrorCode::BadTopic.with_message(&error.0))
+}
+
+fn receipt_field(field: &[u8]) -> Result<Receipt, WireError> {
+    std::str::from_utf8(field).unwrap_or_default().parse().map_err(|error: QueueError| {
+        ErrorCode::BadNumber.with_message(&format!("'{}' is not valid: {error}", printable(field)))
+    })
+}
+
+fn timeout_field(field: &[u8]) -> Result<u32, WireError> {
+    number_in_range(field, "a timeout in milliseconds", 0..=VISIBILITY_TIMEOUT_MS_MAX)
+}
+
+fn number_in_range(
+    field: &[u8],
+    expected: &str,
+    range: RangeInclusive<u32>,
+) -> Result<u32, WireError> {
+    let value = number(field, expected).ok().and_then(|value| u32::try_from(value).ok());
+    value.filter(|value| range.contains(value)).ok_or_else(|| {
+        let (field, min, max) = (printable(field), range.start(), range.end());
+        let text = format!("'{field}' is not {expected}: write a whole number from {min} to {max}");
+        ErrorCode::BadNumber.with_message(&text)
+    })
+}
+
+fn optional_number(
+    field: &[u8],
+    expected: &str,
+    range: RangeInclusive<u32>,
+) -> Result<Option<u32>, WireError> {
+    (!field.is_empty()).then(|| number_in_range(field, expected, range)).transpose()
+}
+
+impl Command<'_> {
+    /// Appends the command as a line, newline included.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Auth { token } => put_fields(out, &[b"AUTH", token]),
+            Self::RegisterProducer { id, mode } => {
+                put_fields(out, &[b"REGISTER_PRODUCER", id.as_bytes()]);
+                if *mode == ProducerMode::Cumulative {
+                    out.extend_from_slice(b"|cumulative");
+                }
+            }
+            Self::RegisterConsumer { id, persistent } => {
+                let persistent: &[u8] = if *persistent { b"1" } else { b"0" };
+                put_fields(out, &[b"REGISTER_CONSUMER", id.as_bytes(), persistent]);
+            }
+            Self::ForgetConsumer { id } => put_fields(out, &[b"FORGET_CONSUMER", id.as_bytes()]),
+            Self::Produce { topic, key, payload } => {
+                put_fields(out, &[b"PRODUCE", topic.as_bytes()]);
+                put_escaped(out, key);
+                put_escaped(out, payload);
+            }
+            Self::ProduceOnce { sequence, topic, key, payload } => {
+                let sequence = sequence.to_string();
+                put_fields(out, &[b"PRODUCE_ONCE", sequence.as_bytes(), topic.as_bytes()]);
+                put_escaped(out, key);
+                put_escaped(out, payload);
+            }
+            Self::ProduceWith { options, topic, key, payload } => {
+                let attributes = options.attributes.get();
+                match options.sequence {
+                    None => out.extend_from_slice(b"PRODUCE_WITH|"),
+                    Some(n) => out.extend_from_slice(format!("PRODUCE_ONCE_WITH|{n}|").as_bytes()),
+                }
+                headers::put(out, attributes);
+                out.push(b'|');
+                out.extend_from_slice(topic.as_bytes());
+                put_nullable(out, key, attributes.has_null_key());
+                put_nullable(out, payload, attributes.has_null_payload());
+            }
+            Self::Headers => out.extend_from_slice(b"HEADERS"),
+            Self::Subscribe { pattern } => put_fields(out, &[b"SUBSCRIBE", pattern.as_bytes()]),
+            Self::Unsubscribe { pattern } => put_fields(out, &[b"UNSUBSCRIBE", pattern.as_bytes()]),
+            Self::Fetch { pattern, offset, partition, max, wait_ms } => {
+                let partition = partition.map_or_else(|| "*".to_owned(), |p| p.to_string());
+                let rest = format!("FETCH|{pattern}|{offset}|{partition}|{max}|{wait_ms}");
+                out.extend_from_slice(rest.as_bytes());
+            }
+            Self::Ack { topic, offset, partition } => {
+                out.extend_from_slice(format!("ACK|{topic}|{offset}|{partition}").as_bytes());
+            }
+            Self::Last { pattern } => put_fields(out, &[b"LAST", pattern.as_bytes()]),
+            Self::Topics { pattern } => put_fields(out, &[b"TOPICS", pattern.as_bytes()]),
+            Self::Receive { queue, max, wait_ms, visibility_timeout_ms } => {
+                let ms = visibility_timeout_ms.map(|ms| ms.to_string()).unwrap_or_default();
+                out.extend_from_slice(format!("RECEIVE|{queue}|{max}|{wait_ms}|{ms}").as_bytes());
+            }
+            Self::Done { queue, receipts } => {
+                let receipts: Vec<_> = receipts.iter().map(Receipt::to_string).collect();
+                out.extend_from_slice(format!("DONE|{queue}|{}", receipts.join(",")).as_bytes());
+            }
+            Self::Return { queue, receipt, delay_ms, reason } => {
+                out.extend_from_slice(format!("RETURN|{queue}|{receipt}|{delay_ms}").as_bytes());
+                put_escaped(out, reason);
+            }
+            Self::Hold { queue, receipt, visibility_timeout_ms: ms } => {
+                out.extend_from_slice(format!("HOLD|{queue}|{receipt}|{ms}").as_bytes());
+            }
+            Self::Cluster => out.extend_from_slice(b"CLUSTER"),
+            Self::Ping { token } => put_fields(out, &[b"PING", token]),
+            Self::Time => out.extend_from_slice(b"TIME"),
+            Self::Since { ms } => out.extend_from_slice(format!("SINCE|{ms}").as_bytes()),
+            Self::Quit => out.extend_from_slice(b"QUIT"),
+        }
+        out.push(b'\n');
+    }
 }
 
 #[cfg(test)]

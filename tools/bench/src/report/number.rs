@@ -1,6 +1,5 @@
 //! Formats numbers for display, with at most two decimals and with thousands separators.
 
-/// Formats a figure.
 pub fn format_number(value: f64) -> String {
     let digits = match value.abs() {
         0.0 => 0,

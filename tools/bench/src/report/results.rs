@@ -17,12 +17,10 @@ pub struct GoalComparison {
     pub actual: f64,
     /// The system that AKLight is compared with; `None` if the goal is a fixed value.
     pub baseline: Option<&'static str>,
-    /// Whether the goal is met.
     pub is_met: bool,
 }
 
 impl<'a> ResultSet<'a> {
-    /// Wraps the outcomes of the measurements, so that the report can look up their figures.
     pub fn new(outcomes: &'a [RoundResult]) -> Self {
         Self { outcomes }
     }

@@ -6,7 +6,6 @@ use std::fmt::Write as _;
 
 /// The colour of text and axes. Its contrast is 4.5 to 1 on white, and about the same on a dark page.
 pub const TEXT_COLOUR: &str = "#767d86";
-/// The colour of AKLight.
 pub const AKLIGHT_COLOUR: &str = "#2f7fd8";
 /// The colour of AKLight's variants, such as `aklight cumulative`. It is also used for AKLight's second
 /// line in a chart.
@@ -24,16 +23,12 @@ pub struct SvgCanvas {
 /// The alignment of a text relative to the point at which it is drawn.
 #[derive(Clone, Copy)]
 pub enum TextAnchor {
-    /// The text starts at the given position.
     Start,
-    /// The text is centred on the given position.
     Middle,
-    /// The text ends at the given position.
     End,
 }
 
 impl SvgCanvas {
-    /// Creates an empty image.
     pub fn new(width: f64, height: f64) -> Self {
         Self { width, height, body: String::new() }
     }
@@ -64,7 +59,6 @@ impl SvgCanvas {
         );
     }
 
-    /// Draws a line through points.
     pub fn line(&mut self, points: &[(f64, f64)], width: f64, colour: &str) {
         let points: Vec<_> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let _ = writeln!(

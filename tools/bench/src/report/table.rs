@@ -2,10 +2,9 @@
 
 use std::fmt::Write as _;
 
-use super::SystemInfo;
-use super::host::HostInfo;
 use super::number::format_number;
 use super::results::ResultSet;
+use super::{HostInfo, SystemInfo};
 use crate::rows::{Goal, GoalTarget, QUEUE_ROWS, ROWS, ReportRow, Workload};
 use crate::sizes::WorkloadSizes;
 use crate::systems::BATCH_SIZE;
@@ -21,7 +20,6 @@ const QUEUES: [&str; 4] = ["aklight", "redis", "nats", "rabbitmq"];
 /// The columns of the table that compares monitoring agents.
 const AGENTS: [&str; 3] = ["aklight", "collectd", "node exporter"];
 
-/// Returns the whole report.
 pub fn write(
     host: &HostInfo,
     systems: &[SystemInfo],

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use super::host::HostInfo;
+use super::HostInfo;
 use super::number::format_number;
 use super::svg::{AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor};
 use crate::systems::Durability;
@@ -17,7 +17,6 @@ const MINUTE: usize = 60;
 const QUANTILES: [(&str, f64); 5] =
     [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)];
 
-/// Returns the text of the report.
 pub fn write(tail: &TailResults, host: &HostInfo, svg: &str) -> String {
     let mut out = String::new();
     // Writing to a String cannot fail.

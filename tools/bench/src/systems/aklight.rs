@@ -1,29 +1,30 @@
 //! AKLight's protocol: lines over TCP, as described in docs/reference/protocol.md.
 
-mod login;
-mod publisher;
 mod queue;
 mod reader;
 
+use std::fs::OpenOptions;
+use std::io::{self, Write};
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use memchr::{memchr, memmem};
-pub use publisher::AklightPublisher;
 pub use queue::QueueSender;
-pub use reader::{Fetcher, Subscription};
+pub use reader::{AklightFetcher, AklightSubscriber};
 
 use super::{
     Durability, LoadShard, PublishCodec, QueueDriver, ReadCodec, ReadSelection, RecordPosition,
-    ServerConfig, SystemDriver,
+    ServerConfig, SystemDriver, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::Load;
+use crate::load::{Load, RecordEncoder};
+use crate::valgrind::ValgrindTool;
 
 /// How records are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,14 +56,14 @@ pub enum AklightMode {
 /// AKLight with one broker or several.
 #[derive(Debug, Clone)]
 pub struct Aklight {
-    /// How records are acknowledged, and whether there is only one partition.
     pub kind: AklightMode,
-    /// The path of the `aklight` program.
     pub program: PathBuf,
     /// Additional command-line flags for the brokers.
     pub flags: Vec<String>,
     /// Whether clients must authenticate, and brokers use TLS between each other.
     pub require_auth: bool,
+    /// If set, the brokers run under this tool, which writes its log to this path.
+    pub valgrind: Option<(ValgrindTool, PathBuf)>,
 }
 
 impl Aklight {
@@ -73,6 +74,7 @@ impl Aklight {
             program: program.to_owned(),
             flags: Vec::new(),
             require_auth: false,
+            valgrind: None,
         }
     }
 
@@ -80,9 +82,9 @@ impl Aklight {
         self.require_auth.then_some(key)
     }
 
-    fn connect(&self, server: SocketAddr) -> anyhow::Result<Connection> {
+    fn connect(&self, server: SocketAddr) -> Result<Connection> {
         let mut conn = Connection::connect(server)?;
-        login::authenticate(&mut conn, self.key(login::PRODUCER)).map(|()| conn)
+        authenticate(&mut conn, self.key(PRODUCER_KEY)).map(|()| conn)
     }
 }
 
@@ -113,7 +115,7 @@ impl SystemDriver for Aklight {
         Some(self.program.clone())
     }
 
-    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command> {
+    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> Result<Command> {
         let mut command = Command::new(program);
         clear_aklight_env(&mut command);
         command.arg("broker").arg("--data-dir").arg(config.dir);
@@ -126,7 +128,7 @@ impl SystemDriver for Aklight {
         });
         command.args(&self.flags);
         if self.require_auth {
-            login::write_secret(config.dir)?;
+            write_secret(config.dir)?;
             // The bench uses the former names of flags, so that it can measure the previous release too.
             command.arg("--closed");
         }
@@ -139,26 +141,21 @@ impl SystemDriver for Aklight {
             command.arg("--listen-peer").arg(own.peers.to_string());
             command.arg("--peers").arg(peers.collect::<Vec<_>>().join(","));
         }
-        Ok(command)
+        match &self.valgrind {
+            Some((tool, log)) => tool.wrap(&command, log),
+            None => Ok(command),
+        }
     }
 
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
-        login::authenticate(conn, self.key(login::PRODUCER))?;
-        conn.round_trip(b"PING|bench\n", |bytes| {
-            let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
-            ensure!(
-                bytes.starts_with(b"PONG|bench\n"),
-                "unexpected response: {}",
-                excerpt(&bytes[..end])
-            );
-            Ok(Some(end + 1))
-        })
+    fn handshake(&self, conn: &mut Connection) -> Result<()> {
+        authenticate(conn, self.key(PRODUCER_KEY))?;
+        expect_reply(conn, b"PING|bench\n", b"PONG|bench")
     }
 
     /// Waits until every partition has a leader that accepts records. To check this, it sends two records
     /// without a key. They reach every partition, because the broker distributes such records round-robin
     /// and there are at most two partitions. No subscriber reads the topic of these records.
-    fn prepare(&self, server: SocketAddr, _replicas: usize) -> anyhow::Result<()> {
+    fn prepare(&self, server: SocketAddr, _replicas: usize) -> Result<()> {
         let mut conn = self.connect(server)?;
         for _ in 0..ATTEMPTS_MAX {
             let mut all = false;
@@ -176,7 +173,7 @@ impl SystemDriver for Aklight {
         bail!("a partition has no leader")
     }
 
-    fn leader(&self, server: SocketAddr) -> anyhow::Result<Option<usize>> {
+    fn leader(&self, server: SocketAddr) -> Result<Option<usize>> {
         let mut leader = None;
         self.connect(server)?.round_trip(b"CLUSTER\n", |bytes| {
             let Some(end) = memmem::find(bytes, b"\nEND|") else { return Ok(None) };
@@ -200,7 +197,7 @@ impl SystemDriver for Aklight {
             AckMode::PerRecord
         };
         let mut publisher = AklightPublisher::new(load, shard, acks);
-        publisher.key = self.key(login::PRODUCER);
+        publisher.key = self.key(PRODUCER_KEY);
         Box::new(publisher)
     }
 
@@ -213,18 +210,18 @@ impl SystemDriver for Aklight {
     }
 
     fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
-        let key = self.key(login::CONSUMER);
+        let key = self.key(CONSUMER_KEY);
         let pattern = match selection {
             ReadSelection::All => b"metrics/#".to_vec(),
             ReadSelection::Quarter => b"metrics/docker/+/cpu".to_vec(),
             ReadSelection::Topic(topic) => load.topic(topic).to_vec(),
             ReadSelection::Live => {
-                let mut live = Subscription::default();
+                let mut live = AklightSubscriber::default();
                 live.key = key;
                 return Some(Box::new(live));
             }
         };
-        let mut fetcher = Fetcher::new(pattern);
+        let mut fetcher = AklightFetcher::new(pattern);
         fetcher.key = key;
         Some(Box::new(fetcher))
     }
@@ -233,7 +230,7 @@ impl SystemDriver for Aklight {
 /// Parses the number at the beginning of a slice, which must be followed by `|`. Returns the number and the
 /// bytes after the `|`.
 #[inline]
-fn parse_number(bytes: &[u8]) -> anyhow::Result<(u64, &[u8])> {
+fn parse_number(bytes: &[u8]) -> Result<(u64, &[u8])> {
     let mut value = 0_u64;
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
@@ -246,6 +243,168 @@ fn parse_number(bytes: &[u8]) -> anyhow::Result<(u64, &[u8])> {
     Ok((value, &[]))
 }
 
+/// Returns the first line and its length with the newline, or `None` if it is incomplete.
+#[inline]
+fn first_line(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
+    Ok(memchr(b'\n', bytes).map(|end| (&bytes[..end], end + 1)))
+}
+
+fn unexpected(line: &[u8]) -> String {
+    format!("the broker sent '{}'", excerpt(line))
+}
+
 fn excerpt(line: &[u8]) -> String {
     line[..line.len().min(160)].escape_ascii().to_string()
+}
+
+/// The brokers' secret under `--require-auth`: the bytes 0 to 31 in Base64. The bench does not derive access keys
+/// itself. A test in `crates/auth/src/secret.rs` checks that this secret gives the two keys below. They have the roles
+/// `producer` and `consumer`, so the brokers check permissions as they do for real clients.
+const SECRET: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+const PRODUCER_KEY: &str = "producer.cSV0CV0pMW0Dlb_niL8aLt6_agRUj8UeZGv5De0b";
+const CONSUMER_KEY: &str = "consumer.4nDVIf6T4dwKzkA7BZEpPYXiu5zZSRiV_H_rfu-b";
+
+/// Writes the secret into a broker's data directory.
+fn write_secret(dir: &Path) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).mode(0o600);
+    writeln!(options.open(dir.join("cluster.secret"))?, "{SECRET}")
+}
+
+/// Authenticates a new connection with `key`. Does nothing if `key` is `None`.
+fn authenticate(conn: &mut Connection, key: Option<&str>) -> Result<()> {
+    let Some(key) = key else { return Ok(()) };
+    expect_reply(conn, format!("AUTH|{key}\n").as_bytes(), b"OK")
+}
+
+fn expect_reply(conn: &mut Connection, request: &[u8], expected: &[u8]) -> Result<()> {
+    conn.round_trip(request, |bytes| {
+        let Some((line, length)) = first_line(bytes)? else { return Ok(None) };
+        ensure!(line == expected, unexpected(line));
+        Ok(Some(length))
+    })
+}
+
+/// A connection that sends `PRODUCE` lines, and checks the acknowledgements.
+///
+/// Each `ACK` must name the topic of the oldest unacknowledged record. The offset in the `ACK` must be one above the
+/// last acknowledged offset in the same partition. If other connections send records too, the offset may be higher. A
+/// cumulative acknowledgement (`ACKS`) contains only a number of records, so the publisher checks only that the broker
+/// does not acknowledge more records than were sent. A wrong acknowledgement ends the measurement with an error.
+pub struct AklightPublisher {
+    records: RecordEncoder,
+    acks: AckMode,
+    acked: u64,
+    registered: bool,
+    // The next expected offset of each partition; `None` before its first acknowledgement.
+    next: Vec<Option<u64>>,
+    // Where each record is stored, if `track_positions` was called.
+    positions: Option<Vec<RecordPosition>>,
+    key: Option<&'static str>,
+}
+
+impl AklightPublisher {
+    pub fn new(load: &Arc<Load>, shard: LoadShard, acks: AckMode) -> Self {
+        Self {
+            records: RecordEncoder::new(load, shard, |topic| [b"PRODUCE|", topic, b"||"].concat()),
+            acks,
+            acked: 0,
+            registered: acks == AckMode::PerRecord,
+            next: Vec::new(),
+            positions: None,
+            key: None,
+        }
+    }
+
+    // Checks an acknowledgement. `rest` is the part after `ACK|`.
+    fn check(&mut self, rest: &[u8]) -> Result<()> {
+        let RecordEncoder { load, shard, sent, .. } = &self.records;
+        ensure!(self.acked < *sent, "an ACK for a record that was never sent");
+        let topic = load.topic(load.topic_index(shard.record_number(self.acked)));
+        let numbers = rest
+            .strip_prefix(topic)
+            .and_then(|rest| rest.strip_prefix(b"|"))
+            .with_context(|| format!("the next ACK is for topic {}", topic.escape_ascii()))?;
+        let (offset, numbers) = parse_number(numbers).context("an ACK without an offset")?;
+        let (partition, rest) = parse_number(numbers).context("an ACK without a partition")?;
+        ensure!(rest.is_empty(), "an ACK with more than three fields");
+        if let Some(positions) = &mut self.positions {
+            positions.push(RecordPosition { partition, offset });
+        }
+        let partition = usize::try_from(partition)?;
+        if self.next.len() <= partition {
+            ensure!(partition < 1 << 16, "there is no partition {partition}");
+            self.next.resize(partition + 1, None);
+        }
+        if let Some(expected) = self.next[partition] {
+            // Offsets may have gaps if the client authenticates, because the broker then also writes audit records.
+            let is_sole_writer = shard.step == 1 && self.key.is_none();
+            let is_valid = if is_sole_writer { offset == expected } else { offset >= expected };
+            ensure!(
+                is_valid,
+                "offset {offset} of partition {partition}, but {expected} was expected"
+            );
+        }
+        self.next[partition] = Some(offset + 1);
+        self.acked += 1;
+        Ok(())
+    }
+
+    fn parse_response(&mut self, line: &[u8]) -> Result<u64> {
+        if let Some(rest) = line.strip_prefix(b"ACK|") {
+            ensure!(self.acks == AckMode::PerRecord, "an ACK, but ACKS was requested");
+            self.check(rest)?;
+            return Ok(1);
+        }
+        if let Some(rest) = line.strip_prefix(b"ACKS|") {
+            ensure!(self.acks == AckMode::Cumulative, "an ACKS, but ACK was requested");
+            let (count, rest) = parse_number(rest).context("an ACKS without a number")?;
+            ensure!(rest.is_empty() && count > 0, "an ACKS with a wrong number");
+            self.acked += count;
+            let (acked, sent) = (self.acked, self.records.sent);
+            ensure!(acked <= sent, "{acked} records were acknowledged, but only {sent} were sent");
+            return Ok(count);
+        }
+        ensure!(line == b"OK" && !self.registered, "not a response to PRODUCE");
+        self.registered = true;
+        Ok(0)
+    }
+}
+
+impl PublishCodec for AklightPublisher {
+    fn authenticate(&self, conn: &mut Connection) -> Result<()> {
+        authenticate(conn, self.key)
+    }
+
+    fn start(&mut self, out: &mut Vec<u8>) {
+        if self.acks == AckMode::Cumulative {
+            let id = format!("REGISTER_PRODUCER|bench-{}|cumulative\n", self.records.shard.first);
+            out.extend_from_slice(id.as_bytes());
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        self.registered
+    }
+
+    fn publish(&mut self, out: &mut Vec<u8>) {
+        self.records.put_next(out);
+        out.push(b'\n');
+    }
+
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
+        parse_frames(bytes, first_line, |line| {
+            *acked += self.parse_response(line).with_context(|| unexpected(line))?;
+            Ok(())
+        })
+    }
+
+    fn track_positions(&mut self) {
+        self.positions = Some(Vec::new());
+    }
+
+    fn positions(&self) -> &[RecordPosition] {
+        self.positions.as_deref().unwrap_or_default()
+    }
 }

@@ -6,9 +6,11 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
-use super::{AckProgress, LoadShard, PublishCodec, ReadCodec, ReadSelection, ReceivedRecord};
+use super::{
+    LoadShard, PublishCodec, ReadCodec, ReadSelection, ReceivedRecord, RecordSink, parse_frames,
+};
 use crate::connection::Connection;
 use crate::load::Load;
 
@@ -70,14 +72,14 @@ fn number(bytes: &[u8], at: usize, width: usize) -> Option<usize> {
     Some(bytes.get(at..at + width)?.iter().fold(0, |value, byte| value << 8 | usize::from(*byte)))
 }
 
-/// Returns the first response, if it is complete.
-fn response(bytes: &[u8]) -> Option<&[u8]> {
-    bytes.get(..4 + number(bytes, 0, 4)?)
+/// Returns the first response with its length, if it is complete.
+fn first_response(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
+    Ok(number(bytes, 0, 4).and_then(|length| Some((bytes.get(..4 + length)?, 4 + length))))
 }
 
 /// Checks the error code of a response's only partition, and returns the bytes after that code. `topics_at` is the
 /// position of the topic list in the response.
-fn partition_response(response: &[u8], topics_at: usize) -> anyhow::Result<&[u8]> {
+fn partition_response(response: &[u8], topics_at: usize) -> Result<&[u8]> {
     let at = topics_at + 6 + number(response, topics_at + 4, 2).context("a short response")? + 8;
     let code = number(response, at, 2).context("a short response")?;
     ensure!(code == 0, "the server responded with error code {code}");
@@ -85,13 +87,10 @@ fn partition_response(response: &[u8], topics_at: usize) -> anyhow::Result<&[u8]
 }
 
 /// Waits until the server responds.
-///
-/// # Errors
-/// When the server does not respond.
-pub fn handshake(conn: &mut Connection) -> anyhow::Result<()> {
+pub fn handshake(conn: &mut Connection) -> Result<()> {
     let mut out = Vec::new();
     request(&mut out, API_VERSIONS, |_| {});
-    conn.round_trip(&out, |bytes| Ok(response(bytes).map(<[u8]>::len)))
+    conn.round_trip(&out, |bytes| Ok(first_response(bytes)?.map(|(_, length)| length)))
 }
 
 /// Encodes each record as a Kafka produce request, and parses the responses.
@@ -103,21 +102,14 @@ pub struct KafkaProducer {
 }
 
 impl KafkaProducer {
-    /// Creates a producer for a share of the load.
     pub fn new(load: &Arc<Load>, shard: LoadShard) -> Self {
         Self { load: Arc::clone(load), shard, sent: 0, record: Vec::new() }
     }
 }
 
 impl PublishCodec for KafkaProducer {
-    fn start(&mut self, _out: &mut Vec<u8>) {}
-
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn publish(&mut self, out: &mut Vec<u8>) {
-        let n = self.shard.first + self.sent * self.shard.step;
+        let n = self.shard.record_number(self.sent);
         self.sent += 1;
         // The record has no attributes, a timestamp delta and an offset delta of 0, a null key, a value and no headers.
         self.record.splice(.., [0, 0, 0, 1]);
@@ -134,13 +126,8 @@ impl PublishCodec for KafkaProducer {
                 put_sized(out, |out| {
                     // The batch header: leader epoch 0, magic number 2, zeros from the checksum to the timestamps,
                     // no producer id, and a record count of 1.
-                    out.extend(
-                        [0, 0, 0, 0, 2]
-                            .into_iter()
-                            .chain([0; 26])
-                            .chain([255; 14])
-                            .chain([0, 0, 0, 1]),
-                    );
+                    out.extend([0, 0, 0, 0, 2].into_iter().chain([0; 26]));
+                    out.extend([255; 14].into_iter().chain([0, 0, 0, 1]));
                     put_length(out, self.record.len());
                     out.extend_from_slice(&self.record);
                 });
@@ -151,16 +138,12 @@ impl PublishCodec for KafkaProducer {
         });
     }
 
-    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
-        let mut progress = AckProgress::default();
-        while let Some(response) = response(&bytes[progress.consumed..]) {
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
+        parse_frames(bytes, first_response, |response| {
             partition_response(response, 8)?;
-            progress = AckProgress {
-                consumed: progress.consumed + response.len(),
-                acknowledged: progress.acknowledged + 1,
-            };
-        }
-        Ok(progress)
+            *acked += 1;
+            Ok(())
+        })
     }
 }
 
@@ -175,19 +158,12 @@ impl KafkaConsumer {
     /// Creates a consumer that begins at offset 0. Returns `None` if `selection` selects only some of the topics.
     pub fn new(selection: ReadSelection) -> Option<Self> {
         let is_live = selection == ReadSelection::Live;
-        (is_live || selection == ReadSelection::All).then_some(Self {
-            is_live,
-            offset: 0,
-            is_finished: false,
-        })
+        let consumer = Self { is_live, offset: 0, is_finished: false };
+        (is_live || selection == ReadSelection::All).then_some(consumer)
     }
 
     /// Passes the records of the first batch to `sink`, and removes the batch.
-    fn batch(
-        &mut self,
-        batches: &mut &[u8],
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> Option<()> {
+    fn batch(&mut self, batches: &mut &[u8], sink: RecordSink<'_>) -> Option<()> {
         let batch = batches.split_off(..12 + number(batches, 8, 4)?)?;
         self.offset = number(batch, 0, 8)? + number(batch, CHECKED_FROM + 2, 4)? + 1;
         let mut records = batch.get(HEAD_BYTES..)?;
@@ -217,21 +193,12 @@ impl ReadCodec for KafkaConsumer {
         });
     }
 
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn is_finished(&self) -> bool {
         self.is_finished
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let Some(response) = response(bytes) else { return Ok(0) };
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        let Some((response, length)) = first_response(bytes)? else { return Ok(0) };
         // The 24 skipped bytes hold two offsets, an empty list of aborted transactions, and the batches' length.
         let mut batches =
             partition_response(response, 12)?.get(24..).context("a short response")?;
@@ -242,6 +209,6 @@ impl ReadCodec for KafkaConsumer {
         if !self.is_finished {
             self.start(out);
         }
-        Ok(response.len())
+        Ok(length)
     }
 }

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use anyhow::Result;
+
 use super::aklight::{Aklight, AklightMode};
 use super::mosquitto::Mosquitto;
 use super::{
@@ -20,7 +22,7 @@ use crate::load::Load;
 
 /// The protocol with which clients connect to the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub enum ListenerProtocol {
     /// MQTT 3.1.1 with QoS 1.
     Mqtt,
     /// Kafka's protocol with `acks=all`.
@@ -30,12 +32,11 @@ pub enum Protocol {
 /// A single AKLight broker that clients use through its MQTT or Kafka listener.
 pub struct AklightListener {
     broker: Aklight,
-    protocol: Protocol,
+    protocol: ListenerProtocol,
 }
 
 impl AklightListener {
-    /// Creates a configuration that runs `program`.
-    pub fn new(program: &Path, protocol: Protocol) -> Self {
+    pub fn new(program: &Path, protocol: ListenerProtocol) -> Self {
         Self {
             broker: Aklight { kind: AklightMode::OnePartition, ..Aklight::new(program) },
             protocol,
@@ -46,8 +47,8 @@ impl AklightListener {
 impl SystemDriver for AklightListener {
     fn name(&self) -> &'static str {
         match self.protocol {
-            Protocol::Mqtt => "aklight mqtt qos 1",
-            Protocol::Kafka => "aklight kafka",
+            ListenerProtocol::Mqtt => "aklight mqtt qos 1",
+            ListenerProtocol::Kafka => "aklight kafka",
         }
     }
 
@@ -59,33 +60,37 @@ impl SystemDriver for AklightListener {
         self.broker.program()
     }
 
-    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command> {
+    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> Result<Command> {
         let unused = SocketAddr::new(config.own.clients.ip(), 0);
         let own = ServerAddresses { clients: unused, ..config.own };
         let mut command = self.broker.command(program, &ServerConfig { own, ..*config })?;
-        let flag = if self.protocol == Protocol::Mqtt { "--mqtt-listen" } else { "--kafka-listen" };
+        let flag = if self.protocol == ListenerProtocol::Mqtt {
+            "--mqtt-listen"
+        } else {
+            "--kafka-listen"
+        };
         command.arg(flag).arg(config.own.clients.to_string());
         Ok(command)
     }
 
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+    fn handshake(&self, conn: &mut Connection) -> Result<()> {
         match self.protocol {
-            Protocol::Mqtt => Mosquitto::Qos1.handshake(conn),
-            Protocol::Kafka => kafka::handshake(conn),
+            ListenerProtocol::Mqtt => Mosquitto::Qos1.handshake(conn),
+            ListenerProtocol::Kafka => kafka::handshake(conn),
         }
     }
 
     fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
         match self.protocol {
-            Protocol::Mqtt => Mosquitto::Qos1.publisher(load, shard),
-            Protocol::Kafka => Box::new(kafka::KafkaProducer::new(load, shard)),
+            ListenerProtocol::Mqtt => Mosquitto::Qos1.publisher(load, shard),
+            ListenerProtocol::Kafka => Box::new(kafka::KafkaProducer::new(load, shard)),
         }
     }
 
     fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
         match self.protocol {
-            Protocol::Mqtt => Mosquitto::Qos1.read_codec(load, selection),
-            Protocol::Kafka => {
+            ListenerProtocol::Mqtt => Mosquitto::Qos1.read_codec(load, selection),
+            ListenerProtocol::Kafka => {
                 kafka::KafkaConsumer::new(selection).map(|consumer| Box::new(consumer) as _)
             }
         }

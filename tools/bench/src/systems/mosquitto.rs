@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::{
-    AckProgress, LoadShard, PublishCodec, ReadCodec, ReadSelection, ReceivedRecord, ServerConfig,
-    SystemDriver,
+    LoadShard, PublishCodec, ReadCodec, ReadSelection, ReceivedRecord, RecordSink, ServerConfig,
+    SystemDriver, parse_frames,
 };
 use crate::connection::Connection;
 use crate::load::Load;
@@ -51,7 +51,7 @@ impl SystemDriver for Mosquitto {
         find_in_path("mosquitto")
     }
 
-    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> anyhow::Result<Command> {
+    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> Result<Command> {
         let config = format!(
             "listener {} {}\nallow_anonymous true\npersistence true\npersistence_location {}/\n\
              max_queued_messages 0\nmax_inflight_messages 0\nset_tcp_nodelay {}\n\
@@ -71,11 +71,11 @@ impl SystemDriver for Mosquitto {
         Ok(command)
     }
 
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+    fn handshake(&self, conn: &mut Connection) -> Result<()> {
         conn.round_trip(&connect(""), |bytes| {
-            let Some(packet) = packet(bytes)? else { return Ok(None) };
+            let Some((packet, length)) = packet(bytes)? else { return Ok(None) };
             check_connack(&packet)?;
-            Ok(Some(packet.length))
+            Ok(Some(length))
         })
     }
 
@@ -119,16 +119,15 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
     out.push(u8::try_from(length).unwrap_or(0));
 }
 
-/// A packet: its first byte, the part after its length field, and its total length.
-struct Packet<'a> {
+/// A packet: its first byte, and the part after its length field.
+struct MqttPacket<'a> {
     head: u8,
     body: &'a [u8],
-    length: usize,
 }
 
-/// Parses the first packet. Returns `None` if it is incomplete.
+/// Parses the first packet. Returns it with its length in bytes, or `None` if it is incomplete.
 #[inline]
-fn packet(bytes: &[u8]) -> anyhow::Result<Option<Packet<'_>>> {
+fn packet(bytes: &[u8]) -> Result<Option<(MqttPacket<'_>, usize)>> {
     let Some(head) = bytes.first() else { return Ok(None) };
     let mut length = 0;
     for at in 1..=4 {
@@ -137,13 +136,13 @@ fn packet(bytes: &[u8]) -> anyhow::Result<Option<Packet<'_>>> {
         if byte & 128 == 0 {
             let total = at + 1 + length;
             let body = bytes.get(at + 1..total);
-            return Ok(body.map(|body| Packet { head: *head, body, length: total }));
+            return Ok(body.map(|body| (MqttPacket { head: *head, body }, total)));
         }
     }
     bail!("not MQTT: a length of more than four bytes")
 }
 
-fn check_connack(packet: &Packet<'_>) -> anyhow::Result<()> {
+fn check_connack(packet: &MqttPacket<'_>) -> Result<()> {
     ensure!(packet.head == CONNACK && packet.body.get(1) == Some(&0), "the server refuses CONNECT");
     Ok(())
 }
@@ -174,7 +173,7 @@ impl PublishCodec for MqttPublisher {
     }
 
     fn publish(&mut self, out: &mut Vec<u8>) {
-        let n = self.shard.first + self.sent * self.shard.step;
+        let n = self.shard.record_number(self.sent);
         let topic = self.load.topic(self.load.topic_index(n));
         let needs_ack = self.qos == Mosquitto::Qos1;
         out.push(if needs_ack { PUBLISH | QOS_1 } else { PUBLISH });
@@ -187,23 +186,17 @@ impl PublishCodec for MqttPublisher {
         self.sent += 1;
     }
 
-    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
-        let mut progress = AckProgress::default();
-        while let Some(packet) = packet(&bytes[progress.consumed..])? {
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
+        parse_frames(bytes, packet, |packet| {
             match packet.head {
-                PUBACK => progress.acknowledged += 1,
+                PUBACK => *acked += 1,
                 _ => {
                     check_connack(&packet)?;
                     self.ready = true;
                 }
             }
-            progress.consumed += packet.length;
-        }
-        Ok(progress)
-    }
-
-    fn is_acknowledged(&self) -> bool {
-        self.qos == Mosquitto::Qos1
+            Ok(())
+        })
     }
 }
 
@@ -227,23 +220,16 @@ impl ReadCodec for MqttSubscriber {
         self.ready
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some(packet) = packet(&bytes[consumed..])? {
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, packet, |packet| {
             match packet.head & 0xf0 {
                 PUBLISH => {
                     let topic = packet.body.get(..2).context("a PUBLISH without a topic")?;
                     let topic_end = 2 + usize::from(u16::from_be_bytes([topic[0], topic[1]]));
                     let needs_ack = packet.head & QOS_1 != 0;
                     let payload = packet.body.get(topic_end + 2 * usize::from(needs_ack)..);
-                    sink(ReceivedRecord::from_payload(
-                        payload.context("a PUBLISH that ends too soon")?,
-                    ));
+                    let payload = payload.context("a PUBLISH that ends too soon")?;
+                    sink(ReceivedRecord::from_payload(payload));
                     if needs_ack {
                         out.extend_from_slice(&[PUBACK, 2]);
                         out.extend_from_slice(&packet.body[topic_end..topic_end + 2]);
@@ -252,8 +238,7 @@ impl ReadCodec for MqttSubscriber {
                 SUBACK => self.ready = true,
                 _ => check_connack(&packet)?,
             }
-            consumed += packet.length;
-        }
-        Ok(consumed)
+            Ok(())
+        })
     }
 }

@@ -5,10 +5,12 @@
 //! JetStream acknowledges a record as soon as it is in the page cache, whether there is one server or three.
 //! Versions before 2.10 offer no other mode. Stored records are read by a push consumer without
 //! acknowledgements, because that is the fastest method here.
+//!
+//! The work queue is a stream with the retention `workqueue`, and a pull consumer. Such a stream requires an
+//! acknowledgement for each message. The worker requests a confirmation only for the last acknowledgement of a batch,
+//! because the server handles acknowledgements in order.
 
-mod queue;
-
-use std::fmt::Write as _;
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,15 +18,16 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use memchr::{memchr, memmem};
+use serde_json::json;
 
 use super::{
-    AckProgress, LoadShard, PublishCodec, QueueDriver, ReadCodec, ReadSelection, ReceivedRecord,
-    ServerConfig, SystemDriver,
+    LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec, ReadSelection, ReceivedRecord,
+    RecordSink, ServerConfig, SystemDriver, WorkerCodec, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::Load;
+use crate::load::{Load, RecordEncoder};
 use crate::programs::find_in_path;
 
 /// The name of the JetStream stream that stores all records.
@@ -81,7 +84,7 @@ impl SystemDriver for Nats {
         find_in_path("nats-server")
     }
 
-    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> anyhow::Result<Command> {
+    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> Result<Command> {
         let mut command = Command::new(program);
         command.arg("--addr").arg(server.own.clients.ip().to_string());
         command.arg("--port").arg(server.own.clients.port().to_string());
@@ -96,12 +99,12 @@ impl SystemDriver for Nats {
         Ok(command)
     }
 
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+    fn handshake(&self, conn: &mut Connection) -> Result<()> {
         // The response begins with the server's INFO and ends with PONG.
         conn.round_trip(CONNECT, |bytes| Ok(memmem::find(bytes, b"PONG\r\n").map(|at| at + 6)))
     }
 
-    fn prepare(&self, server: SocketAddr, replicas: usize) -> anyhow::Result<()> {
+    fn prepare(&self, server: SocketAddr, replicas: usize) -> Result<()> {
         if *self == Self::Core {
             return Ok(());
         }
@@ -133,7 +136,7 @@ impl SystemDriver for Nats {
         Ok(())
     }
 
-    fn leader(&self, server: SocketAddr) -> anyhow::Result<Option<usize>> {
+    fn leader(&self, server: SocketAddr) -> Result<Option<usize>> {
         let mut conn = self.connect(server, TIMEOUT_MS)?;
         let response = request(&mut conn, &format!("$JS.API.STREAM.INFO.{STREAM}"), "")?;
         let at = memmem::find(&response, LEADER).map(|at| at + LEADER.len());
@@ -141,7 +144,14 @@ impl SystemDriver for Nats {
     }
 
     fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
-        Box::new(NatsPublisher::new(load, shard, *self))
+        let reply = match self {
+            Self::JetStream => format!(" _INBOX.p{}", shard.first),
+            Self::Core => String::new(),
+        };
+        let records = RecordEncoder::new(load, shard, |topic| {
+            format!("PUB {}{reply} {}\r\n", subject(topic), load.payload_bytes()).into_bytes()
+        });
+        Box::new(NatsPublisher { records, mode: *self, ready: false })
     }
 
     fn queue(&self) -> Option<&dyn QueueDriver> {
@@ -161,7 +171,7 @@ impl SystemDriver for Nats {
 }
 
 impl Nats {
-    fn connect(self, server: SocketAddr, timeout_ms: u16) -> anyhow::Result<Connection> {
+    fn connect(self, server: SocketAddr, timeout_ms: u16) -> Result<Connection> {
         let mut conn = Connection::connect(server)?;
         conn.timeout_ms = timeout_ms;
         self.handshake(&mut conn)?;
@@ -175,7 +185,7 @@ impl Nats {
         server: SocketAddr,
         subject: &str,
         is_expected: impl Fn(&[u8]) -> bool,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let mut last = Ok(Vec::new());
         for _ in 0..ATTEMPTS_MAX {
             let mut conn = self.connect(server, TIMEOUT_MS)?;
@@ -200,7 +210,7 @@ fn subject(topic: &[u8]) -> String {
 }
 
 /// Sends a request to JetStream and returns the response.
-fn request(conn: &mut Connection, subject: &str, body: &str) -> anyhow::Result<Vec<u8>> {
+fn request(conn: &mut Connection, subject: &str, body: &str) -> Result<Vec<u8>> {
     let commands = format!("SUB _INBOX.q 9\r\nPUB {subject} _INBOX.q {}\r\n{body}\r\n", body.len());
     let mut response = Vec::new();
     conn.round_trip(commands.as_bytes(), |bytes| {
@@ -235,7 +245,7 @@ enum ServerMessage<'a> {
 /// # Errors
 /// When the server reports an error, or reports that a request has no receiver.
 #[inline]
-fn parse_message(bytes: &[u8]) -> anyhow::Result<Option<(ServerMessage<'_>, usize)>> {
+fn parse_message(bytes: &[u8]) -> Result<Option<(ServerMessage<'_>, usize)>> {
     let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
     let line = bytes[..end].strip_suffix(b"\r").context("a line without \\r\\n")?;
     let head = end + 1;
@@ -268,7 +278,7 @@ fn message<'a>(
     skip: usize,
     bytes: &'a [u8],
     head: usize,
-) -> anyhow::Result<Option<(ServerMessage<'a>, usize)>> {
+) -> Result<Option<(ServerMessage<'a>, usize)>> {
     let (_, total) = last_word(line)?;
     let total = number(total)?;
     let Some(whole) = bytes.get(head..head + total + 2) else { return Ok(None) };
@@ -280,12 +290,12 @@ fn message<'a>(
     Ok(Some((ServerMessage::Message { subscription, reply, body }, head + total + 2)))
 }
 
-fn last_word(line: &[u8]) -> anyhow::Result<(&[u8], &[u8])> {
+fn last_word(line: &[u8]) -> Result<(&[u8], &[u8])> {
     let at = memchr::memrchr(b' ', line).context("a message without a length")?;
     Ok((&line[..at], &line[at + 1..]))
 }
 
-fn number(digits: &[u8]) -> anyhow::Result<usize> {
+fn number(digits: &[u8]) -> Result<usize> {
     ensure!(!digits.is_empty() && digits.len() < 12, "not a length");
     digits.iter().try_fold(0, |value, digit| {
         ensure!(digit.is_ascii_digit(), "not a length: {}", digits.escape_ascii());
@@ -294,40 +304,16 @@ fn number(digits: &[u8]) -> anyhow::Result<usize> {
 }
 
 struct NatsPublisher {
-    load: Arc<Load>,
-    shard: LoadShard,
+    records: RecordEncoder,
     mode: Nats,
-    // `prefixes` holds one NATS command line (`PUB <subject> <reply> <bytes>`) for each topic, back to back. `ends`
-    // holds the position at which each line ends.
-    prefixes: Vec<u8>,
-    ends: Vec<usize>,
-    sent: u64,
     ready: bool,
-}
-
-impl NatsPublisher {
-    fn new(load: &Arc<Load>, shard: LoadShard, mode: Nats) -> Self {
-        let (mut prefixes, mut ends) = (String::new(), Vec::with_capacity(load.topics()));
-        for number in 0..load.topics() {
-            let subject = subject(load.topic(number));
-            let reply = if mode == Nats::JetStream {
-                format!(" _INBOX.p{}", shard.first)
-            } else {
-                String::new()
-            };
-            // Writing to a String cannot fail.
-            let _ = write!(prefixes, "PUB {subject}{reply} {}\r\n", load.payload_bytes());
-            ends.push(prefixes.len());
-        }
-        let (load, prefixes) = (Arc::clone(load), prefixes.into_bytes());
-        Self { load, shard, mode, prefixes, ends, sent: 0, ready: false }
-    }
 }
 
 impl PublishCodec for NatsPublisher {
     fn start(&mut self, out: &mut Vec<u8>) {
         if self.mode == Nats::JetStream {
-            out.extend_from_slice(format!("SUB _INBOX.p{} 1\r\n", self.shard.first).as_bytes());
+            // Writing to a Vec cannot fail, here and below.
+            let _ = write!(out, "SUB _INBOX.p{} 1\r\n", self.records.shard.first);
         }
         out.extend_from_slice(CONNECT);
     }
@@ -337,35 +323,24 @@ impl PublishCodec for NatsPublisher {
     }
 
     fn publish(&mut self, out: &mut Vec<u8>) {
-        let n = self.shard.first + self.sent * self.shard.step;
-        let topic = self.load.topic_index(n);
-        let begin = if topic == 0 { 0 } else { self.ends[topic - 1] };
-        out.extend_from_slice(&self.prefixes[begin..self.ends[topic]]);
-        self.load.payload(n, out);
+        self.records.put_next(out);
         out.extend_from_slice(b"\r\n");
-        self.sent += 1;
     }
 
-    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
-        let mut progress = AckProgress::default();
-        while let Some((parsed, length)) = parse_message(&bytes[progress.consumed..])? {
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
+        parse_frames(bytes, parse_message, |parsed| {
             match parsed {
                 ServerMessage::Message { body, .. } => {
                     let is_ack = body.starts_with(STORED);
                     ensure!(is_ack, "not stored: {}", body.escape_ascii());
-                    progress.acknowledged += 1;
+                    *acked += 1;
                 }
                 ServerMessage::Ping => out.extend_from_slice(b"PONG\r\n"),
                 ServerMessage::Pong => self.ready = true,
                 ServerMessage::Ignored => {}
             }
-            progress.consumed += length;
-        }
-        Ok(progress)
-    }
-
-    fn is_acknowledged(&self) -> bool {
-        self.mode == Nats::JetStream
+            Ok(())
+        })
     }
 }
 
@@ -405,14 +380,8 @@ impl ReadCodec for NatsSubscriber {
         self.ready
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some((parsed, length)) = parse_message(&bytes[consumed..])? {
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, parse_message, |parsed| {
             match parsed {
                 ServerMessage::Message { subscription: b"1", body, .. } => {
                     sink(ReceivedRecord::from_payload(body))
@@ -425,8 +394,98 @@ impl ReadCodec for NatsSubscriber {
                 ServerMessage::Pong => self.ready |= self.mode == Nats::Core,
                 ServerMessage::Ignored => {}
             }
-            consumed += length;
+            Ok(())
+        })
+    }
+}
+
+const CONSUMER: &str = "workers";
+
+/// The subjects on which the worker receives messages (subscription 1) and confirmations (subscription 2).
+const MESSAGES: &str = "_INBOX.m";
+const CONFIRMATIONS: &str = "_INBOX.c";
+
+impl QueueDriver for Nats {
+    fn create(&self, server: SocketAddr) -> Result<()> {
+        let stream = json!({ "name": QUEUE_NAME, "subjects": [QUEUE_NAME], "retention": "workqueue", "storage": "file" });
+        let config =
+            json!({ "durable_name": CONSUMER, "ack_policy": "explicit", "max_ack_pending": -1 });
+        let consumer = json!({ "stream_name": QUEUE_NAME, "config": config });
+        for (subject, body) in [
+            (format!("$JS.API.STREAM.CREATE.{QUEUE_NAME}"), stream),
+            (format!("$JS.API.CONSUMER.DURABLE.CREATE.{QUEUE_NAME}.{CONSUMER}"), consumer),
+        ] {
+            let mut conn = self.connect(server, CREATE_TIMEOUT_MS)?;
+            let response = request(&mut conn, &subject, &body.to_string())?;
+            ensure!(
+                !is_error(&response),
+                "the response to {subject} is {}",
+                response.escape_ascii()
+            );
         }
-        Ok(consumed)
+        Ok(())
+    }
+
+    fn worker(&self) -> Box<dyn WorkerCodec> {
+        Box::<PullConsumer>::default()
+    }
+}
+
+#[derive(Default)]
+struct PullConsumer {
+    // The encoded acknowledgement commands for the messages received so far. `ack` sends them.
+    acks: Vec<u8>,
+    // The number of messages and confirmations that have not arrived yet.
+    outstanding: u64,
+}
+
+/// The end of a command that publishes an empty message.
+const EMPTY: &[u8] = b" 0\r\n\r\n";
+
+impl WorkerCodec for PullConsumer {
+    fn open(&self, conn: &mut Connection) -> Result<()> {
+        Nats::JetStream.handshake(conn)?;
+        Ok(write!(conn.out, "SUB {MESSAGES} 1\r\nSUB {CONFIRMATIONS} 2\r\n")?)
+    }
+
+    fn request(&mut self, count: u64, out: &mut Vec<u8>) {
+        let body = count.to_string();
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{QUEUE_NAME}.{CONSUMER}");
+        let _ = write!(out, "PUB {subject} {MESSAGES} {}\r\n{body}\r\n", body.len());
+        self.outstanding += count;
+    }
+
+    fn ack(&mut self, out: &mut Vec<u8>) {
+        let Some(acks) = self.acks.strip_suffix(EMPTY) else { return };
+        out.extend_from_slice(acks);
+        let _ = write!(out, " {CONFIRMATIONS}");
+        out.extend_from_slice(EMPTY);
+        self.acks.clear();
+        self.outstanding += 1;
+    }
+
+    fn is_idle(&self) -> bool {
+        self.outstanding == 0
+    }
+
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, parse_message, |parsed| {
+            match parsed {
+                ServerMessage::Message { subscription, reply, body } => {
+                    ensure!(self.outstanding > 0, "a message that was not requested");
+                    self.outstanding -= 1;
+                    if subscription == b"1" {
+                        ensure!(!reply.is_empty(), "the server sent {}", bytes.escape_ascii());
+                        for part in [b"PUB ", reply, EMPTY] {
+                            self.acks.extend_from_slice(part);
+                        }
+                        sink(ReceivedRecord::from_payload(body));
+                    }
+                }
+                ServerMessage::Ping => out.extend_from_slice(b"PONG\r\n"),
+                ServerMessage::Pong | ServerMessage::Ignored => {}
+            }
+            Ok(())
+        })
     }
 }

@@ -16,11 +16,12 @@ use std::process::Command;
 use std::sync::Arc;
 
 use amqp::{Frame, Method, frame, long, method, ok, short};
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::{
-    AckProgress, BATCH_SIZE, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec,
-    ReadSelection, ReceivedRecord, ServerAddresses, ServerConfig, SystemDriver, WorkerCodec,
+    BATCH_SIZE, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec, ReadSelection,
+    ReceivedRecord, RecordSink, ServerAddresses, ServerConfig, SystemDriver, WorkerCodec,
+    parse_frames,
 };
 use crate::connection::Connection;
 use crate::load::Load;
@@ -36,7 +37,6 @@ const FRAME_BYTES_MAX: u32 = 128 << 10;
 /// An unused 16-bit field that is the first argument of several AMQP methods (commands).
 const RESERVED: &[u8] = &[0, 0];
 
-/// RabbitMQ with a quorum queue.
 #[derive(Debug, Clone, Copy)]
 pub struct RabbitMq;
 
@@ -54,7 +54,7 @@ impl SystemDriver for RabbitMq {
         find_in_path("epmd").and(packaged.or_else(|| find_in_path("rabbitmq-server")))
     }
 
-    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> anyhow::Result<Command> {
+    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> Result<Command> {
         let ServerAddresses { clients, peers, service } = server.own;
         let config = format!(
             "listeners.tcp.1 = {clients}\ndistribution.listener.interface = {}\n",
@@ -90,14 +90,11 @@ impl SystemDriver for RabbitMq {
     }
 
     /// Logs in, and opens channel 1.
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+    fn handshake(&self, conn: &mut Connection) -> Result<()> {
         exchange(conn, b"AMQP\x00\x00\x09\x01", amqp::START)?;
         let (mut request, login) = (Vec::new(), long(b"\0guest\0guest"));
-        method(
-            &mut request,
-            amqp::START_OK,
-            &[&long(b""), &short("PLAIN"), &login, &short("en_US")],
-        );
+        let arguments: [&[u8]; 4] = [&long(b""), &short("PLAIN"), &login, &short("en_US")];
+        method(&mut request, amqp::START_OK, &arguments);
         exchange(conn, &request, amqp::TUNE)?;
         // The client requests at most one channel, and disables heartbeats.
         method(&mut conn.out, amqp::TUNE_OK, &[&[0, 1], &FRAME_BYTES_MAX.to_be_bytes(), &[0, 0]]);
@@ -127,16 +124,12 @@ impl SystemDriver for RabbitMq {
 }
 
 impl QueueDriver for RabbitMq {
-    fn create(&self, server: SocketAddr) -> anyhow::Result<()> {
+    fn create(&self, server: SocketAddr) -> Result<()> {
         const DURABLE: &[u8] = &[0b10];
         let mut conn = Connection::connect(server)?;
         self.handshake(&mut conn)?;
         let table = long(&[short("x-queue-type"), b"S".to_vec(), long(b"quorum")].concat());
         call(&mut conn, amqp::QUEUE_DECLARE, &[RESERVED, &short(QUEUE_NAME), DURABLE, &table])
-    }
-
-    fn sender(&self, load: &Arc<Load>) -> Box<dyn PublishCodec> {
-        self.publisher(load, LoadShard::ALL)
     }
 
     fn worker(&self) -> Box<dyn WorkerCodec> {
@@ -145,13 +138,13 @@ impl QueueDriver for RabbitMq {
 }
 
 /// Sends an AMQP method (a command), and waits until the server confirms it.
-fn call(conn: &mut Connection, request_method: Method, arguments: &[&[u8]]) -> anyhow::Result<()> {
+fn call(conn: &mut Connection, request_method: Method, arguments: &[&[u8]]) -> Result<()> {
     let mut request = Vec::new();
     method(&mut request, request_method, arguments);
     exchange(conn, &request, ok(request_method))
 }
 
-fn exchange(conn: &mut Connection, request: &[u8], expected: Method) -> anyhow::Result<()> {
+fn exchange(conn: &mut Connection, request: &[u8], expected: Method) -> Result<()> {
     conn.round_trip(request, |bytes| match frame(bytes)? {
         None => Ok(None),
         Some((Frame::Method(found, _), length)) if found == expected => Ok(Some(length)),
@@ -170,28 +163,19 @@ struct ConfirmPublisher {
 }
 
 impl PublishCodec for ConfirmPublisher {
-    fn authenticate(&self, conn: &mut Connection) -> anyhow::Result<()> {
+    fn authenticate(&self, conn: &mut Connection) -> Result<()> {
         RabbitMq.handshake(conn)?;
         call(conn, amqp::CONFIRM_SELECT, &[&[0]])
     }
 
-    fn start(&mut self, _out: &mut Vec<u8>) {}
-
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn publish(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.head);
-        amqp::body(out, |out| {
-            self.load.payload(self.shard.first + self.sent * self.shard.step, out)
-        });
+        amqp::body(out, |out| self.load.payload(self.shard.record_number(self.sent), out));
         self.sent += 1;
     }
 
-    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
-        let mut progress = AckProgress::default();
-        while let Some((found, length)) = frame(&bytes[progress.consumed..])? {
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
+        parse_frames(bytes, frame, |found| {
             let Frame::Method(amqp::ACK, arguments) = found else {
                 bail!("not a confirmation: {found:?}");
             };
@@ -200,11 +184,10 @@ impl PublishCodec for ConfirmPublisher {
             let (tag, flag) = amqp::tag(arguments)?;
             let is_next = tag == self.confirmed + 1 || (flag == [1] && tag > self.confirmed);
             ensure!(is_next, "message {tag} was confirmed after message {}", self.confirmed);
-            progress.acknowledged += tag - self.confirmed;
-            progress.consumed += length;
+            *acked += tag - self.confirmed;
             self.confirmed = tag;
-        }
-        Ok(progress)
+            Ok(())
+        })
     }
 }
 
@@ -216,7 +199,7 @@ struct AmqpConsumer {
 }
 
 impl WorkerCodec for AmqpConsumer {
-    fn open(&self, conn: &mut Connection) -> anyhow::Result<()> {
+    fn open(&self, conn: &mut Connection) -> Result<()> {
         RabbitMq.handshake(conn)?;
         // The server may send one batch of messages ahead. Their total size is not limited.
         call(conn, amqp::QOS, &[&[0; 4], &u16::try_from(BATCH_SIZE)?.to_be_bytes(), &[0]])
@@ -226,11 +209,8 @@ impl WorkerCodec for AmqpConsumer {
     // acknowledged message.
     fn request(&mut self, count: u64, out: &mut Vec<u8>) {
         if self.requested == 0 {
-            method(
-                out,
-                amqp::CONSUME,
-                &[RESERVED, &short(QUEUE_NAME), &short("bench"), &[0], &long(b"")],
-            );
+            let (queue, tag) = (short(QUEUE_NAME), short("bench"));
+            method(out, amqp::CONSUME, &[RESERVED, &queue, &tag, &[0], &long(b"")]);
         }
         self.requested += count;
     }
@@ -243,14 +223,8 @@ impl WorkerCodec for AmqpConsumer {
         self.received >= self.requested
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        _out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some((found, length)) = frame(&bytes[consumed..])? {
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, frame, |found| {
             match found {
                 Frame::Method(amqp::DELIVER, [name_bytes, rest @ ..]) => {
                     let rest = rest.get(usize::from(*name_bytes)..).context("a short delivery")?;
@@ -265,8 +239,7 @@ impl WorkerCodec for AmqpConsumer {
                     self.received += 1;
                 }
             }
-            consumed += length;
-        }
-        Ok(consumed)
+            Ok(())
+        })
     }
 }

@@ -5,23 +5,26 @@
 //! Snapshots are disabled. With one stream for each topic, the write rate is highest and a topic can be
 //! read directly. With one stream for all topics, a reader can wait for records of any topic
 //! (`XREAD BLOCK`), and each entry has a field that holds its topic.
-
-mod queue;
+//!
+//! The work queue is a stream with a consumer group. `XADD` sends and `XREADGROUP` receives. `XACK` acknowledges
+//! messages, and `XDEL` removes them from the stream. One `XACK` and one `XDEL` name all messages of a batch, which is
+//! the cheapest form for Redis.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::{bail, ensure};
+use anyhow::{Result, bail, ensure};
 
 use super::resp::{Token, bulk, command, token};
 use super::{
-    AckProgress, Durability, LoadShard, PublishCodec, QueueDriver, ReadCodec, ReadSelection,
-    ReceivedRecord, ServerConfig, SystemDriver,
+    Durability, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec, ReadSelection,
+    ReceivedRecord, RecordSink, ServerConfig, SystemDriver, WorkerCodec, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::Load;
+use crate::load::{Load, RecordEncoder};
 use crate::programs::find_in_path;
 
 /// The name of the stream that holds all topics.
@@ -61,7 +64,7 @@ impl SystemDriver for Redis {
         find_in_path("redis-server")
     }
 
-    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command> {
+    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> Result<Command> {
         let mut command = Command::new(program);
         command.arg("--bind").arg(config.own.clients.ip().to_string());
         command.arg("--port").arg(config.own.clients.port().to_string());
@@ -74,12 +77,23 @@ impl SystemDriver for Redis {
         Ok(command)
     }
 
-    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+    fn handshake(&self, conn: &mut Connection) -> Result<()> {
         conn.round_trip(b"PING\r\n", |bytes| Ok(token(bytes)?.map(|(_, length)| length)))
     }
 
     fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
-        Box::new(RedisPublisher::new(load, shard, *self))
+        let records = RecordEncoder::new(load, shard, |topic| {
+            let words: &[&[u8]] = match self {
+                Self::Streams => &[b"XADD", topic, b"*", b"p"],
+                Self::Stream => &[b"XADD", STREAM, b"*", b"t", topic, b"p"],
+                Self::PubSub => &[b"PUBLISH", topic],
+            };
+            let mut prefix = format!("*{}\r\n", words.len() + 1).into_bytes();
+            words.iter().for_each(|word| bulk(&mut prefix, word));
+            prefix.extend_from_slice(format!("${}\r\n", load.payload_bytes()).as_bytes());
+            prefix
+        });
+        Box::new(RedisPublisher { records, mode: *self })
     }
 
     fn queue(&self) -> Option<&dyn QueueDriver> {
@@ -113,67 +127,27 @@ impl SystemDriver for Redis {
 }
 
 struct RedisPublisher {
-    load: Arc<Load>,
-    shard: LoadShard,
+    records: RecordEncoder,
     mode: Redis,
-    // `prefixes` holds the command prefixes of all topics, one after another. A prefix is the part of the
-    // command before the payload. `ends` holds the position at which each prefix ends.
-    prefixes: Vec<u8>,
-    ends: Vec<usize>,
-    sent: u64,
-}
-
-impl RedisPublisher {
-    fn new(load: &Arc<Load>, shard: LoadShard, mode: Redis) -> Self {
-        let (mut prefixes, mut ends) = (Vec::new(), Vec::with_capacity(load.topics()));
-        for number in 0..load.topics() {
-            let topic = load.topic(number);
-            let words: &[&[u8]] = match mode {
-                Redis::Streams => &[b"XADD", topic, b"*", b"p"],
-                Redis::Stream => &[b"XADD", STREAM, b"*", b"t", topic, b"p"],
-                Redis::PubSub => &[b"PUBLISH", topic],
-            };
-            prefixes.extend_from_slice(format!("*{}\r\n", words.len() + 1).as_bytes());
-            for word in words {
-                bulk(&mut prefixes, word);
-            }
-            prefixes.extend_from_slice(format!("${}\r\n", load.payload_bytes()).as_bytes());
-            ends.push(prefixes.len());
-        }
-        Self { load: Arc::clone(load), shard, mode, prefixes, ends, sent: 0 }
-    }
 }
 
 impl PublishCodec for RedisPublisher {
-    fn start(&mut self, _out: &mut Vec<u8>) {}
-
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn publish(&mut self, out: &mut Vec<u8>) {
-        let n = self.shard.first + self.sent * self.shard.step;
-        let topic = self.load.topic_index(n);
-        let begin = if topic == 0 { 0 } else { self.ends[topic - 1] };
-        out.extend_from_slice(&self.prefixes[begin..self.ends[topic]]);
-        self.load.payload(n, out);
+        self.records.put_next(out);
         out.extend_from_slice(b"\r\n");
-        self.sent += 1;
     }
 
-    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
-        let mut progress = AckProgress::default();
-        while let Some((response, length)) = token(&bytes[progress.consumed..])? {
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
+        parse_frames(bytes, token, |response| {
             let is_expected = match response {
                 Token::Bulk(_) => self.mode != Redis::PubSub,
                 Token::Number(_) => self.mode == Redis::PubSub,
                 _ => false,
             };
             ensure!(is_expected, "not a response to this command: {response:?}");
-            progress.consumed += length;
-            progress.acknowledged += 1;
-        }
-        Ok(progress)
+            *acked += 1;
+            Ok(())
+        })
     }
 }
 
@@ -196,11 +170,7 @@ impl EntryParser {
         (self.remaining, self.at) = (count, 0);
     }
 
-    fn parse(
-        &mut self,
-        found: Token<'_>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<()> {
+    fn parse(&mut self, found: Token<'_>, sink: RecordSink<'_>) -> Result<()> {
         match (self.at, found) {
             (0 | 2, Token::Array(_)) => {}
             (1, Token::Bulk(id)) => {
@@ -258,23 +228,12 @@ impl ReadCodec for RangeReader {
         }
     }
 
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn is_finished(&self) -> bool {
         self.in_flight.is_empty()
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some((found, length)) = token(&bytes[consumed..])? {
-            consumed += length;
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, token, |found| {
             match found {
                 Token::Array(count) if self.entries.remaining == 0 => {
                     self.entries.begin(count);
@@ -289,12 +248,13 @@ impl ReadCodec for RangeReader {
                     }
                 }
             }
-        }
-        Ok(consumed)
+            Ok(())
+        })
     }
 }
 
-/// Reads the one Redis stream that holds all topics, from its beginning, with `XREAD BLOCK`.
+/// Reads the one Redis stream that holds all topics, from its beginning, with `XREAD BLOCK`. It is ready at once,
+/// because it cannot miss records that are stored before the server handles its request.
 struct BlockingReader {
     entries: EntryParser,
     // The number of tokens parsed so far in the header of the current response, which is `*1 *2 $stream *n`.
@@ -315,21 +275,8 @@ impl ReadCodec for BlockingReader {
         self.request(out);
     }
 
-    // This reader is ready at once, because it reads from the first entry of the stream. It cannot miss records that
-    // are stored before the server handles its request.
-    fn is_ready(&self) -> bool {
-        true
-    }
-
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some((found, length)) = token(&bytes[consumed..])? {
-            consumed += length;
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, token, |found| {
             match (self.header_tokens, found) {
                 (0 | 1, Token::Array(_)) | (2, Token::Bulk(_)) => self.header_tokens += 1,
                 (3, Token::Array(count)) => {
@@ -345,8 +292,8 @@ impl ReadCodec for BlockingReader {
                 }
                 _ => bail!("not a response to XREAD: {found:?}"),
             }
-        }
-        Ok(consumed)
+            Ok(())
+        })
     }
 }
 
@@ -366,15 +313,8 @@ impl ReadCodec for PubSubReader {
         self.ready
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        _out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some((found, length)) = token(&bytes[consumed..])? {
-            consumed += length;
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, token, |found| {
             self.at = match (self.at, found) {
                 // The response to PSUBSCRIBE: `*3 $psubscribe $* :1`.
                 (_, Token::Number(_)) => {
@@ -388,7 +328,102 @@ impl ReadCodec for PubSubReader {
                 (at @ 0..=3, Token::Array(_) | Token::Bulk(_)) => at + 1,
                 _ => bail!("not a message: {found:?}"),
             };
+            Ok(())
+        })
+    }
+}
+
+const QUEUE: &[u8] = QUEUE_NAME.as_bytes();
+const GROUP: &[u8] = b"workers";
+
+impl QueueDriver for Redis {
+    fn create(&self, server: SocketAddr) -> Result<()> {
+        let mut request = Vec::new();
+        command(&mut request, &[b"XGROUP", b"CREATE", QUEUE, GROUP, b"0", b"MKSTREAM"]);
+        Connection::connect(server)?
+            .round_trip(&request, |bytes| Ok(token(bytes)?.map(|(_, length)| length)))
+    }
+
+    fn worker(&self) -> Box<dyn WorkerCodec> {
+        Box::new(GroupReader {
+            entries: EntryParser::new(1),
+            header_tokens: 0,
+            is_reading: false,
+            ids: Vec::new(),
+            unacked: 0,
+            counts: VecDeque::new(),
+        })
+    }
+}
+
+struct GroupReader {
+    entries: EntryParser,
+    // The number of tokens parsed so far in the header of the current response, which is `*1 *2 $stream *n`.
+    header_tokens: usize,
+    is_reading: bool,
+    // The ids of the messages that are received but not acknowledged, encoded as command arguments. `unacked` counts
+    // them.
+    ids: Vec<u8>,
+    unacked: usize,
+    // For each outstanding `XACK` or `XDEL`, the message count that is expected in the reply.
+    counts: VecDeque<usize>,
+}
+
+impl WorkerCodec for GroupReader {
+    fn request(&mut self, count: u64, out: &mut Vec<u8>) {
+        let count = count.to_string();
+        let reader: [&[u8]; 4] = [b"XREADGROUP", b"GROUP", GROUP, b"bench"];
+        let options: [&[u8]; 7] =
+            [b"COUNT", count.as_bytes(), b"BLOCK", b"0", b"STREAMS", QUEUE, b">"];
+        command(out, &[&reader[..], &options].concat());
+        self.is_reading = true;
+    }
+
+    fn ack(&mut self, out: &mut Vec<u8>) {
+        let commands: [&[&[u8]]; 2] = [&[b"XACK", QUEUE, GROUP], &[b"XDEL", QUEUE]];
+        for args in commands {
+            out.extend_from_slice(format!("*{}\r\n", args.len() + self.unacked).as_bytes());
+            args.iter().for_each(|arg| bulk(out, arg));
+            out.extend_from_slice(&self.ids);
+            self.counts.push_back(self.unacked);
         }
-        Ok(consumed)
+        self.ids.clear();
+        self.unacked = 0;
+    }
+
+    fn is_idle(&self) -> bool {
+        !self.is_reading && self.counts.is_empty()
+    }
+
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, token, |found| {
+            match (self.header_tokens, found) {
+                (0, Token::Number(count)) => {
+                    let expected = self.counts.pop_front();
+                    ensure!(
+                        expected == Some(count.try_into()?),
+                        "it acknowledged {count} of {expected:?} messages"
+                    );
+                }
+                (0 | 1, Token::Array(_)) | (2, Token::Bulk(_)) => self.header_tokens += 1,
+                (3, Token::Array(count @ 1..)) => {
+                    self.header_tokens += 1;
+                    self.entries.begin(count);
+                }
+                (4, _) => {
+                    let left = self.entries.remaining;
+                    self.entries.parse(found, sink)?;
+                    if self.entries.remaining < left {
+                        bulk(&mut self.ids, &self.entries.last_id);
+                        self.unacked += 1;
+                    }
+                    if self.entries.remaining == 0 {
+                        (self.header_tokens, self.is_reading) = (0, false);
+                    }
+                }
+                _ => bail!("not a response to XREADGROUP: {found:?}"),
+            }
+            Ok(())
+        })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A reply is parsed token by token, so that a long reply needs no buffer of its own.
 
-use anyhow::{Context, bail};
+use anyhow::{Context, Result, bail};
 use memchr::memchr;
 
 /// A token of a reply.
@@ -12,7 +12,6 @@ pub enum Token<'a> {
     Array(u64),
     /// A bulk string, which may hold any bytes.
     Bulk(&'a [u8]),
-    /// A number.
     Number(i64),
     /// A status such as `OK`.
     Status(&'a [u8]),
@@ -25,7 +24,7 @@ pub enum Token<'a> {
 /// # Errors
 /// When the server reports an error, or speaks another protocol.
 #[inline]
-pub fn token(bytes: &[u8]) -> anyhow::Result<Option<(Token<'_>, usize)>> {
+pub fn token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
     let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
     let line = bytes[..end].strip_suffix(b"\r").context("a line without \\r\\n")?;
     let Some((kind, rest)) = line.split_first() else { bail!("an empty line") };
@@ -46,7 +45,7 @@ pub fn token(bytes: &[u8]) -> anyhow::Result<Option<(Token<'_>, usize)>> {
     Ok(Some((found, head)))
 }
 
-fn number(digits: &[u8]) -> anyhow::Result<i64> {
+fn number(digits: &[u8]) -> Result<i64> {
     let (negative, digits) = match digits.strip_prefix(b"-") {
         Some(rest) => (true, rest),
         None => (false, digits),

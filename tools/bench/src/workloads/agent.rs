@@ -7,8 +7,10 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::{Measurement, Unit, float, measure};
-use crate::agents::{Agent, RunningAgent};
+use anyhow::Result;
+
+use super::{Measurement, Unit, measure, megabytes};
+use crate::agents::{MonitoringAgent, RunningAgent};
 use crate::clock::{now_ns, seconds_since};
 use crate::usage::{CpuTime, MemoryUsage, proportional_bytes};
 
@@ -17,7 +19,7 @@ const WARM_UP: Duration = Duration::from_secs(5);
 
 /// The state of a monitoring agent (a program that measures the host), kept from one round of the bench to the next.
 pub struct AgentContext<'a> {
-    agent: &'a Agent,
+    agent: &'a MonitoringAgent,
     seconds: f64,
     running: Option<RunningAgent<'a>>,
     last: CpuSample,
@@ -31,7 +33,7 @@ struct CpuSample {
 
 impl<'a> AgentContext<'a> {
     /// Creates the state of a monitoring agent whose cost is measured for `seconds` in each round.
-    pub fn new(agent: &'a Agent, seconds: f64) -> Self {
+    pub fn new(agent: &'a MonitoringAgent, seconds: f64) -> Self {
         Self {
             agent,
             seconds,
@@ -45,7 +47,7 @@ impl<'a> AgentContext<'a> {
 ///
 /// # Errors
 /// When the agent does not run, or has produced no output.
-pub fn cost(ctx: &mut AgentContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn cost(ctx: &mut AgentContext<'_>) -> Result<Vec<Measurement>> {
     if ctx.running.is_none() {
         let started = ctx.agent.start()?;
         sleep(WARM_UP);
@@ -62,11 +64,7 @@ pub fn cost(ctx: &mut AgentContext<'_>) -> anyhow::Result<Vec<Measurement>> {
     running.check()?;
     Ok(vec![
         measure("CPU", percent, Unit::Percent),
-        measure("memory, PSS", float(proportional_bytes(&pids)) / 1e6, Unit::Megabytes),
-        measure(
-            "memory, RSS",
-            float(MemoryUsage::from_pids(&pids).resident) / 1e6,
-            Unit::Megabytes,
-        ),
+        megabytes("memory, PSS", proportional_bytes(&pids)),
+        megabytes("memory, RSS", MemoryUsage::from_pids(&pids).resident),
     ])
 }

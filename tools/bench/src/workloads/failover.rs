@@ -4,11 +4,12 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::{Measurement, Unit, WorkloadContext, measure};
 use crate::clock::{now_ns, seconds_since};
-use crate::sender::Sender;
+use crate::connection::Connection;
+use crate::sender::RecordSender;
 use crate::server::ServerGroup;
 use crate::systems::LoadShard;
 
@@ -31,7 +32,7 @@ const RECOVERY_ACKS: u64 = 100;
 ///
 /// # Errors
 /// When the cluster does not recover.
-pub fn downtime(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut servers = ctx.start(3)?;
     let leader = ctx.driver.leader(servers.address(0))?.context("the cluster has no leader")?;
     let other = usize::from(leader == 0);
@@ -64,10 +65,12 @@ fn connect(
     ctx: &WorkloadContext<'_>,
     servers: &ServerGroup<'_>,
     number: usize,
-) -> anyhow::Result<Sender> {
+) -> Result<RecordSender> {
     // Pretend that two connections share the load (`step: 2`), so that the publisher accepts gaps in the acknowledged
     // offsets. Gaps can occur after a retry, because unacknowledged records may have been stored too.
     let shard = LoadShard { first: 0, step: 2 };
     let publisher = ctx.driver.publisher(&ctx.load, shard);
-    Sender::connect_with_timeout(servers.address(number), publisher, TIMEOUT_MS)
+    let mut conn = Connection::connect(servers.address(number))?;
+    conn.timeout_ms = TIMEOUT_MS;
+    RecordSender::handshake(conn, publisher)
 }

@@ -1,28 +1,14 @@
 //! Measures the delivery rate from one producer to many subscribers. Each subscriber receives all records.
 
+use anyhow::Result;
+
 use super::pubsub::PubSubClients;
 use super::{Measurement, Unit, WorkloadContext, costs, float, measure};
 use crate::clock::{now_ns, seconds_since};
 use crate::sender::SendStats;
 use crate::usage::own_cpu_seconds;
 
-/// Measures deliveries to ten subscribers.
-///
-/// # Errors
-/// When the measured system fails or loses a record.
-pub fn ten_subscribers(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, 10)
-}
-
-/// Measures deliveries to a hundred subscribers.
-///
-/// # Errors
-/// When the measured system fails or loses a record.
-pub fn hundred_subscribers(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, 100)
-}
-
-fn run(ctx: &WorkloadContext<'_>, subscribers: usize) -> anyhow::Result<Vec<Measurement>> {
+pub fn run(ctx: &WorkloadContext<'_>, subscribers: usize) -> Result<Vec<Measurement>> {
     let sizes = ctx.sizes;
     let servers = ctx.start(1)?;
     let mut clients = PubSubClients::connect(ctx, &servers, subscribers)?;

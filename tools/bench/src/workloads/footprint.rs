@@ -1,18 +1,14 @@
 //! Measures the resources of a server when it is idle and after a load, and its recovery time after `kill -9`.
 
-use anyhow::Context;
+use anyhow::Result;
 
-use super::{Measurement, PEAK_MEMORY, Unit, WorkloadContext, float, measure};
+use super::{Measurement, PEAK_MEMORY, Unit, WorkloadContext, float, measure, megabytes};
 use crate::clock::{now_ns, seconds_since};
-use crate::receiver::Receiver;
 use crate::sender::pipelined;
 use crate::systems::ReadSelection;
 
 /// Measures a server's startup time, memory, disk usage and recovery time.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn server(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn server(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut servers = ctx.start(1)?;
     let idle = servers.memory();
     let mut sender = [ctx.sender(&servers)?];
@@ -23,9 +19,9 @@ pub fn server(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>>
     let loaded = servers.memory();
     let mut measures = vec![
         measure("start", servers.started_seconds * 1e3, Unit::Millis),
-        measure("memory idle", float(idle.resident) / 1e6, Unit::Megabytes),
-        measure("memory after", float(loaded.resident) / 1e6, Unit::Megabytes),
-        measure(PEAK_MEMORY, float(loaded.peak) / 1e6, Unit::Megabytes),
+        megabytes("memory idle", idle.resident),
+        megabytes("memory after", loaded.resident),
+        megabytes(PEAK_MEMORY, loaded.peak),
     ];
     if ctx.driver.is_persistent() {
         let bytes = servers.disk_bytes().saturating_sub(empty_bytes);
@@ -33,9 +29,7 @@ pub fn server(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>>
         servers.kill(0)?;
         let begin_ns = now_ns();
         servers.restart(0)?;
-        let selection = ReadSelection::Topic(0);
-        let codec = ctx.driver.read_codec(&ctx.load, selection).context("it cannot read back")?;
-        Receiver::connect(servers.address(0), codec)?.read_until(1)?;
+        ctx.receiver(&servers, ReadSelection::Topic(0))?.read_until(1)?;
         measures.push(measure("back after kill", seconds_since(begin_ns) * 1e3, Unit::Millis));
     }
     Ok(measures)

@@ -1,6 +1,8 @@
 //! Measures the highest rate at which servers accept records. The client keeps the maximum allowed number of
 //! unacknowledged records in flight, and counts each acknowledgement.
 
+use anyhow::Result;
+
 use super::{Measurement, Unit, WorkloadContext, costs, float, measure};
 use crate::sender::pipelined;
 
@@ -8,24 +10,8 @@ use crate::sender::pipelined;
 /// topics exist before the measurement begins.
 const WARM_UP: u64 = 10_000;
 
-/// Measures how many records per second a single new server accepts.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn single_server(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, 1)
-}
-
-/// Measures how many records per second a new cluster of three servers accepts. A majority of the servers
-/// acknowledges each record.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn cluster(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, 3)
-}
-
-fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> anyhow::Result<Vec<Measurement>> {
+/// Measures how many records per second new servers accept. In a cluster, a majority acknowledges each record.
+pub fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> Result<Vec<Measurement>> {
     let sizes = ctx.sizes;
     let servers = ctx.start(server_count)?;
     let mut senders = [ctx.sender(&servers)?];

@@ -15,7 +15,7 @@
 use std::thread::{sleep, spawn};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -23,8 +23,7 @@ use super::{Measurement, Unit, WorkloadContext, float, measure};
 use crate::clock::now_ns;
 use crate::connection::{is_broken, wait};
 use crate::load::Load;
-use crate::receiver::Receiver;
-use crate::sender::Sender;
+use crate::sender::RecordSender;
 use crate::systems::{LoadShard, ReadSelection, ReceivedRecord, RecordPosition, SystemDriver};
 
 /// The number of times that the server is killed.
@@ -47,14 +46,14 @@ struct RecordStatus {
 ///
 /// # Errors
 /// When the measured system fails, or has stored a record twice or at the wrong position.
-pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut servers = ctx.start(1)?;
     let mut statuses: Vec<RecordStatus> = Vec::new();
     for _ in 0..KILLS {
         let shard = LoadShard { first: statuses.len() as u64, step: 1 };
         let mut publisher = ctx.driver.publisher(&ctx.load, shard);
         publisher.track_positions();
-        let mut sender = Sender::connect(servers.address(0), publisher)?;
+        let mut sender = RecordSender::connect(servers.address(0), publisher)?;
         let pid = servers.pid(0).context("the server is not running")?;
         let min_acked = ctx.sizes.stored_records / (KILLS + 1);
         until_killed(&mut sender, ctx.sizes.window, min_acked, pid)?;
@@ -63,9 +62,7 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measur
         drop(sender);
         servers.restart(0)?;
     }
-    let codec = ctx.driver.read_codec(&ctx.load, ReadSelection::All);
-    let mut receiver =
-        Receiver::connect(servers.address(0), codec.context("it cannot read back")?)?;
+    let mut receiver = ctx.receiver(&servers, ReadSelection::All)?;
     let mut error = None;
     receiver.read_to_end(&mut |number, record| {
         let found = check_record(&mut statuses, ctx.driver, &ctx.load, number, record);
@@ -86,7 +83,7 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measur
 
 /// Sends records until the connection breaks. The server's process is killed a short time after `min_acked` records
 /// were acknowledged. Responses that the server sent before it died are still read.
-fn until_killed(sender: &mut Sender, window: u64, min_acked: u64, pid: u32) -> anyhow::Result<()> {
+fn until_killed(sender: &mut RecordSender, window: u64, min_acked: u64, pid: u32) -> Result<()> {
     let pid = Pid::from_raw(i32::try_from(pid)?);
     let mut killer = None;
     sender.set_remaining(u64::MAX / 2);
@@ -126,7 +123,7 @@ fn until_killed(sender: &mut Sender, window: u64, min_acked: u64, pid: u32) -> a
 
 // Notes for each sent record whether it was acknowledged, and where it was stored. Acknowledgements arrive in the order
 // of the records, so their count shows which records were acknowledged.
-fn record_acks(statuses: &mut Vec<RecordStatus>, sender: &Sender) {
+fn record_acks(statuses: &mut Vec<RecordStatus>, sender: &RecordSender) {
     let positions = sender.publisher().positions();
     statuses.extend((0..sender.sent()).map(|index| RecordStatus {
         is_acknowledged: index < sender.acknowledged(),
@@ -141,7 +138,7 @@ fn check_record(
     load: &Load,
     number: u64,
     record: ReceivedRecord<'_>,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let status = usize::try_from(number).ok().and_then(|number| statuses.get_mut(number));
     let status = status.with_context(|| format!("record {number} was never sent"))?;
     ensure!(!status.is_found, "record {number} is stored twice");
@@ -172,7 +169,7 @@ mod tests {
 
     /// Checks the records in `found` as if they had been read back from a server. The check assumes that two records
     /// were acknowledged, at offsets 7 and 8 of partition 0.
-    fn read(found: &[(u64, &str)]) -> anyhow::Result<()> {
+    fn read(found: &[(u64, &str)]) -> Result<()> {
         let (driver, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
         let acked_at = |offset| Some(RecordPosition { partition: 0, offset });
         let status = |position| RecordStatus { is_acknowledged: true, position, is_found: false };

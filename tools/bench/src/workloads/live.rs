@@ -10,12 +10,11 @@
 //! multi-threaded servers need. When polling was tried, the results depended on the operating system's
 //! scheduler, and not on the servers.
 
-use anyhow::{Context, ensure};
+use anyhow::{Result, ensure};
 
 use super::{Measurement, Unit, WorkloadContext, costs, float, measure, percentiles};
 use crate::clock::{SECOND_NS, now_ns, seconds_since};
 use crate::connection::wait_ns;
-use crate::receiver::Receiver;
 use crate::sender::{SendStats, histogram};
 use crate::systems::ReadSelection;
 use crate::usage::own_cpu_seconds;
@@ -30,19 +29,14 @@ const LEAD_NS: u64 = 1_000_000;
 const STALL_TIMEOUT_SECONDS: f64 = 10.0;
 
 /// Measures the latency of records to one subscriber.
-///
-/// # Errors
-/// When the measured system fails or loses a record.
-pub fn one_subscriber(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn one_subscriber(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let servers = ctx.start(1)?;
-    let codec =
-        ctx.driver.read_codec(&ctx.load, ReadSelection::Live).context("it pushes no records")?;
-    let mut receiver = Receiver::connect(servers.address(0), codec)?;
+    let mut receiver = ctx.receiver(&servers, ReadSelection::Live)?;
     let mut sender = ctx.sender(&servers)?;
     let records = RATE * ctx.sizes.live_seconds;
     // The first tenth of the records is a warm-up and is not counted.
     let counted_from = records / 10;
-    let mut latencies = histogram()?;
+    let mut latencies = histogram();
     let (cpu, client_cpu) = (servers.cpu(), own_cpu_seconds());
     let first_ns = now_ns() + LEAD_NS;
     let due_ns = |n: u64| first_ns + n * (SECOND_NS / RATE);
@@ -75,8 +69,7 @@ pub fn one_subscriber(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measu
             receiver.records
         );
     }
-    let is_complete = receiver.records == records && receiver.sum == records * (records - 1) / 2;
-    ensure!(is_complete, "not every record was received exactly once");
+    ensure!(receiver.has_each_once(records), "not every record was received exactly once");
     let stats = SendStats {
         records,
         seconds: seconds_since(first_ns),

@@ -5,24 +5,21 @@
 //! a fixed number of records (the window) ahead of the slowest subscriber. A subscriber that the bench has
 //! paused does not block the producer.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::WorkloadContext;
 use crate::clock::{now_ns, seconds_since};
 use crate::connection::wait;
-use crate::receiver::Receiver;
-use crate::sender::Sender;
+use crate::receiver::RecordReceiver;
+use crate::sender::RecordSender;
 use crate::server::ServerGroup;
 use crate::systems::ReadSelection;
 
 /// A producer, and subscribers that each receive all records.
 pub struct PubSubClients {
-    /// The connection of the producer.
-    pub sender: Sender,
-    /// The connections of the subscribers.
-    pub receivers: Vec<Receiver>,
+    pub sender: RecordSender,
+    pub receivers: Vec<RecordReceiver>,
     window: u64,
-    /// The number of records sent.
     pub sent: u64,
     filling: bool,
     // A ring buffer of send times. The time of record `n` is at index `n % window`.
@@ -38,15 +35,9 @@ impl PubSubClients {
         ctx: &WorkloadContext<'_>,
         servers: &ServerGroup<'_>,
         subscribers: usize,
-    ) -> anyhow::Result<Self> {
-        let mut receivers = Vec::with_capacity(subscribers);
-        for _ in 0..subscribers {
-            let feed = ctx
-                .driver
-                .read_codec(&ctx.load, ReadSelection::Live)
-                .context("it pushes no records")?;
-            receivers.push(Receiver::connect(servers.address(0), feed)?);
-        }
+    ) -> Result<Self> {
+        let receivers = (0..subscribers).map(|_| ctx.receiver(servers, ReadSelection::Live));
+        let receivers = receivers.collect::<Result<Vec<_>>>()?;
         Self::new(ctx.sender(servers)?, receivers, ctx.sizes.window)
     }
 
@@ -55,17 +46,14 @@ impl PubSubClients {
     ///
     /// # Errors
     /// When the window does not fit into memory.
-    pub fn new(sender: Sender, receivers: Vec<Receiver>, window: u64) -> anyhow::Result<Self> {
+    pub fn new(sender: RecordSender, receivers: Vec<RecordReceiver>, window: u64) -> Result<Self> {
         let sent_ns = vec![0; usize::try_from(window)?];
         Ok(Self { sender, receivers, window, sent: 0, filling: true, sent_ns })
     }
 
     /// Sends `records` records, or fewer if `seconds_max` passes first, and waits until every subscriber has received
     /// each record once.
-    ///
-    /// # Errors
-    /// When the measured system fails or loses a record.
-    pub fn run(&mut self, records: u64, seconds_max: f64) -> anyhow::Result<()> {
+    pub fn run(&mut self, records: u64, seconds_max: f64) -> Result<()> {
         let (begin_ns, readers) = (now_ns(), self.receivers.len());
         loop {
             let is_finished = seconds_since(begin_ns) > seconds_max || self.sent >= records;
@@ -74,8 +62,7 @@ impl PubSubClients {
             }
             self.step(readers, !is_finished, &mut |_| {})?;
         }
-        let (sent, sum) = (self.sent, self.sent * self.sent.saturating_sub(1) / 2);
-        let is_complete = self.receivers.iter().all(|r| r.sum == sum && r.records == sent);
+        let is_complete = self.receivers.iter().all(|receiver| receiver.has_each_once(self.sent));
         ensure!(is_complete, "not every record was received exactly once");
         Ok(())
     }
@@ -96,7 +83,7 @@ impl PubSubClients {
         readers: usize,
         is_sending: bool,
         on_latency: &mut dyn FnMut(u64),
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let slowest = self.min_received(readers);
         if is_sending {
             self.fill(self.window - (self.sent - slowest));
@@ -115,7 +102,7 @@ impl PubSubClients {
             })?;
         }
         if !progress {
-            let fds = self.receivers[..readers].iter().map(Receiver::poll_fd);
+            let fds = self.receivers[..readers].iter().map(RecordReceiver::poll_fd);
             let mut fds: Vec<_> = fds.chain([self.sender.poll_fd()]).collect();
             wait(&mut fds).with_context(|| format!("got {slowest} of {} records", self.sent))?;
         }

@@ -9,14 +9,16 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 
-use super::{MESSAGE_CPU, Measurement, Unit, WorkloadContext, costs, float, measure, percentiles};
+use super::{
+    MESSAGE_CPU, Measurement, Unit, WorkloadContext, costs, float, measure, megabytes, percentiles,
+};
 use crate::clock::{now_ns, seconds_since};
 use crate::load::Load;
 use crate::queue_consumer::QueueConsumer;
-use crate::sender::{SendStats, Sender, histogram, pipelined};
+use crate::sender::{RecordSender, SendStats, histogram, pipelined};
 use crate::server::ServerGroup;
 use crate::systems::aklight::QueueSender;
 use crate::systems::{BATCH_SIZE, QUEUE_NAME, QueueDriver};
@@ -42,7 +44,7 @@ struct QueueFixture<'a> {
 }
 
 impl<'a> QueueFixture<'a> {
-    fn start(ctx: &WorkloadContext<'a>, server_count: usize) -> anyhow::Result<Self> {
+    fn start(ctx: &WorkloadContext<'a>, server_count: usize) -> Result<Self> {
         let queue = ctx.driver.queue().context("it has no work queue")?;
         let load = Arc::new(Load::with_topic(QUEUE_NAME, ctx.sizes.payload_bytes)?);
         let servers = ctx.start(server_count)?;
@@ -51,16 +53,16 @@ impl<'a> QueueFixture<'a> {
         Ok(Self { servers, queue, load, address })
     }
 
-    fn sender(&self) -> anyhow::Result<Sender> {
-        Sender::connect(self.address, self.queue.sender(&self.load))
+    fn sender(&self) -> Result<RecordSender> {
+        RecordSender::connect(self.address, self.queue.sender(&self.load))
     }
 
-    fn worker(&self) -> anyhow::Result<QueueConsumer> {
+    fn worker(&self) -> Result<QueueConsumer> {
         QueueConsumer::connect(self.address, self.queue.worker())
     }
 
     /// Fills the queue. Returns the number of its messages, and the measured rate and costs of sending them.
-    fn fill(&self, ctx: &WorkloadContext<'_>) -> anyhow::Result<(u64, Vec<Measurement>)> {
+    fn fill(&self, ctx: &WorkloadContext<'_>) -> Result<(u64, Vec<Measurement>)> {
         let (mut sender, sizes) = (self.sender()?, ctx.sizes);
         // The first batch creates files and buffers, and is not measured.
         send_batches(&mut sender, BATCH_SIZE, f64::INFINITY)?;
@@ -70,17 +72,14 @@ impl<'a> QueueFixture<'a> {
     }
 
     /// Empties the queue. Returns the measured rate and costs of receiving and acknowledging its messages.
-    fn drain(&self, messages: u64) -> anyhow::Result<Vec<Measurement>> {
+    fn drain(&self, messages: u64) -> Result<Vec<Measurement>> {
         let mut worker = self.worker()?;
         self.measure_work(|| worker.drain(messages).map(|()| messages))
     }
 
     /// Runs `work`, which returns how many messages it handled. Returns the message rate, the CPU time per
     /// message, and the server's peak memory.
-    fn measure_work(
-        &self,
-        work: impl FnOnce() -> anyhow::Result<u64>,
-    ) -> anyhow::Result<Vec<Measurement>> {
+    fn measure_work(&self, work: impl FnOnce() -> Result<u64>) -> Result<Vec<Measurement>> {
         let (before, client_before, begin_ns) = (self.servers.cpu(), own_cpu_seconds(), now_ns());
         let records = work()?;
         let seconds = seconds_since(begin_ns);
@@ -93,7 +92,7 @@ impl<'a> QueueFixture<'a> {
 }
 
 /// Sends `messages` messages in batches, or fewer if `seconds_max` passes first. Returns how many were sent.
-fn send_batches(sender: &mut Sender, messages: u64, seconds_max: f64) -> anyhow::Result<u64> {
+fn send_batches(sender: &mut RecordSender, messages: u64, seconds_max: f64) -> Result<u64> {
     let (begin_ns, mut sent) = (now_ns(), 0);
     while sent < messages && seconds_since(begin_ns) < seconds_max {
         let batch = BATCH_SIZE.min(messages - sent);
@@ -103,39 +102,19 @@ fn send_batches(sender: &mut Sender, messages: u64, seconds_max: f64) -> anyhow:
 }
 
 /// Measures how fast one server accepts messages.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn send(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn send(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     Ok(QueueFixture::start(ctx, 1)?.fill(ctx)?.1)
 }
 
 /// Measures how fast one server delivers queued messages and processes their acknowledgements.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn receive(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn receive(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let fixture = QueueFixture::start(ctx, 1)?;
     fixture.drain(fixture.fill(ctx)?.0)
 }
 
-/// Measures sending and receiving on three brokers, with clients at the leader of the queue.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn at_leader(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    cluster(ctx, 0)
-}
-
-/// Measures sending and receiving on three brokers, with clients at a broker that forwards their requests.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn at_follower(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    cluster(ctx, 1)
-}
-
-fn cluster(ctx: &WorkloadContext<'_>, after_leader: usize) -> anyhow::Result<Vec<Measurement>> {
+/// Measures sending and receiving on three brokers. The clients connect to the leader of the queue if `after_leader` is
+/// 0, and otherwise to a broker that forwards their requests.
+pub fn cluster(ctx: &WorkloadContext<'_>, after_leader: usize) -> Result<Vec<Measurement>> {
     const BROKERS: usize = 3;
     let mut fixture = QueueFixture::start(ctx, BROKERS)?;
     let leader = ctx.driver.leader(fixture.address)?.context("the queue has no leader")?;
@@ -156,10 +135,7 @@ fn cluster(ctx: &WorkloadContext<'_>, after_leader: usize) -> anyhow::Result<Vec
 /// If a worker is already waiting, AKLight and Redis can store the message and its delivery with one sync. So the time
 /// is measured twice: with a waiting worker, and with a worker that sends its request only after the message is
 /// acknowledged.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn single(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn single(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let fixture = QueueFixture::start(ctx, 1)?;
     let (mut sender, mut worker) = (fixture.sender()?, fixture.worker()?);
     let seconds = ctx.sizes.single_seconds;
@@ -171,12 +147,12 @@ pub fn single(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>>
 }
 
 fn cycles(
-    sender: &mut Sender,
+    sender: &mut RecordSender,
     worker: &mut QueueConsumer,
     is_waiting: bool,
     seconds: f64,
-) -> anyhow::Result<Histogram<u64>> {
-    let (mut latencies, begin_ns) = (histogram()?, now_ns());
+) -> Result<Histogram<u64>> {
+    let (mut latencies, begin_ns) = (histogram(), now_ns());
     while seconds_since(begin_ns) < seconds {
         if is_waiting {
             worker.request(1)?;
@@ -193,34 +169,17 @@ fn cycles(
     Ok(latencies)
 }
 
-/// Measures AKLight's memory use for queued messages that belong to no message group.
-///
-/// # Errors
-/// When the broker fails.
-pub fn memory(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    growth(ctx, ctx.sizes.waiting_messages, false)
-}
-
-/// Measures AKLight's memory use for queued messages that each belong to a different message group.
-///
-/// # Errors
-/// When the broker fails.
-pub fn memory_of_groups(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    growth(ctx, ctx.sizes.waiting_messages.min(GROUPS_MAX), true)
-}
-
 /// Measures how much the anonymous memory grows while messages are sent, and then while a worker takes some of them.
-fn growth(
-    ctx: &WorkloadContext<'_>,
-    messages: u64,
-    is_grouped: bool,
-) -> anyhow::Result<Vec<Measurement>> {
+/// If `is_grouped` is set, each message belongs to a different message group.
+pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measurement>> {
+    let waiting_messages = ctx.sizes.waiting_messages;
+    let messages = if is_grouped { waiting_messages.min(GROUPS_MAX) } else { waiting_messages };
     let fixture = QueueFixture::start(ctx, 1)?;
     // A first pass fills the broker's caches and buffers, whose size does not depend on the length of the queue.
     fixture.drain(fixture.fill(ctx)?.0)?;
     let publisher = Box::new(QueueSender::new(&fixture.load, is_grouped));
     let (mut sender, mut worker) =
-        (Sender::connect(fixture.address, publisher)?, fixture.worker()?);
+        (RecordSender::connect(fixture.address, publisher)?, fixture.worker()?);
     let empty = fixture.servers.memory().anonymous;
     send_batches(&mut sender, messages, f64::INFINITY)?;
     let waiting = fixture.servers.memory().anonymous;
@@ -236,6 +195,6 @@ fn growth(
             per_message(in_flight.anonymous, waiting, in_flight_count),
             Unit::Bytes,
         ),
-        measure("memory", float(in_flight.resident) / 1e6, Unit::Megabytes),
+        megabytes("memory", in_flight.resident),
     ])
 }

@@ -6,13 +6,14 @@
 //! this, the bench counts the received records and adds up their record numbers. Both results must match
 //! the records that were sent.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::{
     CLIENT_CPU, Measurement, PEAK_MEMORY, SERVER_CPU, Unit, WorkloadContext, float, measure,
+    megabytes,
 };
 use crate::clock::{now_ns, seconds_since};
-use crate::receiver::Receiver;
+use crate::receiver::RecordReceiver;
 use crate::sender::pipelined;
 use crate::systems::ReadSelection;
 use crate::usage::own_cpu_seconds;
@@ -21,19 +22,13 @@ use crate::usage::own_cpu_seconds;
 const TOPIC: usize = 500;
 
 /// Measures how fast all records are read.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn all(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn all(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let read = read(ctx, ReadSelection::All, |_| true)?;
     Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
 }
 
 /// Measures how long it takes to read the records of one topic from a server that holds a thousand topics.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn topic(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn topic(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let topics = ctx.sizes.topics as u64;
     let number = TOPIC.min(ctx.sizes.topics - 1);
     let read = read(ctx, ReadSelection::Topic(number), |n| n % topics == number as u64)?;
@@ -41,10 +36,7 @@ pub fn topic(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> 
 }
 
 /// Measures how fast a quarter of all records is read, selected by a pattern.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn quarter(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn quarter(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let read = read(ctx, ReadSelection::Quarter, |n| n % 4 == 0)?;
     Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
 }
@@ -65,8 +57,8 @@ impl ReadStats {
             first,
             measure(SERVER_CPU, self.server_cpu_seconds * us_per_record, Unit::Micros),
             measure(CLIENT_CPU, self.client_cpu_seconds * us_per_record, Unit::Micros),
-            measure(PEAK_MEMORY, float(self.peak_bytes) / 1e6, Unit::Megabytes),
-            measure("reading adds", float(self.grown_bytes) / 1e6, Unit::Megabytes),
+            megabytes(PEAK_MEMORY, self.peak_bytes),
+            megabytes("reading adds", self.grown_bytes),
         ]
     }
 }
@@ -75,7 +67,7 @@ fn read(
     ctx: &mut WorkloadContext<'_>,
     selection: ReadSelection,
     matches: impl Fn(u64) -> bool,
-) -> anyhow::Result<ReadStats> {
+) -> Result<ReadStats> {
     fill(ctx)?;
     let servers = ctx.servers.as_ref().context("it was filled")?;
     let codec =
@@ -85,7 +77,7 @@ fn read(
         matching.fold((0, 0_u64), |(expected, sum), n| (expected + 1, sum.wrapping_add(n)));
     let (cpu, client_cpu, memory) = (servers.cpu(), own_cpu_seconds(), servers.memory());
     let begin_ns = now_ns();
-    let mut receiver = Receiver::connect(servers.address(0), codec)?;
+    let mut receiver = RecordReceiver::connect(servers.address(0), codec)?;
     receiver.read_until(expected)?;
     let seconds = seconds_since(begin_ns);
     let (client_cpu, after) = (own_cpu_seconds() - client_cpu, servers.memory());
@@ -105,10 +97,7 @@ fn read(
 }
 
 /// Starts a new server and fills it with the records to be read, unless this was done before.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn fill(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<()> {
+fn fill(ctx: &mut WorkloadContext<'_>) -> Result<()> {
     if ctx.servers.is_none() {
         let servers = ctx.start(1)?;
         let mut sender = [ctx.sender(&servers)?];

@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
+use anyhow::Result;
+
 use super::{Measurement, SERVER_CPU, Unit, WorkloadContext, costs, float, measure};
 use crate::load::Load;
-use crate::sender::{Sender, pipelined};
+use crate::sender::{RecordSender, pipelined};
 use crate::systems::LoadShard;
 
 /// The maximum number of unacknowledged payload bytes, for any payload size. This is a quarter of the broker's default
@@ -47,27 +49,18 @@ const TOPICS: [DataPoint; 7] = [
 ];
 
 /// Measures the rate and the CPU time for records of 16 bytes to 64 KiB.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn sizes(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn sizes(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     measure_series(ctx, &SIZES, |bytes| (ctx.sizes.topics, bytes, 1))
 }
 
 /// Measures the rate and the CPU time for 1 to 1,000 connections.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn connections(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn connections(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let sizes = ctx.sizes;
     measure_series(ctx, &CONNECTIONS, |count| (sizes.topics, sizes.payload_bytes, count))
 }
 
 /// Measures the rate and the CPU time for 1 to 1,000,000 topics.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn topics(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn topics(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     measure_series(ctx, &TOPICS, |count| (count, ctx.sizes.payload_bytes, 1))
 }
 
@@ -75,7 +68,7 @@ fn measure_series(
     ctx: &WorkloadContext<'_>,
     points: &[DataPoint],
     parameters: impl Fn(usize) -> (usize, usize, usize),
-) -> anyhow::Result<Vec<Measurement>> {
+) -> Result<Vec<Measurement>> {
     let mut measures = Vec::with_capacity(2 * points.len());
     for DataPoint(at, rate, cpu) in points {
         let (topics, payload_bytes, connections) = parameters(*at);
@@ -84,9 +77,9 @@ fn measure_series(
         let step = connections as u64;
         let senders = (0..step).map(|first| {
             let publisher = ctx.driver.publisher(&load, LoadShard { first, step });
-            Sender::connect(servers.address(0), publisher)
+            RecordSender::connect(servers.address(0), publisher)
         });
-        let mut senders = senders.collect::<anyhow::Result<Vec<_>>>()?;
+        let mut senders = senders.collect::<Result<Vec<_>>>()?;
         let bytes = payload_bytes as u64;
         let window = ctx.sizes.window.min(WINDOW_BYTES / bytes / step).max(1);
         let records = ctx.sizes.ingest_records.min(POINT_BYTES / bytes);

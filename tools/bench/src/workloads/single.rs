@@ -4,29 +4,16 @@
 //! syncing them to disk, most of the measured time is spent waking up the two idle CPU cores on which the server and
 //! the bench run.
 
+use anyhow::Result;
+
 use super::{Measurement, WorkloadContext, costs, percentiles};
 use crate::sender::one_in_flight;
 
 /// How long records are sent before the measurement starts.
 const WARM_UP_SECONDS: f64 = 0.1;
 
-/// Measures how long each record takes with one server.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn single_server(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, 1)
-}
-
-/// Measures how long each record takes with a cluster of three servers.
-///
-/// # Errors
-/// When the measured system fails.
-pub fn cluster(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, 3)
-}
-
-fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> anyhow::Result<Vec<Measurement>> {
+/// Measures how long each record takes.
+pub fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> Result<Vec<Measurement>> {
     let servers = ctx.start(server_count)?;
     let mut sender = ctx.sender(&servers)?;
     one_in_flight(&mut sender, WARM_UP_SECONDS)?;

@@ -13,11 +13,11 @@
 //! If a server keeps its records in memory, its measured memory growth includes these records, whether or
 //! not subscribers read them.
 
-use anyhow::ensure;
+use anyhow::{Result, ensure};
 use hdrhistogram::Histogram;
 
 use super::pubsub::PubSubClients;
-use super::{Measurement, Unit, WorkloadContext, float, measure};
+use super::{Measurement, Unit, WorkloadContext, float, measure, megabytes};
 use crate::clock::{SECOND_NS, now_ns, seconds_since};
 use crate::connection::wait_ns;
 use crate::sender::histogram;
@@ -35,7 +35,7 @@ const STALL_TIMEOUT_SECONDS: f64 = 5.0;
 ///
 /// # Errors
 /// When the measured system fails, or the other nine subscribers do not receive every record.
-pub fn one_stops(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn one_stops(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let servers = ctx.start(1)?;
     let mut clients = PubSubClients::connect(ctx, &servers, FAST + 1)?;
     let seconds = ctx.sizes.slow_seconds;
@@ -43,18 +43,14 @@ pub fn one_stops(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measuremen
     let memory = servers.memory();
     let during = phase(&mut clients, FAST, seconds)?;
     let added = servers.memory().peak.saturating_sub(memory.peak);
-    let sum = clients.sent * clients.sent.saturating_sub(1) / 2;
-    let mut fast = clients.receivers[..FAST].iter();
-    ensure!(
-        fast.all(|r| r.sum == sum && r.records == clients.sent),
-        "the nine subscribers did not receive each record once"
-    );
+    let is_complete = clients.receivers[..FAST].iter().all(|it| it.has_each_once(clients.sent));
+    ensure!(is_complete, "the nine subscribers did not receive each record once");
     let mut measures = vec![
         measure("deliveries", during.deliveries_per_second, Unit::PerSecond),
         measure("deliveries before", before.deliveries_per_second, Unit::PerSecond),
         measure("p99", during.p99_us(), Unit::Micros),
         measure("p99 before", before.p99_us(), Unit::Micros),
-        measure("memory added", float(added) / 1e6, Unit::Megabytes),
+        megabytes("memory added", added),
     ];
     measures.extend(resume_slow_subscriber(&mut clients)?);
     Ok(measures)
@@ -72,9 +68,9 @@ impl PhaseStats {
     }
 }
 
-fn phase(clients: &mut PubSubClients, readers: usize, seconds: f64) -> anyhow::Result<PhaseStats> {
+fn phase(clients: &mut PubSubClients, readers: usize, seconds: f64) -> Result<PhaseStats> {
     let (begin_ns, first) = (now_ns(), clients.sent);
-    let mut latencies = histogram()?;
+    let mut latencies = histogram();
     loop {
         let is_finished = seconds_since(begin_ns) > seconds;
         if is_finished && clients.min_received(readers) == clients.sent {
@@ -88,7 +84,7 @@ fn phase(clients: &mut PubSubClients, readers: usize, seconds: f64) -> anyhow::R
 
 /// Lets the slow subscriber resume reading, and measures what happens to it: it receives the remaining records, is
 /// disconnected, or receives nothing more.
-fn resume_slow_subscriber(clients: &mut PubSubClients) -> anyhow::Result<Vec<Measurement>> {
+fn resume_slow_subscriber(clients: &mut PubSubClients) -> Result<Vec<Measurement>> {
     let sent = clients.sent;
     let slow = &mut clients.receivers[FAST];
     let (begin_ns, mut last_received_ns, mut is_disconnected) = (now_ns(), now_ns(), false);
@@ -109,8 +105,7 @@ fn resume_slow_subscriber(clients: &mut PubSubClients) -> anyhow::Result<Vec<Mea
         measure("slow one cut off", float(u64::from(is_disconnected)), Unit::Times),
     ];
     if missed == 0 {
-        let is_complete = slow.sum == sent * sent.saturating_sub(1) / 2;
-        ensure!(is_complete, "the slow subscriber did not receive each record once");
+        ensure!(slow.has_each_once(sent), "the slow subscriber did not receive each record once");
         measures.push(measure("slow one back after", seconds_since(begin_ns) * 1e3, Unit::Millis));
     }
     Ok(measures)

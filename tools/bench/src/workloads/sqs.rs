@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -67,10 +67,10 @@ impl PhaseStats {
 ///
 /// # Errors
 /// When the broker fails, or does not deliver each message exactly once.
-pub fn batches(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+pub fn batches(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let servers = ctx.start(1)?;
     let conns = (0..CONNECTIONS).map(|_| Connection::connect(servers.http_address(0)));
-    let mut conns = conns.collect::<anyhow::Result<Vec<_>>>()?;
+    let mut conns = conns.collect::<Result<Vec<_>>>()?;
     let mut run = |action, bodies: Vec<Value>| {
         phase(&servers, &mut conns, action, &bodies).with_context(|| format!("calling {action}"))
     };
@@ -114,7 +114,7 @@ pub fn batches(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>
     ]))
 }
 
-fn payloads(load: &Load, count: u64) -> anyhow::Result<Vec<String>> {
+fn payloads(load: &Load, count: u64) -> Result<Vec<String>> {
     let payload = |number| {
         let mut payload = Vec::new();
         load.payload(number, &mut payload);
@@ -144,7 +144,7 @@ fn phase(
     conns: &mut [Connection],
     action: &str,
     bodies: &[Value],
-) -> anyhow::Result<PhaseStats> {
+) -> Result<PhaseStats> {
     let requests: Vec<_> =
         bodies.iter().map(|body| request(servers.http_address(0), action, body)).collect();
     let (before, begin_ns) = (servers.cpu(), now_ns());
@@ -165,7 +165,7 @@ fn request(server: SocketAddr, action: &str, body: &Value) -> String {
 }
 
 /// Sends each request on the next free connection. Returns the bodies of the responses in the order of their arrival.
-fn exchange(conns: &mut [Connection], requests: &[String]) -> anyhow::Result<Vec<Vec<u8>>> {
+fn exchange(conns: &mut [Connection], requests: &[String]) -> Result<Vec<Vec<u8>>> {
     let (mut unsent, mut responses) = (requests.iter(), Vec::with_capacity(requests.len()));
     for (conn, request) in conns.iter_mut().zip(&mut unsent) {
         conn.out.extend_from_slice(request.as_bytes());

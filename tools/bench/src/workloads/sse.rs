@@ -12,17 +12,17 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{Measurement, Unit, WorkloadContext, float, measure};
+use super::{Measurement, Unit, WorkloadContext, float, measure, megabytes};
 use crate::clock::{SECOND_NS, now_ns, seconds_since};
 use crate::http::SseParser;
 use crate::load::Load;
-use crate::sender::{Sender, histogram, pipelined};
+use crate::sender::{RecordSender, histogram, pipelined};
 use crate::systems::{BATCH_SIZE, LoadShard};
 
 /// The size of an event's payload.
@@ -53,7 +53,7 @@ struct SseClient {
 }
 
 impl SseClient {
-    fn connect(server: SocketAddr, pattern: &str, buffer: &mut [u8]) -> anyhow::Result<Self> {
+    fn connect(server: SocketAddr, pattern: &str, buffer: &mut [u8]) -> Result<Self> {
         let mut socket = TcpStream::connect(server)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         // With a linger time of 0, closing frees the port at once. Otherwise three rounds would use up all ports.
@@ -68,7 +68,7 @@ impl SseClient {
         Ok(client)
     }
 
-    fn read(&mut self, buffer: &mut [u8], sink: &mut dyn FnMut(u64)) -> anyhow::Result<()> {
+    fn read(&mut self, buffer: &mut [u8], sink: &mut dyn FnMut(u64)) -> Result<()> {
         let received = self.socket.read(buffer).context("reading events")?;
         ensure!(received > 0, "the broker closed a stream");
         self.events.parse(&buffer[..received], &mut |number| {
@@ -81,7 +81,7 @@ impl SseClient {
 
 /// The sender and the clients that read. Client `n` receives the topic `n mod topics`.
 struct SseClients {
-    sender: Sender,
+    sender: RecordSender,
     topics: u64,
     clients: Vec<SseClient>,
     epoll: Epoll,
@@ -90,11 +90,11 @@ struct SseClients {
 
 impl SseClients {
     fn connect(
-        sender: Sender,
+        sender: RecordSender,
         load: &Load,
         server: SocketAddr,
         count: usize,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self> {
         let (epoll, mut buffer) =
             (Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?, vec![0; READ_BYTES]);
         let mut clients = Vec::with_capacity(count);
@@ -109,11 +109,11 @@ impl SseClients {
     }
 
     /// Sends a record to each topic every second, and waits until all are received. Returns the latency of the events.
-    fn run(&mut self, seconds: u64) -> anyhow::Result<Histogram<u64>> {
+    fn run(&mut self, seconds: u64) -> Result<Histogram<u64>> {
         let Self { sender, topics, clients, epoll, buffer } = self;
         let (first, records, events) =
             (sender.sent(), seconds * *topics, seconds * clients.len() as u64);
-        let (mut latency, mut sent_ns) = (histogram()?, Vec::new());
+        let (mut latency, mut sent_ns) = (histogram(), Vec::new());
         let mut ready = [EpollEvent::empty(); READY_MAX];
         let begin_ns = now_ns();
         while latency.len() < events || seconds_since(begin_ns) < float(seconds) {
@@ -142,7 +142,7 @@ impl SseClients {
     }
 
     /// Checks that each client has received each record of its topic once.
-    fn check(&self) -> anyhow::Result<()> {
+    fn check(&self) -> Result<()> {
         let mut expected = vec![(0, 0); usize::try_from(self.topics)?];
         for number in BACKLOG..self.sender.sent() {
             let (records, sum) = &mut expected[usize::try_from(number % self.topics)?];
@@ -155,28 +155,13 @@ impl SseClients {
     }
 }
 
-/// Measures clients that all receive the same topic.
-///
-/// # Errors
-/// When the broker fails, or the host allows too few connections.
-pub fn one_topic(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, 1)
-}
-
-/// Measures clients that each receive a topic of their own.
-///
-/// # Errors
-/// When the broker fails, or the host allows too few connections.
-pub fn own_topics(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
-    run(ctx, ctx.sizes.sse_clients)
-}
-
-fn run(ctx: &WorkloadContext<'_>, topics: usize) -> anyhow::Result<Vec<Measurement>> {
+/// Measures clients that are spread over `topics` topics. Fails if the host allows too few connections.
+pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
     let (servers, load) = (ctx.start(1)?, Arc::new(Load::new(topics, EVENT_BYTES)?));
     let mut sender =
-        Sender::connect(servers.address(0), ctx.driver.publisher(&load, LoadShard::ALL))?;
+        RecordSender::connect(servers.address(0), ctx.driver.publisher(&load, LoadShard::ALL))?;
     pipelined(std::slice::from_mut(&mut sender), BACKLOG, BATCH_SIZE, f64::INFINITY)?;
     let server = servers.http_address(0);
     let mut clients = SseClients::connect(sender, &load, server, ctx.sizes.sse_clients)?;
@@ -198,7 +183,7 @@ fn run(ctx: &WorkloadContext<'_>, topics: usize) -> anyhow::Result<Vec<Measureme
         measure(name, float(of.value_at_quantile(quantile)) / 1e6, Unit::Millis)
     };
     Ok(vec![
-        measure("memory", float(memory.peak) / 1e6, Unit::Megabytes),
+        megabytes("memory", memory.peak),
         measure("CPU an event", cpu_seconds * 1e6 / float(baseline.len()), Unit::Micros),
         latency("late, p50", &baseline, 0.5),
         latency("late, p99", &baseline, 0.99),

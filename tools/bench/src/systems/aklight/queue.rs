@@ -8,13 +8,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::sleep;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use memchr::{memchr, memrchr};
 
-use super::{ATTEMPTS_MAX, Aklight, RETRY_INTERVAL, excerpt, parse_number};
+use super::{ATTEMPTS_MAX, Aklight, RETRY_INTERVAL, excerpt, first_line, parse_number, unexpected};
 use crate::load::Load;
 use crate::systems::{
-    AckProgress, PublishCodec, QUEUE_NAME, QueueDriver, ReceivedRecord, WorkerCodec,
+    PublishCodec, QUEUE_NAME, QueueDriver, ReceivedRecord, RecordSink, WorkerCodec, parse_frames,
 };
 
 /// How long a `RECEIVE` waits for its first message. The bench requests only messages that it has already sent or is
@@ -24,7 +24,7 @@ const WAIT_MS: u64 = 20_000;
 impl QueueDriver for Aklight {
     /// Waits until the cluster accepts messages for queues. That happens only after every broker has announced itself.
     /// The measured queue is created later, by its first message.
-    fn create(&self, server: SocketAddr) -> anyhow::Result<()> {
+    fn create(&self, server: SocketAddr) -> Result<()> {
         let (mut conn, mut response) = (self.connect(server)?, String::new());
         for _ in 0..ATTEMPTS_MAX {
             conn.round_trip(b"PRODUCE|$queue/ready||\n", |bytes| {
@@ -67,12 +67,6 @@ impl QueueSender {
 }
 
 impl PublishCodec for QueueSender {
-    fn start(&mut self, _out: &mut Vec<u8>) {}
-
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn publish(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.produce.as_bytes());
         if self.is_grouped {
@@ -85,15 +79,12 @@ impl PublishCodec for QueueSender {
         self.sent += 1;
     }
 
-    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
-        let mut progress = AckProgress::default();
-        while let Some(length) = memchr(b'\n', &bytes[progress.consumed..]) {
-            let line = &bytes[progress.consumed..][..length];
-            ensure!(line.starts_with(self.ack.as_bytes()), "the broker sent '{}'", excerpt(line));
-            progress.acknowledged += 1;
-            progress.consumed += length + 1;
-        }
-        Ok(progress)
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
+        parse_frames(bytes, first_line, |line| {
+            ensure!(line.starts_with(self.ack.as_bytes()), unexpected(line));
+            *acked += 1;
+            Ok(())
+        })
     }
 }
 
@@ -107,7 +98,7 @@ struct QueueWorker {
 
 impl QueueWorker {
     // `task` is the part of a line after `TASK|`: `queue|receipt|attempt|group|payload`.
-    fn parse_task<'a>(&mut self, task: &'a [u8]) -> anyhow::Result<&'a [u8]> {
+    fn parse_task<'a>(&mut self, task: &'a [u8]) -> Result<&'a [u8]> {
         let receipt = &task[memchr(b'|', task).context("it has no receipt")? + 1..];
         let (id, rest) = receipt.split_at(memchr(b'.', receipt).context("it has no receipt")?);
         ensure!(rest.starts_with(b".1|"), "the message was delivered before");
@@ -139,27 +130,17 @@ impl WorkerCodec for QueueWorker {
         self.outstanding == 0
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        _out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some(length) = memchr(b'\n', &bytes[consumed..]) {
-            let line = &bytes[consumed..][..length];
-            let unexpected = || format!("the broker sent '{}'", excerpt(line));
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, first_line, |line| {
             if let Some(task) = line.strip_prefix(b"TASK|") {
-                sink(ReceivedRecord::from_payload(self.parse_task(task).with_context(unexpected)?));
+                let payload = self.parse_task(task).with_context(|| unexpected(line))?;
+                sink(ReceivedRecord::from_payload(payload));
             } else {
-                ensure!(
-                    self.outstanding > 0 && (line == b"OK" || line.starts_with(b"END|")),
-                    unexpected()
-                );
+                let is_end = line == b"OK" || line.starts_with(b"END|");
+                ensure!(self.outstanding > 0 && is_end, unexpected(line));
                 self.outstanding -= 1;
             }
-            consumed += length + 1;
-        }
-        Ok(consumed)
+            Ok(())
+        })
     }
 }

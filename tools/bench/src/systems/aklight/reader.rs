@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, Result, bail};
 use memchr::{memchr, memrchr};
 
-use super::{excerpt, login, parse_number};
+use super::{authenticate, first_line, parse_number, unexpected};
 use crate::connection::Connection;
-use crate::systems::{ReadCodec, ReceivedRecord, RecordPosition};
+use crate::systems::{ReadCodec, ReceivedRecord, RecordPosition, RecordSink, parse_frames};
 
 /// The number of records that one FETCH requests. The same request size was used when Iggy, another
 /// message broker, was measured for comparison.
@@ -37,15 +37,15 @@ pub fn parse_position(head: &[u8]) -> Option<(RecordPosition, &[u8])> {
 
 /// Receives new records of all topics.
 #[derive(Default)]
-pub struct Subscription {
+pub struct AklightSubscriber {
     ok_count: usize,
     /// The key with which the connection authenticates.
     pub(super) key: Option<&'static str>,
 }
 
-impl ReadCodec for Subscription {
-    fn authenticate(&self, conn: &mut Connection) -> anyhow::Result<()> {
-        login::authenticate(conn, self.key)
+impl ReadCodec for AklightSubscriber {
+    fn authenticate(&self, conn: &mut Connection) -> Result<()> {
+        authenticate(conn, self.key)
     }
 
     fn start(&mut self, out: &mut Vec<u8>) {
@@ -57,29 +57,21 @@ impl ReadCodec for Subscription {
         self.ok_count >= 2
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        _out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some(length) = memchr(b'\n', &bytes[consumed..]) {
-            let line = &bytes[consumed..consumed + length];
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, first_line, |line| {
             match record(line) {
                 Some(record) => sink(record),
                 None if line.starts_with(b"OK") => self.ok_count += 1,
-                None => bail!("the broker sent '{}'", excerpt(line)),
+                None => bail!(unexpected(line)),
             }
-            consumed += length + 1;
-        }
-        Ok(consumed)
+            Ok(())
+        })
     }
 }
 
 /// Fetches stored records. The first FETCH covers all partitions, and its response shows which partitions
 /// exist. After that, each partition is read with one FETCH at a time until it has no more records.
-pub struct Fetcher {
+pub struct AklightFetcher {
     pattern: Vec<u8>,
     // For each partition, the offset at which its last FETCH started.
     fetch_offsets: BTreeMap<u64, u64>,
@@ -89,7 +81,7 @@ pub struct Fetcher {
     pub(super) key: Option<&'static str>,
 }
 
-impl Fetcher {
+impl AklightFetcher {
     /// Creates a reader of all stored records whose topic matches the pattern.
     pub fn new(pattern: Vec<u8>) -> Self {
         Self { pattern, fetch_offsets: BTreeMap::new(), in_flight: 0, key: None }
@@ -103,7 +95,7 @@ impl Fetcher {
     }
 
     // Handles the last line of the response to a FETCH: `END|count|partition:next_offset,…`.
-    fn on_end(&mut self, end: &[u8], out: &mut Vec<u8>) -> anyhow::Result<()> {
+    fn on_end(&mut self, end: &[u8], out: &mut Vec<u8>) -> Result<()> {
         let (_count, mut rest) = parse_number(end).context("an END without a count")?;
         self.in_flight = self.in_flight.saturating_sub(1);
         while !rest.is_empty() {
@@ -129,41 +121,29 @@ fn position(list: &[u8]) -> Option<(u64, u64, &[u8])> {
     Some((partition, offset, rest.strip_prefix(b",").unwrap_or(rest)))
 }
 
-impl ReadCodec for Fetcher {
-    fn authenticate(&self, conn: &mut Connection) -> anyhow::Result<()> {
-        login::authenticate(conn, self.key)
+impl ReadCodec for AklightFetcher {
+    fn authenticate(&self, conn: &mut Connection) -> Result<()> {
+        authenticate(conn, self.key)
     }
 
     fn start(&mut self, out: &mut Vec<u8>) {
         self.fetch(0, "*", out);
     }
 
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn is_finished(&self) -> bool {
         self.in_flight == 0
     }
 
-    fn parse(
-        &mut self,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-        sink: &mut dyn FnMut(ReceivedRecord<'_>),
-    ) -> anyhow::Result<usize> {
-        let mut consumed = 0;
-        while let Some(length) = memchr(b'\n', &bytes[consumed..]) {
-            let line = &bytes[consumed..consumed + length];
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
+        parse_frames(bytes, first_line, |line| {
             if let Some(record) = record(line) {
                 sink(record);
             } else if let Some(end) = line.strip_prefix(b"END|") {
                 self.on_end(end, out)?;
             } else {
-                bail!("the broker sent '{}'", excerpt(line));
+                bail!(unexpected(line));
             }
-            consumed += length + 1;
-        }
-        Ok(consumed)
+            Ok(())
+        })
     }
 }

@@ -4,7 +4,7 @@
 //! specification). The content of a method frame is a class (2), a method (2) and the arguments. Numbers are
 //! big-endian. The bench uses channel 0 for the connection and channel 1 for all else.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 /// Identifies an AMQP method (a command) by its class id and its method id.
 pub type Method = (u8, u8);
@@ -54,7 +54,7 @@ pub const fn ok(request: Method) -> Method {
 ///
 /// # Errors
 /// When the server closes the channel or the connection, or speaks another protocol.
-pub fn frame(bytes: &[u8]) -> anyhow::Result<Option<(Frame<'_>, usize)>> {
+pub fn frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
     let Some(([kind, _, _, length @ ..], rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
         return Ok(None);
     };
@@ -80,7 +80,7 @@ pub fn frame(bytes: &[u8]) -> anyhow::Result<Option<(Frame<'_>, usize)>> {
 ///
 /// # Errors
 /// When the arguments are too short.
-pub fn tag(arguments: &[u8]) -> anyhow::Result<(u64, &[u8])> {
+pub fn tag(arguments: &[u8]) -> Result<(u64, &[u8])> {
     let (tag, rest) = arguments.split_first_chunk().context("a method without a delivery tag")?;
     Ok((u64::from_be_bytes(*tag), rest))
 }

@@ -3,7 +3,6 @@
 //!
 //! The tests use the `aklight` program that `cargo test --workspace` builds. The crate of the bench
 //! does not depend on that program, so the tests build it if it is missing.
-#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 use std::env::var_os;
 use std::io::{BufRead, BufReader, Write};
@@ -13,18 +12,20 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::thread::spawn;
 
-use aklight_bench::agents::Agent;
-use aklight_bench::load::Load;
-use aklight_bench::plan::{RoundResult, SystemSet, run_row};
-use aklight_bench::receiver::Receiver;
-use aklight_bench::rows;
-use aklight_bench::sender::{SendStats, Sender, pipelined};
-use aklight_bench::server::ServerGroup;
-use aklight_bench::sizes::WorkloadSizes;
-use aklight_bench::systems::aklight::{Aklight, AklightMode};
-use aklight_bench::systems::listeners::{AklightListener, Protocol};
-use aklight_bench::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
-use aklight_bench::tail::{self, TailConfig};
+use anyhow::Result;
+
+use crate::agents::MonitoringAgent;
+use crate::load::Load;
+use crate::plan::{RoundResult, SystemSet, run_row};
+use crate::receiver::RecordReceiver;
+use crate::rows;
+use crate::sender::{RecordSender, SendStats, pipelined};
+use crate::server::ServerGroup;
+use crate::sizes::WorkloadSizes;
+use crate::systems::aklight::{Aklight, AklightMode};
+use crate::systems::listeners::{AklightListener, ListenerProtocol};
+use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
+use crate::tail::{self, TailConfig};
 
 /// The number of records in each test: several times the limit on unacknowledged records, and few enough for a debug
 /// build of the broker.
@@ -68,9 +69,9 @@ fn aklight(kind: AklightMode) -> Aklight {
 fn outcomes(key: &str) -> Vec<RoundResult> {
     let row = rows::all().find(|row| row.key == key).expect("a row of that name");
     let (own, cumulative) = (aklight(AklightMode::PerRecord), aklight(AklightMode::Cumulative));
-    let agent = Agent::Producer(aklight(AklightMode::PerRecord));
-    let [mqtt, kafka] =
-        [Protocol::Mqtt, Protocol::Kafka].map(|it| AklightListener::new(program(), it));
+    let agent = MonitoringAgent::Producer(aklight(AklightMode::PerRecord));
+    let [mqtt, kafka] = [ListenerProtocol::Mqtt, ListenerProtocol::Kafka]
+        .map(|it| AklightListener::new(program(), it));
     let systems =
         SystemSet { drivers: vec![&own, &cumulative, &mqtt, &kafka], agents: vec![&agent] };
     let mut outcomes = Vec::new();
@@ -93,11 +94,11 @@ fn what_is_sent_is_acknowledged_and_read_again() {
         let (driver, load) = (aklight(kind), Arc::new(Load::new(8, 100).expect("a load")));
         let servers = ServerGroup::start(&driver, Durability::Synced, false, 1).expect("a broker");
         let publisher = driver.publisher(&load, LoadShard::ALL);
-        let sender = Sender::connect(servers.address(0), publisher).expect("connected");
+        let sender = RecordSender::connect(servers.address(0), publisher).expect("connected");
         let sent = pipelined(&mut [sender], RECORDS, 256, f64::INFINITY).expect("acknowledged");
         assert_eq!(sent.records, RECORDS);
-        let codec = driver.read_codec(&load, ReadSelection::All).expect("a feed");
-        let mut receiver = Receiver::connect(servers.address(0), codec).expect("connected");
+        let codec = driver.read_codec(&load, ReadSelection::All).expect("a codec");
+        let mut receiver = RecordReceiver::connect(servers.address(0), codec).expect("connected");
         receiver.read_to_end(&mut |_, _| {}).expect("read");
         assert_eq!(receiver.records, RECORDS, "{kind:?}");
         assert_eq!(receiver.sum, RECORDS * (RECORDS - 1) / 2, "{kind:?}");
@@ -198,7 +199,7 @@ fn fake_server(offset: fn(u64) -> u64) -> SocketAddr {
     spawn(move || {
         let (mut socket, _) = listener.accept().expect("a client connects");
         let lines = BufReader::new(socket.try_clone().expect("a clone")).lines();
-        for (index, line) in (0..).zip(lines.map_while(Result::ok)) {
+        for (index, line) in (0..).zip(lines.map_while(std::io::Result::ok)) {
             let topic = line.split('|').nth(1).expect("a topic");
             if writeln!(socket, "ACK|{topic}|{}|0", offset(index)).is_err() {
                 return;
@@ -208,10 +209,10 @@ fn fake_server(offset: fn(u64) -> u64) -> SocketAddr {
     address
 }
 
-fn send_to(server: SocketAddr) -> anyhow::Result<SendStats> {
+fn send_to(server: SocketAddr) -> Result<SendStats> {
     let load = Arc::new(Load::new(8, 100)?);
     let publisher = Aklight::new(Path::new("none")).publisher(&load, LoadShard::ALL);
-    pipelined(&mut [Sender::connect(server, publisher)?], 1_000, 64, f64::INFINITY)
+    pipelined(&mut [RecordSender::connect(server, publisher)?], 1_000, 64, f64::INFINITY)
 }
 
 #[test]
