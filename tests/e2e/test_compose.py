@@ -16,7 +16,7 @@ from support import Connection, run, wait_for
 from support.compose import BROKERS, FIRING, HOST_TOPICS, METRICS, RESOLVED, ClusterProject
 from support.twilio import NO_RESPONSE, OUTSIDE_WINDOW, FakeTwilio
 
-# The tests depend on their order. test_readme.py runs the same deployment for every change, with fewer faults.
+# test_readme.py runs the same deployment for every change, with fewer faults.
 pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
 SERVICES = (*BROKERS, "producer1", "producer2", "consumer1")

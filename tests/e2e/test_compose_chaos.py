@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
 # `aklight-chaos` expects the HTTP port this far above the port of the line protocol.
 HTTP_PORT_OFFSET = 70
-# The last fault begins this long before the load ends, so that the cluster is healthy for the final check.
+# How long faults are injected.
+FAULT_SECONDS = 105
+# The load lasts this much longer, so that the cluster is healthy for the final check.
 QUIET_SECONDS = 15
 # How long `aklight-chaos` may take after the load, to wait for the cluster, read all records and check them.
 FINAL_CHECK_SECONDS = 420
@@ -88,15 +90,14 @@ def restart(project, _, brokers):
 FAULTS = [(disconnect, 1), (disconnect, 1), (kill, 1), (kill, 1), (kill, 3), (pause, 1), (restart, 1), (restart, 3)]
 
 
-def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestconfig):
-    minutes, seed = pytestconfig.getoption("chaos_minutes"), pytestconfig.getoption("chaos_seed")
-    seed = random.randrange(1_000_000) if seed is None else seed
-    print(f"--chaos-seed={seed}")
+def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestconfig, scaled):
+    seconds, seed = scaled(FAULT_SECONDS) + QUIET_SECONDS, pytestconfig.getoption("seed") or random.randrange(1_000_000)
+    print(f"--seed={seed}")
     addresses = ",".join(f"127.0.0.1:{broker.port}" for broker in project.brokers)
-    flags = [f"--against={addresses}", f"--duration={minutes * 60:.0f}s", f"--seed={seed}", "--records-per-second=300"]
+    flags = [f"--against={addresses}", f"--duration={seconds}s", f"--seed={seed}", "--records-per-second=300"]
     load = processes.start("chaos", programs / "aklight-chaos", *flags)
     rng, started = random.Random(seed), time.monotonic()
-    while load.poll() is None and time.monotonic() - started < minutes * 60 - QUIET_SECONDS:
+    while load.poll() is None and time.monotonic() - started < seconds - QUIET_SECONDS:
         fault, count = rng.choice(FAULTS)
         brokers = rng.sample(BROKERS, count)
         time.sleep(rng.uniform(0.5, 3))
@@ -104,4 +105,4 @@ def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestcon
         fault(project, rng, brokers)
         project.docker("start", *BROKERS)
         wait_for_leaders(project)
-    assert load.wait(minutes * 60 + FINAL_CHECK_SECONDS) == 0, load.output()
+    assert load.wait(QUIET_SECONDS + FINAL_CHECK_SECONDS) == 0, load.output()

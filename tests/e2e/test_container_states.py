@@ -284,7 +284,7 @@ def test_the_web_ui_shows_the_limits_and_the_rule_of_a_container(page, names):
 
 
 def test_the_web_ui_shows_the_last_minute_before_an_oom_kill(page, names):
-    page.evaluate(f"location.hash = '#/c/producer1/{names['leaky']}'")
+    browser.go_to(page, f"#/c/producer1/{names['leaky']}")
     event = page.locator(".events li", has_text="exited with code 137, OOM-killed").last
     expect(event).to_be_visible()
     expect(page.locator(".events")).to_contain_text("out of memory")

@@ -47,10 +47,13 @@ def pids(role):
     return [int(row[0]) for row in rows if row[2:3] == [role]]
 
 
+def exit_status(*command):
+    """Runs a command in the container."""
+    return subprocess.run(["docker", "exec", "aklight", *command], capture_output=True).returncode
+
+
 def is_ready():
-    return (
-        subprocess.run(["docker", "exec", "aklight", "aklight-health", "broker"], capture_output=True).returncode == 0
-    )
+    return exit_status("aklight-health", "broker") == 0
 
 
 @pytest.fixture(scope="class")
@@ -89,7 +92,7 @@ def outage(name, notifications):
         if not new("FIRING"):
             return False
         assert not is_ready()
-        assert subprocess.run(["docker", "exec", "aklight", "aklight", "doctor"], capture_output=True).returncode != 0
+        assert exit_status("aklight", "doctor") != 0
         return True
 
     report(f"fault: {name}")
@@ -140,11 +143,10 @@ class TestFaults:
             run(*iptables, "-D", *rule)
 
     def test_the_key_of_the_consumer_is_revoked(self, notifications, disk):
-        keys = ["docker", "exec", "aklight", "aklight", "keys"]
-        assert subprocess.run([*keys, "remove", "consumer"], capture_output=True).returncode == 1
+        assert exit_status("aklight", "keys", "remove", "consumer") == 1
         with outage("the consumer's key is revoked", notifications) as is_reported:
             # The broker would otherwise give the consumer its new key within seconds.
             run("chattr", "-R", "+i", disk / "keys/consumer")
-            run(*keys, "renew", "consumer")
+            run("docker", "exec", "aklight", "aklight", "keys", "renew", "consumer")
             wait_for(is_reported, NOTIFICATION_TIMEOUT)
             run("chattr", "-R", "-i", disk / "keys/consumer")

@@ -1,6 +1,6 @@
 """Tests SQL and jobs as a user runs them, with three brokers, and servers and workers that are killed.
 
-The results are compared with DuckDB's, and S3 is moto's server. The tests marked `full` use the example's 1.86 million
+The results are compared with DuckDB's, and S3 is moto's server. The deployment `large` has the example's 1.86 million
 transactions. With optimized programs, `pytest -s` then shows the times that docs/benchmarks/features.md reports.
 """
 
@@ -51,12 +51,11 @@ def deployment(request, module_processes, aklight, jobs_program):
     """A deployment with the coffee shop's data. The example's script compares its five results with DuckDB's."""
     directory, scale = module_processes.directory / request.param, request.config.getoption("scale")
     directory.mkdir()
-    flags = ["--transactions=20000"]
-    if request.param == "large":
-        flags = [] if scale == 1 else [f"--transactions={round(1_860_000 * scale)}"]
+    # The transactions of each of three months. With fewer, some results would have fewer rows.
+    transactions = max(20_000, round(620_000 * scale) if request.param == "large" else 0)
     with Processes(directory) as processes:
         deployment = JobsDeployment(processes, aklight, jobs_program)
-        print(run(SHOP / "run", *flags, env=deployment.environment, timeout=1200))
+        print(run(SHOP / "run", f"--transactions={transactions}", env=deployment.environment, timeout=1200))
         yield deployment
 
 
@@ -392,7 +391,8 @@ def test_a_queue_is_an_input_and_a_target(jobs):
 
 @pytest.mark.full
 def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
-    rate, stop = scaled(50_000) if request.node.get_closest_marker("full") else 2_000, threading.Event()
+    rate = scaled(50_000) if request.node.callspec.params["deployment"] == "large" else 2_000
+    stop = threading.Event()
 
     def send():
         """Sends `rate` records a second, and returns their number."""
@@ -444,6 +444,7 @@ def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
 
 
 @pytest.mark.full
-def test_four_clients_get_their_own_results_while_processes_are_killed(programs, jobs_program, tmp_path):
-    flags = ["--jobs", f"--jobs-program={jobs_program}", "--duration=20s", f"--dir={tmp_path}/chaos"]
-    print(*run(programs / "aklight-chaos", *flags).splitlines()[-3:], sep="\n")
+def test_four_clients_get_their_own_results_while_processes_are_killed(programs, jobs_program, tmp_path, scaled):
+    seconds = max(20, scaled(20))
+    flags = ["--jobs", f"--jobs-program={jobs_program}", f"--duration={seconds}s", f"--dir={tmp_path}/chaos"]
+    print(*run(programs / "aklight-chaos", *flags, timeout=seconds + 600).splitlines()[-3:], sep="\n")

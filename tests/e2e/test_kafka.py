@@ -40,17 +40,7 @@ def cluster(start_cluster):
 
 def test_kcat_writes_and_reads_with_each_compression(single):
     for codec in CODECS:
-        flags = [
-            "-b",
-            single.kafka_addresses,
-            "-P",
-            "-t",
-            f"k.{codec}",
-            "-X",
-            f"compression.codec={codec}",
-            "-d",
-            "msg",
-        ]
+        flags = ["-b", single.kafka_addresses, "-P", "-t", f"k.{codec}", f"-Xcompression.codec={codec}", "-d", "msg"]
         debug = subprocess.run(["kcat", *flags], input="\n".join(VALUES), capture_output=True, text=True, check=True)
         assert codec == "none" or f"{codec})" in debug.stderr
         assert sorted(kcat(single, "-C", "-t", f"k.{codec}", "-e", "-X", "fetch.wait.max.ms=50").splitlines()) == VALUES
@@ -233,22 +223,8 @@ def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
     assert "Group authorization failed" in kcat_as("shop", key, *in_group, "others", "shop.public.a", fails=True)
     assert "the key is wrong" in kcat_as("shop", "shop.wrong", "-L", "-m", 1, fails=True)
     kcat(single, "-L", "-m", 1, fails=True)
-    mqtt = [
-        "-h",
-        "localhost",
-        "-p",
-        single[1].mqtt_port,
-        "--cafile",
-        ca_file,
-        "-u",
-        "shop",
-        "-P",
-        key,
-        "-V",
-        5,
-        "-q",
-        1,
-    ]
+    mqtt = ["-h", "localhost", "-p", single[1].mqtt_port, "--cafile", ca_file, "-u", "shop", "-P", key]
+    mqtt += ["-V", 5, "-q", 1]
     run("mosquitto_pub", *mqtt, "-t", "shop/public/b", "-m", "retained", "-r")
     assert run("mosquitto_sub", *mqtt, "-t", "#", "-C", 1, timeout=TIMEOUT) == "retained\n"
 

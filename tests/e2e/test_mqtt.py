@@ -178,7 +178,7 @@ def test_a_shared_subscription_spans_brokers_and_loses_nothing(cluster, mqtt_cli
 def test_thousands_of_idle_connections_are_served(open_files_limit, start_cluster, scaled):
     # The broker divides its file descriptors among its protocols, and keeps a few hundred for itself.
     count = min(scaled(10_000), open_files_limit // 2 - 400)
-    broker = start_cluster(1, "--max-connections=10000", mqtt=True)[1]
+    broker = start_cluster(1, f"--max-connections={max(count, 10_000)}", mqtt=True)[1]
     before = memory_mb(broker)
     with ThreadPoolExecutor(32) as pool:
         connections = list(pool.map(lambda n: raw_connect(broker, f"device{n}", 3600), range(count)))
@@ -206,7 +206,7 @@ def test_expired_sessions_leave_no_state(broker, scaled, count, expiry_seconds, 
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(connect_once, range(scaled(count))))
     stored, peak = wait_for(sessions, what="the sessions are counted"), memory_mb(broker)
-    wait_for(lambda: sessions() == 0, 120, what="all sessions have expired")
+    wait_for(lambda: sessions() == 0, scaled(expiry_seconds) + 120, what="all sessions have expired")
     # The broker returns memory to the system only after a pause.
     time.sleep(scaled(settle_seconds))
     after = memory_mb(broker)

@@ -14,6 +14,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from http.client import HTTPException
 
 import pytest
 
@@ -111,7 +112,7 @@ class Attacks:
             f"last?match=%23&limit={HUGE}",
             "history?match=%23&from=-1&to=1e99&points=0",
         ):
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError, HTTPException):
                 broker.http(f"/api/{query}", check=False, timeout=10)
         with broker.connect() as connection:
             connection.request("REGISTER_PRODUCER|evil")
@@ -188,7 +189,6 @@ class Probes:
 def webhook():
     with Receiver("127.0.0.1") as server:
         yield server
-        server.shutdown()
 
 
 def test_hostile_clients_do_not_affect_legitimate_ones(
@@ -229,7 +229,8 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
             attackers = [pool.submit(attacks.repeat, *attack) for attack in attacks.against(cluster)]
             page.wait_for_timeout(scaled(ATTACK_SECONDS) * 1000)
             browser.wait_for_js(page, "document.body.innerText.includes('legitimate')")
-            page_errors = browser.unexpected_errors(page)
+            # The broker evicts HTTP connections while the attackers fill its limit. The web UI repeats those requests.
+            page_errors = browser.unexpected_errors(page, browser.RECONNECT_ERRORS)
         finally:
             stop.set()
     for attacker in attackers:

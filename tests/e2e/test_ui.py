@@ -502,15 +502,17 @@ def test_malformed_records_do_not_affect_valid_ones(page, broker):
 
 
 @pytest.mark.parametrize(
-    ("names", "metric"), [("otel", "container_cpu_usage{"), ("cadvisor", "container_cpu_usage_seconds_total{")]
+    ("names", "metrics"),
+    [("otel", ["container_cpu_usage{"]), ("cadvisor", ["container_cpu_usage_seconds_total{", "container_last_seen{"])],
+    ids=["otel", "cadvisor"],
 )
-def test_promtool_accepts_the_metrics_of_all_these_records(start_cluster, names, metric):
+def test_promtool_accepts_the_metrics_of_all_these_records(start_cluster, names, metrics):
     broker = start_cluster(1, f"--metric-names={names}")[1]
     with data.live_samples(broker, [*data.CONTAINERS, HOSTILE]):
         send(broker, malformed_records(), data.custom_metrics(minutes=1))
         send_series(broker)
         send_queue_and_workers(broker)
-        wait_for(lambda: metric in broker.http("/metrics").text)
+        wait_for(lambda: all(metric in broker.http("/metrics").text for metric in metrics))
         # promtool reports warnings on standard error.
         assert run("sh", "-c", "promtool check metrics 2>&1", input=broker.http("/metrics").text) == ""
 

@@ -201,8 +201,13 @@ def test_a_user_with_custom_permissions_sees_only_what_they_allow(admin_page, br
     expect(operation.locator(".live-responses-table")).to_contain_text("bob")
 
 
-def test_an_insecure_broker_needs_no_login_and_shows_a_warning(context, start_cluster, screenshot):
-    page = open_page(context, start_cluster(1, "--insecure")[1].url)
+def test_an_insecure_broker_needs_no_login_and_shows_a_warning(context, broker, screenshot):
+    # The flag applies even if the broker has a secret and accounts.
+    broker.http("/auth/register", json={"username": "ada", "password": PASSWORD})
+    broker.kill()
+    broker.cluster.has_auth = False
+    broker.cluster.start("--insecure", f"--cluster-secret-file={broker.cluster.secret_file}")
+    page = open_page(context, broker.url)
     expect_connection(page, "live")
     expect(page.locator("#insecure")).to_be_visible()
     expect(page.locator("#account")).to_be_hidden()

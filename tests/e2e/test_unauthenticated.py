@@ -174,7 +174,8 @@ def broker(open_files_limit, module_processes, aklight):
 
 def test_the_time_of_a_failed_login_does_not_reveal_whether_the_user_exists(broker, scaled):
     milliseconds = {"ada": [], "eve": []}
-    for _ in range(scaled(LOGINS)):
+    # With fewer logins, the medians would differ by chance.
+    for _ in range(max(200, scaled(LOGINS))):
         for name in random.sample(list(milliseconds), 2):
             form, started = {"username": name, "password": "a wrong password"}, time.perf_counter()
             response = broker.http("/auth/login", json=form, key=None, check=False)

@@ -230,12 +230,12 @@ class MqttLoad:
 class Workload:
     """Calls `step` of each load repeatedly, in a thread of its own, until the `with` block ends."""
 
-    def __init__(self, *loads):
+    def __init__(self, *loads, pause_seconds=0.05):
         self.loads, self._stop, self._pool = loads, threading.Event(), ThreadPoolExecutor(len(loads))
-        self._futures = [self._pool.submit(self._repeat, load) for load in loads]
+        self._futures = [self._pool.submit(self._repeat, load, pause_seconds) for load in loads]
 
-    def _repeat(self, load):
-        while not self._stop.wait(0.05):
+    def _repeat(self, load, pause_seconds):
+        while not self._stop.wait(pause_seconds):
             load.step()
 
     def wait_for_progress(self):
@@ -292,7 +292,8 @@ def test_the_oldest_release_is_upgraded_and_then_requires_authentication(oldest_
     cluster.start(command=oldest)
     # From here on clients present the key. Brokers without authentication accept any.
     cluster.key = key
-    with Workload(RecordLoad(cluster, key)) as workload:
+    # With so short a pause, a record is nearly always in flight when a broker stops.
+    with Workload(RecordLoad(cluster, key), pause_seconds=0.001) as workload:
         restart(cluster[1], insecure, workload)
         restart(cluster[2], insecure, workload)
         # Broker 3 could not read this record.

@@ -25,8 +25,6 @@ BUILD_IMAGES = {"Dockerfile": "aklight-e2e-build", "crates/jobs/Dockerfile": "ak
 def pytest_addoption(parser):
     option = parser.getgroup("aklight").addoption
     option("--build-images", action="store_true", help="compile the programs in the images (70 CPU minutes)")
-    option("--chaos-minutes", type=float, default=2, metavar="N", help="the duration of test_compose_chaos.py")
-    option("--chaos-seed", type=int, metavar="N", help="the seed of test_compose_chaos.py (default: random)")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -62,7 +60,6 @@ def host_address():
 def receiver(host_address):
     with Receiver(host_address) as server:
         yield server
-        server.shutdown()
 
 
 @pytest.fixture(scope="session")

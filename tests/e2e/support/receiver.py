@@ -16,13 +16,17 @@ class Request:
 
 
 class Receiver(ThreadingHTTPServer):
-    """An HTTP server in place of ntfy, Twilio and a heartbeat service, none of which a test can reach."""
+    """An HTTP server in place of ntfy, a webhook and a heartbeat service, none of which a test can reach."""
 
     def __init__(self, address):
         super().__init__((address, 0), ReceiverHandler)
         self.requests = []
         self.url = f"http://{address}:{self.server_address[1]}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
 
     def texts(self, path):
         """Returns the title and the body of each request so far whose path contains `path`."""
@@ -33,12 +37,9 @@ class ReceiverHandler(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         self.server.requests.append(Request(time.time(), self.path, f"{self.headers.get('Title', '')} {body}".strip()))
-        # Twilio's response to a message that it has accepted. The other services need only the status.
-        response = b'{"sid": "SM1", "status": "queued"}'
-        self.send_response(201)
-        self.send_header("Content-Length", str(len(response)))
+        self.send_response(200)
+        self.send_header("Content-Length", "0")
         self.end_headers()
-        self.wfile.write(response)
 
     do_GET = do_POST
 

@@ -152,10 +152,10 @@ def late(records):
     return [(topic, key, {**payload, "late": True}) for topic, key, payload in records]
 
 
-def rollups(minutes, ts, containers=CONTAINERS, producer=PRODUCER):
+def rollups(minutes, ts, containers=CONTAINERS):
     """Returns the rollups of this number of minutes that begin at `ts`."""
     result = []
-    for topic, key, payload in records_at(ts + minutes * 30000, containers, producer):
+    for topic, key, payload in records_at(ts + minutes * 30000, containers):
         value = payload["value"]
         rollup = dict(ts=ts, value=value, min=value * 0.8, max=value * 1.25, count=minutes * 60, unit=payload["unit"])
         for field in ("rx_bytes_s", "tx_bytes_s", "read_bytes_s", "written_bytes_s"):
@@ -166,13 +166,13 @@ def rollups(minutes, ts, containers=CONTAINERS, producer=PRODUCER):
     return result
 
 
-def monthly_rollups(containers=CONTAINERS, producer=PRODUCER):
+def monthly_rollups():
     """Returns the records with the hours of the last 30 days, up to the last full hour."""
     until = now_ms() // HOUR * HOUR
     starts = range(until - 720 * HOUR, until, HOUR)
     result = {}
     for ts in starts:
-        for topic, key, payload in records_at(ts + HOUR // 2, containers, producer):
+        for topic, key, payload in records_at(ts + HOUR // 2):
             month = {"ts": starts[0], "until": until, "unit": payload["unit"], "hours": {}}
             hours = result.setdefault(topic, (f"rollup/30d/{topic}", key, month))[2]["hours"]
             numbers = {"count": 3600}
@@ -266,10 +266,10 @@ def live_samples(broker, containers=CONTAINERS):
         thread.join()
 
 
-def send_history(broker, containers=CONTAINERS):
+def send_history(broker):
     """Stores the hours of a month, a day of rollups, and five minutes of samples."""
-    send(broker, monthly_rollups(containers))
+    send(broker, monthly_rollups())
     minutes = range((now_ms() // 60000 - 24 * 60) * 60000, now_ms() - 120000, 60000)
-    send(broker, *(late(rollups(1, ts, containers)) for ts in minutes))
-    send(broker, *(late(rollups(5, ts, containers)) for ts in minutes[:-4] if ts % 300000 == 0))
-    send(broker, *(late(records_at(ts, containers)) for ts in range(now_ms() - 300000, now_ms(), 1000)))
+    send(broker, *(late(rollups(1, ts)) for ts in minutes))
+    send(broker, *(late(rollups(5, ts)) for ts in minutes[:-4] if ts % 300000 == 0))
+    send(broker, *(late(records_at(ts)) for ts in range(now_ms() - 300000, now_ms(), 1000)))

@@ -4,11 +4,11 @@ import html
 import os
 import re
 import subprocess
-import time
 from pathlib import Path
 
+from support.wait import wait_for
+
 COLUMNS = 150
-TIMEOUT_SECONDS = 60
 PALETTE = ["#1b1f27", "#e06c75", "#98c379", "#e5c07b", "#61afef", "#c678dd", "#56b6c2", "#d5d9e0"] * 2
 BACKGROUND, FOREGROUND = "#14171d", "#c9ced6"
 # In whole pixels, because charts would otherwise have visible seams. The font size is derived from the width.
@@ -43,12 +43,8 @@ class Terminal:
         return self._tmux("capture-pane", "-p", "-N").rstrip("\n")
 
     def wait_for(self, condition):
-        """Waits until `condition` is true for the text of the screen, and returns that text."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not condition(text := self.text()):
-            assert time.monotonic() < deadline, f"not the expected screen within {TIMEOUT_SECONDS} s:\n{text}"
-            time.sleep(0.2)
-        return text
+        """Waits until `condition` is true for the text of the screen."""
+        wait_for(lambda: condition(self.text()), what=lambda: f"another screen than\n{self.text()}", interval=0.2)
 
     def screenshot(self, context, path):
         """Renders the screen, with its colors, in the browser of a Playwright context."""
