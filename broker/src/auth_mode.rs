@@ -45,7 +45,6 @@ pub enum AuthConfigError {
 
 /// How a broker authenticates its clients.
 pub(crate) struct AuthMode {
-    /// Authenticates the broker's clients.
     pub(crate) authenticator: Arc<Authenticator>,
     /// The files and names from which the broker's certificates are made.
     pub(crate) sources: CertificateSources,
@@ -96,25 +95,18 @@ impl AuthMode {
             secrets,
             logins_per_minute: args.max_logins,
         };
-        Ok(Self {
-            authenticator: Authenticator::new(auth_config, clock),
-            sources,
-            is_single_broker,
-        })
+        let authenticator = Authenticator::new(auth_config, clock);
+        Ok(Self { authenticator, sources, is_single_broker })
     }
 
     /// Logs which clients may connect. `client` is the address of the port for clients.
     pub(crate) fn log_mode(&self, config: &BrokerConfig, client: SocketAddr, events: &EventLog) {
         if config.security.insecure {
-            events.warn(
-                "access",
-                "this broker runs with --insecure: everybody who can connect to it can read and change everything",
-            );
+            let text = "this broker runs with --insecure: everybody who can connect to it can read and change everything";
+            events.warn("access", text);
         } else if self.authenticator.allows_anonymous() {
-            events.info(
-                "access",
-                "authentication is off, because only this host can connect (--require-auth requires it)",
-            );
+            let text = "authentication is off, because only this host can connect (--require-auth requires it)";
+            events.info("access", text);
         } else {
             events.info("access", "authentication is required: clients need a key or a login");
         }
@@ -155,11 +147,8 @@ impl AuthMode {
 }
 
 fn listen_addresses(config: &BrokerConfig) -> impl Iterator<Item = SocketAddr> {
-    let protocols = config.listeners.kafka.iter().chain(&config.listeners.mqtt);
-    [config.listen, config.listen_http]
-        .into_iter()
-        .chain(config.listen_peer)
-        .chain(protocols.copied())
+    let protocols = config.listeners.kafka.iter().chain(&config.listeners.mqtt).copied();
+    [config.listen, config.listen_http].into_iter().chain(config.listen_peer).chain(protocols)
 }
 
 /// Returns the host names and addresses under which clients may reach this broker.
@@ -168,10 +157,8 @@ fn hosts(config: &BrokerConfig, advertised: &str) -> Vec<String> {
     let addresses =
         listen_addresses(config).map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
     let names = ["localhost", "127.0.0.1", "::1", host_of(advertised)].into_iter();
-    let names = names.chain(
-        config.http.hosts.iter().chain(&config.listeners.kafka_advertise).map(|host| host_of(host)),
-    );
-    let names = names.map(str::to_owned);
+    let configured = config.http.hosts.iter().chain(&config.listeners.kafka_advertise);
+    let names = names.chain(configured.map(|host| host_of(host))).map(str::to_owned);
     let mut hosts: Vec<_> =
         names.chain(hostname).chain(addresses.map(|ip| ip.to_string())).collect();
     hosts.sort();

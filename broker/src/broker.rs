@@ -25,8 +25,8 @@ use aklight_log::{Log, LogOptions, RealDisk, disk_bytes};
 use aklight_mqtt as mqtt;
 use aklight_mqtt::MqttServer;
 use aklight_net::client_listener::ClientListener;
-use aklight_net::tls::{Acceptor, CertificateError, CertificateReloader};
-use aklight_net::{Limits, host_of, malloc_trim};
+use aklight_net::tls::{CertificateError, CertificateReloader, MaybeTlsAcceptor};
+use aklight_net::{ClientLimits, host_of, malloc_trim};
 use aklight_store::events::EventLog;
 use aklight_store::transport::{NoPeers, PeerTransport};
 use aklight_store::{
@@ -122,11 +122,8 @@ impl Broker {
         };
         let events = telemetry.events.clone();
         let auth_mode = AuthMode::from_config(&config, &addresses.client, clock.clone())?;
-        let reloader = CertificateReloader::new(
-            auth_mode.sources.clone(),
-            auth_mode.authenticator.clone(),
-            clock.clone(),
-        )?;
+        let (sources, authenticator) = (auth_mode.sources.clone(), auth_mode.authenticator.clone());
+        let reloader = CertificateReloader::new(sources, authenticator.clone(), clock.clone())?;
         let acceptor = reloader.acceptor(config.http.requires_tls);
         let tls = reloader.peers(config.security.insecure);
         let reload_task = AbortOnDropHandle::new(tokio::spawn(reloader.run(events.clone())));
@@ -140,7 +137,7 @@ impl Broker {
             config.http.clone(),
             clock.clone(),
             stopping.clone(),
-            auth_mode.authenticator.clone(),
+            authenticator.clone(),
         );
         let http_server =
             http::serve(http_listener, acceptor.clone(), http_handler.clone(), clock.clone());
@@ -149,20 +146,15 @@ impl Broker {
         let handler = Arc::new(PeerRpcHandler::new(config.store.broker, faults));
         let peers = peer_listener.map(|listener| {
             let rpc_handler = Arc::new(SharedPeerRpcHandler(handler.clone()));
-            tokio::spawn(peer::serve(
-                listener,
-                tls.clone(),
-                rpc_handler,
-                clock.clone(),
-                stopping.clone(),
-            ))
+            let server = peer::PeerRpcServer::new(rpc_handler, stopping.clone());
+            tokio::spawn(peer::serve(listener, tls.clone(), server, clock.clone()))
         });
         let transport: Arc<dyn PeerTransport> = if peers.is_some() {
             Arc::new(peer::GrpcTransport::with_tls(tls))
         } else {
             Arc::new(NoPeers)
         };
-        let environment = environment(clock.clone(), transport, auth_mode.authenticator.clone());
+        let environment = environment(clock.clone(), transport, authenticator);
         let config = match disk_bytes(&config.store.data_dir) {
             Ok(bytes) => config.with_disk_size(bytes),
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
@@ -181,10 +173,9 @@ impl Broker {
         let reserved = OTHER_FILES + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
         let connections_max =
             raise_file_limit(limits.connections_max, protocols.protocol_count(), reserved, &events);
-        http_handler.set_messaging_fd_budget(spare_files(
-            (connections_max * protocols.protocol_count()) as u64 + reserved,
-        ));
-        let limits = Limits { connections_max, ..limits };
+        let needed = (connections_max * protocols.protocol_count()) as u64 + reserved;
+        http_handler.set_messaging_fd_budget(spare_files(needed));
+        let limits = ClientLimits { connections_max, ..limits };
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         tokio::spawn(history::run_downsampler(node.store().clone()));
@@ -196,23 +187,14 @@ impl Broker {
             ClientListener { listeners, acceptor, connections_max, clock: clock.clone() };
         let line_server = line::serve(listener, handler);
         let client_servers = tokio::spawn(join(line_server, protocols).map(drop));
-        events.info(
-            "start",
-            format!(
-                "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {dir}"
-            ),
+        let text = format!(
+            "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {dir}"
         );
+        events.info("start", text);
         auth_mode.log_login_link(&ui_url, clock.wall_ms() / 1000);
         let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc_trim::trim_periodically()));
-        Ok(Self {
-            node,
-            events,
-            stopping,
-            client_servers,
-            http_server,
-            peers,
-            _background: [reload_task, trim_task],
-        })
+        let _background = [reload_task, trim_task];
+        Ok(Self { node, events, stopping, client_servers, http_server, peers, _background })
     }
 
     /// Shuts the broker down gracefully. No acknowledged record is lost, and pending replies are sent.
@@ -273,22 +255,17 @@ impl ProtocolListeners {
     fn serve(
         self,
         store: &Arc<Store>,
-        limits: Limits,
-        acceptor: &Acceptor,
+        limits: ClientLimits,
+        acceptor: &MaybeTlsAcceptor,
         clock: &SharedClock,
     ) -> impl Future<Output = ()> + use<> {
         let Self { kafka, advertised, mqtt, keep_alive_max } = self;
-        for (listener, address) in kafka.iter().zip(&advertised) {
-            let text = format!(
-                "Kafka clients connect to {} (advertised as {address})",
-                bound_address(listener)
-            );
+        for (bound, address) in kafka.iter().map(bound_address).zip(&advertised) {
+            let text = format!("Kafka clients connect to {bound} (advertised as {address})");
             store.events().info("start", text);
         }
-        for listener in &mqtt {
-            store
-                .events()
-                .info("start", format!("MQTT clients connect to {}", bound_address(listener)));
+        for bound in mqtt.iter().map(bound_address) {
+            store.events().info("start", format!("MQTT clients connect to {bound}"));
         }
         let listener_for = |listeners: Vec<_>| ClientListener {
             listeners: listeners.into_iter().map(Arc::new).collect(),
@@ -310,11 +287,9 @@ fn environment(
     transport: Arc<dyn PeerTransport>,
     authenticator: Arc<Authenticator>,
 ) -> NodeEnvironment {
-    let open_log = Arc::new({
-        let clock = clock.clone();
-        move |dir: &Path, options: LogOptions| {
-            Log::open(RealDisk::shared(), dir, options, clock.clone())
-        }
+    let log_clock = clock.clone();
+    let open_log = Arc::new(move |dir: &Path, options: LogOptions| {
+        Log::open(RealDisk::shared(), dir, options, log_clock.clone())
     });
     NodeEnvironment { disk: RealDisk::shared(), open_log, clock, transport, authenticator }
 }
@@ -438,13 +413,18 @@ fn segments_max(config: &StoreConfig) -> u64 {
     bytes / config.log.segment_bytes + 2
 }
 
-/// Raises the limit of open files as far as the system allows, for the HTTP clients that send or receive messages.
-/// Returns the number of files that these clients can use after `needed` files are set aside.
+/// Raises the limit of open files to `required`, or as far as the system allows. Returns the new limit.
+fn raise_open_files(required: u64) -> Option<u64> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+    let raised = required.min(hard).max(soft);
+    Some(setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised))
+}
+
+/// Returns the number of files that the HTTP clients that send or receive messages can use after `needed` files are set
+/// aside. Raises the limit of open files for them.
 fn spare_files(needed: u64) -> usize {
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
-    let raised = (needed + http::MESSAGING_MAX as u64).min(hard).max(soft);
-    let soft = setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised);
-    soft.saturating_sub(needed).min(http::MESSAGING_MAX as u64) as usize
+    let limit = raise_open_files(needed + http::MESSAGING_MAX as u64).unwrap_or_default();
+    limit.saturating_sub(needed).min(http::MESSAGING_MAX as u64) as usize
 }
 
 /// Raises the limit of open files, if necessary, so that every connection can have a file. Returns the number of
@@ -456,15 +436,9 @@ fn raise_file_limit(
     events: &EventLog,
 ) -> usize {
     let required = (connections * protocols) as u64 + reserved;
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return connections };
-    if soft >= required {
+    let Some(soft) = raise_open_files(required).filter(|soft| *soft < required) else {
         return connections;
-    }
-    let raised = required.min(hard);
-    let soft = setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised);
-    if soft >= required {
-        return connections;
-    }
+    };
     // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
     // most half of the limit on open files is reserved for it.
     let allowed =

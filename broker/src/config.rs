@@ -2,7 +2,6 @@
 //! at once.
 
 mod listeners;
-mod peers;
 mod security;
 
 use std::net::{IpAddr, SocketAddr};
@@ -15,16 +14,15 @@ use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::series::PER_SOURCE_MAX;
 use aklight_http::{HttpConfig, MetricNames};
 use aklight_log::{Fsync, LogOptions, Retention};
-use aklight_net::{Limits, host_of};
+use aklight_net::{ClientLimits, host_of};
 use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_store::StoreConfig;
 use aklight_store::transport::Peer;
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use humantime::parse_duration;
-use listeners::parse_address;
 pub use listeners::{ListenerArgs, ListenerConfig};
-use peers::{parse_peers, peer_port};
+use listeners::{parse_address, port_of, split_list};
 pub use security::{SecurityArgs, TlsMode};
 
 /// The maximum number of partitions. Each costs a writer thread and a Raft group.
@@ -201,28 +199,22 @@ pub struct BrokerArgs {
 /// The checked settings of a broker.
 #[derive(Debug, Clone)]
 pub struct BrokerConfig {
-    /// The settings of the store, which keeps the records.
-    pub store: StoreConfig,
-    /// The address that clients connect to.
-    pub listen: SocketAddr,
-    /// The address for HTTP. If its port is 0, the system chooses one.
-    pub listen_http: SocketAddr,
-    /// The settings of HTTP.
-    pub http: HttpConfig,
+    pub(crate) store: StoreConfig,
+    /// The address for the line protocol.
+    pub(crate) listen: SocketAddr,
+    /// If the port is 0, the system chooses one.
+    pub(crate) listen_http: SocketAddr,
+    pub(crate) http: HttpConfig,
     /// The address that other brokers connect to. `None` without `--peers`.
-    pub listen_peer: Option<SocketAddr>,
-    /// Whether faults may be injected into this broker.
-    pub allow_faults: bool,
+    pub(crate) listen_peer: Option<SocketAddr>,
+    pub(crate) allow_faults: bool,
     /// The `host` or `host:port` advertised to clients.
-    pub advertise: Option<String>,
-    /// The settings for Kafka and MQTT clients.
-    pub listeners: ListenerConfig,
+    pub(crate) advertise: Option<String>,
+    pub(crate) listeners: ListenerConfig,
     /// The directory with the key files of AKLight's own producer and consumer.
-    pub client_keys_dir: Option<PathBuf>,
-    /// The limits for clients.
-    pub limits: Limits,
-    /// The secret, logins and TLS.
-    pub security: SecurityArgs,
+    pub(crate) client_keys_dir: Option<PathBuf>,
+    pub(crate) limits: ClientLimits,
+    pub(crate) security: SecurityArgs,
 }
 
 /// How closed segments are stored. Compressed segments can be read with either setting.
@@ -296,7 +288,8 @@ impl BrokerArgs {
             _ if peers.is_empty() => None,
             (Some(peer), _) => parse_address("--listen-peer", peer, &mut errors),
             (None, listen) => {
-                let own = peers.iter().find(|peer| peer.id.0 == self.node_id).and_then(peer_port);
+                let own = peers.iter().find(|peer| peer.id.0 == self.node_id);
+                let own = own.and_then(|peer| port_of(&peer.address));
                 let derived = listen.zip(own).map(|(on, port)| SocketAddr::new(on.ip(), port));
                 errors.extend(derived.and_then(|derived| unreachable_peer_error(derived, &peers)));
                 derived
@@ -316,6 +309,11 @@ impl BrokerArgs {
     /// Returns the value of `--consumer-expiry`, or `None` if it is not a valid duration.
     fn expiry(&self) -> Option<Duration> {
         parse_duration(&self.consumer_expiry).ok()
+    }
+
+    fn hosts(&self) -> Vec<String> {
+        let names = split_list(self.http_hosts.as_deref());
+        names.chain(self.security.public_host()).map(str::to_owned).collect()
     }
 
     fn build_config(
@@ -367,7 +365,7 @@ impl BrokerArgs {
             listeners: ListenerConfig::default(),
             allow_faults: self.allow_faults,
             advertise: self.advertise.clone(),
-            limits: Limits {
+            limits: ClientLimits {
                 line_bytes_max: to_usize(self.max_line),
                 connections_max: self.max_connections,
                 stall_timeout: self.slow_client_timeout,
@@ -389,8 +387,7 @@ const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 impl BrokerConfig {
     /// Adapts the segment size and the retention limit to the size of the disk.
-    #[must_use]
-    pub fn with_disk_size(mut self, disk_bytes: u64) -> Self {
+    pub(crate) fn with_disk_size(mut self, disk_bytes: u64) -> Self {
         let longest = (disk_bytes / MIN_SEGMENTS_PER_DISK).max(SEGMENT_BYTES_MIN);
         let StoreConfig { log, retention, .. } = &mut self.store;
         log.segment_bytes = log.segment_bytes.min(longest);
@@ -402,27 +399,54 @@ impl BrokerConfig {
     }
 }
 
-impl BrokerArgs {
-    fn hosts(&self) -> Vec<String> {
-        let names = self.http_hosts.iter().flat_map(|names| names.split(','));
-        let names = names.map(str::trim).filter(|name| !name.is_empty());
-        names.chain(self.security.public_host()).map(str::to_owned).collect()
-    }
-}
-
 /// Returns the default address for HTTP, which depends on `--listen`. If the port of `--listen` is 0, the port for HTTP
 /// is 0 too, so that the system chooses both.
 fn default_http_address(listen: SocketAddr, errors: &mut Vec<String>) -> Option<SocketAddr> {
-    let port = match listen.port() {
-        0 => Some(0),
-        port => port.checked_add(HTTP_PORT_OFFSET),
-    };
+    let offset = if listen.port() == 0 { 0 } else { HTTP_PORT_OFFSET };
+    let port = listen.port().checked_add(offset);
     if port.is_none() {
         errors.push(format!(
             "--listen {listen} leaves no port for HTTP, whose default is {HTTP_PORT_OFFSET} higher: set one with --listen-http HOST:PORT"
         ));
     }
     port.map(|port| SocketAddr::new(listen.ip(), port))
+}
+
+/// Parses a list of brokers such as `1@host:7090,2@host:7090`. The list must contain `own_id`.
+fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
+    let mut peers: Vec<Peer> = Vec::new();
+    for part in split_list(Some(text)) {
+        let peer = part.split_once('@').and_then(|(id, address)| {
+            let id = id.parse().ok().filter(|id| *id > 0)?;
+            let valid = !address.rsplit_once(':')?.0.is_empty() && port_of(address).is_some();
+            valid.then(|| Peer { id: BrokerId(id), address: address.to_owned() })
+        });
+        let peer = peer.ok_or_else(|| {
+            format!("--peers: {part} is not a broker: write ID@HOST:PORT, as in 1@broker1:7090")
+        })?;
+        if peers.iter().any(|other| other.id == peer.id) {
+            return Err(format!("--peers names broker {} twice", peer.id));
+        }
+        if let Some(other) = peers.iter().find(|other| other.address == peer.address) {
+            return Err(format!(
+                "--peers gives brokers {} and {} the same address, {}: each broker needs its own address",
+                other.id, peer.id, peer.address
+            ));
+        }
+        peers.push(peer);
+    }
+    if peers.is_empty() {
+        // An empty list is probably an empty variable in a start script. If it were accepted, each broker would become
+        // a cluster of its own.
+        return Err("--peers is empty: write ID@HOST:PORT for each broker, or omit the flag for a single broker".to_owned());
+    }
+    if !peers.iter().any(|peer| peer.id == own_id) {
+        return Err(format!(
+            "--peers does not contain broker {own_id}, which is this broker (--node-id): list all brokers, including this one"
+        ));
+    }
+    peers.sort_by_key(|peer| peer.id);
+    Ok(peers)
 }
 
 /// Returns an error text if some peers are on other hosts, but only this host can connect to `listen_peer`.
@@ -538,11 +562,8 @@ mod tests {
             ("--max-inflight", "", false),
             ("--slow-client-timeout", "s", false),
         ] {
-            assert_eq!(
-                resolve(&[flag, &format!("{}{unit}", u64::MAX)]).is_err(),
-                is_refused,
-                "{flag}"
-            );
+            let largest = format!("{}{unit}", u64::MAX);
+            assert_eq!(resolve(&[flag, &largest]).is_err(), is_refused, "{flag}");
         }
     }
 
@@ -553,10 +574,8 @@ mod tests {
             (bytes, age_us.map(|us| us / 3_600_000_000))
         };
         assert_eq!(retention(&[]), (Some(4 << 30), Some(168)));
-        assert_eq!(
-            retention(&["--retention-size=2MiB", "--retention=1d"]),
-            (Some(2 << 20), Some(24))
-        );
+        let flags = ["--retention-size=2MiB", "--retention=1d"];
+        assert_eq!(retention(&flags), (Some(2 << 20), Some(24)));
         assert_eq!(retention(&["--retention-size=0", "--retention=0"]), (None, None));
         assert!(Cli::try_parse_from(["broker", "--retention=24"]).is_err());
         let config = resolve(&["--mqtt-max-keepalive=2m"]).expect("resolves");
@@ -567,13 +586,9 @@ mod tests {
     #[test]
     fn a_small_disk_has_many_segments_and_is_never_filled() {
         let on_disk = |flags: &[&str], mib: u64| {
-            let config = resolve(flags).expect("resolves").with_disk_size(mib << 20).store;
-            let mib = |bytes: u64| bytes >> 20;
-            (
-                mib(config.log.segment_bytes),
-                mib(config.log.reserve_bytes),
-                config.disk_bytes.map(mib),
-            )
+            let config = resolve(flags).expect("resolves").with_disk_size(mib << 20);
+            let (log, disk_bytes) = (config.store.log, config.store.disk_bytes);
+            (log.segment_bytes >> 20, log.reserve_bytes >> 20, disk_bytes.map(|bytes| bytes >> 20))
         };
         assert_eq!(on_disk(&[], 1 << 20), (64, 65, Some(1 << 20)));
         assert_eq!(on_disk(&[], 458), (28, 29, Some(458)));

@@ -50,23 +50,16 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         valid[0] += u64::from(decoded.is_ok());
         let mut allowed = 256 + 8 * kafka.len();
         if let Ok((_, Request::Produce { topics, .. })) = decoded {
-            for ProducePartition { batch: bytes, .. } in
-                topics.flat_map(|(_, partitions)| partitions)
-            {
+            for ProducePartition { batch: bytes, .. } in topics.flat_map(|topic| topic.1) {
                 // A decompressor has buffers of its own.
                 allowed += if bytes.get(22).is_some_and(|it| it & 7 != 0) { 16 << 20 } else { 0 };
-                valid[1] += u64::from(
-                    ProducedBatch::parse(bytes, 1 << 20)
-                        .and_then(|it| it.for_each(|_| Ok(())))
-                        .is_ok(),
-                );
+                let batch = ProducedBatch::parse(bytes, 1 << 20);
+                valid[1] += u64::from(batch.and_then(|it| it.for_each(|_| Ok(()))).is_ok());
             }
         }
-        drop((
-            packet::frame_length(&mqtt),
-            packet::decode_connect(&mqtt),
-            packet::decode(&mqtt, false),
-        ));
+        drop(packet::frame_length(&mqtt));
+        drop(packet::decode_connect(&mqtt));
+        drop(packet::decode(&mqtt, false));
         valid[2] += u64::from(packet::decode(&mqtt, true).is_ok());
         assert!(LARGEST.get() <= allowed, "seed {seed}: {} bytes", LARGEST.get());
         largest = largest.max(LARGEST.get());

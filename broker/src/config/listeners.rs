@@ -44,28 +44,22 @@ pub struct ListenerConfig {
 impl ListenerArgs {
     /// Checks the settings, and adds their errors to `errors`.
     pub fn resolve(&self, errors: &mut Vec<String>) -> ListenerConfig {
-        let mut addresses =
-            |flag, list| items(list).filter_map(|it| parse_address(flag, it, errors)).collect();
+        let mut addresses = |flag, list| {
+            split_list(list).filter_map(|it| parse_address(flag, it, errors)).collect()
+        };
         let kafka: Vec<_> = addresses("--listen-kafka", self.listen_kafka.as_deref());
         let mqtt = addresses("--listen-mqtt", self.listen_mqtt.as_deref());
-        let advertised: Vec<_> =
-            items(self.kafka_advertise.as_deref()).map(str::to_owned).collect();
-        if !advertised.is_empty() && advertised.len() != items(self.listen_kafka.as_deref()).count()
-        {
-            errors.push(
-                "--kafka-advertise needs one HOST:PORT for each address of --listen-kafka"
-                    .to_owned(),
-            );
+        let kafka_advertise: Vec<_> =
+            split_list(self.kafka_advertise.as_deref()).map(str::to_owned).collect();
+        let listeners = split_list(self.listen_kafka.as_deref()).count();
+        if !kafka_advertise.is_empty() && kafka_advertise.len() != listeners {
+            let text = "--kafka-advertise needs one HOST:PORT for each address of --listen-kafka";
+            errors.push(text.to_owned());
         }
-        for endpoint in &advertised {
-            let has_port = endpoint
-                .rsplit_once(':')
-                .is_some_and(|(_, port)| port.parse::<u16>().is_ok_and(|it| it > 0));
+        for endpoint in &kafka_advertise {
             let host = host_of(endpoint);
-            if !has_port
-                || host.is_empty()
-                || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
-            {
+            let is_unspecified = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+            if port_of(endpoint).is_none() || host.is_empty() || is_unspecified {
                 errors.push(format!(
                     "--kafka-advertise {endpoint}: clients cannot connect to that; write the name and the port under which they reach this broker, as in localhost:9092"
                 ));
@@ -73,7 +67,7 @@ impl ListenerArgs {
         }
         ListenerConfig {
             kafka,
-            kafka_advertise: advertised,
+            kafka_advertise,
             mqtt,
             mqtt_keep_alive_max: self.mqtt_max_keepalive,
         }
@@ -89,7 +83,7 @@ fn parse_keep_alive(text: &str) -> Result<u16, &'static str> {
         .ok_or("write whole seconds up to 65535s, as in 90s or 5m")
 }
 
-fn items(list: Option<&str>) -> impl Iterator<Item = &str> {
+pub(super) fn split_list(list: Option<&str>) -> impl Iterator<Item = &str> {
     list.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
@@ -99,16 +93,19 @@ pub(super) fn parse_address(
     text: &str,
     errors: &mut Vec<String>,
 ) -> Option<SocketAddr> {
-    match text.to_socket_addrs().map(|mut found| found.next()) {
-        Ok(Some(parse_address)) => Some(parse_address),
-        Ok(None) => {
-            errors.push(format!("{flag} {text}: the name has no address"));
-            None
-        }
+    let reason = match text.to_socket_addrs().map(|mut found| found.next()) {
+        Ok(Some(address)) => return Some(address),
+        Ok(None) => "the name has no address".to_owned(),
         Err(error) => {
             let port = text.parse::<u16>().unwrap_or(7000);
-            errors.push(format!("{flag} {text}: {error}; write HOST:PORT, as in 127.0.0.1:{port}"));
-            None
+            format!("{error}; write HOST:PORT, as in 127.0.0.1:{port}")
         }
-    }
+    };
+    errors.push(format!("{flag} {text}: {reason}"));
+    None
+}
+
+/// Returns the port of `HOST:PORT`, unless it is missing or 0.
+pub(super) fn port_of(address: &str) -> Option<u16> {
+    address.rsplit_once(':')?.1.parse().ok().filter(|port| *port > 0)
 }

@@ -1,7 +1,7 @@
 //! The settings that decide who may connect to a broker, and how: the secret, logins and TLS.
 //!
 //! This module only checks the settings against each other. Their effect at startup depends on which files exist,
-//! and is decided in `crate::opening`.
+//! and is decided in `crate::auth_mode`.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -76,11 +76,8 @@ impl SecurityArgs {
                 "--public-url must be http:// or https:// and a host, as in https://mon.example.com:7070",
             ),
         ];
-        checks
-            .into_iter()
-            .filter(|(is_valid, _)| !is_valid)
-            .map(|(_, text)| text.to_owned())
-            .collect()
+        let failed = checks.into_iter().filter(|(is_valid, _)| !is_valid);
+        failed.map(|(_, text)| text.to_owned()).collect()
     }
 
     /// Returns the host of `--public-url`, or `None` if there is no valid one.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use aklight_net::tls::PeerTls;
 use aklight_store::transport::{
-    Envelope, Lane, Peer, PeerError, PeerTransport, ResponseStream, RpcKind,
+    Envelope, Peer, PeerError, PeerTransport, ResponseStream, RpcKind, RpcLane,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -26,23 +26,15 @@ use tonic::{Status, Streaming};
 use super::links::{LinkPool, PeerLink};
 use super::wire::{self, check_length};
 
-/// Carries messages over gRPC. Its futures must be polled within a tokio runtime.
+/// Carries messages over gRPC, by default without TLS. Its futures must be polled within a tokio runtime.
 #[derive(Default)]
 pub struct GrpcTransport {
     links: Arc<LinkPool>,
 }
 
 impl GrpcTransport {
-    /// Creates a transport that does not encrypt. It has no connections yet.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Creates a transport that uses TLS if `tls` is given, that is, if the broker has a secret. It has no connections
-    /// yet.
-    #[must_use]
-    pub fn with_tls(tls: Option<PeerTls>) -> Self {
+    /// Creates a transport that uses TLS if `tls` is given, that is, if the broker has a secret.
+    pub(crate) fn with_tls(tls: Option<PeerTls>) -> Self {
         Self { links: Arc::new(LinkPool::with_tls(tls)) }
     }
 }
@@ -57,7 +49,7 @@ impl PeerTransport for GrpcTransport {
         let (links, address) = (self.links.clone(), to.address.clone());
         async move {
             check_length(&message)?;
-            let lane = RpcKind::from_number(message.kind).map_or(Lane::Control, RpcKind::lane);
+            let lane = RpcKind::from_number(message.kind).map_or(RpcLane::Control, RpcKind::lane);
             let link = links.get(&address, lane)?;
             let message = wire::Envelope::from(message);
             let result = timeout(ttl, link.client().call(message)).await;

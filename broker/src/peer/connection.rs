@@ -7,11 +7,11 @@
 //! would accumulate such streams. In this module, the body of the reply holds a guard. When the body is
 //! dropped, the guard resets the stream, even if the sender is waiting.
 //!
-//! This module does not reconnect. When a connection is broken, [`Connection::is_broken`] reports it, and
+//! This module does not reconnect. When a connection is broken, [`H2Connection::is_broken`] reports it, and
 //! the caller creates a new connection.
 
 use std::error::Error;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tonic::body::Body as Outgoing;
+use tonic::body::Body as RequestBody;
 use tonic::codegen::Service;
 
 use super::{CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW};
@@ -47,13 +47,13 @@ const SEND_BUFFER_MAX: usize = 1 << 20;
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A connection that is being made, is open, or is broken.
-pub(super) struct Connection {
+pub(super) struct H2Connection {
     /// The result of connecting, which all waiting callers share.
     connected: Shared<BoxFuture<'static, Result<SendRequest<Bytes>, Arc<io::Error>>>>,
     broken: CancellationToken,
 }
 
-impl Connection {
+impl H2Connection {
     /// Starts to connect. The attempt continues even if all callers have stopped waiting. Otherwise, callers
     /// with short timeouts could never connect to a host whose name resolves slowly.
     pub(super) fn new(address: &str, tls: Option<PeerTls>) -> Self {
@@ -170,34 +170,26 @@ async fn ping_timeout(pings: Option<PingPong>) {
 
 /// Sends the calls of tonic's client over a connection.
 #[derive(Clone)]
-pub(super) struct H2Service {
-    connection: Arc<Connection>,
-}
+pub(super) struct H2Service(pub(super) Arc<H2Connection>);
 
-impl H2Service {
-    pub(super) const fn new(connection: Arc<Connection>) -> Self {
-        Self { connection }
-    }
-}
-
-impl Service<Request<Outgoing>> for H2Service {
+impl Service<Request<RequestBody>> for H2Service {
     type Response = Response<ResponseBody>;
     type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Outgoing>) -> Self::Future {
-        let connected = self.connection.connected.clone();
+    fn call(&mut self, request: Request<RequestBody>) -> Self::Future {
+        let connected = self.0.connected.clone();
         Box::pin(async move { send(connected.await?, request).await })
     }
 }
 
 async fn send(
     sender: SendRequest<Bytes>,
-    request: Request<Outgoing>,
+    request: Request<RequestBody>,
 ) -> Result<Response<ResponseBody>, BoxError> {
     let (head, body) = request.into_parts();
     // This waits if the other side's limit on open streams has been reached.
@@ -216,7 +208,7 @@ async fn send(
     Ok(response.map(|stream| ResponseBody { stream, data_done: false, _guard: guard }))
 }
 
-async fn send_body(body: Outgoing, stream: &mut SendStream<Bytes>) -> Result<(), BoxError> {
+async fn send_body(body: RequestBody, stream: &mut SendStream<Bytes>) -> Result<(), BoxError> {
     let mut body = pin!(body);
     loop {
         let frame = poll_fn(|context| {
@@ -280,7 +272,7 @@ mod tests {
     #[tokio::test]
     async fn all_waiters_for_a_connection_get_the_same_error() {
         let address = aklight_app::ports::reserve(0).expect("a port").to_string();
-        let connection = Connection::new(&address, None);
+        let connection = H2Connection::new(&address, None);
         let (one, two) = tokio::join!(connection.connected.clone(), connection.connected.clone());
         let (one, two) = (one.expect_err("an error"), two.expect_err("an error"));
         assert!(Arc::ptr_eq(&one, &two));
@@ -291,7 +283,8 @@ mod tests {
     #[tokio::test]
     async fn connecting_continues_without_waiters() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let connection = Connection::new(&listener.local_addr().expect("bound").to_string(), None);
+        let connection =
+            H2Connection::new(&listener.local_addr().expect("bound").to_string(), None);
         assert!(connection.connected.clone().now_or_never().is_none());
         let forever = Duration::from_secs(30);
         let (mut other_end, _) = listener.accept().await.expect("connected");
@@ -308,7 +301,7 @@ mod tests {
     #[tokio::test]
     async fn an_unknown_host_name_is_reported() {
         let error =
-            Connection::new("nobody.invalid:1", None).connected.await.expect_err("an error");
+            H2Connection::new("nobody.invalid:1", None).connected.await.expect_err("an error");
         assert!(!error.to_string().is_empty());
     }
 }

@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use aklight_net::tls::PeerTls;
-use aklight_store::transport::{Lane, PeerError};
+use aklight_store::transport::{PeerError, RpcLane};
 use parking_lot::Mutex;
 use tonic::codegen::http::Uri;
 
 use super::WIRE_BYTES_MAX;
-use super::connection::{Connection, H2Service};
+use super::connection::{H2Connection, H2Service};
 use super::wire::peer_client::PeerClient;
 
 /// The maximum number of connections (links) at once. This is enough for sixteen brokers with four classes
@@ -35,9 +35,9 @@ const TIMEOUTS_MAX: u32 = 4;
 /// A connection to one broker, for one class of messages (lane).
 pub(super) struct PeerLink {
     pub(super) address: String,
-    lane: Lane,
+    lane: RpcLane,
     client: PeerClient<H2Service>,
-    connection: Arc<Connection>,
+    connection: Arc<H2Connection>,
     timeouts: AtomicU32,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct LinkPool {
 
 #[derive(Default)]
 struct PoolState {
-    links: HashMap<(String, Lane), PoolEntry>,
+    links: HashMap<(String, RpcLane), PoolEntry>,
     /// A logical clock that is incremented whenever a connection (link) is used. Each use stores the current
     /// value in the link's `last_used`, so the link with the lowest `last_used` is the least recently used.
     now: u64,
@@ -68,7 +68,7 @@ impl LinkPool {
 
     /// Returns the connection to this address for this class of messages. If no connection works, creates
     /// a new one, which starts to connect.
-    pub(super) fn get(&self, address: &str, lane: Lane) -> Result<Arc<PeerLink>, PeerError> {
+    pub(super) fn get(&self, address: &str, lane: RpcLane) -> Result<Arc<PeerLink>, PeerError> {
         let key = (address.to_owned(), lane);
         let mut state = self.state.lock();
         state.now += 1;
@@ -108,12 +108,12 @@ impl LinkPool {
 }
 
 impl PeerLink {
-    fn new(address: &str, lane: Lane, tls: Option<PeerTls>) -> Result<Self, PeerError> {
+    fn new(address: &str, lane: RpcLane, tls: Option<PeerTls>) -> Result<Self, PeerError> {
         let origin: Uri = format!("http://{address}").parse().map_err(|error| {
             PeerError::Unreachable(format!("{address:?} is not of the form host:port: {error}"))
         })?;
-        let connection = Arc::new(Connection::new(address, tls));
-        let client = PeerClient::with_origin(H2Service::new(connection.clone()), origin)
+        let connection = Arc::new(H2Connection::new(address, tls));
+        let client = PeerClient::with_origin(H2Service(connection.clone()), origin)
             .max_decoding_message_size(WIRE_BYTES_MAX);
         let (address, timeouts) = (address.to_owned(), AtomicU32::new(0));
         Ok(Self { address, lane, client, connection, timeouts })
@@ -153,17 +153,23 @@ mod tests {
     async fn a_link_is_cached_for_each_address_and_lane() {
         let (_listener, address) = listener().await;
         let links = LinkPool::default();
-        let first = links.get(&address(0), Lane::Control).expect("an address");
-        assert!(Arc::ptr_eq(&first, &links.get(&address(0), Lane::Control).expect("an address")));
-        assert!(!Arc::ptr_eq(&first, &links.get(&address(0), Lane::Bulk).expect("an address")));
-        assert!(!Arc::ptr_eq(&first, &links.get(&address(1), Lane::Control).expect("an address")));
+        let first = links.get(&address(0), RpcLane::Control).expect("an address");
+        assert!(Arc::ptr_eq(
+            &first,
+            &links.get(&address(0), RpcLane::Control).expect("an address")
+        ));
+        assert!(!Arc::ptr_eq(&first, &links.get(&address(0), RpcLane::Bulk).expect("an address")));
+        assert!(!Arc::ptr_eq(
+            &first,
+            &links.get(&address(1), RpcLane::Control).expect("an address")
+        ));
     }
 
     #[tokio::test]
     async fn the_least_recently_used_link_is_evicted() {
         let (_listener, address) = listener().await;
         let links = LinkPool::default();
-        let get = |n| links.get(&address(n), Lane::Append).expect("an address");
+        let get = |n| links.get(&address(n), RpcLane::Append).expect("an address");
         let all: Vec<_> = (0..LINKS_MAX).map(get).collect();
         get(0);
         get(LINKS_MAX);
@@ -176,7 +182,7 @@ mod tests {
     async fn a_link_that_keeps_timing_out_is_dropped_and_a_slow_one_is_not() {
         let (_listener, address) = listener().await;
         let links = LinkPool::default();
-        let get = || links.get(&address(0), Lane::Control).expect("an address");
+        let get = || links.get(&address(0), RpcLane::Control).expect("an address");
         let link = get();
         for _ in 0..3 {
             (1..TIMEOUTS_MAX).for_each(|_| links.record_timeout(&link));
@@ -195,19 +201,17 @@ mod tests {
     async fn a_broken_link_is_replaced_before_anything_is_sent_on_it() {
         let (listener, address) = listener().await;
         let links = LinkPool::default();
-        let link = links.get(&address(0), Lane::Control).expect("an address");
+        let link = links.get(&address(0), RpcLane::Control).expect("an address");
         drop(listener.accept().await.expect("connected"));
         timeout(TEST_TIMEOUT, link.connection.until_broken()).await.expect("it breaks");
-        let new = links.get(&address(0), Lane::Control).expect("an address");
+        let new = links.get(&address(0), RpcLane::Control).expect("an address");
         assert!(!Arc::ptr_eq(&link, &new));
     }
 
     #[tokio::test]
     async fn an_invalid_address_is_reported() {
-        let error = LinkPool::default()
-            .get("not an address", Lane::Control)
-            .map(drop)
-            .expect_err("an error");
+        let link = LinkPool::default().get("not an address", RpcLane::Control);
+        let error = link.map(drop).expect_err("an error");
         assert!(error.to_string().contains("host:port"), "{error}");
     }
 }

@@ -1,7 +1,7 @@
 //! gRPC between brokers: carries their messages (envelopes) over sockets. Only this module uses tonic and prost.
 //!
 //! ```text
-//! sending broker     Peers ─▶ GrpcTransport ─▶ Links ─▶ Connection ─▶ network
+//! sending broker     Peers ─▶ GrpcTransport ─▶ LinkPool ─▶ H2Connection ─▶ network
 //! receiving broker   network ─▶ serve ─▶ PeerHandler
 //! ```
 //!

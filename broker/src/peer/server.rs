@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
-use aklight_net::accept::{AcceptLoop, AcceptedConnection, Admission, ConnectionHandler};
+use aklight_net::accept::{AcceptLoop, AcceptedConnection, AdmissionPolicy, ConnectionHandler};
 use aklight_net::connection_limit::{ActivityTracker, ConnectionLimiter, ConnectionPermit};
 use aklight_net::tls::{MaybeTlsStream, PeerTls, PeerTlsStream};
 use aklight_store::transport::{Envelope, PeerHandler, ResponseStream, RpcKind};
@@ -76,7 +76,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct PeerRpcServer {
     handler: Arc<dyn PeerHandler>,
     stopping: CancellationToken,
-    first_message_timeout: Duration,
+    pub(super) first_message_timeout: Duration,
 }
 
 impl PeerRpcServer {
@@ -88,7 +88,7 @@ impl PeerRpcServer {
     }
 }
 
-/// Serves other brokers until `stopping` is cancelled. Then closes all connections within about two seconds. Without
+/// Serves other brokers until `server` is stopped. Then closes all connections within about two seconds. Without
 /// `tls`, everybody who connects counts as a broker.
 ///
 /// # Errors
@@ -96,34 +96,21 @@ impl PeerRpcServer {
 pub async fn serve(
     listener: TcpListener,
     tls: Option<PeerTls>,
-    handler: Arc<dyn PeerHandler>,
+    mut server: PeerRpcServer,
     clock: SharedClock,
-    stopping: CancellationToken,
-) -> io::Result<()> {
-    serve_with(listener, tls, handler, clock, stopping, FIRST_MESSAGE_TIMEOUT).await
-}
-
-pub(super) async fn serve_with(
-    listener: TcpListener,
-    tls: Option<PeerTls>,
-    handler: Arc<dyn PeerHandler>,
-    clock: SharedClock,
-    stopping: CancellationToken,
-    first_message_timeout: Duration,
 ) -> io::Result<()> {
     // If the listener fails, this function cancels `stopping` itself. It therefore uses a child token,
     // because cancelling the caller's token would stop the whole broker.
-    let stopping = stopping.child_token();
-    let server =
-        PeerRpcServer { first_message_timeout, ..PeerRpcServer::new(handler, stopping.clone()) };
+    let stopping = server.stopping.child_token();
+    server.stopping = stopping.clone();
     let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, Duration::ZERO, clock.clone());
     let admission = match tls {
         // The loop never waits for a pre-auth permit, because a real broker may be next in the accept queue.
-        Some(_) => Admission::Reject {
+        Some(_) => AdmissionPolicy::Reject {
             limiter: ConnectionLimiter::new(PRE_AUTH_MAX, PRE_AUTH_TIMEOUT, clock),
             pre_auth: None,
         },
-        None => Admission::Wait(limiter.clone()),
+        None => AdmissionPolicy::Wait(limiter.clone()),
     };
     let (abort, failure) = (CancellationToken::new(), Arc::new(Mutex::new(None)));
     // Closes all connections when this function ends, even if its future is dropped.
@@ -179,11 +166,8 @@ async fn authenticate(
 ) -> io::Result<()> {
     prepare(&socket)?;
     let Some(tls) = tls else {
-        let plain = PeerTlsStream {
-            stream: MaybeTlsStream::Plain(socket),
-            revoked: CancellationToken::new(),
-        };
-        return serve_stream(plain, server, permit).await;
+        let (stream, revoked) = (MaybeTlsStream::Plain(socket), CancellationToken::new());
+        return serve_stream(PeerTlsStream { stream, revoked }, server, permit).await;
     };
     let from = socket.peer_addr()?.ip();
     let authenticating =

@@ -9,24 +9,24 @@ use std::{io, iter};
 use aklight_common::BrokerId;
 use aklight_common::clock::SystemClock;
 use aklight_store::transport::{
-    Envelope, Lane, MESSAGE_BYTES_MAX, Peer, PeerError, PeerHandler, PeerTransport, ResponseStream,
-    RpcKind,
+    Envelope, MESSAGE_BYTES_MAX, Peer, PeerError, PeerHandler, PeerTransport, ResponseStream,
+    RpcKind, RpcLane,
 };
 use aklight_testkit::until;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::links::LinkPool;
-use super::server::serve_with;
-use super::{GrpcTransport, STREAM_WINDOW, serve, wire};
+use super::{GrpcTransport, PeerRpcServer, STREAM_WINDOW, serve, wire};
 
 /// The time limit for each step of these tests. A step that takes longer is assumed to hang.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -107,30 +107,29 @@ impl PeerHandler for SharedHandler {
 }
 
 /// A test broker that consists only of the server for other brokers.
-struct Broker {
+struct TestServer {
     handler: Arc<TestHandler>,
     address: SocketAddr,
     stopping: CancellationToken,
     serving: JoinHandle<io::Result<()>>,
 }
 
-impl Broker {
+impl TestServer {
     async fn start() -> Self {
         Self::start_at(aklight_app::ports::reserve(0).expect("a port")).await
     }
 
     async fn start_at(address: SocketAddr) -> Self {
-        let listener = TcpListener::bind(address).await.expect("a port");
+        Self::spawn(TcpListener::bind(address).await.expect("a port"), TEST_TIMEOUT)
+    }
+
+    fn spawn(listener: TcpListener, first_message_timeout: Duration) -> Self {
         let (handler, stopping) = (Arc::new(TestHandler::default()), CancellationToken::new());
         let address = listener.local_addr().expect("bound");
         let peer_handler = Arc::new(SharedHandler(handler.clone()));
-        let serving = tokio::spawn(serve(
-            listener,
-            None,
-            peer_handler,
-            SystemClock::shared(),
-            stopping.clone(),
-        ));
+        let mut server = PeerRpcServer::new(peer_handler, stopping.clone());
+        server.first_message_timeout = first_message_timeout;
+        let serving = tokio::spawn(serve(listener, None, server, SystemClock::shared()));
         Self { handler, address, stopping, serving }
     }
 
@@ -147,19 +146,26 @@ impl Broker {
 }
 
 fn envelope(kind: RpcKind, body: impl Into<Bytes>) -> Envelope {
-    Envelope {
-        version: 1,
-        cluster: "c".to_owned(),
-        from: 2,
-        to: 1,
-        group: 3,
-        kind: kind as u32,
-        body: body.into(),
-    }
+    let (cluster, kind, body) = ("c".to_owned(), kind as u32, body.into());
+    Envelope { version: 1, cluster, from: 2, to: 1, group: 3, kind, body }
 }
 
 fn command(body: &'static str) -> Envelope {
     envelope(RpcKind::Command, body)
+}
+
+/// Returns a stream that sends one message, and then stays open.
+fn one_then_silence() -> BoxStream<'static, Envelope> {
+    stream::iter([command("one")]).chain(stream::pending()).boxed()
+}
+
+fn channel() -> (mpsc::Sender<Envelope>, BoxStream<'static, Envelope>) {
+    let (sender, mut receiver) = mpsc::channel(1);
+    (sender, stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
+}
+
+async fn next(responses: &mut ResponseStream) -> Result<Bytes, PeerError> {
+    timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response")
 }
 
 async fn call(from: &GrpcTransport, to: &Peer, message: Envelope) -> Result<Bytes, PeerError> {
@@ -169,7 +175,7 @@ async fn call(from: &GrpcTransport, to: &Peer, message: Envelope) -> Result<Byte
 async fn open(
     from: &GrpcTransport,
     to: &Peer,
-    messages: impl futures_util::Stream<Item = Envelope> + Send + 'static,
+    messages: impl Stream<Item = Envelope> + Send + 'static,
 ) -> ResponseStream {
     from.stream(to, RpcKind::Produce, messages.boxed(), TEST_TIMEOUT).await.expect("opened")
 }
@@ -190,8 +196,8 @@ fn refused(response: Result<Bytes, PeerError>) -> String {
 
 #[tokio::test]
 async fn brokers_call_one_another() {
-    let (one, two) = (Broker::start().await, Broker::start().await);
-    let (at_one, at_two) = (GrpcTransport::new(), GrpcTransport::new());
+    let (one, two) = (TestServer::start().await, TestServer::start().await);
+    let (at_one, at_two) = (GrpcTransport::default(), GrpcTransport::default());
     let message = command("who");
     let expected = Bytes::from(format!("{message:?}"));
     assert_eq!(call(&at_one, &two.peer(), message.clone()).await, Ok(expected.clone()));
@@ -201,16 +207,16 @@ async fn brokers_call_one_another() {
 
 #[tokio::test]
 async fn a_name_is_an_address_too() {
-    let broker = Broker::start().await;
+    let broker = TestServer::start().await;
     let address = format!("localhost:{}", broker.address.port());
     let peer = Peer { id: BrokerId(1), address };
-    assert!(call(&GrpcTransport::new(), &peer, command("hello")).await.is_ok());
+    assert!(call(&GrpcTransport::default(), &peer, command("hello")).await.is_ok());
 }
 
 #[tokio::test]
 async fn a_refusal_and_an_unknown_outcome_are_distinguished() {
-    let broker = Broker::start().await;
-    let transport = GrpcTransport::new();
+    let broker = TestServer::start().await;
+    let transport = GrpcTransport::default();
     let response = call(&transport, &broker.peer(), command("refuse")).await;
     assert_eq!(refused(response), "I do not lead it");
     let response = call(&transport, &broker.peer(), command("fail")).await;
@@ -219,20 +225,19 @@ async fn a_refusal_and_an_unknown_outcome_are_distinguished() {
 
 #[tokio::test]
 async fn responses_of_a_stream_keep_the_order_of_its_messages() {
-    let broker = Broker::start().await;
+    let broker = TestServer::start().await;
     let body = |n: usize| Bytes::from(n.to_string());
     let messages = stream::iter(0..100).map(move |n| envelope(RpcKind::Produce, body(n)));
-    let responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    let responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     let responses: Vec<_> = responses.collect().await;
     assert_eq!(responses, (0..100).map(|n| Ok(body(n))).collect::<Vec<_>>());
 }
 
 #[tokio::test]
 async fn a_response_comes_before_the_next_message_is_sent() {
-    let broker = Broker::start().await;
-    let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
-    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    let broker = TestServer::start().await;
+    let (sender, messages) = channel();
+    let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     for body in ["one", "two", "three"] {
         sender.send(command(body)).await.expect("taken");
         let response = timeout(TEST_TIMEOUT, responses.next()).await.expect("in time");
@@ -245,11 +250,11 @@ async fn a_response_comes_before_the_next_message_is_sent() {
 
 #[tokio::test]
 async fn an_error_is_the_last_response() {
-    let broker = Broker::start().await;
+    let broker = TestServer::start().await;
     let messages = stream::iter(["one", "refuse", "never"].map(command)).chain(stream::pending());
-    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     assert_eq!(responses.next().await, Some(Ok(Bytes::from("one"))));
-    assert_eq!(refused(responses.next().await.expect("a response")), "I do not lead it");
+    assert_eq!(refused(next(&mut responses).await), "I do not lead it");
     assert_eq!(responses.next().await, None);
     until("the handler ends", || broker.handler.count() == 0).await;
     assert_eq!(broker.handler.received.load(Ordering::SeqCst), 2);
@@ -257,8 +262,8 @@ async fn an_error_is_the_last_response() {
 
 #[tokio::test]
 async fn a_stalled_lane_blocks_no_other() {
-    let broker = Broker::start().await;
-    let transport = GrpcTransport::new();
+    let broker = TestServer::start().await;
+    let transport = GrpcTransport::default();
     // The test blocks one connection on purpose. It opens enough unread streams to fill the connection's HTTP/2
     // flow-control window.
     let mut stalled = Vec::new();
@@ -287,8 +292,8 @@ async fn a_stalled_lane_blocks_no_other() {
 
 #[tokio::test]
 async fn a_handler_that_does_not_read_makes_the_sender_wait() {
-    let broker = Broker::start().await;
-    let transport = GrpcTransport::new();
+    let broker = TestServer::start().await;
+    let transport = GrpcTransport::default();
     let sent = Arc::new(AtomicUsize::new(0));
     let counting = sent.clone();
     let parts = iter::once("wait".into()).chain(iter::repeat(Bytes::from(vec![0; MIB])));
@@ -310,8 +315,8 @@ async fn a_handler_that_does_not_read_makes_the_sender_wait() {
 
 #[tokio::test]
 async fn unread_responses_make_the_handler_wait() {
-    let broker = Broker::start().await;
-    let transport = GrpcTransport::new();
+    let broker = TestServer::start().await;
+    let transport = GrpcTransport::default();
     let messages = stream::repeat_with(|| command("a MiB"));
     let responses = open(&transport, &broker.peer(), messages).await;
     let responded = || broker.handler.responded.load(Ordering::SeqCst);
@@ -329,16 +334,15 @@ async fn unread_responses_make_the_handler_wait() {
 
 #[tokio::test]
 async fn dropped_responses_end_the_messages_and_the_handler() {
-    let broker = Broker::start().await;
+    let broker = TestServer::start().await;
     let alive = Arc::new(AtomicUsize::new(0));
     let guard = ActiveGuard::new(&alive);
-    let messages =
-        stream::iter(["one"].map(command)).chain(stream::pending()).map(move |message| {
-            let _ = &guard;
-            message
-        });
-    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
-    assert!(responses.next().await.expect("a response").is_ok());
+    let messages = one_then_silence().map(move |message| {
+        let _ = &guard;
+        message
+    });
+    let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
+    assert!(next(&mut responses).await.is_ok());
     assert_eq!((alive.load(Ordering::SeqCst), broker.handler.count()), (1, 1));
     drop(responses);
     until("messages are dropped", || alive.load(Ordering::SeqCst) == 0).await;
@@ -347,17 +351,17 @@ async fn dropped_responses_end_the_messages_and_the_handler() {
 
 #[tokio::test]
 async fn a_timeout_of_the_sender_ends_the_handler() {
-    let broker = Broker::start().await;
+    let broker = TestServer::start().await;
     let ttl = Duration::from_millis(50);
-    let response = GrpcTransport::new().call(&broker.peer(), command("wait"), ttl).await;
+    let response = GrpcTransport::default().call(&broker.peer(), command("wait"), ttl).await;
     assert!(unreachable(response).contains("within 50 ms"));
     until("the handler ends", || broker.handler.count() == 0).await;
 }
 
 #[tokio::test]
 async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
-    let transport = GrpcTransport::new();
-    let mut broker = Broker::start().await;
+    let transport = GrpcTransport::default();
+    let mut broker = TestServer::start().await;
     let peer = broker.peer();
     for _ in 0..5 {
         assert!(call(&transport, &peer, command("hello")).await.is_ok());
@@ -374,7 +378,7 @@ async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
         let reason =
             timeout(TEST_TIMEOUT / 2, gone).await.expect("reported before the ttl is over");
         assert!(reason.contains("refused") && reason.contains(&peer.address), "{reason}");
-        broker = Broker::start_at(address).await;
+        broker = TestServer::start_at(address).await;
         let response = call(&transport, &peer, command("are you back?")).await;
         assert!(response.is_ok(), "{response:?}");
     }
@@ -382,28 +386,27 @@ async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
 
 #[tokio::test]
 async fn a_stream_reports_that_its_broker_died() {
-    let transport = GrpcTransport::new();
-    let broker = Broker::start().await;
+    let transport = GrpcTransport::default();
+    let broker = TestServer::start().await;
     let peer = broker.peer();
-    let messages = || stream::iter(["one"].map(command)).chain(stream::pending());
-    let mut responses = open(&transport, &peer, messages()).await;
-    assert!(responses.next().await.expect("a response").is_ok());
+    let mut responses = open(&transport, &peer, one_then_silence()).await;
+    assert!(next(&mut responses).await.is_ok());
     let address = broker.kill().await;
-    unreachable(
-        timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response"),
-    );
+    unreachable(next(&mut responses).await);
     assert_eq!(responses.next().await, None);
-    let opened = transport.stream(&peer, RpcKind::Produce, messages().boxed(), TEST_TIMEOUT).await;
+    let opened = transport.stream(&peer, RpcKind::Produce, one_then_silence(), TEST_TIMEOUT).await;
     assert!(matches!(opened, Err(PeerError::Unreachable(_))));
-    let _broker = Broker::start_at(address).await;
-    assert!(open(&transport, &peer, messages()).await.next().await.expect("a response").is_ok());
+    let _broker = TestServer::start_at(address).await;
+    assert!(
+        open(&transport, &peer, one_then_silence()).await.next().await.expect("a response").is_ok()
+    );
 }
 
 #[tokio::test]
 async fn a_peer_that_never_responds_is_reconnected() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::new());
+    let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::default());
     let thrice = async {
         // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the failure
         // only by the missing responses.
@@ -419,8 +422,8 @@ async fn a_peer_that_never_responds_is_reconnected() {
 
 #[tokio::test]
 async fn long_bodies_pass_and_too_long_ones_are_refused() {
-    let broker = Broker::start().await;
-    let transport = GrpcTransport::new();
+    let broker = TestServer::start().await;
+    let transport = GrpcTransport::default();
     for length in [8 * MIB, MESSAGE_BYTES_MAX] {
         let body = Bytes::from(vec![5; length]);
         let message = envelope(RpcKind::Append, body.clone());
@@ -433,12 +436,13 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
     let messages = stream::iter([command("one"), too_long.clone(), command("never")]);
     let mut responses = open(&transport, &broker.peer(), messages).await;
     assert_eq!(responses.next().await, Some(Ok(Bytes::from("one"))));
-    assert_eq!(refused(responses.next().await.expect("a response")), reason);
+    assert_eq!(refused(next(&mut responses).await), reason);
     assert_eq!(responses.next().await, None);
     assert_eq!(broker.handler.received.load(Ordering::SeqCst), 3);
 
     // The server also refuses messages that are too long, in case the sender does not check them.
-    let link = LinkPool::default().get(&broker.peer().address, Lane::Append).expect("an address");
+    let link =
+        LinkPool::default().get(&broker.peer().address, RpcLane::Append).expect("an address");
     let mut unchecked = link.client();
     let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + MIB]);
     let message = wire::Envelope::from(too_long);
@@ -454,21 +458,20 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
 
 #[tokio::test]
 async fn a_handler_that_panics_harms_only_its_own_message() {
-    let broker = Broker::start().await;
-    let transport = GrpcTransport::new();
-    let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
+    let broker = TestServer::start().await;
+    let transport = GrpcTransport::default();
+    let (sender, messages) = channel();
     let mut responses = open(&transport, &broker.peer(), messages).await;
     unreachable(call(&transport, &broker.peer(), command("panic")).await);
     sender.send(command("still there?")).await.expect("taken");
-    assert!(responses.next().await.expect("a response").is_ok());
+    assert!(next(&mut responses).await.is_ok());
     assert!(call(&transport, &broker.peer(), command("hello")).await.is_ok());
 }
 
 #[tokio::test]
 async fn garbage_is_cut_off_and_harms_nobody() {
-    let broker = Broker::start().await;
-    let transport = GrpcTransport::new();
+    let broker = TestServer::start().await;
+    let transport = GrpcTransport::default();
     assert!(call(&transport, &broker.peer(), command("before")).await.is_ok());
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let garbage: [&[u8]; 4] = [
@@ -489,35 +492,23 @@ async fn garbage_is_cut_off_and_harms_nobody() {
 
 #[tokio::test]
 async fn silent_unauthenticated_clients_do_not_keep_brokers_out() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound");
-    let peer_handler = Arc::new(SharedHandler(Arc::default()));
-    let stopping = CancellationToken::new();
-    tokio::spawn(serve_with(
-        listener,
-        None,
-        peer_handler,
-        SystemClock::shared(),
-        stopping,
-        TEST_TIMEOUT,
-    ));
-    let peer = Peer { id: BrokerId(1), address: address.to_string() };
-    let transport = GrpcTransport::new();
+    let broker = TestServer::start().await;
+    let (address, peer) = (broker.address, broker.peer());
+    let transport = GrpcTransport::default();
     assert!(call(&transport, &peer, command("first")).await.is_ok());
     let mut silent = Vec::new();
     for _ in 0..200 {
         silent.push(TcpStream::connect(address).await.expect("connected"));
     }
     assert!(call(&transport, &peer, command("still there")).await.is_ok(), "it is not evicted");
-    assert!(call(&GrpcTransport::new(), &peer, command("a new one")).await.is_ok());
-    // Anybody may send a Hello message. A connection that has sent only Hello messages is therefore not trusted, and
-    // cannot displace the connection of a real broker.
-    let mut responses =
-        open(&transport, &peer, stream::iter([command("one")]).chain(stream::pending())).await;
-    assert!(responses.next().await.expect("a response").is_ok());
+    assert!(call(&GrpcTransport::default(), &peer, command("a new one")).await.is_ok());
+    // Anybody may send a Handshake message. A connection that has sent only Handshake messages is therefore not
+    // trusted, and cannot displace the connection of a real broker.
+    let mut responses = open(&transport, &peer, one_then_silence()).await;
+    assert!(next(&mut responses).await.is_ok());
     let mut outsiders = Vec::new();
     for _ in 0..200 {
-        let outsider = GrpcTransport::new();
+        let outsider = GrpcTransport::default();
         assert!(call(&outsider, &peer, envelope(RpcKind::Handshake, "who are you?")).await.is_ok());
         outsiders.push(outsider);
     }
@@ -527,53 +518,35 @@ async fn silent_unauthenticated_clients_do_not_keep_brokers_out() {
 #[tokio::test]
 async fn a_connection_that_sends_nothing_is_cut_off_and_an_idle_one_is_not() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound");
-    let peer_handler = Arc::new(SharedHandler(Arc::default()));
-    let time_limit = Duration::from_millis(300);
-    tokio::spawn(serve_with(
-        listener,
-        None,
-        peer_handler,
-        SystemClock::shared(),
-        CancellationToken::new(),
-        time_limit,
-    ));
-
-    let peer = Peer { id: BrokerId(1), address: address.to_string() };
-    let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
-    let mut quiet = open(&GrpcTransport::new(), &peer, messages).await;
+    let broker = TestServer::spawn(listener, Duration::from_millis(300));
+    let (address, peer) = (broker.address, broker.peer());
+    let (sender, messages) = channel();
+    let mut quiet = open(&GrpcTransport::default(), &peer, messages).await;
 
     let mut silent = TcpStream::connect(address).await.expect("connected");
     let _ = timeout(TEST_TIMEOUT, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
     // The connection `silent` never sent anything, so it timed out. The connection `quiet` has been idle for longer,
     // but it has opened a stream, so it must still work.
     sender.send(command("still there?")).await.expect("taken");
-    assert!(quiet.next().await.expect("a response").is_ok());
+    assert!(next(&mut quiet).await.is_ok());
 }
 
 #[tokio::test]
 async fn shutdown_waits_for_no_stream_call_or_silent_connection() {
-    let broker = Broker::start().await;
-    let (transport, peer) = (GrpcTransport::new(), broker.peer());
-    let messages = stream::iter(["one"].map(command)).chain(stream::pending());
-    let mut responses = open(&transport, &peer, messages).await;
-    assert!(responses.next().await.expect("a response").is_ok());
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let mut responses = open(&transport, &peer, one_then_silence()).await;
+    assert!(next(&mut responses).await.is_ok());
     let _silent = TcpStream::connect(broker.address).await.expect("connected");
     let endless = transport.call(&peer, command("wait"), TEST_TIMEOUT);
     let endless = tokio::spawn(endless);
     until("both are in progress", || broker.handler.count() == 2).await;
 
     broker.stopping.cancel();
-    let reason = unreachable(
-        timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response"),
-    );
+    let reason = unreachable(next(&mut responses).await);
     assert!(reason.contains("stopping"), "{reason}");
-    timeout(TEST_TIMEOUT, broker.serving)
-        .await
-        .expect("it ends")
-        .expect("no panic")
-        .expect("no failure");
+    let served = timeout(TEST_TIMEOUT, broker.serving).await.expect("it ends");
+    served.expect("no panic").expect("no failure");
     unreachable(endless.await.expect("no panic"));
     until("handlers end", || broker.handler.active.load(Ordering::SeqCst) == 0).await;
     let reason = unreachable(call(&transport, &peer, command("hello")).await);
@@ -582,8 +555,8 @@ async fn shutdown_waits_for_no_stream_call_or_silent_connection() {
 
 #[tokio::test]
 async fn calls_in_progress_at_shutdown_are_completed() {
-    let broker = Broker::start().await;
-    let (transport, peer) = (GrpcTransport::new(), broker.peer());
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
     let call = tokio::spawn(transport.call(&peer, command("a MiB"), TEST_TIMEOUT));
     until("it is received", || broker.handler.received.load(Ordering::SeqCst) == 1).await;
     broker.stopping.cancel();
@@ -595,14 +568,8 @@ async fn calls_in_progress_at_shutdown_are_completed() {
 async fn a_broken_listener_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     SockRef::from(&listener).shutdown(std::net::Shutdown::Both).expect("shut");
-    let stopping = CancellationToken::new();
-    let peer_handler = Arc::new(SharedHandler(Arc::default()));
-    let served = timeout(
-        TEST_TIMEOUT,
-        serve(listener, None, peer_handler, SystemClock::shared(), stopping.clone()),
-    )
-    .await
-    .expect("reported");
+    let broker = TestServer::spawn(listener, TEST_TIMEOUT);
+    let served = timeout(TEST_TIMEOUT, broker.serving).await.expect("reported").expect("no panic");
     assert_eq!(served.expect_err("broken").kind(), io::ErrorKind::InvalidInput);
-    assert!(!stopping.is_cancelled(), "the broker itself is not stopped");
+    assert!(!broker.stopping.is_cancelled(), "the broker itself is not stopped");
 }

@@ -57,12 +57,11 @@ impl From<Reply> for Result<Bytes, PeerError> {
 
 /// Rejects a message that is too long for other brokers, before any of it is sent.
 pub(super) fn check_length(message: &Message) -> Result<(), PeerError> {
-    match message.body.len() {
-        length if length > MESSAGE_BYTES_MAX => {
-            Err(PeerError::Refused(too_long("the message", length)))
-        }
-        _ => Ok(()),
+    let length = message.body.len();
+    if length > MESSAGE_BYTES_MAX {
+        return Err(PeerError::Refused(too_long("the message", length)));
     }
+    Ok(())
 }
 
 fn too_long(what: &str, length: usize) -> String {

@@ -13,8 +13,8 @@ use base64::engine::general_purpose::STANDARD;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::support::tokens::{invalid_tokens, token_of};
-use crate::support::{BrokerProcess, TIMEOUT, file_contains, wait_until};
+use crate::support::auth::{invalid_tokens, read_secrets, token_of};
+use crate::support::{BrokerProcess, file_contains, send_raw, start_broker, wait_until};
 
 // These lists repeat part of the table of routes on purpose: no route can become public unless this file changes too.
 const PUBLIC_ROUTES: [&str; 9] = [
@@ -92,8 +92,8 @@ struct TestBroker {
 
 impl TestBroker {
     fn start(flags: &[&str]) -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        Self { broker: BrokerProcess::start_with(dir.path(), flags), dir }
+        let (dir, broker) = start_broker(flags);
+        Self { broker, dir }
     }
 
     fn with_auth() -> Self {
@@ -101,7 +101,7 @@ impl TestBroker {
     }
 
     fn secrets(&self) -> Secrets {
-        Secrets::read(&self.dir.path().join(SECRET_FILE)).expect("readable").expect("a secret")
+        read_secrets(self.dir.path())
     }
 
     fn root(&self) -> String {
@@ -109,10 +109,7 @@ impl TestBroker {
     }
 
     fn send(&self, text: &str) -> BufReader<TcpStream> {
-        let mut socket = TcpStream::connect(self.broker.http).expect("it listens");
-        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-        socket.write_all(text.as_bytes()).expect("sent");
-        BufReader::new(socket)
+        BufReader::new(send_raw(self.broker.http, text))
     }
 
     /// Sends a request such as `GET /livez`.
@@ -155,16 +152,18 @@ impl TestBroker {
         self.request_json("POST /auth/login", "", login)
     }
 
+    fn post_metric(&self, name: &str) {
+        self.raw(&format!("POST /metrics/{name}"), &self.root(), "1").expect_status(200);
+    }
+
     fn link_token(&self, name: &str) -> String {
         let link = self.request_json("POST /auth/links", &self.root(), json!({"username": name}));
         link.expect_status(200).field("link").split_once("/#login=").expect("a link").1.to_owned()
     }
 
     fn audit(&self) -> Vec<Value> {
-        let all = self
-            .request("GET /api/records?match=$SYS/audit&limit=1000", &self.root())
-            .expect_status(200);
-        let all = all.json()["records"].as_array().cloned().expect("records");
+        let all = self.request("GET /api/records?match=$SYS/audit&limit=1000", &self.root());
+        let all = all.expect_status(200).json()["records"].as_array().cloned().expect("records");
         all.into_iter().map(|record| record["payload"].clone()).collect()
     }
 
@@ -257,10 +256,8 @@ fn assert_auth_required(routes: &[Route]) {
         if !LOGINS.contains(&action.as_str()) {
             attempts.extend(invalid.iter().map(|(case, headers)| (*case, headers.clone(), 401)));
             if ANY_ACCOUNT_ROUTES.contains(&action.as_str()) {
-                assert!(matches!(
-                    fixture.request(&request, &bearer(&no_permissions)).status,
-                    200 | 404
-                ));
+                let response = fixture.request(&request, &bearer(&no_permissions));
+                assert!(matches!(response.status, 200 | 404));
             } else {
                 attempts.push(("a key without permissions", bearer(&no_permissions), 403));
                 let changes = route.method != "GET" && action != REWIND && !is_query(route)
@@ -321,7 +318,7 @@ fn the_padding_of_a_chunked_body_is_not_kept_in_memory() {
 #[test]
 fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
     let fixture = TestBroker::with_auth();
-    // The broker responds to `ExpectBroker` when it begins to read the body.
+    // The broker responds to `Expect` when it begins to read the body.
     let begin = |credential: &str| {
         let head = "POST /v1/metrics HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n";
         let mut lines =
@@ -341,10 +338,8 @@ fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
 #[test]
 fn an_sqs_client_is_rejected_in_its_own_protocol() {
     let fixture = TestBroker::with_auth();
-    let (sender, queue) = (
-        bearer(&fixture.key("sender", &["write $queue/jobs"])),
-        r#"{"QueueName":"jobs","QueueUrl":"jobs"}"#,
-    );
+    let sender = bearer(&fixture.key("sender", &["write $queue/jobs"]));
+    let queue = r#"{"QueueName":"jobs","QueueUrl":"jobs"}"#;
     let send_action = |credential: &str, action: &str| {
         fixture.raw("POST /", &format!("{credential}X-Amz-Target: AmazonSQS.{action}\r\n"), queue)
     };
@@ -398,18 +393,14 @@ fn openapi_lists_every_route_and_marks_public_ones() {
     for (path, methods) in document["paths"].as_object().expect("paths") {
         for (method, operation) in methods.as_object().expect("methods") {
             assert!(operation["summary"].is_string(), "{method} {path} has no summary");
-            assert!(
-                is_public(operation) || operation["responses"]["401"].is_object(),
-                "{method} {path}"
-            );
+            let has_401 = operation["responses"]["401"].is_object();
+            assert!(is_public(operation) || has_401, "{method} {path}");
             documented.insert((format!("{} {path}", method.to_uppercase()), is_public(operation)));
         }
     }
     let routes = routes().into_iter().map(|route| {
-        (
-            action(&route).replace("{*", "{"),
-            matches!(route.policy, RoutePolicy::Public | RoutePolicy::Login),
-        )
+        let is_public = matches!(route.policy, RoutePolicy::Public | RoutePolicy::Login);
+        (action(&route).replace("{*", "{"), is_public)
     });
     assert_eq!(documented, routes.collect());
     let forbidden = &document["paths"]["/fault"]["post"]["responses"]["403"]["description"];
@@ -456,18 +447,16 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
     let link = fixture.request_json("POST /auth/links", &fixture.root(), json!({})).field("link");
     let token = link.strip_prefix("https://mon.example.com/#login=").expect("the public URL");
     let origin = "Origin: https://mon.example.com\r\n";
-    let login = fixture
-        .request_json("POST /auth/link", origin, json!({ "token": token }))
-        .expect_status(200);
-    fixture.request_json("POST /auth/link", origin, json!({ "token": token })).expect_status(401);
+    let use_link = || fixture.request_json("POST /auth/link", origin, json!({ "token": token }));
+    let login = use_link().expect_status(200);
+    use_link().expect_status(401);
     let (cookie, set) = (login.cookie(), login.header("set-cookie").expect("a cookie"));
     let cluster = fixture.request("GET /cluster", &cookie).field("cluster");
     assert!(set.starts_with(&format!("aklight_{cluster}=")), "{set}");
     assert!(set.ends_with("; HttpOnly; SameSite=Strict; Path=/; Max-Age=2592000; Secure"), "{set}");
     fixture.request("GET /auth/me", &format!("{cookie}{}", basic("of-a.proxy"))).expect_status(200);
-    fixture
-        .request("POST /auth/logout", &format!("{cookie}Origin: http://x:3000\r\n"))
-        .expect_status(403);
+    let cross_site = format!("{cookie}Origin: http://x:3000\r\n");
+    fixture.request("POST /auth/logout", &cross_site).expect_status(403);
 
     let bob = fixture.user("bob", &["viewer"]).cookie();
     let sessions = |cookie: &str| fixture.request("GET /auth/sessions", cookie).json();
@@ -522,9 +511,8 @@ fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
     let mut stream =
         fixture.send(&format!("GET /api/live?match=%23 HTTP/1.1\r\nHost: x\r\n{key}\r\n"));
     read_until(&mut stream, "event: hello");
-    for topic in ["hidden/a", "shop/a"] {
-        fixture.raw(&format!("POST /metrics/{topic}"), &fixture.root(), "1").expect_status(200);
-    }
+    fixture.post_metric("hidden/a");
+    fixture.post_metric("shop/a");
     let records = read_until(&mut stream, "\"topic\"");
     assert!(records.contains("metrics/shop/a") && !records.contains("hidden"), "{records}");
     fixture.request("DELETE /auth/keys/shop", &fixture.root()).expect_status(200);
@@ -536,13 +524,8 @@ fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
 #[test]
 fn a_scrape_shows_what_may_be_read() {
     let fixture = TestBroker::with_auth();
-    for host in ["mine", "theirs"] {
-        fixture
-            .raw(&format!("POST /metrics/docker/{host}/web/cpu"), &fixture.root(), "1")
-            .expect_status(200);
-        fixture
-            .raw(&format!("POST /metrics/docker/{host}/web/state"), &fixture.root(), "1")
-            .expect_status(200);
+    for name in ["mine/web/cpu", "mine/web/state", "theirs/web/cpu", "theirs/web/state"] {
+        fixture.post_metric(&format!("docker/{name}"));
     }
     let scrape =
         |id, permission| fixture.request("GET /metrics", &bearer(&fixture.key(id, &[permission])));
@@ -573,10 +556,8 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     forget(&id).expect_status(403);
     forget(&topic).expect_status(403);
     fixture.raw("POST /metrics/b", &id, "not a number").expect_status(403);
-    assert_eq!(
-        fixture.request("GET /api/last?match=consumers/c1", &ada).json()["records"],
-        json!([])
-    );
+    let stored = fixture.request("GET /api/last?match=consumers/c1", &ada).json();
+    assert_eq!(stored["records"], json!([]));
     forget(&ada).expect_status(200);
     fixture.wait_for_audit("ada", "forget consumers/c1", true);
     assert!(!fixture.audit().iter().any(|entry| {
@@ -732,11 +713,8 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
         for headers in
             [bearer(canary), basic(&format!("{canary}.x")), basic(&format!("k.{canary}x"))]
         {
-            capture(
-                fixture
-                    .request(&format!("GET /auth/keys/{canary}?{canary}"), &headers)
-                    .expect_status(401),
-            );
+            let request = format!("GET /auth/keys/{canary}?{canary}");
+            capture(fixture.request(&request, &headers).expect_status(401));
             capture(fixture.request("POST /oauth/token", &headers).expect_status(401));
         }
     }
@@ -744,11 +722,9 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
     fixture.wait_for_audit("ada", "log in with a link", true);
     for route in routes().iter().filter(|route| route.method == "GET" && route.path != "/api/live")
     {
+        let request = format!("{}?match=%23|$SYS/%23", action(route).replace(['{', '}'], ""));
         for headers in [&cookie, &bearer(&token), &bearer(&key)] {
-            capture(fixture.request(
-                &format!("{}?match=%23|$SYS/%23", action(route).replace(['{', '}'], "")),
-                headers,
-            ));
+            capture(fixture.request(&request, headers));
         }
     }
     assert!(output.contains("log in with a password") && !output.contains("argon2"));
@@ -787,9 +763,8 @@ fn a_cookie_without_the_session_header_is_rejected() {
     let fixture = TestBroker::with_auth();
     let (ada, bob) = (fixture.user("ada", &["admin"]), fixture.user("bob", &["viewer"]));
     let cookie = ada.bare_cookie();
-    fixture
-        .request_json("POST /auth/keys", &cookie, json!({"id": "x", "rights": ["admin"]}))
-        .expect_status(401);
+    let key = json!({"id": "x", "rights": ["admin"]});
+    fixture.request_json("POST /auth/keys", &cookie, key).expect_status(401);
     for request in ["GET /auth/keys/producer", "GET /api/last?match=%23", "POST /auth/logout"] {
         fixture.request(request, &cookie).expect_status(401);
     }
@@ -807,17 +782,12 @@ fn logins_at_two_ports_of_a_host_do_not_replace_each_other() {
     fixture.user("ada", &["viewer"]);
     let login = json!({"username": "ada", "password": PASSWORD, "session": true});
     let logins = [7070, 7071].map(|port| {
-        fixture.request_json(
-            "POST /auth/login",
-            &format!("Origin: http://nas.lan:{port}\r\n"),
-            login.clone(),
-        )
+        let origin = format!("Origin: http://nas.lan:{port}\r\n");
+        fixture.request_json("POST /auth/login", &origin, login.clone())
     });
     let cookies = logins.each_ref().map(HttpResponse::bare_cookie).concat();
     for login in &logins {
-        let secret = login.field("session_secret");
-        fixture
-            .request("GET /auth/me", &format!("{cookies}X-AKLight-Session: {secret}\r\n"))
-            .expect_status(200);
+        let headers = format!("{cookies}X-AKLight-Session: {}\r\n", login.field("session_secret"));
+        fixture.request("GET /auth/me", &headers).expect_status(200);
     }
 }

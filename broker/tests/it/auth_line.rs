@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support;
+use crate::support::auth::{create_key, invalid_tokens, request_with_key, success_json, token_of};
 use crate::support::cluster::Cluster;
-use crate::support::tokens::{invalid_tokens, token_of};
-use crate::support::{BrokerProcess, Nc, try_http, wait_until};
+use crate::support::{BrokerProcess, LineClient, wait_until};
 
 /// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
 const COMMANDS: [(&str, &str); 22] = [
@@ -93,30 +93,25 @@ impl AuthFixture {
         BrokerProcess::start_with(&self.dir.path().join("data"), &flags)
     }
 
-    fn root(&self, broker: SocketAddr) -> Nc {
+    fn root(&self, broker: SocketAddr) -> LineClient {
         logged_in(broker, &self.secrets.key(ROOT, 0))
     }
 
-    fn head(&self, request: &str) -> String {
-        let key = self.secrets.key(ROOT, 0);
-        format!(
-            "{request} HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
-        )
+    fn http(&self, http: SocketAddr, request: &str, body: &str) -> (u16, String) {
+        request_with_key(http, &self.secrets.key(ROOT, 0), request, body)
     }
 
     fn add_key(&self, broker: &BrokerProcess, key: &Value) -> String {
-        self.request(broker, "POST /auth/keys", key)["key"].as_str().expect("a key").to_owned()
+        create_key(broker.http, &self.secrets.key(ROOT, 0), &key.to_string())
     }
 
-    fn request(&self, broker: &BrokerProcess, request: &str, body: &Value) -> Value {
-        success_json(try_http(broker.http, &self.head(request), &body.to_string()).expect("served"))
+    fn request(&self, broker: &BrokerProcess, request: &str, body: &Value) {
+        success_json(self.http(broker.http, request, &body.to_string()));
     }
 
-    fn log_in_with(&self, broker: &BrokerProcess, id: &str, permissions: &[&str]) -> Nc {
-        logged_in(
-            broker.address,
-            &self.add_key(broker, &json!({ "id": id, "rights": permissions })),
-        )
+    fn log_in_with(&self, broker: &BrokerProcess, id: &str, permissions: &[&str]) -> LineClient {
+        let key = self.add_key(broker, &json!({ "id": id, "rights": permissions }));
+        logged_in(broker.address, &key)
     }
 
     fn wait_for_audit(&self, broker: &BrokerProcess, account: &str, action: &str) {
@@ -147,13 +142,14 @@ impl AuthFixture {
     }
 }
 
-fn success_json((status, body): (u16, String)) -> Value {
-    assert!((200..300).contains(&status), "{status}: {body}");
-    serde_json::from_str(&body).expect("JSON")
+fn start_with_auth() -> (AuthFixture, BrokerProcess) {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    (fixture, broker)
 }
 
-fn logged_in(broker: SocketAddr, credential: &str) -> Nc {
-    let mut nc = Nc::connect(broker);
+fn logged_in(broker: SocketAddr, credential: &str) -> LineClient {
+    let mut nc = LineClient::connect(broker);
     assert_eq!(nc.request(&format!("AUTH|{credential}")), "OK");
     nc
 }
@@ -169,8 +165,7 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
     for (at, (line, _)) in COMMANDS.iter().enumerate() {
         assert_eq!(number(&Command::decode(line.as_bytes()).expect(line)), Some(at));
     }
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let user = json!({ "username": "gone", "password": "correct horse" });
     fixture.request(&broker, "POST /auth/register", &user);
     let deleted_user_login =
@@ -183,10 +178,8 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
     let invalid = invalid_tokens(&fixture.secrets).map(|(_, token)| token);
     let invalid = [&invalid[..], &others].concat();
     let without_permissions = fixture.add_key(&broker, &json!({ "id": "none", "rights": [] }));
-    assert_eq!(
-        logged_in(broker.address, &token_of(&fixture.secrets, 0)).request("PING|1"),
-        "PONG|1"
-    );
+    let valid = token_of(&fixture.secrets, 0);
+    assert_eq!(logged_in(broker.address, &valid).request("PING|1"), "PONG|1");
 
     let mut expect = Vec::new();
     for (line, expected) in COMMANDS {
@@ -212,8 +205,7 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
 
 #[test]
 fn an_unauthenticated_client_gets_a_few_lines_and_a_few_kilobytes() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let mut nc = broker.connect();
     assert!(nc.refused("ping", "unauthorized").contains("AUTH|id.secret"));
     let key = fixture.secrets.key(ROOT, 0);
@@ -230,8 +222,7 @@ fn an_unauthenticated_client_gets_a_few_lines_and_a_few_kilobytes() {
 
 #[test]
 fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let permissions =
         ["read shop/#", "read +/cpu", "write shop/+", "producer till-*", "consumer c1"];
     let key = fixture.add_key(&broker, &json!({ "id": "shop", "rights": permissions }));
@@ -242,7 +233,7 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     root.send(
         &["bank/a", "shop/cpu", "bank/cpu", "bank/b"].map(|t| format!("PRODUCE|{t}||1")).join("\n"),
     );
-    assert!((0..4).all(|_| root.line().is_some_and(|line| line.starts_with("ACK|"))));
+    root.expect_acks(4);
 
     let mut nc = logged_in(broker.address, &key);
     nc.send("PRODUCE|shop/a||1\nPRODUCE|bank/a||1\nPRODUCE|shop/a/b||1\nPRODUCE|shop/b||1");
@@ -273,15 +264,9 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
 
 #[test]
 fn a_key_sends_to_and_works_on_its_own_queues_only() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
-    let [mut sender, mut worker] =
-        [("s", "write $queue/jobs"), ("w", "work jobs")].map(|(id, permission)| {
-            logged_in(
-                broker.address,
-                &fixture.add_key(&broker, &json!({ "id": id, "rights": [permission] })),
-            )
-        });
+    let (fixture, broker) = start_with_auth();
+    let mut sender = fixture.log_in_with(&broker, "s", &["write $queue/jobs"]);
+    let mut worker = fixture.log_in_with(&broker, "w", &["work jobs"]);
     // The refusal for one queue must not be applied to the next line, which names another queue.
     sender.refused("PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a", "forbidden");
     let ack = sender.line().expect("a reply");
@@ -303,38 +288,37 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
     let file = fixture.file().display().to_string();
     let mut cluster = Cluster::planned(3, &["--require-auth", "--cluster-secret-file", &file]);
     cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
-    cluster
-        .ids()
-        .into_iter()
-        .for_each(|id| drop(cluster.process(id).wait_for_log("serves clients")));
+    for id in cluster.ids() {
+        cluster.process(id).wait_for_log("serves clients");
+    }
     let new = json!({ "id": "shop", "rights": ["read #", "write #"] }).to_string();
     // The first account can be created only after every broker has reported which data format it can read.
     let created = wait_until("a key is created", || {
-        Some(cluster.http(1, &fixture.head("POST /auth/keys"), &new))
+        Some(fixture.http(cluster.http_address(1), "POST /auth/keys", &new))
             .filter(|(status, _)| *status != 503)
     });
     let key = success_json(created)["key"].as_str().expect("a key").to_owned();
     let [mut live, mut waiting, mut writer] = [(); 3].map(|()| logged_in(cluster.client(3), &key));
     assert_eq!(live.request("SUBSCRIBE|#"), "OK");
-    assert!(writer.request("PRODUCE|bank|k|before").starts_with("ACK|"));
+    writer.acked("PRODUCE|bank|k|before");
     assert!(live.line().is_some_and(|line| line.ends_with("|before")));
     waiting.send("FETCH|+/later|0|*|10|20000");
 
     let less = json!({ "rights": ["read shop/#", "write shop/#"] }).to_string();
-    success_json(cluster.http(1, &fixture.head("PATCH /auth/keys/shop"), &less));
+    success_json(fixture.http(cluster.http_address(1), "PATCH /auth/keys/shop", &less));
     wait_until("broker 3 has the change", || {
         writer.request("TOPICS|bank").starts_with("ERR|forbidden") || writer.line().is_none()
     });
     writer.refused("PRODUCE|bank|k|after", "forbidden");
     let mut root = fixture.root(cluster.client(2));
     for topic in ["bank", "bank/later", "shop/later"] {
-        assert!(root.request(&format!("PRODUCE|{topic}|k|after")).starts_with("ACK|"));
+        root.acked(&format!("PRODUCE|{topic}|k|after"));
     }
     for reader in [&mut live, &mut waiting] {
         assert!(reader.line().is_some_and(|line| line.starts_with("MESSAGE|shop/later|")));
     }
 
-    success_json(cluster.http(2, &fixture.head("DELETE /auth/keys/shop"), ""));
+    success_json(fixture.http(cluster.http_address(2), "DELETE /auth/keys/shop", ""));
     for mut nc in [live, writer] {
         assert!(nc.line().is_some_and(|line| line.starts_with("ERR|unauthorized|")));
         assert_eq!(nc.line(), None);
@@ -343,8 +327,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
 
 #[test]
 fn accounts_and_their_deletion_survive_a_kill() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let key = fixture.add_key(&broker, &json!({ "id": "shop", "rights": ["viewer"] }));
     let deleted = fixture.add_key(&broker, &json!({ "id": "deleted", "rights": ["viewer"] }));
     fixture.request(&broker, "DELETE /auth/keys/deleted", &json!({}));
@@ -356,8 +339,7 @@ fn accounts_and_their_deletion_survive_a_kill() {
 
 #[test]
 fn an_account_over_its_limits_waits_or_gets_a_retryable_error() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let limits = json!({ "connections": 1, "bytes_per_second": 10 });
     let key = fixture.add_key(&broker, &json!({ "id": "slow", "rights": [], "limits": limits }));
     let mut slow = logged_in(broker.address, &key);
@@ -374,8 +356,7 @@ fn an_account_over_its_limits_waits_or_gets_a_retryable_error() {
 
 #[test]
 fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let job = format!("jobs.{}", Job::new_id(Some("report")));
     let rows = format!("{job}.rows");
     let mut other =
@@ -402,8 +383,7 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
 
 #[test]
 fn the_key_of_a_host_writes_only_about_that_host() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let mut nc = fixture.log_in_with(&broker, "key", &["machine web1"]);
     let plain = |topic| format!("PRODUCE|{topic}||1");
     let series = |instance: &str| {
@@ -434,19 +414,16 @@ fn the_key_of_a_host_writes_only_about_that_host() {
 
 #[test]
 fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let mute = r##"{"action":"mute","rule":"+","match":"#","by":"ada","until":5}"##;
     let oncall = fixture.log_in_with(&broker, "oncall", &["read #", "write #"]);
     for (account, mut nc) in [("oncall", oncall), (ROOT, fixture.root(broker.address))] {
         // The action is not the first record of its batch.
         nc.send(&format!("PRODUCE|a||1\nPRODUCE|actions/alerts||{mute}"));
-        assert!((0..2).all(|_| nc.line().is_some_and(|line| line.starts_with("ACK|"))));
+        nc.expect_acks(2);
         let stored = nc.listing("LAST|actions/alerts").remove(0);
-        assert!(
-            stored.contains(&format!(r#""by":"{account}""#)) && !stored.contains("ada"),
-            "{stored}"
-        );
+        let by = format!(r#""by":"{account}""#);
+        assert!(stored.contains(&by) && !stored.contains("ada"), "{stored}");
         fixture.wait_for_audit(&broker, account, "act on alerts: mute + for # until 5");
         // A consumer would read this array as the fields of an action.
         nc.refused(r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##, "bad_command");
@@ -455,8 +432,7 @@ fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
 
 #[test]
 fn forgetting_a_host_or_a_consumer_is_audited() {
-    let fixture = AuthFixture::new();
-    let broker = fixture.start();
+    let (fixture, broker) = start_with_auth();
     let mut nc = fixture.log_in_with(&broker, "ops", &["write #"]);
     for (topic, state) in [
         ("info/docker/db1/web", ""),
@@ -464,8 +440,7 @@ fn forgetting_a_host_or_a_consumer_is_audited() {
         ("consumers/gone", "forgotten"),
         ("info/docker/db1", ""),
     ] {
-        let response = nc.request(&format!(r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#));
-        assert!(response.starts_with("ACK|"), "{response}");
+        nc.acked(&format!(r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#));
     }
     fixture.wait_for_audit(&broker, "ops", "forget consumers/gone");
     fixture.wait_for_audit(&broker, "ops", "forget info/docker/db1");

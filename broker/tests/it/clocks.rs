@@ -2,11 +2,10 @@
 //! both while the clock is wrong and after it was corrected.
 
 use aklight_client::{Client, ClientConfig, Message};
-use aklight_common::clock::{Clock, SystemClock};
 use serde_json::json;
 
 use crate::support::in_process::InProcessBroker;
-use crate::support::{Nc, get, json, wait_until};
+use crate::support::{LineClient, get, json, now_ms, produce, wait_until};
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
@@ -15,13 +14,8 @@ impl InProcessBroker {
     /// wrong.
     fn produce(&self, topic: &str, value: u64) {
         let payload = json!({"ts": now_ms(), "value": value, "fill": "x".repeat(1000)});
-        let response = Nc::connect(self.address).request(&format!("PRODUCE|{topic}|k|{payload}"));
-        assert!(response.starts_with("ACK|"), "{response}");
+        produce(&mut LineClient::connect(self.address), topic, &payload);
     }
-}
-
-fn now_ms() -> u64 {
-    SystemClock::new().wall_ms()
 }
 
 fn time_of(message: &Message) -> Option<u64> {
@@ -33,7 +27,7 @@ fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
     const CONSUMERS_MAX: usize = 10_000;
     let dir = tempfile::tempdir().expect("a directory");
     let broker = InProcessBroker::start(dir.path(), 0);
-    let mut nc = Nc::connect(broker.address);
+    let mut nc = LineClient::connect(broker.address);
     let position = nc.request("REGISTER_CONSUMER|first|1");
     broker.produce("unread", 1);
     // Each registration waits for a disk sync. Many clients register at once, so that one sync covers several
@@ -42,7 +36,7 @@ fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
     std::thread::scope(|scope| {
         for ids in ids.chunks(200) {
             scope.spawn(move || {
-                let mut nc = Nc::connect(address);
+                let mut nc = LineClient::connect(address);
                 for id in ids {
                     assert!(nc.request(&format!("REGISTER_CONSUMER|c{id}|1")).starts_with("OK|"));
                 }
@@ -52,7 +46,7 @@ fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
     broker.shutdown();
 
     let broker = InProcessBroker::start(dir.path(), 40 * DAY_MS);
-    let mut nc = Nc::connect(broker.address);
+    let mut nc = LineClient::connect(broker.address);
     nc.refused("REGISTER_CONSUMER|newcomer|1", "busy");
     assert_eq!(nc.request("REGISTER_CONSUMER|first|1"), position);
     broker.shutdown();
@@ -64,11 +58,11 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
     for skew_days in [1, 9, 4000, -9] {
         let dir = tempfile::tempdir().expect("a directory");
         let broker = InProcessBroker::start(dir.path(), 0);
-        let mut nc = Nc::connect(broker.address);
+        let mut nc = LineClient::connect(broker.address);
         for n in 0..3000 {
             nc.send(&format!("PRODUCE|old/{}|k|{}", n % 7, "x".repeat(1000)));
         }
-        (0..3000).for_each(|_| assert!(nc.line().expect("a reply").starts_with("ACK|")));
+        nc.expect_acks(3000);
         broker.shutdown();
 
         let broker = InProcessBroker::start(dir.path(), skew_days * DAY_MS);
@@ -82,7 +76,7 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
         let broker = InProcessBroker::start(dir.path(), 0);
         broker.produce(CPU, 2);
         broker.produce("events/x", 3);
-        let first = Nc::connect(broker.address).listing("FETCH|#|0|*|1|0");
+        let first = LineClient::connect(broker.address).listing("FETCH|#|0|*|1|0");
         assert!(first[0].starts_with("MESSAGE|old/0|0|"), "{skew_days}: {first:?}");
         let chart = json(broker.http, &format!("/api/history?match={CPU}"));
         assert!(chart["series"][0]["points"].to_string().contains(",2"), "{skew_days}: {chart}");
@@ -118,7 +112,7 @@ fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
     let dir = tempfile::tempdir().expect("a directory");
     let broker = InProcessBroker::start(dir.path(), 0);
     let now = now_ms();
-    let mut nc = Nc::connect(broker.address);
+    let mut nc = LineClient::connect(broker.address);
     // There is one sample a second. Every fifth one comes from a host whose clock is a day behind or ahead. These
     // wrong timestamps must not mislead the search by time below.
     for n in 0..4000_u64 {
@@ -127,7 +121,7 @@ fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
         let ts = if n % 5 == 0 { ts.saturating_add_signed(skew) } else { ts };
         nc.send(&format!("PRODUCE|m/{}|k|{{\"ts\":{ts}}}", n % 5));
     }
-    (0..4000).for_each(|_| assert!(nc.line().expect("a reply").starts_with("ACK|")));
+    nc.expect_acks(4000);
     let config = ClientConfig::new(vec![broker.address.to_string()], "c");
     let found = broker.runtime.block_on(async {
         let mut client = Client::connect(config).await.expect("connected");

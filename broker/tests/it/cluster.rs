@@ -6,11 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support;
 use crate::support::cluster::{Cluster, assert_same};
-use crate::support::{BrokerProcess, wait_until};
-
-const SMALL: &[&str] = &["--partitions", "2"];
+use crate::support::{BrokerProcess, LineClient, TWO_PARTITIONS, if_accepted, wait_until};
 
 /// The time within which a broker must refuse a PRODUCE if it cannot reach a majority of brokers. It is about twice the
 /// time that docs/reference/protocol.md states, because the host may be busy.
@@ -18,7 +15,7 @@ const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(12);
 
 #[test]
 fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
-    let mut cluster = Cluster::planned(3, SMALL);
+    let mut cluster = Cluster::planned(3, TWO_PARTITIONS);
     cluster.spawn(1);
     let waits = cluster.process(1).wait_for_log("waiting for broker 2");
     assert!(waits.contains("cannot be reached"), "the reason is missing: {waits}");
@@ -33,24 +30,17 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
     let lines = nc.line().expect("a line");
     assert!(lines.starts_with("ERR|unavailable|this broker is starting"), "{lines}");
     assert_eq!(nc.line(), None);
-    cluster.spawn(2);
-    cluster.spawn(3);
-    for id in cluster.ids() {
-        cluster.process(id).wait_for_log("serves clients on ");
-    }
-    cluster.wait_until_ready();
+    cluster.start_all();
+    cluster.process(1).wait_for_log("serves clients on ");
 
-    let mut stored = 0;
     for id in cluster.ids() {
         let mut nc = cluster.nc(id);
         for n in 0..10 {
-            let response = nc.request(&format!("PRODUCE|from/{id}|key{n}|{n}"));
-            assert!(response.starts_with("ACK|"), "{response}");
-            stored += 1;
+            nc.acked(&format!("PRODUCE|from/{id}|key{n}|{n}"));
         }
     }
     let all = cluster.records(1);
-    assert_eq!(all.len(), stored);
+    assert_eq!(all.len(), 3 * 10);
     assert_same(&cluster.records(2), &all);
     assert_same(&cluster.records(3), &all);
     for id in cluster.ids() {
@@ -67,9 +57,9 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
 
 #[test]
 fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
-    let mut cluster = Cluster::start(3, SMALL);
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let mut nc = cluster.nc(3);
-    assert!(nc.request("PRODUCE|t|k|before").starts_with("ACK|"));
+    nc.acked("PRODUCE|t|k|before");
     // Broker 3 is made the leader of the metadata and of all partitions. It must then detect the
     // loss of the majority by itself, because no new leader can inform it.
     for group in ["metadata", "partition 0", "partition 1"] {
@@ -112,9 +102,7 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     // Records that are known to be committed can still be read.
     let stored = nc.listing("FETCH|t|0");
     assert!(stored[0].ends_with("|k|before"), "{stored:?}");
-    let (status, text) =
-        cluster.post(3, "/cluster/add", &json!({ "id": 4, "peer": "127.0.0.1:9" }));
-    assert_eq!(status, 503, "{text}");
+    cluster.post_refused(3, "/cluster/add", &json!({ "id": 4, "peer": "127.0.0.1:9" }), 503, "");
     cluster.start_one(1);
     wait_until("a majority stores records", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
     cluster.agreed_leader("metadata");
@@ -124,44 +112,36 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
 
 #[test]
 fn a_member_with_an_empty_disk_is_refused() {
-    let mut cluster = Cluster::start(3, SMALL);
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let mut nc = cluster.nc(1);
-    assert!(nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    nc.acked("PRODUCE|t|k|v");
     cluster.kill(2);
     for log in ["metadata.log", "partition_0.log"] {
         let (here, aside) = (cluster.data_dir(2).join(log), cluster.data_dir(2).join("aside"));
         std::fs::rename(&here, &aside).expect("a log is set aside");
         cluster.spawn(2);
-        let (status, output) = cluster.process(2).wait_for_exit();
-        assert_eq!(status.code(), Some(1), "{output}");
-        assert!(output.contains(&format!("{log} is missing")), "{output}");
+        cluster.process(2).expect_failure(&[&format!("{log} is missing")]);
         std::fs::rename(&aside, &here).expect("it is put back");
     }
     std::fs::remove_dir_all(cluster.data_dir(2)).expect("its disk is lost");
     cluster.spawn(2);
-    let (status, output) = cluster.process(2).wait_for_exit();
-    assert_eq!(status.code(), Some(1), "{output}");
-    assert!(output.contains("broker 2 is a member of cluster"), "{output}");
-    assert!(output.contains("aklight cluster replace 2 NEW@HOST:7090"), "{output}");
+    let advice = "aklight cluster replace 2 NEW@HOST:7090";
+    cluster.process(2).expect_failure(&["broker 2 is a member of cluster", advice]);
     // The other brokers still work.
     wait_until("the two others take records", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
 }
 
 #[test]
 fn a_member_is_not_started_without_the_others() {
-    let mut cluster = Cluster::start(3, SMALL);
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     cluster.stop(2);
-    let mut single =
-        BrokerProcess::spawn(&cluster.data_dir(2), &["--node-id", "2", "--listen", "127.0.0.1:0"]);
-    let (status, output) = single.wait_for_exit();
-    assert_eq!(status.code(), Some(1), "{output}");
-    assert!(output.contains("shares its cluster with brokers 1, 3"), "{output}");
-    assert!(output.contains("--peers ID@HOST:PORT"), "{output}");
+    let mut single = BrokerProcess::spawn(&cluster.data_dir(2), &["--node-id", "2"]);
+    single.expect_failure(&["shares its cluster with brokers 1, 3", "--peers ID@HOST:PORT"]);
 }
 
 #[test]
 fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
-    let mut cluster = Cluster::start(3, SMALL);
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     for to in [3, 2] {
         // The request is sent to broker 1, because any broker accepts it, not only the leader.
         let body = json!({ "group": "partition 0", "to": to });
@@ -169,16 +149,12 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
         assert_eq!(text, format!("broker {to} leads partition 0"));
         assert_eq!(cluster.agreed_leader("partition 0"), to);
     }
-    assert!(cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
-    let refused = |path: &str, body: &serde_json::Value, status: u16, expected: &str| {
-        let (got, text) = cluster.post(1, path, body);
-        assert_eq!(got, status, "{body}: {text}");
-        assert!(text.contains(expected), "{body}: {text}");
-    };
+    cluster.nc(1).acked("PRODUCE|t|k|v");
     let transfer = "/cluster/transfer-leader";
-    refused(transfer, &json!({ "group": "partition 7", "to": 1 }), 400, "from 0 to 1");
-    refused(transfer, &json!({ "group": "0", "to": 1 }), 400, "no group '0'");
-    refused(transfer, &json!({ "group": "metadata", "to": 9 }), 409, "its brokers: 1, 2, 3");
+    let refused = |body, status, reason| cluster.post_refused(1, transfer, &body, status, reason);
+    refused(json!({ "group": "partition 7", "to": 1 }), 400, "from 0 to 1");
+    refused(json!({ "group": "0", "to": 1 }), 400, "no group '0'");
+    refused(json!({ "group": "metadata", "to": 9 }), 409, "its brokers: 1, 2, 3");
 
     assert!(cluster.stop(2).success());
     wait_until("another broker leads", || {
@@ -193,12 +169,12 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     // The earlier transfer made broker 2 the preferred leader, so it must become the leader again some time after its
     // restart.
     wait_until("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
-    assert!(cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
+    cluster.nc(1).acked("PRODUCE|t|k|v");
 }
 
 #[test]
 fn a_change_request_must_be_valid_json_with_valid_values() {
-    let cluster = Cluster::start(1, SMALL);
+    let cluster = Cluster::start(1, TWO_PARTITIONS);
     let path = "POST /cluster/remove HTTP/1.1\r\n";
     let (status, text) = cluster.http(1, path, "{\"id\":1}");
     assert_eq!(status, 415, "without a type: {text}");
@@ -209,11 +185,7 @@ fn a_change_request_must_be_valid_json_with_valid_values() {
     assert_eq!(cluster.http(1, &typed, &format!("{{\"id\":{}1}}", " ".repeat(5000))).0, 400);
     let (status, text) = cluster.http(1, &typed, "{\"id\":1}");
     assert_eq!(status, 409, "its own removal: {text}");
-    let refused = |path: &str, body: serde_json::Value, status: u16, expected: &str| {
-        let (got, text) = cluster.post(1, path, &body);
-        assert_eq!(got, status, "{body}: {text}");
-        assert!(text.contains(expected), "{body}: {text}");
-    };
+    let refused = |path, body, status, reason| cluster.post_refused(1, path, &body, status, reason);
     refused("/cluster/remove", json!({ "id": 7 }), 409, "broker 7 does not belong to this cluster");
     refused("/cluster/remove", json!({ "id": 7, "force": true }), 400, "force");
     refused("/cluster/add", json!({ "id": 1, "peer": "a:1" }), 409, "already belongs to");
@@ -226,13 +198,13 @@ fn a_change_request_must_be_valid_json_with_valid_values() {
 
 #[test]
 fn a_fault_is_refused_unless_the_broker_allows_it() {
-    let cluster = Cluster::start(3, SMALL);
+    let cluster = Cluster::start(3, TWO_PARTITIONS);
     for fault in ["dead", "alive", "isolate"] {
         let (status, text) = cluster.post(1, "/fault", &json!({ "broker": 2, "fault": fault }));
         assert_eq!(status, 403, "{text}");
         assert!(text.contains("broker 2") && text.contains("--allow-faults"), "{text}");
     }
-    assert!(cluster.nc(2).request("PRODUCE|t|k|v").starts_with("ACK|"));
+    cluster.nc(2).acked("PRODUCE|t|k|v");
 }
 
 #[test]
@@ -272,10 +244,7 @@ fn injected_faults_take_effect_and_can_be_cleared() {
     });
     fault(leader, "alive");
     wait_until("clients can connect again", || {
-        let nc = support::Nc::try_connect(cluster.client(leader));
-        nc.is_ok_and(|mut nc| {
-            nc.try_send("PING|x").is_ok() && nc.try_line().ok().flatten().is_some()
-        })
+        LineClient::try_connect(cluster.client(leader)).ok().and_then(if_accepted)
     });
 
     let slow = json!({ "broker": other, "fault": "slow", "ms": 50 });
@@ -284,13 +253,13 @@ fn injected_faults_take_effect_and_can_be_cleared() {
         let view = cluster.view(leader).expect("it shows");
         view["brokers"].as_array().expect("a list").iter().any(|b| b["fault"] == "slow 50")
     });
-    assert!(nc.request("PRODUCE|t|k|slowly").starts_with("ACK|"));
+    nc.acked("PRODUCE|t|k|slowly");
 }
 
 #[test]
 fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
     let mut cluster = Cluster::start(3, &["--consumer-expiry", "2s"]);
-    let register = |nc: &mut support::Nc, id: &str| {
+    let register = |nc: &mut LineClient, id: &str| {
         wait_until("the consumer is registered", || {
             Some(nc.request(&format!("REGISTER_CONSUMER|{id}|1")))
                 .filter(|ok| ok.starts_with("OK|"))
@@ -303,9 +272,8 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
         register(&mut nc, &format!("connected{id}"));
         nc
     });
-    assert!(
-        cluster.nc(1).refused("FORGET_CONSUMER|connected2", "forbidden").contains("is connected")
-    );
+    let reason = cluster.nc(1).refused("FORGET_CONSUMER|connected2", "forbidden");
+    assert!(reason.contains("is connected"), "{reason}");
     let registered = Instant::now();
     let start = register(&mut cluster.nc(1), "gone");
     wait_until("a record is stored", || cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));

@@ -3,22 +3,19 @@
 
 use std::path::Path;
 
-use crate::support::{BrokerProcess, Nc, wait_until};
+use aklight_testkit::FetchedRecord;
+
+use crate::support::{BrokerProcess, LineClient, start_broker, wait_until};
 
 const FLAGS: [&str; 4] = ["--partitions", "1", "--segment-size", "1048576"];
 
 /// Returns a payload that is about as large as one of the samples that a producer sends each second.
 fn payload(n: u64) -> String {
-    format!(
-        r#"{{"ts":{},"v":{}.{},"unit":"percent","host":"web{}","cores":4}}"#,
-        1_790_000_000_000 + n,
-        n % 97,
-        n % 10,
-        n % 5
-    )
+    let (ts, whole, tenths, host) = (1_790_000_000_000 + n, n % 97, n % 10, n % 5);
+    format!(r#"{{"ts":{ts},"v":{whole}.{tenths},"unit":"percent","host":"web{host}","cores":4}}"#)
 }
 
-fn produce(nc: &mut Nc, numbers: std::ops::Range<u64>) {
+fn produce(nc: &mut LineClient, numbers: std::ops::Range<u64>) {
     let lines = numbers.clone().map(|n| {
         format!("PRODUCE|metrics/docker/web{}/cpu|web{}|{}\n", n % 50, n % 50, payload(n))
     });
@@ -28,23 +25,8 @@ fn produce(nc: &mut Nc, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// Returns the offset, topic and payload of every record that matches a pattern, in order.
-fn records(nc: &mut Nc, pattern: &str) -> Vec<(u64, String, String)> {
-    let (mut found, mut next) = (Vec::new(), 0);
-    loop {
-        let listing = nc.listing(&format!("FETCH|{pattern}|{next}|0|10000|0"));
-        let (end, messages) = listing.split_last().expect("an END");
-        for message in messages {
-            let fields: Vec<&str> = message.splitn(6, '|').collect();
-            let offset = fields[2].parse().expect("an offset");
-            found.push((offset, fields[1].to_owned(), fields[5].to_owned()));
-        }
-        let upto = end.rsplit(':').next().and_then(|n| n.parse().ok()).expect(end);
-        if upto == next {
-            return found;
-        }
-        next = upto;
-    }
+fn records(nc: &mut LineClient, pattern: &str) -> Vec<FetchedRecord> {
+    nc.fetch_all(pattern, 0, 0, 10_000)
 }
 
 /// Returns the size of all segments in bytes.
@@ -58,21 +40,20 @@ fn bytes(dir: &Path) -> u64 {
 #[test]
 fn history_takes_less_space_and_reads_as_before_across_kills() {
     const COUNT: u64 = 60_000;
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &FLAGS);
+    let (dir, broker) = start_broker(&FLAGS);
     let mut nc = broker.connect();
     for from in (0..COUNT).step_by(2000) {
         produce(&mut nc, from..from + 2000);
     }
     let stored = records(&mut nc, "#");
     assert_eq!(stored.len() as u64, COUNT);
-    for (n, (offset, _, text)) in (0..).zip(&stored) {
-        assert_eq!((*offset, text.as_str()), (n, payload(n).as_str()));
+    for (n, record) in (0..).zip(&stored) {
+        assert_eq!((record.offset, &record.payload), (n, &payload(n)));
     }
     let before = bytes(dir.path());
     assert!(before > 80 * COUNT, "{before}: nothing is compressed while it is written");
     wait_until("segments are compressed", || bytes(dir.path()) * 2 < before);
-    let is_web7 = |(_, topic, _): &&(u64, String, String)| topic.ends_with("/web7/cpu");
+    let is_web7 = |record: &&FetchedRecord| record.topic.ends_with("/web7/cpu");
     let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
     assert_eq!(web7_records.len() as u64, COUNT / 50);
 

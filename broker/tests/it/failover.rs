@@ -7,25 +7,24 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, assert_same};
-use crate::support::load::Load;
-use crate::support::{Nc, corrupt, file_contains, wait_until};
-
-const SMALL: &[&str] = &["--partitions", "2"];
+use crate::support::load::LoadGenerator;
+use crate::support::{
+    LineClient, TWO_PARTITIONS, TWO_SEGMENTS, corrupt, file_contains, log_range, wait_until,
+};
 
 /// The number of acknowledgements that each client gets before the next broker is killed.
 const ACKS: usize = 50;
 
 #[test]
 fn when_a_leader_is_killed_the_others_continue_and_nothing_acknowledged_is_lost() {
-    let mut cluster = Cluster::start(3, SMALL);
-    let load = Load::start(&cluster.clients());
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
+    let load = LoadGenerator::start(&cluster.clients());
     load.wait_for_more(ACKS);
     for group in ["partition 0", "metadata", "partition 1"] {
         let leader = cluster.agreed_leader(group);
         cluster.kill(leader);
         load.wait_for_more(ACKS);
-        cluster.start_one(leader);
-        cluster.wait_until_ready();
+        cluster.start_all();
     }
     load.wait_for_more(ACKS);
     let acks = load.stop();
@@ -37,18 +36,12 @@ fn when_a_leader_is_killed_the_others_continue_and_nothing_acknowledged_is_lost(
 
 #[test]
 fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_known() {
-    let mut cluster = Cluster::start(3, SMALL);
-    let load = Load::start(&cluster.clients());
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
+    let load = LoadGenerator::start(&cluster.clients());
     load.wait_for_more(2 * ACKS);
     cluster.kill_all();
     let acks = load.stop();
-    for id in cluster.ids() {
-        cluster.spawn(id);
-    }
-    for id in cluster.ids() {
-        cluster.process(id).wait_for_log("serves clients on ");
-    }
-    cluster.wait_until_ready();
+    cluster.start_all();
     let stored = cluster.records(2);
     acks.iter().for_each(|acks| acks.check(&stored));
     // The PRODUCE_ONCE producer sends all its records again, to each broker. No record may be stored twice.
@@ -65,7 +58,7 @@ fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_
 
 #[test]
 fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
-    let mut cluster = Cluster::start(3, SMALL);
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let at = cluster.agreed_leader("metadata");
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != at).collect();
     let mut nc = cluster.nc(at);
@@ -73,7 +66,7 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
     assert_eq!(nc.request("SUBSCRIBE|t"), "OK");
     let mut producer = cluster.nc(others[0]);
     for n in 0..20 {
-        assert!(producer.request(&format!("PRODUCE|t|key{n}|{n}")).starts_with("ACK|"));
+        producer.acked(&format!("PRODUCE|t|key{n}|{n}"));
     }
     let received: Vec<_> = (0..20).map(|_| message(&mut nc)).collect();
     // The consumer acknowledges the first half, and uses PING to wait until the acknowledgements are stored. After the
@@ -133,6 +126,12 @@ fn an_acknowledgement_ahead_of_a_broker_that_is_cut_off_may_be_tried_again() {
     nc.refused("ACK|t|7|0", "offset_out_of_range");
 }
 
+fn wait_for_end_offset(cluster: &Cluster, id: u64, end: usize) {
+    wait_until(&format!("broker {id} has {end} records"), || {
+        cluster.group(id, "partition 0").is_some_and(|group| group["end"] == end)
+    });
+}
+
 fn partition_log(cluster: &Cluster, id: u64) -> PathBuf {
     cluster.data_dir(id).join("partition_0.log/00000000000000000000.log")
 }
@@ -177,7 +176,7 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     let mut nc = cluster.nc(other);
     wait_until("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
     for n in 0..20 {
-        assert!(nc.request(&format!("PRODUCE|t|k|without-{n}")).starts_with("ACK|"));
+        nc.acked(&format!("PRODUCE|t|k|without-{n}"));
     }
     cluster.kill(leader);
     corrupt(&log, texts[1].as_bytes());
@@ -190,13 +189,11 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     assert!(
         !stored.iter().any(|(_, _, text)| texts.iter().any(|isolated| text.contains(isolated)))
     );
-    wait_until("it has all records", || {
-        cluster.group(leader, "partition 0").is_some_and(|group| group["end"] == stored.len())
-    });
+    wait_for_end_offset(&cluster, leader, stored.len());
     assert_same(&cluster.records(leader), &stored);
 }
 
-fn message(nc: &mut Nc) -> (usize, u64, String) {
+fn message(nc: &mut LineClient) -> (usize, u64, String) {
     let line = nc.line().expect("a message");
     let fields: Vec<_> = line.split('|').collect();
     assert_eq!(fields[0], "MESSAGE", "{line}");
@@ -206,36 +203,28 @@ fn message(nc: &mut Nc) -> (usize, u64, String) {
 
 #[test]
 fn a_broker_that_was_away_catches_up_from_the_log() {
-    let mut cluster = Cluster::start(3, SMALL);
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let mut nc = cluster.nc(1);
-    assert!(nc.request("PRODUCE|t|k|before").starts_with("ACK|"));
+    nc.acked("PRODUCE|t|k|before");
     cluster.kill(3);
     wait_until("two brokers work", || nc.request("PRODUCE|t|k|between").starts_with("ACK|"));
     for n in 0..500 {
         nc.send(&format!("PRODUCE|t|key{n}|{n}"));
     }
-    for _ in 0..500 {
-        let response = nc.line().expect("a reply");
-        assert!(response.starts_with("ACK|"), "{response}");
-    }
-    cluster.start_one(3);
-    cluster.wait_until_ready();
+    nc.expect_acks(500);
+    cluster.start_all();
     assert_same(&cluster.records(3), &cluster.records(1));
 }
 
 #[test]
 fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
-    let flags = ["--partitions", "1", "--segment-size", "1048576", "--retention-size", "2097152"];
     // Compression is turned off. The payloads are all alike, so compressed segments would be tiny
     // and would take long to reach the retention limit.
-    let flags = [&flags[..], &["--compression", "none"]].concat();
-    let mut cluster = Cluster::start(3, &flags);
+    let mut cluster = Cluster::start(3, &TWO_SEGMENTS);
     let mut nc = cluster.nc(1);
     assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
     assert_eq!(nc.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
-    wait_until("broker 3 has it", || {
-        cluster.group(3, "partition 0").is_some_and(|group| group["end"] == 1)
-    });
+    wait_for_end_offset(&cluster, 3, 1);
     cluster.kill(3);
     let payload = "x".repeat(64 << 10);
     for n in 2..100 {
@@ -244,14 +233,9 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
         });
     }
     wait_until("retention drops what broker 3 lacks", || {
-        [1, 2].iter().all(|id| {
-            let listing = cluster.nc(*id).listing("CLUSTER");
-            let partition = listing.iter().find(|l| l.starts_with("PARTITION|")).expect("one");
-            partition.split('|').nth(3).is_some_and(|start| start != "0")
-        })
+        [1, 2].iter().all(|id| log_range(&mut cluster.nc(*id)).start > 0)
     });
-    cluster.start_one(3);
-    cluster.wait_until_ready();
+    cluster.start_all();
     let retained = cluster.records(1);
     assert!(retained[0].1 > 1, "it starts at {}", retained[0].1);
     let (on_broker_3, on_broker_1) = (cluster.records(3), cluster.records(1));
@@ -278,12 +262,9 @@ fn corruption_that_a_reader_finds_is_repaired_and_reported() {
     let mut cluster = Cluster::start(3, &flags);
     let payload = "x".repeat(64 << 10);
     for n in 0..20 {
-        let response = cluster.nc(1).request(&format!("PRODUCE|t|k|number {n} {payload}"));
-        assert!(response.starts_with("ACK|"), "{response}");
+        cluster.nc(1).acked(&format!("PRODUCE|t|k|number {n} {payload}"));
     }
-    wait_until("broker 3 has all", || {
-        cluster.group(3, "partition 0").is_some_and(|group| group["end"] == 20)
-    });
+    wait_for_end_offset(&cluster, 3, 20);
     // A broker reads records from memory if it has just written them. So broker 3 is restarted, to make it read the
     // corrupt file on the disk.
     cluster.kill(3);

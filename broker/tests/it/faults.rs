@@ -5,32 +5,29 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_testkit::process::RunningProcess;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::support;
 use crate::support::in_process::InProcessBroker;
 use crate::support::tmpfs::Tmpfs;
-use crate::support::{BrokerProcess, Nc, TIMEOUT, command, corrupt, get, wait_until};
+use crate::support::{
+    BrokerProcess, LineClient, command, corrupt, edit_file, get, if_accepted, now_ms, partition_of,
+    send_raw, start_broker, wait_until,
+};
 
-/// Runs a broker that must fail to start. Returns its log.
-fn fails(data_dir: &Path, flags: &[&str]) -> String {
-    let child = command(data_dir, flags).stderr(Stdio::piped()).spawn().expect("built");
-    let Output { status, stderr, .. } = child.wait_with_output().expect("ends");
-    let stderr_text = String::from_utf8_lossy(&stderr).into_owned();
-    assert_eq!(status.code(), Some(1), "{stderr_text}");
-    stderr_text
+#[track_caller]
+fn assert_start_fails(data_dir: &Path, flags: &[&str], texts: &[&str]) {
+    BrokerProcess::spawn(data_dir, flags).expect_failure(texts);
 }
 
 #[test]
 fn a_second_broker_on_the_same_directory_is_refused() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
-    let stderr_text = fails(dir.path(), &[]);
-    assert!(stderr_text.contains("in use by another broker"), "{stderr_text}");
-    assert!(stderr_text.contains(&format!("process {}", broker.pid())), "{stderr_text}");
+    let (dir, broker) = start_broker(&[]);
+    let process = format!("process {}", broker.pid());
+    assert_start_fails(dir.path(), &[], &["in use by another broker", &process]);
     assert_eq!(broker.connect().request("PING|x"), "PONG|x");
 }
 
@@ -39,13 +36,9 @@ fn a_port_in_use_is_named_with_its_flag() {
     let dir = tempfile::tempdir().expect("a directory");
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = taken.local_addr().expect("bound").to_string();
-    let stderr_text = fails(dir.path(), &["--listen", &address]);
-    assert!(
-        stderr_text.contains("--listen") && stderr_text.contains("another program has this port"),
-        "{stderr_text}"
-    );
-    let stderr_text = fails(dir.path(), &["--listen-http", &address]);
-    assert!(stderr_text.contains("--listen-http"), "{stderr_text}");
+    let texts = ["--listen", "another program has this port"];
+    assert_start_fails(dir.path(), &["--listen", &address], &texts);
+    assert_start_fails(dir.path(), &["--listen-http", &address], &["--listen-http"]);
 }
 
 #[test]
@@ -53,8 +46,7 @@ fn a_directory_without_permission_is_named() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
     fs::write(&file, "not a directory").expect("written");
-    let stderr_text = fails(&file.join("data"), &[]);
-    assert!(stderr_text.contains("cannot be used as --data-dir"), "{stderr_text}");
+    assert_start_fails(&file.join("data"), &[], &["cannot be used as --data-dir"]);
     if nix::unistd::geteuid().is_root() {
         // Root may write to every directory, so the broker is run as another user.
         let locked = dir.path().join("locked");
@@ -69,10 +61,8 @@ fn a_directory_without_permission_is_named() {
         let mut as_nobody = Command::new(program);
         as_nobody.args(command.get_args());
         std::os::unix::process::CommandExt::uid(&mut as_nobody, 65534);
-        let output = as_nobody.stderr(Stdio::piped()).output().expect("runs");
-        let stderr_text = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{stderr_text}");
-        assert!(stderr_text.contains("this user may write to"), "{stderr_text}");
+        as_nobody.stderr(Stdio::piped());
+        RunningProcess::start(as_nobody).expect_failure(&["this user may write to"]);
     }
 }
 
@@ -80,18 +70,15 @@ fn a_directory_without_permission_is_named() {
 fn a_directory_of_another_broker_or_another_number_of_partitions_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     BrokerProcess::start_with(dir.path(), &["--partitions", "3"]).terminate();
-    let stderr_text = fails(dir.path(), &["--node-id", "2"]);
-    assert!(stderr_text.contains("belongs to broker 1"), "{stderr_text}");
-    let stderr_text = fails(dir.path(), &["--partitions", "2"]);
-    assert!(stderr_text.contains("created with 3 partitions"), "{stderr_text}");
+    assert_start_fails(dir.path(), &["--node-id", "2"], &["belongs to broker 1"]);
+    assert_start_fails(dir.path(), &["--partitions", "2"], &["created with 3 partitions"]);
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(broker.connect().listing("CLUSTER").len(), 5);
 }
 
 #[test]
 fn one_connection_too_many_gets_a_retryable_error() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &["--max-connections", "3"]);
+    let (_dir, broker) = start_broker(&["--max-connections", "3"]);
     let mut accepted: Vec<_> = (0..3).map(|_| broker.connect()).collect();
     for nc in &mut accepted {
         assert_eq!(nc.request("PING|in"), "PONG|in");
@@ -100,25 +87,15 @@ fn one_connection_too_many_gets_a_retryable_error() {
     assert!(refused.line().expect("a line").starts_with("ERR|busy|"));
     assert_eq!(refused.line(), None);
     drop(accepted.pop());
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let mut nc = broker.connect();
-        nc.send("PING|now");
-        if nc.line().as_deref() == Some("PONG|now") {
-            break;
-        }
-        assert!(Instant::now() < deadline, "a permit becomes free");
-    }
+    wait_until("a permit becomes free", || if_accepted(broker.connect()));
 }
 
 #[test]
 fn five_thousand_connections_leave_the_broker_serving() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (_, hard) =
-        nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).expect("known");
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("known");
     assert!(hard >= 6000, "this test needs 6,000 file handles, the system allows {hard}");
-    nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, 6000, hard)
-        .expect("raised");
+    setrlimit(Resource::RLIMIT_NOFILE, 6000, hard).expect("raised");
     let broker = BrokerProcess::start(dir.path());
     let mut first = broker.connect();
     assert_eq!(first.request("PING|1"), "PONG|1");
@@ -128,7 +105,7 @@ fn five_thousand_connections_leave_the_broker_serving() {
     // The 5,000 connections deliberately exceed the default limit of 4,096. Each surplus client must get an error,
     // whether it is refused at once or evicted for a later client.
     sockets.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
-    support::wait_until("clients beyond the limit get an error", || {
+    wait_until("clients beyond the limit get an error", || {
         let rejected = sockets.iter().filter(|socket| {
             let mut text = [0; 9];
             socket.peek(&mut text).is_ok() && &text == b"ERR|busy|"
@@ -142,8 +119,7 @@ fn five_thousand_connections_leave_the_broker_serving() {
 
 #[test]
 fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-timeout", "1s"]);
+    let (_dir, broker) = start_broker(&["--slow-client-timeout", "1s"]);
     let mut stalled = broker.connect();
     assert_eq!(stalled.request("SUBSCRIBE|#"), "OK");
     let (mut quick, mut producer) = (broker.connect(), broker.connect());
@@ -152,7 +128,7 @@ fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
     // The broker notices that the client `stalled` never reads only when the kernel's buffers for that connection are
     // full. The test sends 30 MB of records to fill them.
     for n in 0..300 {
-        assert!(producer.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
+        producer.acked(&format!("PRODUCE|t|k|{payload}"));
         assert!(quick.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
     }
     broker.wait_for_log("was cut off");
@@ -161,28 +137,21 @@ fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
     // The disconnected client now reads what was sent to it. The last complete line must be a record or the reason for
     // the disconnection.
     let mut last = String::new();
-    while let Ok(Some(line)) =
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| stalled.line()))
-    {
+    while let Ok(Some(line)) = stalled.try_line() {
         last = line;
     }
-    assert!(
-        last.starts_with("MESSAGE|") || last.starts_with("ERR|busy|cut off"),
-        "{}",
-        &last[..40]
-    );
+    assert!(last.starts_with("MESSAGE|") || last.starts_with("ERR|busy|cut off"), "{last:.40}");
     assert_eq!(quick.request("PING|x"), "PONG|x");
 }
 
 #[test]
 fn a_client_that_reads_slowly_is_not_cut_off() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-timeout", "4s"]);
+    let (_dir, broker) = start_broker(&["--slow-client-timeout", "4s"]);
     let (mut slow, mut producer) = (broker.connect(), broker.connect());
     assert_eq!(slow.request("SUBSCRIBE|t"), "OK");
     let line = format!("PRODUCE|t|k|{}", "x".repeat(50_000));
     std::thread::scope(|scope| {
-        scope.spawn(|| (0..200).for_each(|_| assert!(producer.request(&line).starts_with("ACK|"))));
+        scope.spawn(|| (0..200).for_each(|_| producer.acked(&line)));
         for n in 0..200 {
             let line = slow.line().expect("pushed");
             assert!(line.starts_with(&format!("MESSAGE|t|{n}|")), "{line:.100}");
@@ -202,33 +171,37 @@ fn resident_bytes(pid: u32) -> u64 {
 
 /// Returns the path of the only log segment of the partition that the key `k` selects.
 fn segment(dir: &Path) -> std::path::PathBuf {
-    let partition = b"k".iter().fold(5381_u32, |h, b| h.wrapping_mul(33) + u32::from(*b)) % 2;
-    dir.join(format!("partition_{partition}.log/00000000000000000000.log"))
+    dir.join(format!("partition_{}.log/00000000000000000000.log", partition_of("k")))
+}
+
+/// Returns the length of a segment without the preallocated zeros at its end.
+fn written_bytes(segment: &[u8]) -> usize {
+    segment.iter().rposition(|byte| *byte != 0).expect("not empty") + 1
+}
+
+/// Returns a data directory in which a killed broker has stored `count` records, each in a batch of its own.
+fn killed_after(count: u32, payload_prefix: &str) -> tempfile::TempDir {
+    let (dir, broker) = start_broker(&[]);
+    let mut nc = broker.connect();
+    (0..count).for_each(|n| nc.acked(&format!("PRODUCE|t|k|{payload_prefix}{n}")));
+    broker.kill();
+    dir
 }
 
 #[test]
 fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    for n in 0..100 {
-        nc.request(&format!("PRODUCE|t|k|payload number {n}"));
-    }
-    broker.kill();
+    let dir = killed_after(100, "payload number ");
     let path = segment(dir.path());
-    let mut bytes = fs::read(&path).expect("there");
-    let at = bytes.windows(17).position(|w| w == b"payload number 50").expect("stored");
-    bytes[at] ^= 0x10;
-    fs::write(&path, &bytes).expect("written");
+    corrupt(&path, b"payload number 50");
     let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
-    let events = support::get(broker.http, "/debug/events").1;
+    let events = get(broker.http, "/debug/events").1;
     assert!(events.contains(r#""kind":"corruption""#), "{events}");
     let aside = fs::read_dir(path.parent().expect("a directory"))
         .expect("listed")
         .any(|entry| entry.expect("read").file_name().to_string_lossy().contains(".damaged-"));
     assert!(aside, "the corrupt bytes are set aside");
-    let partition = u32::from(path.to_string_lossy().contains("partition_1"));
+    let partition = partition_of("k");
     let listing = nc.listing(&format!("FETCH|t|0|{partition}|1000|0"));
     assert_eq!(listing.last().expect("an END"), &format!("END|50|{partition}:50"));
     let text = nc.refused(&format!("FETCH|t|50|{partition}|1000|0"), "offset_out_of_range");
@@ -239,21 +212,13 @@ fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
 
 #[test]
 fn a_torn_tail_is_cut_and_what_was_acknowledged_stays() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    for n in 0..10 {
-        nc.request(&format!("PRODUCE|t|k|{n}"));
-    }
-    broker.kill();
-    let path = segment(dir.path());
-    let mut bytes = fs::read(&path).expect("there");
-    let written = bytes.iter().rposition(|b| *b != 0).expect("not empty") + 1;
+    let dir = killed_after(10, "");
     // Simulate an interrupted write by adding an incomplete batch to the log. The broker must discard it when it
     // starts, and keep the ten records before it.
-    let torn: Vec<u8> = bytes[..40].to_vec();
-    bytes[written..written + 40].copy_from_slice(&torn);
-    fs::write(&path, &bytes).expect("written");
+    edit_file(&segment(dir.path()), |bytes| {
+        let written = written_bytes(bytes);
+        bytes.copy_within(..40, written);
+    });
     let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
     assert_eq!(nc.listing("FETCH|t|0").len(), 11);
@@ -286,10 +251,8 @@ fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
     assert!(status == 503 && reasons.contains("disk is full"), "{status} {reasons}");
     mounted.resize("64m");
     assert_eq!(get(broker.http, "/readyz").0, 200);
-    assert!(
-        nc.request(&format!("PRODUCE|t|k|{payload}"))
-            .starts_with(&format!("ACK|t|{acknowledged}|"))
-    );
+    let response = nc.request(&format!("PRODUCE|t|k|{payload}"));
+    assert!(response.starts_with(&format!("ACK|t|{acknowledged}|")), "{response}");
     drop(nc);
     broker.kill();
     let broker = BrokerProcess::start(&dir.path().join("data"));
@@ -303,16 +266,16 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
     let broker = InProcessBroker::start(dir.path(), 0);
     let status_after = |name: &str, state: &str| {
         let record = format!(r#"PRODUCE|consumers/{name}|k|{{"state":"{state}"}}"#);
-        assert!(Nc::connect(broker.address).request(&record).starts_with("ACK|"));
+        LineClient::connect(broker.address).acked(&record);
         get(broker.http, "/readyz").0
     };
     assert_eq!(get(broker.http, "/readyz").0, 200, "there has never been a consumer");
     assert_eq!(status_after("a", "ended"), 503);
     let starting = r#"PRODUCE|consumers/b|k|{"state":"working","evaluating":false}"#;
-    assert!(Nc::connect(broker.address).request(starting).starts_with("ACK|"));
+    LineClient::connect(broker.address).acked(starting);
     assert_eq!(get(broker.http, "/readyz").0, 503);
     assert_eq!(status_after("b", "working"), 200);
-    broker.set_clock(SystemClock::new().wall_ms() + 60_000);
+    broker.set_clock(now_ms() + 60_000);
     let (status, reasons) = get(broker.http, "/readyz");
     assert!(status == 503 && reasons.contains("alerting is down"), "{status} {reasons}");
     assert_eq!(get(broker.http, "/readyz?exclude=alerting").0, 200);
@@ -327,14 +290,13 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
 
 #[test]
 fn sigterm_ends_it_cleanly_while_clients_are_connected() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
     let mut subscriber = broker.connect();
     subscriber.request("SUBSCRIBE|#");
     let mut waiting = broker.connect();
     waiting.send("FETCH|none|0|0|1|60000");
     let mut producer = broker.connect();
-    assert!(producer.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    producer.acked("PRODUCE|t|k|v");
     let started = Instant::now();
     assert_eq!(broker.terminate().code(), Some(0));
     assert!(started.elapsed() < Duration::from_secs(10));
@@ -344,11 +306,9 @@ fn sigterm_ends_it_cleanly_while_clients_are_connected() {
 
 #[test]
 fn sigterm_does_not_wait_for_half_a_request() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
-    let mut half = std::net::TcpStream::connect(broker.http).expect("HTTP is served");
-    std::io::Write::write_all(&mut half, b"GET /livez HT").expect("sent");
-    assert!(broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"));
+    let (_dir, broker) = start_broker(&[]);
+    let _half = send_raw(broker.http, "GET /livez HT");
+    broker.connect().acked("PRODUCE|t|k|v");
     assert_eq!(broker.terminate().code(), Some(0));
 }
 
@@ -362,12 +322,11 @@ fn wait_for_checkpoint_of_consumer(dir: &Path) {
 
 #[test]
 fn corruption_covered_by_a_checkpoint_changes_nothing() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &["--partitions", "5"]);
+    let (dir, broker) = start_broker(&["--partitions", "5"]);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
     for n in 0..50 {
-        assert!(nc.request(&format!("PRODUCE|t||{n}")).starts_with("ACK|"));
+        nc.acked(&format!("PRODUCE|t||{n}"));
     }
     wait_for_checkpoint_of_consumer(dir.path());
     broker.kill();
@@ -386,8 +345,7 @@ fn corruption_covered_by_a_checkpoint_changes_nothing() {
 
 #[test]
 fn metadata_that_no_checkpoint_holds_is_not_guessed() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
+    let (dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     nc.request("REGISTER_CONSUMER|c|1");
     wait_for_checkpoint_of_consumer(dir.path());
@@ -399,12 +357,7 @@ fn metadata_that_no_checkpoint_holds_is_not_guessed() {
     broker.kill();
     let metadata = dir.path().join("metadata.log");
     corrupt(&metadata.join("00000000000000000000.log"), b"acknowledged");
-    let stderr_text = fails(dir.path(), &[]);
-    assert!(
-        stderr_text.contains("the metadata is corrupt")
-            && stderr_text.contains("move that directory away"),
-        "{stderr_text}"
-    );
+    assert_start_fails(dir.path(), &[], &["the metadata is corrupt", "move that directory away"]);
     fs::rename(&metadata, dir.path().join("aside")).expect("set aside");
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(broker.connect().listing("TOPICS|t"), ["TOPIC|t|3", "END|1"]);
@@ -412,21 +365,12 @@ fn metadata_that_no_checkpoint_holds_is_not_guessed() {
 
 #[test]
 fn a_zeroed_page_costs_its_records_and_no_other() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    for n in 0..400 {
-        assert!(nc.request(&format!("PRODUCE|t|k|{n}")).starts_with("ACK|"));
-    }
-    broker.kill();
-    let path = segment(dir.path());
-    let mut bytes = fs::read(&path).expect("there");
-    bytes[8192..16384].fill(0);
-    fs::write(&path, &bytes).expect("written");
+    let dir = killed_after(400, "");
+    edit_file(&segment(dir.path()), |bytes| bytes[8192..16384].fill(0));
     for _ in 0..2 {
         let broker = BrokerProcess::start(dir.path());
         let mut nc = broker.connect();
-        let partition = u32::from(path.to_string_lossy().contains("partition_1"));
+        let partition = partition_of("k");
         let before = nc.listing(&format!("FETCH|t|0|{partition}|1000|0"));
         let lost_from = before.len() - 1;
         let request = format!("FETCH|t|{lost_from}|{partition}|1000|0");
@@ -442,21 +386,11 @@ fn a_zeroed_page_costs_its_records_and_no_other() {
 
 #[test]
 fn a_lost_tail_is_reported_and_its_offsets_are_not_used_again() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = killed_after(100, "");
+    edit_file(&segment(dir.path()), |bytes| bytes.truncate(written_bytes(bytes) / 2));
     let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
-    for n in 0..100 {
-        assert!(nc.request(&format!("PRODUCE|t|k|{n}")).starts_with("ACK|"));
-    }
-    broker.kill();
-    let path = segment(dir.path());
-    let mut bytes = fs::read(&path).expect("there");
-    let written = bytes.iter().rposition(|b| *b != 0).expect("not empty") + 1;
-    bytes.truncate(written / 2);
-    fs::write(&path, &bytes).expect("written");
-    let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    let partition = u32::from(path.to_string_lossy().contains("partition_1"));
+    let partition = partition_of("k");
     // The broker reports the lost records at once, even though no new record has been written yet.
     let text = nc.refused(&format!("FETCH|t|99|{partition}|1000|0"), "offset_out_of_range");
     assert!(text.contains("corrupt") && text.contains("100"), "{text}");

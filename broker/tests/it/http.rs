@@ -1,46 +1,20 @@
 //! Tests the HTTP interface to the records, and the web UI. Each test checks one behaviour.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::{BrokerProcess, Nc, TIMEOUT, get, json, post, try_http};
-
-fn broker() -> (tempfile::TempDir, BrokerProcess) {
-    broker_with(&[])
-}
-
-fn broker_with(flags: &[&str]) -> (tempfile::TempDir, BrokerProcess) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), flags);
-    (dir, broker)
-}
-
-/// Returns the partition of a key: its DJB2 hash modulo 2.
-fn partition_of(key: &str) -> u32 {
-    key.bytes().fold(5381_u32, |h, b| h.wrapping_mul(33).wrapping_add(u32::from(b))) % 2
-}
-
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
-}
-
-fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
-    let response = nc.request(&format!("PRODUCE|{topic}|k|{payload}"));
-    assert!(response.starts_with("ACK|"), "{response}");
-}
+use crate::support::{
+    get, json, now_ms, partition_of, post, produce, read_status, send_raw, start_broker, try_http,
+};
 
 /// Returns the whole response to a request, including its headers.
 fn raw(address: SocketAddr, head: &str) -> String {
-    let mut socket = TcpStream::connect(address).expect("it listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-    write!(socket, "{head}Connection: close\r\n\r\n").expect("it reads");
-    let mut response = String::new();
-    socket.read_to_string(&mut response).expect("it responds");
-    response
+    std::io::read_to_string(send_raw(address, format!("{head}Connection: close\r\n\r\n")))
+        .expect("it responds")
 }
 
 /// A stream of server-sent events.
@@ -48,37 +22,29 @@ struct SseClient(BufReader<TcpStream>);
 
 impl SseClient {
     fn open(address: SocketAddr, path: &str) -> Self {
-        let mut socket = TcpStream::connect(address).expect("it listens");
-        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-        write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-            .expect("it reads");
-        let mut reader = BufReader::new(socket);
-        let mut line = String::new();
-        reader.read_line(&mut line).expect("a status");
-        assert!(line.contains(" 200 "), "{line}");
-        Self(reader)
+        let head = "Host: localhost\r\nConnection: close\r\n\r\n";
+        let socket = send_raw(address, format!("GET {path} HTTP/1.1\r\n{head}"));
+        assert_eq!(read_status(&socket), 200);
+        Self(BufReader::new(socket))
     }
 
     /// Returns the next event and its data, or `None` at the end of the stream.
     fn next(&mut self) -> Option<(String, Value)> {
         let mut name = String::new();
-        loop {
-            let mut line = String::new();
-            if self.0.read_line(&mut line).expect("the stream goes on") == 0 {
-                return None;
-            }
-            if let Some(event) = line.strip_prefix("event: ") {
-                event.trim().clone_into(&mut name);
-            } else if let Some(data) = line.strip_prefix("data: ") {
-                return Some((name, serde_json::from_str(data).expect("JSON")));
+        for line in (&mut self.0).lines() {
+            match line.expect("the stream goes on").split_once(": ") {
+                Some(("event", event)) => event.clone_into(&mut name),
+                Some(("data", data)) => return Some((name, data.parse().expect("JSON"))),
+                _ => {}
             }
         }
+        None
     }
 }
 
 #[test]
 fn last_shows_the_newest_record_of_each_topic() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     produce(&mut nc, "a/x", &json!({"value": 1}));
     produce(&mut nc, "a/x", &json!({"value": 2}));
@@ -111,7 +77,7 @@ fn last_shows_the_newest_record_of_each_topic() {
 
 #[test]
 fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let from = now_ms() - 100_000;
     // The sample of second 2 is deliberately sent late, after that of second 30. The history must place it by its
@@ -128,10 +94,8 @@ fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
     let history = json(broker.http, &path);
     let series = history["series"].as_array().expect("a list");
     assert_eq!(history["step"], 25_000);
-    assert_eq!(
-        series[0]["points"],
-        json!([[from, 20.0, 10.0, 30.0], [from + 25_000, 6.0, 4.0, 8.0]])
-    );
+    let points = json!([[from, 20.0, 10.0, 30.0], [from + 25_000, 6.0, 4.0, 8.0]]);
+    assert_eq!(series[0]["points"], points);
     assert_eq!(series[0]["source"], "samples");
     assert_eq!(series[0]["unit"], "percent");
     assert_eq!(series[1]["field"], "bytes");
@@ -140,7 +104,7 @@ fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
 
 #[test]
 fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let to = now_ms();
     let minute = |back: u64| (to / 60_000 - back) * 60_000;
@@ -167,16 +131,14 @@ fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
         line("h")["points"].as_array().expect("a list").iter().map(|p| p[1].clone()).collect();
     assert_eq!(means, [json!(50.0), json!(3.0), json!(2.0), json!(7.0)]);
     assert_eq!(line("h")["source"], "rollup/1m");
-    assert_eq!(
-        (&line("g")["source"], &line("g")["points"][0][1]),
-        (&json!("samples"), &json!(5.0))
-    );
+    assert_eq!(line("g")["source"], "samples");
+    assert_eq!(line("g")["points"][0][1], 5.0);
 }
 
 #[test]
 fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     const MINUTE: u64 = 60_000;
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let to = now_ms() / (5 * MINUTE) * (5 * MINUTE);
     let rollup = |back: u64, value: u64| json!({"ts": to - back * MINUTE, "value": value, "min": 0, "max": 99, "count": 1});
@@ -216,9 +178,7 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
             let means: Vec<_> = points.map(|point| point[1].as_f64().expect("a number")).collect();
             (topic, line["source"].as_str().expect("a text").to_owned(), means)
         };
-        let series: Vec<_> =
-            history["series"].as_array().expect("a list").iter().map(line).collect();
-        series
+        history["series"].as_array().expect("a list").iter().map(line).collect::<Vec<_>>()
     };
     let line = |topic: &str, source: &str, means: &[f64]| {
         (format!("metrics/docker/{topic}/cpu"), source.to_owned(), means.to_owned())
@@ -238,7 +198,7 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
 
 #[test]
 fn rx_and_tx_history_combines_rollups_and_recent_samples() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let to = now_ms();
     let minute = |back: u64| (to / 60_000 - back) * 60_000;
@@ -279,7 +239,7 @@ fn numbers(line: &Value) -> Value {
 
 #[test]
 fn records_come_newest_first_from_every_partition() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for n in 0..20 {
         // Records without a key go to the two partitions round-robin. Each round sends an odd number of records, so the
@@ -303,7 +263,7 @@ fn records_come_newest_first_from_every_partition() {
 
 #[test]
 fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     produce(&mut nc, "a", &json!({"value": "before"}));
     let mut events = SseClient::open(broker.http, "/api/live?match=a|b/%23");
@@ -328,7 +288,7 @@ fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
 
 #[test]
 fn a_slow_stream_client_is_notified_and_disconnected() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut events = SseClient::open(broker.http, "/api/live?match=t");
     assert_eq!(events.next().expect("begins").0, "hello");
     let mut nc = broker.connect();
@@ -351,7 +311,7 @@ fn a_slow_stream_client_is_notified_and_disconnected() {
 
 #[test]
 fn a_query_over_the_read_budget_is_marked_partial() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let fill = "x".repeat(1_000_000);
     let line = format!("PRODUCE|t|k|{}", json!({"value": 1, "fill": fill}));
@@ -368,21 +328,18 @@ fn a_query_over_the_read_budget_is_marked_partial() {
 
 #[test]
 fn streams_never_take_every_connection() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let streams: Vec<_> =
         (0..32).map(|_| SseClient::open(broker.http, "/api/live?match=a")).collect();
-    let mut one_more = TcpStream::connect(broker.http).expect("it listens");
-    write!(one_more, "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n\r\n").expect("it reads");
-    let mut status = String::new();
-    BufReader::new(one_more).read_line(&mut status).expect("a response");
-    assert!(status.contains(" 503 "), "{status}");
+    let one_more = send_raw(broker.http, "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n\r\n");
+    assert_eq!(read_status(&one_more), 503);
     assert_eq!(get(broker.http, "/livez").0, 200);
     drop(streams);
 }
 
 #[test]
 fn an_alert_action_becomes_a_record() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let until = now_ms() + 3_600_000;
     let action = json!({"action": "mute", "rule": "cpu-high", "match": "metrics/docker/+/cpu", "until": until, "reason": "a \\ night"});
     let (status, text) = post(broker.http, "/api/alerts/actions", &action.to_string());
@@ -401,7 +358,7 @@ fn an_alert_action_becomes_a_record() {
 
 #[test]
 fn invalid_requests_get_a_reason() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     for (path, text) in [
         ("/api/last", "match"),
         ("/api/last?match=a%23", "whole levels"),
@@ -430,7 +387,7 @@ fn invalid_requests_get_a_reason() {
 
 #[test]
 fn every_error_has_problem_details() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     for (request, status, title, expected_text) in [
         ("GET /api/last", 400, "Bad Request", "match"),
         ("GET /auth/keys/%ff", 400, "Bad Request", "UTF-8"),
@@ -458,7 +415,7 @@ fn every_error_has_problem_details() {
 
 #[test]
 fn the_docs_load_everything_from_this_broker() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let page = raw(broker.http, "GET /docs HTTP/1.1\r\nHost: x\r\n");
     assert!(page.contains("policy: default-src 'none'; script-src 'self';"), "{page}");
     let links = ["href=\"", "src=\""].into_iter().flat_map(|start| page.split(start).skip(1));
@@ -472,23 +429,22 @@ fn the_docs_load_everything_from_this_broker() {
 
 #[test]
 fn cross_site_requests_are_rejected() {
-    let (_dir, broker) = broker_with(&["--http-hosts", "mon.example.com"]);
+    let (_dir, broker) = start_broker(&["--http-hosts", "mon.example.com"]);
     let action = r##"{"action":"acknowledge","rule":"+","match":"#"}"##;
     let json_type = "Content-Type: application/json\r\n";
     let post = |headers: &str| {
         let head = format!("POST /api/alerts/actions HTTP/1.1\r\n{headers}");
         try_http(broker.http, &head, action).expect("HTTP is served").0
     };
-    assert_eq!(
-        post(&format!("{json_type}Host: localhost:1\r\nOrigin: http://localhost:1\r\n")),
-        200
-    );
-    assert_eq!(
-        post(&format!("{json_type}Host: mon.example.com\r\nOrigin: https://mon.example.com\r\n")),
-        200
-    );
-    assert_eq!(post(&format!("{json_type}Host: localhost:1\r\nOrigin: http://evil.com\r\n")), 403);
-    assert_eq!(post(&format!("{json_type}Host: evil.com\r\nOrigin: http://evil.com\r\n")), 403);
+    for (host, origin, status) in [
+        ("localhost:1", "http://localhost:1", 200),
+        ("mon.example.com", "https://mon.example.com", 200),
+        ("localhost:1", "http://evil.com", 403),
+        ("evil.com", "http://evil.com", 403),
+    ] {
+        let headers = format!("{json_type}Host: {host}\r\nOrigin: {origin}\r\n");
+        assert_eq!(post(&headers), status, "{headers}");
+    }
     assert_eq!(post("Content-Type: text/plain\r\nHost: localhost\r\n"), 415);
     let get = |path: &str, headers: &str| {
         let head = format!("GET {path} HTTP/1.1\r\n{headers}");
@@ -522,7 +478,7 @@ fn cross_site_requests_are_rejected() {
 
 #[test]
 fn the_web_ui_has_a_csp_and_an_etag() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let page = raw(broker.http, "GET / HTTP/1.1\r\nHost: x\r\n");
     assert!(page.starts_with("HTTP/1.1 200"), "{page}");
     let policy = page.lines().find_map(|line| line.strip_prefix("content-security-policy: "));
@@ -565,20 +521,15 @@ fn containers_have_the_names_that_dashboards_expect() {
         ),
     ] {
         let hosts = ["--http-hosts", "prometheus.example.com"];
-        let (_dir, broker) = broker_with(&[&["--metric-names", names], &hosts[..]].concat());
+        let (_dir, broker) = start_broker(&[&["--metric-names", names], &hosts[..]].concat());
         let mut nc = broker.connect();
         let ts = now_ms();
+        let memory = |bytes: u32| json!({"ts": ts, "value": 1, "unit": "percent", "bytes": bytes});
         for (topic, payload) in [
-            (
-                "metrics/docker/h/a%2Fb/memory",
-                json!({"ts": ts, "value": 1, "unit": "percent", "bytes": 1024}),
-            ),
+            ("metrics/docker/h/a%2Fb/memory", memory(1024)),
             ("metrics/docker/h/a%2Fb/cpu", json!({"ts": ts, "value": 50, "unit": "percent"})),
             ("info/docker/h/a%2Fb", json!({"ts": ts, "value": 1, "id": "abc", "image": "nginx"})),
-            (
-                "metrics/docker/h/gone/memory",
-                json!({"ts": ts, "value": 1, "unit": "percent", "bytes": 1}),
-            ),
+            ("metrics/docker/h/gone/memory", memory(1)),
             ("info/docker/h/gone", json!({"ts": ts, "value": 0, "id": "def", "image": "nginx"})),
         ] {
             produce(&mut nc, topic, &payload);
@@ -600,7 +551,7 @@ fn containers_have_the_names_that_dashboards_expect() {
 /// records are still stored.
 #[test]
 fn a_forgotten_host_has_no_containers_until_it_reports_again() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let mut sample = || {
         let payload =
@@ -615,10 +566,8 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
     assert!(!is_exported());
     let stored = json(broker.http, "/api/last?match=info/docker/%2B");
     let record = &stored["records"][0];
-    assert_eq!(
-        (&record["topic"], &record["payload"]["value"]),
-        (&json!("info/docker/old"), &json!(0))
-    );
+    assert_eq!(record["topic"], "info/docker/old");
+    assert_eq!(record["payload"]["value"], 0);
     sample();
     assert!(is_exported());
     let (status, text) = post(broker.http, "/api/forget", r#"{"consumer":"night"}"#);
@@ -631,12 +580,12 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
 
 #[test]
 fn idle_topics_do_not_count_towards_the_series_limit() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for n in 0..2100 {
         nc.send(&format!("PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"));
     }
-    (0..2100).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    nc.expect_acks(2100);
     let all = json(broker.http, "/api/last?match=metrics/%23");
     let all = all["records"].as_array().expect("a list");
     let values: Vec<_> = all.iter().map(|record| record["payload"]["value"].as_u64()).collect();
@@ -650,21 +599,19 @@ fn idle_topics_do_not_count_towards_the_series_limit() {
     let last = json(broker.http, &format!("/api/last?match=metrics/%23&from={from}"));
     assert_eq!(last["records"].as_array().expect("a list").len(), 1, "{last}");
     assert_eq!(last["records"][0]["payload"]["value"], 7);
-    let history = json(
-        broker.http,
-        &format!("/api/history?match=metrics/%23&from={from}&to={}", from + 600_000),
-    );
+    let path = format!("/api/history?match=metrics/%23&from={from}&to={}", from + 600_000);
+    let history = json(broker.http, &path);
     assert_eq!(history["series"].as_array().expect("a list").len(), 1, "{history}");
 }
 
 #[test]
 fn a_history_of_many_series_has_fewer_steps() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for n in 0..300 {
         nc.send(&format!("PRODUCE|many/{n}|k|{{\"value\":1,\"a\":2}}"));
     }
-    (0..300).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    nc.expect_acks(300);
     let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
     let path = format!("match=many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
     let history = json(broker.http, &format!("/api/history?{path}"));
@@ -678,7 +625,7 @@ fn a_history_of_many_series_has_fewer_steps() {
 /// collected for it must still be limited.
 #[test]
 fn a_history_of_all_time_has_no_more_steps_than_requested() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     // The test includes the lowest and the highest possible timestamps, because a client may send any value and the
     // broker must still respond.
@@ -692,7 +639,7 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
     let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
     let line = format!("PRODUCE|t|k|{fill}");
     (0..72).for_each(|_| nc.send(&line));
-    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    nc.expect_acks(72);
     for (from, to) in
         [(0, 253_402_300_799_999), (1, 253_402_300_799_999), (0, 1), (59_999, 999_999)]
     {
@@ -711,13 +658,13 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
 
 #[test]
 fn an_oversized_history_keeps_its_newest_values_and_is_marked_sampled() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let (now, fill) = (now_ms(), "x".repeat(1_000_000));
     let old = json!({"ts": now - 600_000, "value": 1, "fill": fill});
     let line = format!("PRODUCE|t|k|{old}");
     (0..72).for_each(|_| nc.send(&line));
-    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    nc.expect_acks(72);
     produce(&mut nc, "t", &json!({"ts": now - 30_000, "value": 77}));
     let newest = json(broker.http, "/api/last?match=t");
     let newest = newest["records"][0]["time"].as_u64().expect("a time");
@@ -734,7 +681,7 @@ fn an_oversized_history_keeps_its_newest_values_and_is_marked_sampled() {
 
 #[test]
 fn samples_behind_the_last_minute_are_shown_however_late_it_is() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     // The requested time range ends ten minutes from now, so the newest sample was stored long
     // before the end of the range. It must be shown all the same.
@@ -753,12 +700,12 @@ fn samples_behind_the_last_minute_are_shown_however_late_it_is() {
 
 #[test]
 fn records_are_paged_without_losing_one() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for n in 0..300 {
         nc.send(&format!("PRODUCE|events/x|{}|{{\"n\":{n}}}", n % 3));
     }
-    (0..300).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    nc.expect_acks(300);
     let (mut numbers, mut before) = (Vec::new(), String::new());
     for _ in 0..100 {
         let page = json(broker.http, &format!("/api/records?match=events/%23&limit=7{before}"));
@@ -776,13 +723,13 @@ fn records_are_paged_without_losing_one() {
 
 #[test]
 fn records_over_the_read_budget_come_with_the_next_request() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let fill = "x".repeat(1_000_000);
     for n in 0..72 {
         nc.send(&format!("PRODUCE|t|k|{}", json!({"n": n, "fill": fill})));
     }
-    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    nc.expect_acks(72);
     let page = json(broker.http, "/api/records?match=t&limit=20");
     let returned = page["records"].as_array().expect("a list").len();
     // If the writes were slow, the read limit ends the search at the border of a period, before 20 records are found.
@@ -797,12 +744,12 @@ fn records_over_the_read_budget_come_with_the_next_request() {
 
 #[test]
 fn records_that_do_not_fit_into_a_response_are_not_buffered() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     // JSON takes six bytes for each byte of this payload.
     let payload = "\u{1}".repeat(500_000);
     for n in 0..60 {
-        assert!(nc.request(&format!("PRODUCE|t/{n}|k|{payload}")).starts_with("ACK|"));
+        nc.acked(&format!("PRODUCE|t/{n}|k|{payload}"));
     }
     let before = broker.peak_kib();
     let reply = json(broker.http, "/api/last?match=t/%23");
@@ -823,7 +770,7 @@ fn post_as(address: SocketAddr, path: &str, kind: &str, body: &str) -> (u16, Str
 
 #[test]
 fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let (status, text) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
     assert_eq!((status, text.contains("metrics/shop/orders is 42")), (200, true), "{text}");
     // A plain number must also be accepted in two other ways. The test sends 43 with curl's default content type, and 7
@@ -844,8 +791,8 @@ fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
 
 #[test]
 fn metrics_show_jobs_and_the_workers_of_a_live_server() {
-    let (_dir, broker) = broker();
-    let mut nc = Nc::connect(broker.address);
+    let (_dir, broker) = start_broker(&[]);
+    let mut nc = broker.connect();
     let scrape = || get(broker.http, "/metrics").1;
     assert!(!scrape().contains("aklight_job"));
     let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",

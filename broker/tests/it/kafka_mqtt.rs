@@ -11,7 +11,10 @@ use std::net::SocketAddr;
 use aklight_app::ports;
 use tempfile::TempDir;
 
-use crate::support::{BrokerProcess, Nc, wait_until};
+use self::frames::ConnectOptions;
+use self::kafka::KafkaTestClient;
+use self::mqtt::MqttTestClient;
+use crate::support::{BrokerProcess, LineClient, log_range, wait_until};
 
 /// A broker that serves both Kafka and MQTT.
 struct KafkaMqttBroker {
@@ -29,11 +32,17 @@ impl KafkaMqttBroker {
     fn start_in(dir: TempDir, flags: &[&str]) -> Self {
         let [kafka, mqtt] = [(); 2].map(|()| ports::reserve(0).expect("a port"));
         let listeners = [format!("--listen-kafka={kafka}"), format!("--listen-mqtt={mqtt}")];
-        let broker = BrokerProcess::start_with(
-            dir.path(),
-            &[flags, &[&listeners[0], &listeners[1]]].concat(),
-        );
+        let flags = [flags, &[&listeners[0], &listeners[1]]].concat();
+        let broker = BrokerProcess::start_with(dir.path(), &flags);
         Self { broker, kafka, mqtt, dir }
+    }
+
+    fn kafka_client(&self) -> KafkaTestClient {
+        KafkaTestClient::connect(self.kafka)
+    }
+
+    fn mqtt_client(&self, options: ConnectOptions<'_>) -> MqttTestClient {
+        MqttTestClient::connect(self.mqtt, options)
     }
 
     fn kill_and_start(self, flags: &[&str]) -> Self {
@@ -43,13 +52,8 @@ impl KafkaMqttBroker {
 }
 
 /// Writes to a broker with `TWO_SEGMENTS` until retention has deleted all records that it has now.
-fn outlive_retention(nc: &mut Nc) {
-    let field = |nc: &mut Nc, nth| {
-        let listing = nc.listing("CLUSTER");
-        let partition = listing.iter().find(|line| line.starts_with("PARTITION|")).expect("one");
-        partition.split('|').nth(nth).and_then(|it| it.parse::<u64>().ok()).expect(partition)
-    };
-    let (end, filler) = (field(nc, 4), format!("PRODUCE|filler||{}", "x".repeat(100_000)));
-    (0..40).for_each(|_| assert!(nc.request(&filler).starts_with("ACK|")));
-    wait_until("retention deletes the records", || field(nc, 3) >= end);
+fn outlive_retention(nc: &mut LineClient) {
+    let (end, filler) = (log_range(nc).end, format!("PRODUCE|filler||{}", "x".repeat(100_000)));
+    (0..40).for_each(|_| nc.acked(&filler));
+    wait_until("retention deletes the records", || log_range(nc).start >= end);
 }

@@ -1,30 +1,24 @@
 //! Tests the 30-day history. It must remain available after the log has deleted the records from
 //! which it was computed.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use serde_json::json;
 
-use serde_json::{Value, json};
-
-use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, get, json, wait_until};
+use crate::support::{
+    BrokerProcess, LineClient, TWO_SEGMENTS, get, json, now_ms, produce, start_broker, wait_until,
+};
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
-    let response = nc.request(&format!("PRODUCE|{topic}|k|{payload}"));
-    assert!(response.starts_with("ACK|"), "{response}");
-}
-
 /// Stores somewhat more records than fit into one segment of the log.
-fn fill(nc: &mut Nc) {
+fn fill(nc: &mut LineClient) {
     (0..300).for_each(|_| produce(nc, "else", &json!("x".repeat(4000))));
 }
 
 #[test]
 fn hours_are_kept_when_their_samples_are_deleted() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
+    let now = now_ms();
     let hour = |back: u64| (now / HOUR_MS - back) * HOUR_MS;
-    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    let (dir, broker) = start_broker(&TWO_SEGMENTS);
     let mut nc = broker.connect();
     for (back, value) in [(3, 10), (2, 20)] {
         let rollup = json!({"ts": hour(back), "value": value, "min": 1, "max": 90, "count": 300, "unit": "percent"});
@@ -74,9 +68,6 @@ fn hours_are_kept_when_their_samples_are_deleted() {
         let orders =
             orders.into_iter().flatten().map(|(ts, value)| json!([ts, value, value, value]));
         assert_eq!(line(1), (&json!("metrics/shop/orders"), &json!(orders.collect::<Vec<_>>())));
-        assert_eq!(
-            (&series[0]["source"], &series[0]["unit"]),
-            (&json!("rollup/30d"), &json!("percent"))
-        );
+        assert_eq!([&series[0]["source"], &series[0]["unit"]], ["rollup/30d", "percent"]);
     }
 }

@@ -7,13 +7,11 @@ use std::net::TcpStream;
 use aklight_store::transport::{PeerError, RpcKind};
 use serde_json::json;
 
-use crate::support;
 use crate::support::cluster::Cluster;
 use crate::support::peer_client::{
     TestPeerClient, assert_unharmed, cluster_id, heartbeat, kinds, peers, vote, vote_request,
 };
-
-const SMALL: &[&str] = &["--partitions", "2"];
+use crate::support::{TIMEOUT, TWO_PARTITIONS};
 
 /// The number of Raft groups: one for the metadata, and one for each of the two partitions.
 const GROUPS: u32 = 3;
@@ -23,7 +21,7 @@ const UNKNOWN_BROKER: u64 = 99;
 
 #[test]
 fn a_non_member_learns_nothing_and_changes_nothing() {
-    let mut cluster = Cluster::start(3, SMALL);
+    let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let id = cluster_id(&cluster);
     let hello = json!({ "incarnation": "x", "founders": [], "join": true }).to_string();
     let bootstrap = json!({ "cluster": "mine", "founders": [] }).to_string();
@@ -69,17 +67,13 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
     }
     assert_unharmed(&cluster);
     cluster.kill_all();
-    cluster.ids().iter().for_each(|id| cluster.spawn(*id));
-    for id in cluster.ids() {
-        cluster.process(id).wait_for_log("serves clients on ");
-    }
-    cluster.wait_until_ready();
+    cluster.start_all();
     assert_unharmed(&cluster);
 }
 
 #[test]
 fn no_message_leads_a_member_to_a_term_that_cannot_be() {
-    let cluster = Cluster::start(3, SMALL);
+    let cluster = Cluster::start(3, TWO_PARTITIONS);
     let peer_client = TestPeerClient::new(cluster_id(&cluster));
     for at in peers(&cluster) {
         let from = at.id.0 % 3 + 1;
@@ -108,7 +102,7 @@ fn no_message_leads_a_member_to_a_term_that_cannot_be() {
 
 #[test]
 fn garbage_on_the_port_for_brokers_harms_nobody() {
-    let cluster = Cluster::start(3, SMALL);
+    let cluster = Cluster::start(3, TWO_PARTITIONS);
     let peer_client = TestPeerClient::new(cluster_id(&cluster));
     let mut connections = Vec::new();
     for at in peers(&cluster) {
@@ -131,7 +125,7 @@ fn garbage_on_the_port_for_brokers_harms_nobody() {
         }
     }
     for mut socket in connections {
-        socket.set_read_timeout(Some(support::TIMEOUT)).expect("a timeout");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let _ = socket.read_to_end(&mut Vec::new());
     }
     assert_unharmed(&cluster);

@@ -28,13 +28,8 @@ async fn http_is_served_over_a_pipe_until_the_broker_stops() {
         HttpServer::new(Arc::default(), telemetry, config, clock, stopping.clone(), authenticator);
     let (mut client, server) = duplex(4096);
     let (reader, writer) = split(server);
-    let served = tokio::spawn(http::serve_connection(
-        reader,
-        writer,
-        service,
-        Arc::new(ConnectionPermit::unlimited()),
-        false,
-    ));
+    let permit = Arc::new(ConnectionPermit::unlimited());
+    let served = tokio::spawn(http::serve_connection(reader, writer, service, permit, false));
     client.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").await.expect("sent");
     let mut status = [0; 12];
     client.read_exact(&mut status).await.expect("a reply");
@@ -48,19 +43,13 @@ async fn http_is_served_over_a_pipe_until_the_broker_stops() {
 
 #[tokio::test]
 async fn another_broker_is_served_over_a_pipe() {
-    let handler = SharedPeerRpcHandler(Arc::new(PeerRpcHandler::new(
-        BrokerId(1),
-        Arc::new(FaultInjector::new(false)),
-    )));
+    let faults = Arc::new(FaultInjector::new(false));
+    let handler = SharedPeerRpcHandler(Arc::new(PeerRpcHandler::new(BrokerId(1), faults)));
     let service = PeerRpcServer::new(Arc::new(handler), CancellationToken::new());
     let (client, server) = duplex(4096);
     let (reader, writer) = split(server);
-    tokio::spawn(peer::serve_connection(
-        reader,
-        writer,
-        service,
-        Arc::new(ConnectionPermit::unlimited()),
-    ));
+    let permit = Arc::new(ConnectionPermit::unlimited());
+    tokio::spawn(peer::serve_connection(reader, writer, service, permit));
     let (mut client, connection) = h2::client::handshake(client).await.expect("HTTP/2");
     tokio::spawn(connection);
     let call = hyper::Request::post("http://broker/aklight.peer.v1.Peer/Call").body(());

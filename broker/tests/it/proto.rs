@@ -18,11 +18,7 @@ fn the_generated_code_is_that_of_the_definition() {
     if fs::read_to_string(&checked_in).ok().as_ref() != Some(&generated) {
         let new = Path::new(env!("CARGO_TARGET_TMPDIR")).join("peer.rs");
         fs::write(&new, generated).expect("it is written");
-        panic!(
-            "{} is out of date; run cp {} {}",
-            checked_in.display(),
-            new.display(),
-            checked_in.display()
-        );
+        let (old, new) = (checked_in.display(), new.display());
+        panic!("{old} is out of date; run cp {new} {old}");
     }
 }

@@ -1,37 +1,20 @@
 //! Tests the line protocol as a user of `nc` sees it. There is one test for each rule of
 //! docs/reference/protocol.md.
 
-use std::time::UNIX_EPOCH;
-
-use crate::support;
-use crate::support::{BrokerProcess, get, wait_until};
-
-fn broker() -> (tempfile::TempDir, BrokerProcess) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
-    (dir, broker)
-}
-
-/// Returns the partition of a key: its DJB2 hash modulo 2. It is computed here, so that the test
-/// does not rely on the tested code.
-fn partition_of(key: &str) -> u32 {
-    key.bytes().fold(5381_u32, |h, b| h.wrapping_mul(33).wrapping_add(u32::from(b))) % 2
-}
+use crate::support::{
+    BrokerProcess, LineClient, get, now_ms, partition_of, start_broker, wait_until,
+};
 
 #[test]
 fn a_record_is_acknowledged_and_can_be_fetched() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_PRODUCER|nc"), "OK");
     let p = partition_of("web");
-    assert_eq!(
-        nc.request("PRODUCE|metrics/docker/web/cpu|web|12.5"),
-        format!("ACK|metrics/docker/web/cpu|0|{p}")
-    );
-    assert_eq!(
-        nc.request("PRODUCE|metrics/docker/web/cpu|web|13"),
-        format!("ACK|metrics/docker/web/cpu|1|{p}")
-    );
+    for (offset, payload) in ["12.5", "13"].into_iter().enumerate() {
+        let ack = nc.request(&format!("PRODUCE|metrics/docker/web/cpu|web|{payload}"));
+        assert_eq!(ack, format!("ACK|metrics/docker/web/cpu|{offset}|{p}"));
+    }
     let listing = nc.listing("FETCH|metrics/#|0");
     let next = if p == 0 { "0:2,1:0" } else { "0:0,1:2" };
     assert_eq!(
@@ -48,7 +31,7 @@ fn a_record_is_acknowledged_and_can_be_fetched() {
 
 #[test]
 fn without_a_key_records_are_assigned_round_robin() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let partitions: Vec<_> = (0..4)
         .map(|n| nc.request(&format!("PRODUCE|a||{n}")))
@@ -59,7 +42,7 @@ fn without_a_key_records_are_assigned_round_robin() {
 
 #[test]
 fn any_byte_goes_through_key_and_payload() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     nc.send_bytes(b"PRODUCE|t|k\\p\\\\|raw|pipe \\n\\r\\\\ \x00\xff\r\n");
     assert!(nc.line().expect("a reply").starts_with("ACK|t|0|"));
@@ -73,7 +56,7 @@ fn any_byte_goes_through_key_and_payload() {
 
 #[test]
 fn bad_input_gets_its_code_and_the_connection_continues() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for (command, code) in [
         ("NOPE", "bad_command"),
@@ -98,16 +81,15 @@ fn bad_input_gets_its_code_and_the_connection_continues() {
 
 #[test]
 fn the_broker_reports_its_time() {
-    let (_dir, broker) = broker();
-    let now_ms = || UNIX_EPOCH.elapsed().expect("after 1970").as_millis();
+    let (_dir, broker) = start_broker(&[]);
     let (before, time, after) = (now_ms(), broker.connect().request("TIME"), now_ms());
-    let time = time.strip_prefix("TIME|").and_then(|ms| ms.parse().ok()).expect("a time");
+    let time = time.strip_prefix("TIME|").and_then(|ms| ms.parse::<u64>().ok()).expect("a time");
     assert!((before..=after).contains(&time), "{before} {time} {after}");
 }
 
 #[test]
 fn since_finds_the_first_record_that_came_in_after_a_time() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let time = |response: String| response["TIME|".len()..].parse::<u64>().expect("a time");
     assert_eq!(nc.request("PRODUCE|t|a|old"), "ACK|t|0|0");
@@ -121,31 +103,28 @@ fn since_finds_the_first_record_that_came_in_after_a_time() {
 
 #[test]
 fn a_consumer_that_was_forgotten_begins_at_the_end() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let (mut nc, mut consumer) = (broker.connect(), broker.connect());
     let first = consumer.request("REGISTER_CONSUMER|c|1");
-    let refused = nc.request("FORGET_CONSUMER|c");
-    assert!(refused.starts_with("ERR|forbidden|the consumer 'c' is connected"), "{refused}");
+    let refused = nc.refused("FORGET_CONSUMER|c", "forbidden");
+    assert!(refused.starts_with("the consumer 'c' is connected"), "{refused}");
     let has_new_format = || get(broker.http, "/debug/events").1.contains("support format 1");
     assert!(!has_new_format(), "a refused request must not raise the format version");
     consumer.request("QUIT");
-    assert!(nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    nc.acked("PRODUCE|t|k|v");
     assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is known");
     // The broker may take some time to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
     // then. So the command is retried.
     wait_until("it is forgotten", || nc.request("FORGET_CONSUMER|c") == "OK");
     assert!(has_new_format());
-    let refused = nc.request("FORGET_CONSUMER|c");
-    assert!(
-        refused.starts_with("ERR|not_registered|no persistent consumer is called"),
-        "{refused}"
-    );
+    let refused = nc.refused("FORGET_CONSUMER|c", "not_registered");
+    assert!(refused.starts_with("no persistent consumer is called"), "{refused}");
     assert_ne!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is new");
 }
 
 #[test]
 fn headers_and_null_are_shown_on_request_also_after_a_restart() {
-    let (dir, broker) = broker();
+    let (dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     nc.refused("PRODUCE_ONCE_WITH|1|a=b|t|k|v", "not_registered");
     nc.refused("PRODUCE_WITH|a=%zz|t|k|v", "bad_escape");
@@ -180,10 +159,10 @@ fn headers_and_null_are_shown_on_request_also_after_a_restart() {
 /// The next command still gets a reply.
 #[test]
 fn the_largest_numbers_get_a_reply() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
-    assert!(nc.request("PRODUCE|a|k|v").starts_with("ACK|"));
+    nc.acked("PRODUCE|a|k|v");
     assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     for number in ["0", "4294967295", "4294967296", "18446744073709551615", "18446744073709551616"]
     {
@@ -206,13 +185,9 @@ fn the_largest_numbers_get_a_reply() {
 
 #[test]
 fn a_line_of_two_mebibytes_is_refused_in_order() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
-    let mut lines = b"PING|before\n".to_vec();
-    lines.extend_from_slice(b"PRODUCE|t|k|");
-    lines.resize(lines.len() + (2 << 20), b'x');
-    lines.extend_from_slice(b"\nPING|after\n");
-    nc.send_bytes(&lines);
+    nc.send(&format!("PING|before\nPRODUCE|t|k|{}\nPING|after", "x".repeat(2 << 20)));
     nc.expect("PONG|before");
     assert!(nc.line().expect("a reply").starts_with("ERR|too_large|"));
     nc.expect("PONG|after");
@@ -223,12 +198,9 @@ fn a_line_of_two_mebibytes_is_refused_in_order() {
 
 #[test]
 fn replies_come_in_the_order_of_the_commands() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
-    let mut commands = String::new();
-    for n in 0..500 {
-        commands += &format!("PRODUCE|t|k|{n}\nPING|{n}\nNOPE\n");
-    }
+    let commands: String = (0..500).map(|n| format!("PRODUCE|t|k|{n}\nPING|{n}\nNOPE\n")).collect();
     nc.send_bytes(commands.as_bytes());
     for n in 0..500 {
         assert!(nc.line().expect("a reply").starts_with(&format!("ACK|t|{n}|")));
@@ -239,7 +211,7 @@ fn replies_come_in_the_order_of_the_commands() {
 
 #[test]
 fn cumulative_acknowledgements_count_what_is_stored_and_errors_stand_between() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     let mut commands = String::new();
@@ -266,7 +238,7 @@ fn cumulative_acknowledgements_count_what_is_stored_and_errors_stand_between() {
 
 #[test]
 fn produce_once_appends_once_whatever_the_connection() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
     let first = nc.request("PRODUCE_ONCE|10000|t|k|v");
@@ -289,7 +261,7 @@ fn produce_once_appends_once_whatever_the_connection() {
 
 #[test]
 fn a_sequence_that_may_be_a_repeat_is_refused() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     let records: Vec<_> = (1..=8_192 + 5).map(|n| format!("PRODUCE_ONCE|{n}|t|k|v")).collect();
@@ -302,7 +274,7 @@ fn a_sequence_that_may_be_a_repeat_is_refused() {
 
 #[test]
 fn subscribers_get_what_matches_from_then_on_and_once() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     producer.request("PRODUCE|metrics/a|k|old");
     assert!(consumer.request("REGISTER_CONSUMER|c|0").starts_with("OK|0:"));
@@ -328,13 +300,13 @@ fn subscribers_get_what_matches_from_then_on_and_once() {
 
 #[test]
 fn a_subscriber_that_lags_may_end_its_last_subscription() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     assert!(consumer.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     // The backlog needs many reads of the log, so the subscriber still lags when its UNSUBSCRIBE is processed.
     let record = format!("PRODUCE|t|k|{}", "x".repeat(30_000));
     for _ in 0..100 {
-        assert!(producer.request(&record).starts_with("ACK|"));
+        producer.acked(&record);
     }
     consumer.send("SUBSCRIBE|t\nPING|first\nUNSUBSCRIBE|t\nPING|last");
     while consumer.line().expect("the connection stays open") != "PONG|last" {}
@@ -342,7 +314,7 @@ fn a_subscriber_that_lags_may_end_its_last_subscription() {
 
 #[test]
 fn a_persistent_consumer_resumes_where_it_acknowledged() {
-    let (dir, broker) = broker();
+    let (dir, broker) = start_broker(&[]);
     let mut producer = broker.connect();
     let p = partition_of("k");
     let at = |position: u64| {
@@ -376,15 +348,13 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
 
 #[test]
 fn fetch_pages_waits_and_returns_the_next_offsets() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let p = partition_of("k");
     for n in 0..1500 {
         nc.send(&format!("PRODUCE|t/{}|k|{n}", n % 3));
     }
-    for _ in 0..1500 {
-        assert!(nc.line().expect("a reply").starts_with("ACK|"));
-    }
+    nc.expect_acks(1500);
     let listing = nc.listing("FETCH|#|0");
     assert_eq!(listing.len(), 1001);
     let listing = nc.listing(&format!("FETCH|t/1|1000|{p}|100|0"));
@@ -405,14 +375,14 @@ fn fetch_pages_waits_and_returns_the_next_offsets() {
 
 #[test]
 fn last_and_topics_know_every_matching_topic() {
-    let (dir, broker) = broker();
+    let (dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for n in 0..4 {
         nc.request(&format!("PRODUCE|a/x||{n}"));
     }
     nc.request("PRODUCE|a/y|k|only");
     nc.request("PRODUCE|$hidden|k|h");
-    let check = |nc: &mut support::Nc| {
+    let check = |nc: &mut LineClient| {
         assert_eq!(nc.listing("TOPICS|#"), ["TOPIC|a/x|4", "TOPIC|a/y|1", "END|2"]);
         assert_eq!(nc.listing("TOPICS|$hidden"), ["TOPIC|$hidden|1", "END|1"]);
         let last = nc.listing("LAST|a/+");
@@ -431,7 +401,7 @@ fn last_and_topics_know_every_matching_topic() {
 
 #[test]
 fn cluster_names_the_broker_and_its_partitions() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     nc.request("PRODUCE|t|k|v");
     let listing = nc.listing("CLUSTER");
@@ -444,7 +414,7 @@ fn cluster_names_the_broker_and_its_partitions() {
 
 #[test]
 fn http_reports_liveness_readiness_and_metrics() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     broker.connect().request("PRODUCE|t|k|v");
     assert_eq!(get(broker.http, "/livez"), (200, "alive\n".to_owned()));
     assert_eq!(get(broker.http, "/readyz"), (200, "ready\n".to_owned()));
@@ -458,7 +428,7 @@ fn http_reports_liveness_readiness_and_metrics() {
 
 #[test]
 fn a_second_pattern_brings_its_older_records_and_repeats_no_other() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     consumer.request("REGISTER_CONSUMER|c|1");
     let p = partition_of("k");
@@ -480,7 +450,7 @@ fn a_second_pattern_brings_its_older_records_and_repeats_no_other() {
 
 #[test]
 fn commands_sent_before_a_half_close_get_replies() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     nc.send_bytes(b"PRODUCE|t|k|v\nFETCH|none|0|0|1|100\nPING|x\nPING|not a line");
     nc.socket.shutdown(std::net::Shutdown::Write).expect("shut");
@@ -492,16 +462,11 @@ fn commands_sent_before_a_half_close_get_replies() {
 
 #[test]
 fn last_finds_every_topic_of_a_batch() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
-    let mut lines = String::new();
-    for n in 0..500 {
-        lines += &format!("PRODUCE|many/{}|k|{n}\n", n % 100);
-    }
+    let lines: String = (0..500).map(|n| format!("PRODUCE|many/{}|k|{n}\n", n % 100)).collect();
     nc.send_bytes(lines.as_bytes());
-    for _ in 0..500 {
-        assert!(nc.line().expect("a reply").starts_with("ACK|"));
-    }
+    nc.expect_acks(500);
     let last = nc.listing("LAST|many/#");
     assert_eq!(last.len(), 101);
     assert!(last.iter().take(100).all(|line| {
@@ -513,7 +478,7 @@ fn last_finds_every_topic_of_a_batch() {
 /// A batch is counted in the table of topics shortly before readers may see it. Many topics make that interval long.
 #[test]
 fn last_finds_a_topic_that_is_being_written() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let (mut reader, mut writer) = (broker.connect(), broker.connect());
     writer.request("PRODUCE|busy|k|v");
     let others = (0..2_000).map(|n| format!("PRODUCE_ONCE|{{}}|other/{n}|k|v\n"));
@@ -538,7 +503,7 @@ fn last_finds_a_topic_that_is_being_written() {
 /// A broker checks the table definitions when it starts, and then once a minute. So the test restarts the broker.
 #[test]
 fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
-    let (dir, broker) = broker();
+    let (dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for record in ["jobs/tables/dropped|jobs|", "jobs/tables/old|jobs|{}"] {
         nc.request(&format!("PRODUCE|{record}"));
@@ -556,7 +521,7 @@ fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
 
 #[test]
 fn registrations_without_records_evict_no_producer() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_PRODUCER|first"), "OK");
     let stored = nc.request("PRODUCE_ONCE|1|t|k|v");
@@ -573,7 +538,7 @@ fn registrations_without_records_evict_no_producer() {
 #[test]
 fn a_ping_waits_for_every_acknowledgement_of_its_connection() {
     for _ in 0..5 {
-        let (dir, broker) = broker();
+        let (dir, broker) = start_broker(&[]);
         let mut nc = broker.connect();
         let p = partition_of("k");
         assert!(nc.request("REGISTER_CONSUMER|a|1").starts_with("OK|"));
@@ -590,7 +555,7 @@ fn a_ping_waits_for_every_acknowledgement_of_its_connection() {
 
 #[test]
 fn records_are_pushed_to_a_connection_that_goes_on_producing() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     nc.send("SUBSCRIBE|t");
     nc.expect("OK");
@@ -598,10 +563,7 @@ fn records_are_pushed_to_a_connection_that_goes_on_producing() {
     // busy with input, and it must still push records to the client meanwhile.
     let writer = nc.socket.try_clone().expect("cloned");
     let sender = std::thread::spawn(move || {
-        let mut lines = String::new();
-        for n in 0..20_000 {
-            lines += &format!("PRODUCE|t|k|{n}\n");
-        }
+        let lines: String = (0..20_000).map(|n| format!("PRODUCE|t|k|{n}\n")).collect();
         std::io::Write::write_all(&mut &writer, lines.as_bytes()).expect("the broker reads");
     });
     let (mut pushed, mut acknowledged, mut before_the_end) = (0, 0, 0);
@@ -623,7 +585,7 @@ fn records_are_pushed_to_a_connection_that_goes_on_producing() {
 
 #[test]
 fn replies_arrive_though_input_is_left_unread() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let payload = "x".repeat(100_000);
     for _ in 0..20 {
@@ -641,14 +603,14 @@ fn replies_arrive_though_input_is_left_unread() {
 
 #[test]
 fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
-    let (_dir, broker) = broker();
+    let (_dir, broker) = start_broker(&[]);
     let p = partition_of("k");
     let mut first = broker.connect();
     first.request("REGISTER_CONSUMER|c|1");
     first.request("SUBSCRIBE|a");
     let mut producer = broker.connect();
     (0..2000).for_each(|n| producer.send(&format!("PRODUCE|a|k|{n}")));
-    (0..2000).for_each(|_| assert!(producer.line().expect("a reply").starts_with("ACK|")));
+    producer.expect_acks(2000);
     (0..2000).for_each(|_| assert!(first.line().expect("pushed").starts_with("MESSAGE|a|")));
     drop(first);
     let mut next = broker.connect();
@@ -667,14 +629,14 @@ fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
 
 #[test]
 fn an_acknowledgement_does_not_skip_pending_records_of_another_pattern() {
-    let (dir, broker) = broker();
+    let (dir, broker) = start_broker(&[]);
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     let p = partition_of("k");
     consumer.request("REGISTER_CONSUMER|c|1");
     for n in 0..1000 {
         producer.send(&format!("PRODUCE|{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
     }
-    (0..1000).for_each(|_| assert!(producer.line().expect("a reply").starts_with("ACK|")));
+    producer.expect_acks(1000);
     assert_eq!(consumer.request("SUBSCRIBE|a"), "OK");
     (0..500).for_each(|_| assert!(consumer.line().expect("pushed").starts_with("MESSAGE|a|")));
     consumer.send(&format!("SUBSCRIBE|b\nACK|a|998|{p}\nPING|x"));

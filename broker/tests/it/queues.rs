@@ -1,84 +1,78 @@
-//! Queues over the line protocol, with real brokers: each rule of docs/reference/protocol.md, and what survives a kill, a change of
-//! leader and retention.
+//! Queues over the line protocol, with real brokers: each rule of docs/reference/protocol.md, and what survives a kill,
+//! a change of leader and retention.
 
 use std::net::Shutdown;
 
 use aklight_common::queue::Receipt;
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
 use crate::support::tmpfs::Tmpfs;
-use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, wait_until};
+use crate::support::{
+    BrokerProcess, LineClient, TWO_SEGMENTS, if_accepted, log_range, start_broker, wait_until,
+};
 
 /// With one partition, the ids of a test are known in advance.
-const ONE: [&str; 2] = ["--partitions", "1"];
+const ONE_PARTITION: [&str; 2] = ["--partitions", "1"];
 
 /// A wait time and a visibility timeout, in milliseconds. Both are so long that they never expire in a test.
 const LONG: &str = "20000|3600000";
 
-fn start(flags: &[&str]) -> (TempDir, BrokerProcess) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), flags);
-    (dir, broker)
-}
-
-/// A TASK line.
 #[derive(Debug)]
-struct Task {
+struct TaskLine {
     receipt: Receipt,
     group: String,
     payload: String,
     headers: String,
 }
 
-fn task(line: &str) -> Task {
+fn task(line: &str) -> TaskLine {
     let fields: Vec<_> = line.split('|').collect();
     assert_eq!(fields[0], "TASK", "{line}");
     let receipt: Receipt = fields[2].parse().expect(line);
     assert_eq!(fields[3], receipt.attempt.to_string());
     let [group, payload, headers] =
         [4, 5, 6].map(|n| fields.get(n).copied().unwrap_or("").to_owned());
-    Task { receipt, group, payload, headers }
+    TaskLine { receipt, group, payload, headers }
 }
 
 /// Sends a line that stores a message. Returns its id.
-fn produce(nc: &mut Nc, line: &str) -> u64 {
+fn produce(nc: &mut LineClient, line: &str) -> u64 {
     let response = nc.request(line);
     assert!(response.starts_with("ACK|"), "{response}");
     response.split('|').nth(2).and_then(|id| id.parse().ok()).expect("an id")
 }
 
-fn send(nc: &mut Nc, queue: &str, payload: &str) -> u64 {
+fn send(nc: &mut LineClient, queue: &str, payload: &str) -> u64 {
     produce(nc, &format!("PRODUCE|$queue/{queue}||{payload}"))
 }
 
-fn receive(nc: &mut Nc, fields: &str) -> Vec<Task> {
+fn receive(nc: &mut LineClient, fields: &str) -> Vec<TaskLine> {
     let mut lines = nc.listing(&format!("RECEIVE|{fields}"));
     assert_eq!(lines.pop(), Some(format!("END|{}", lines.len())));
     lines.iter().map(|line| task(line)).collect()
 }
 
 /// Receives all waiting messages, with a visibility timeout that outlasts the test.
-fn receive_all(nc: &mut Nc, queue: &str) -> Vec<Task> {
+fn receive_all(nc: &mut LineClient, queue: &str) -> Vec<TaskLine> {
     receive(nc, &format!("{queue}|10000|0|3600000"))
 }
 
 /// Waits for the next message, and receives it with a visibility timeout that outlasts the test.
-fn next(nc: &mut Nc, queue: &str) -> Task {
+fn next(nc: &mut LineClient, queue: &str) -> TaskLine {
     receive(nc, &format!("{queue}|1|{LONG}")).pop().expect("a message")
 }
 
-fn payloads(tasks: &[Task]) -> Vec<&str> {
+fn payloads(tasks: &[TaskLine]) -> Vec<&str> {
     tasks.iter().map(|task| &*task.payload).collect()
 }
 
-fn ok(nc: &mut Nc, line: &str) {
+fn ok(nc: &mut LineClient, line: &str) {
     assert_eq!(nc.request(line), "OK", "{line}");
 }
 
 /// Returns the events of this kind in a queue's state.
-fn queue_events(nc: &mut Nc, queue: &str, kind: &str) -> Vec<Value> {
+fn queue_events(nc: &mut LineClient, queue: &str, kind: &str) -> Vec<Value> {
     let lines = nc.listing(&format!("FETCH|$queue/{queue}/state|0"));
     let queue_events = lines.iter().filter_map(|line| line.splitn(6, '|').nth(5));
     let queue_events = queue_events.map(|event| serde_json::from_str::<Value>(event).expect(event));
@@ -87,7 +81,7 @@ fn queue_events(nc: &mut Nc, queue: &str, kind: &str) -> Vec<Value> {
 
 #[test]
 fn a_message_is_received_returned_and_finished() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     assert_eq!(nc.listing("RECEIVE|jobs"), ["END|0"]);
     assert_eq!(nc.request("PRODUCE|$queue/jobs||a|b"), "ACK|$queue/jobs|0|0");
@@ -111,7 +105,7 @@ fn a_message_is_received_returned_and_finished() {
 
 #[test]
 fn invalid_commands_are_refused_and_store_nothing() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     for (line, code) in [
         ("PRODUCE|$queue/a b||x", "bad_command"),
@@ -135,7 +129,7 @@ fn invalid_commands_are_refused_and_store_nothing() {
 
 #[test]
 fn a_queue_is_in_one_partition_and_keeps_its_order() {
-    let (_dir, broker) = start(&["--partitions", "4"]);
+    let (_dir, broker) = start_broker(&["--partitions", "4"]);
     let mut nc = broker.connect();
     ok(&mut nc, "REGISTER_PRODUCER|p");
     let lines = (1..=3).map(|n| format!("PRODUCE_ONCE|{n}|$queue/jobs|g{n}|{n}"));
@@ -151,7 +145,7 @@ fn a_queue_is_in_one_partition_and_keeps_its_order() {
 
 #[test]
 fn headers_are_shown_on_request() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     (0..2).for_each(|_| _ = produce(&mut nc, "PRODUCE_WITH|a=1&b=%7C|$queue/jobs||x"));
     assert_eq!(nc.listing("RECEIVE|jobs")[0], "TASK|jobs|0.1|1||x");
@@ -161,7 +155,7 @@ fn headers_are_shown_on_request() {
 
 #[test]
 fn consecutive_dones_share_a_write_and_get_replies_in_order() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     nc.send(&["PRODUCE|$queue/jobs||x"; 200].join("\n"));
     (0..200).for_each(|id| nc.expect(&format!("ACK|$queue/jobs|{id}|0")));
@@ -173,15 +167,13 @@ fn consecutive_dones_share_a_write_and_get_replies_in_order() {
     ["OK", "PONG|1"].iter().chain(&["OK"; 190]).chain(&["BYE"]).for_each(|line| nc.expect(line));
     let mut nc = broker.connect();
     assert!(queue_events(&mut nc, "jobs", "done").len() < 100);
-    assert_eq!(
-        receive_all(&mut nc, "jobs").iter().map(|task| task.receipt.id).collect::<Vec<_>>(),
-        [4, 8, 9]
-    );
+    let ids: Vec<_> = receive_all(&mut nc, "jobs").iter().map(|task| task.receipt.id).collect();
+    assert_eq!(ids, [4, 8, 9]);
 }
 
 #[test]
 fn a_receive_shares_the_write_of_the_done_before_it_unless_it_needs_its_result() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     let mut names = (0..).map(|number| format!("jobs{number}"));
     // The leader may begin to write a DONE before it has seen the RECEIVE, so one attempt is not enough.
@@ -203,7 +195,7 @@ fn a_receive_shares_the_write_of_the_done_before_it_unless_it_needs_its_result()
 
 #[test]
 fn a_message_comes_back_when_its_timeout_has_passed() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     ["short", "extended"].iter().for_each(|payload| _ = send(&mut nc, "jobs", payload));
     assert_eq!(receive(&mut nc, "jobs|2|0|200").len(), 2);
@@ -216,7 +208,7 @@ fn a_message_comes_back_when_its_timeout_has_passed() {
 
 #[test]
 fn a_group_is_delivered_in_order_and_hides_no_other() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     for (group, payload) in
         [("a", "a1"), ("a", "a2"), ("a", "a3"), ("b", "b1"), ("", "x"), ("", "y")]
@@ -237,7 +229,7 @@ fn a_group_is_delivered_in_order_and_hides_no_other() {
 
 #[test]
 fn delay_expiry_and_deduplication_are_headers() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     let mut with = |headers, payload| {
         produce(&mut nc, &format!("PRODUCE_WITH|{headers}|$queue/jobs||{payload}"))
@@ -257,7 +249,7 @@ fn delay_expiry_and_deduplication_are_headers() {
 #[test]
 fn a_message_that_keeps_failing_is_delivered_singly_and_becomes_a_dead_letter() {
     // With three partitions, `jobs` and `jobs.dead` are in different ones.
-    let (_dir, broker) = start(&["--partitions", "3"]);
+    let (_dir, broker) = start_broker(&["--partitions", "3"]);
     let mut nc = broker.connect();
     ok(&mut nc, "HEADERS");
     produce(&mut nc, "PRODUCE_WITH|by=me&$dedup=1|$queue/jobs|g|poison");
@@ -285,7 +277,7 @@ fn a_message_that_keeps_failing_is_delivered_singly_and_becomes_a_dead_letter() 
 
 #[test]
 fn a_waiting_worker_is_named_in_the_batch_of_its_message() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let (mut nc, mut worker) = (broker.connect(), broker.connect());
     // The test cannot see whether the worker's RECEIVE is already waiting. So it retries until the RECEIVE arrives
     // before the message.
@@ -301,7 +293,7 @@ fn a_waiting_worker_is_named_in_the_batch_of_its_message() {
 
 #[test]
 fn a_client_that_leaves_returns_its_messages_and_waits_no_longer() {
-    let (_dir, broker) = start(&ONE);
+    let (_dir, broker) = start_broker(&ONE_PARTITION);
     let (mut nc, mut worker) = (broker.connect(), broker.connect());
     ["finished", "held", "finished elsewhere"]
         .iter()
@@ -326,14 +318,9 @@ fn a_client_that_leaves_returns_its_messages_and_waits_no_longer() {
 
 #[test]
 fn workers_are_not_evicted_at_the_connection_limit() {
-    let (_dir, broker) = start(&["--partitions", "1", "--max-connections", "3"]);
+    let (_dir, broker) = start_broker(&["--partitions", "1", "--max-connections", "3"]);
     send(&mut broker.connect(), "jobs", "x");
-    let admitted = || {
-        let mut nc = broker.connect();
-        let is_in = nc.try_send("PING|1").is_ok()
-            && nc.try_line().is_ok_and(|line| line.is_some_and(|line| line == "PONG|1"));
-        is_in.then_some(nc)
-    };
+    let admitted = || if_accepted(broker.connect());
     let [mut busy, mut waiting, mut idle] =
         [(); 3].map(|()| wait_until("a permit is free", admitted));
     waiting.send("RECEIVE|other|1|300000");
@@ -348,7 +335,7 @@ fn workers_are_not_evicted_at_the_connection_limit() {
 
 #[test]
 fn workers_that_do_not_read_their_messages_are_evicted() {
-    let (_dir, broker) = start(&["--partitions", "1", "--compression", "none"]);
+    let (_dir, broker) = start_broker(&["--partitions", "1", "--compression", "none"]);
     // A reply holds five of these messages, which is more than the buffers of a socket hold. The broker has memory for
     // thirteen such replies.
     let (mut nc, payload) = (broker.connect(), "x".repeat(1_000_000));
@@ -363,7 +350,7 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
     let attempts: Vec<_> =
         receive_all(&mut nc, "jobs").iter().map(|task| task.receipt.attempt).collect();
     assert_eq!(attempts, [1; 5]);
-    let is_cut = |mut worker: Nc| {
+    let is_cut = |mut worker: LineClient| {
         !std::iter::from_fn(|| worker.try_line().ok()?).any(|line| line == "END|5")
     };
     assert_eq!(stalled.into_iter().map(is_cut).filter(|is_cut| *is_cut).count(), 1);
@@ -371,7 +358,7 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
 
 #[test]
 fn messages_stay_in_flight_when_a_broker_is_killed_or_stopped() {
-    let (dir, broker) = start(&ONE);
+    let (dir, broker) = start_broker(&ONE_PARTITION);
     let mut nc = broker.connect();
     ["done", "held", "returned"].iter().for_each(|payload| _ = send(&mut nc, "jobs", payload));
     let original = produce(&mut nc, "PRODUCE_WITH|$dedup=1|$queue/jobs|g|first of a group");
@@ -382,7 +369,7 @@ fn messages_stay_in_flight_when_a_broker_is_killed_or_stopped() {
     ok(&mut nc, "RETURN|jobs|2.1");
     broker.kill();
 
-    let broker = BrokerProcess::start_with(dir.path(), &ONE);
+    let broker = BrokerProcess::start_with(dir.path(), &ONE_PARTITION);
     let mut nc = broker.connect();
     produce(&mut nc, "PRODUCE_WITH|$dedup=1|$queue/jobs||duplicate");
     let tasks = receive_all(&mut nc, "jobs");
@@ -390,7 +377,7 @@ fn messages_stay_in_flight_when_a_broker_is_killed_or_stopped() {
     nc.send("RECEIVE|jobs|1|300000");
     assert!(broker.terminate().success());
 
-    let broker = BrokerProcess::start_with(dir.path(), &ONE);
+    let broker = BrokerProcess::start_with(dir.path(), &ONE_PARTITION);
     let mut nc = broker.connect();
     assert!(receive_all(&mut nc, "jobs").is_empty());
     ok(&mut nc, "HOLD|jobs|1.1|3600000");
@@ -400,14 +387,14 @@ fn messages_stay_in_flight_when_a_broker_is_killed_or_stopped() {
 }
 
 /// Repeats a command while there is no leader. Returns the reply.
-fn retry(nc: &mut Nc, line: &str) -> String {
+fn retry(nc: &mut LineClient, line: &str) -> String {
     wait_until(line, || {
         Some(nc.request(line)).filter(|response| !response.starts_with("ERR|unavailable|"))
     })
 }
 
 /// Like `next`, but allows for elections. A reply that is lost in an election only costs an attempt and a second.
-fn next_in_cluster(nc: &mut Nc, queue: &str) -> Task {
+fn next_in_cluster(nc: &mut LineClient, queue: &str) -> TaskLine {
     let task = wait_until("a message is delivered", || {
         let lines = nc.listing(&format!("RECEIVE|{queue}|1|1000|1000"));
         lines[0].starts_with("TASK|").then(|| task(&lines[0]))
@@ -418,7 +405,7 @@ fn next_in_cluster(nc: &mut Nc, queue: &str) -> Task {
 
 #[test]
 fn followers_forward_and_a_new_leader_keeps_receipts_and_attempts() {
-    let mut cluster = Cluster::start(3, &ONE);
+    let mut cluster = Cluster::start(3, &ONE_PARTITION);
     let leader = cluster.agreed_leader("partition 0");
     let mut nc = cluster.nc(leader % 3 + 1);
     ok(&mut nc, "REGISTER_PRODUCER|p");
@@ -445,15 +432,9 @@ fn followers_forward_and_a_new_leader_keeps_receipts_and_attempts() {
     assert!(retry(&mut nc, &format!("RETURN|kept|{retained}")).starts_with("ERR|stale_receipt|"));
 }
 
-fn start_of_log(nc: &mut Nc) -> u64 {
-    let lines = nc.listing("CLUSTER");
-    let line = lines.iter().find(|line| line.starts_with("PARTITION|")).expect("a partition");
-    line.split('|').nth(3).and_then(|start| start.parse().ok()).expect(line)
-}
-
 #[test]
 fn retention_carries_unfinished_messages_forward() {
-    let (dir, broker) = start(&TWO_SEGMENTS);
+    let (dir, broker) = start_broker(&TWO_SEGMENTS);
     let mut nc = broker.connect();
     ["done", "held", "returned"].iter().for_each(|payload| _ = send(&mut nc, "jobs", payload));
     assert_eq!(receive_all(&mut nc, "jobs").len(), 3);
@@ -467,7 +448,7 @@ fn retention_carries_unfinished_messages_forward() {
         (0..35).for_each(|_| _ = produce(&mut nc, &filler));
         wait_until("the log starts later", || {
             produce(&mut nc, &filler);
-            start_of_log(&mut nc) > mark
+            log_range(&mut nc).start > mark
         });
     }
     broker.kill();
@@ -484,7 +465,7 @@ fn retention_carries_unfinished_messages_forward() {
 
 #[test]
 fn a_full_queue_is_busy_until_messages_are_finished() {
-    let (_dir, broker) = start(&TWO_SEGMENTS);
+    let (_dir, broker) = start_broker(&TWO_SEGMENTS);
     let mut nc = broker.connect();
     let line = format!("PRODUCE|$queue/jobs||{}", "x".repeat(50_000));
     let stored = (0..40).take_while(|_| nc.request(&line).starts_with("ACK|")).count();
@@ -504,11 +485,7 @@ fn work_on_full_disks(brokers: u64) {
     let mount = |id| Tmpfs::mount(&cluster.data_dir(id), "16m");
     let disks: Option<Vec<_>> = cluster.ids().into_iter().map(mount).collect();
     let Some(disks) = disks else { return };
-    cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
-    for id in cluster.ids() {
-        cluster.process(id).wait_for_log("serves clients on ");
-    }
-    cluster.wait_until_ready();
+    cluster.start_all();
     let mut nc = cluster.nc(1);
     ok(&mut nc, "REGISTER_PRODUCER|p");
     for n in 1..=3 {
@@ -520,7 +497,7 @@ fn work_on_full_disks(brokers: u64) {
         let line = format!("PRODUCE|other||{}", "x".repeat(bytes));
         wait_until("the disk is full", || nc.request(&line).starts_with("ERR|busy|"));
     }
-    let is_refused = |nc: &mut Nc| {
+    let is_refused = |nc: &mut LineClient| {
         let response = retry(nc, "PRODUCE|$queue/jobs||more");
         assert!(response.starts_with("ERR|busy|") && response.contains("free"), "{response}");
     };

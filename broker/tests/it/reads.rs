@@ -2,7 +2,7 @@
 //! return that record.
 
 use crate::support::cluster::Cluster;
-use crate::support::{Nc, wait_until};
+use crate::support::{LineClient, wait_until};
 
 /// How many times the test stores a record and reads it back at another broker. A broker that wrongly replies before
 /// its replica has caught up misses only about one record in seven, so many rounds are needed.
@@ -53,7 +53,7 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
             _ => {
                 // A new subscription must begin after the record that was just stored, whichever broker serves it. So
                 // its first message must be the next record.
-                let mut live = Nc::connect(cluster.client(*id));
+                let mut live = LineClient::connect(cluster.client(*id));
                 assert_eq!(live.request("SUBSCRIBE|seen/#"), "OK");
                 let next = producer.request("PRODUCE|seen/other|key|next");
                 let next = next.replace("ACK|", "MESSAGE|") + "|key|next";
@@ -73,7 +73,7 @@ fn a_record_that_was_acknowledged_is_shown_while_a_new_leader_is_elected() {
     let mut readers: Vec<_> = followers.iter().map(|id| cluster.nc(*id)).collect();
     let mut producer = cluster.nc(leader);
     for n in 0..20 {
-        assert!(producer.request(&format!("PRODUCE|t|key|{n}")).starts_with("ACK|"));
+        producer.acked(&format!("PRODUCE|t|key|{n}"));
     }
     cluster.kill(leader);
     for reader in &mut readers {

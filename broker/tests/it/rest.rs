@@ -1,41 +1,39 @@
 //! Tests topics and queues over REST, against real brokers.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::Instant;
 
-use aklight_auth::{SECRET_FILE, Secrets};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::support::auth::root_key;
 use crate::support::cluster::Cluster;
 use crate::support::{
-    BrokerProcess, Nc, TIMEOUT, TWO_SEGMENTS, file_contains, try_http, wait_until,
+    BrokerProcess, TIMEOUT, TWO_SEGMENTS, file_contains, send_raw, start_broker, try_http,
+    wait_until,
 };
 
 const JOBS: &str = "/messages/messages/queue/jobs";
 const TOPIC: &str = "/messages/messages/topic";
 
-fn start(flags: &[&str]) -> (TempDir, BrokerProcess, Client) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), flags);
-    let mut client = Client { address: broker.http, headers: String::new() };
+fn start(flags: &[&str]) -> (TempDir, BrokerProcess, RestClient) {
+    let (dir, broker) = start_broker(flags);
+    let mut client = RestClient { address: broker.http, headers: String::new() };
     if flags.contains(&"--require-auth") {
-        let secrets = Secrets::read(&dir.path().join(SECRET_FILE)).expect("readable");
-        let key = secrets.expect("a secret").key("root", 0);
-        client = client.with_header(&format!("Authorization: Bearer {key}"));
+        client = client.with_header(&format!("Authorization: Bearer {}", root_key(dir.path())));
     }
     (dir, broker, client)
 }
 
 /// Sends requests with some headers. Like `curl -d`, it does not declare a body as JSON.
-struct Client {
+struct RestClient {
     address: SocketAddr,
     headers: String,
 }
 
-impl Client {
+impl RestClient {
     fn for_broker(cluster: &Cluster, id: u64) -> Self {
         Self { address: cluster.http_address(id), headers: String::new() }
     }
@@ -86,11 +84,8 @@ impl Client {
 
     /// Sends a GET without waiting for the response. With HTTP/1.0, the response is not cut into chunks.
     fn begin(&self, path: &str) -> SseClient {
-        let mut socket = TcpStream::connect(self.address).expect("it listens");
-        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
         let request = format!("GET {path} HTTP/1.0\r\nHost: x\r\n{}\r\n", self.headers);
-        socket.write_all(request.as_bytes()).expect("sent");
-        SseClient { lines: BufReader::new(socket), id: String::new() }
+        SseClient { lines: BufReader::new(send_raw(self.address, request)), id: String::new() }
     }
 
     fn subscribe(&self, pattern: &str) -> SseClient {
@@ -331,7 +326,7 @@ fn a_stream_that_begins_before_the_log_start_gets_a_gap_event() {
     broker.terminate();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     wait_until("a purge", || broker.connect().request("FETCH|t|0|0|1|0").starts_with("ERR|"));
-    let mut stream = Client { address: broker.http, ..client }.subscribe("t?offset=0:0");
+    let mut stream = RestClient { address: broker.http, ..client }.subscribe("t?offset=0:0");
     assert_eq!(stream.next().expect("an event").0, "gap");
 }
 
@@ -355,14 +350,13 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
     // allows thirteen such responses.
     let (mut nc, line) =
         (broker.connect(), format!("PRODUCE|$queue/jobs||{}", "x".repeat(1_000_000)));
-    (0..70).for_each(|_| assert!(nc.request(&line).starts_with("ACK|")));
+    (0..70).for_each(|_| nc.acked(&line));
     let rest = format!("GET {JOBS}?max=5&hold=1h HTTP/1.0\r\nHost: x\r\n\r\n");
     let body = r#"{"QueueUrl":"jobs","MaxNumberOfMessages":5,"VisibilityTimeout":3600}"#;
     let head = "POST / HTTP/1.0\r\nHost: x\r\nX-Amz-Target: AmazonSQS.ReceiveMessage";
     let sqs = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     let stall = |request: &String| {
-        let mut socket = Nc::connect(client.address).socket;
-        socket.write_all(request.as_bytes()).expect("sent");
+        let socket = send_raw(client.address, request);
         socket.peek(&mut [0]).expect("the response begins");
         socket
     };
@@ -388,7 +382,7 @@ fn a_deleted_topic_stays_hidden_after_a_restart_and_comes_back_without_its_recor
     client.request("DELETE /messages/topics/a/b", Value::Null, 200);
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
-    let client = Client { address: broker.http, ..client };
+    let client = RestClient { address: broker.http, ..client };
     let listed = || client.get("/messages/topics?match=a/%23")["topics"].clone();
     assert_eq!(listed(), json!([{"name": "a/empty", "records": 0}]));
     client.request("DELETE /messages/topics/a/b", Value::Null, 404);
@@ -495,18 +489,16 @@ fn invalid_requests_are_rejected_with_problem_details() {
     for (request, body) in invalid {
         let (status, response) = client.raw(&request, body);
         let excerpt = &body[..body.len().min(50)];
-        assert!(
-            status == 400 && response.contains(r#""detail":"#),
-            "{request} {excerpt}: {response}"
-        );
+        let has_detail = response.contains(r#""detail":"#);
+        assert!(status == 400 && has_detail, "{request} {excerpt}: {response}");
     }
 }
 
 #[test]
 fn every_broker_of_a_cluster_serves_every_request() {
     let cluster = Cluster::start(3, &["--partitions", "1"]);
-    let clients = [1, 2, 3].map(|id| Client::for_broker(&cluster, id));
-    let ok = |client: &Client, request: &str, body: Value| {
+    let clients = [1, 2, 3].map(|id| RestClient::for_broker(&cluster, id));
+    let ok = |client: &RestClient, request: &str, body: Value| {
         let (status, response) = client.request_with_retry(request, &body);
         assert_eq!(status, 200, "{request}: {response}");
         response
@@ -543,12 +535,13 @@ fn every_broker_of_a_cluster_serves_every_request() {
 fn a_stream_whose_broker_is_killed_continues_at_another_without_loss_or_repeat() {
     let mut cluster = Cluster::start(3, &["--partitions", "2"]);
     let victim = cluster.agreed_leader("partition 0");
-    let [writer, other] = [victim, victim + 1].map(|id| Client::for_broker(&cluster, id % 3 + 1));
+    let [writer, other] =
+        [victim, victim + 1].map(|id| RestClient::for_broker(&cluster, id % 3 + 1));
     let publish = |numbers: std::ops::Range<u32>| {
         let records = numbers.map(|n| json!({"data": n, "key": n.to_string()})).collect();
         assert_eq!(writer.request_with_retry(&format!("POST {TOPIC}/t"), &records).0, 200);
     };
-    let mut stream = Client::for_broker(&cluster, victim).subscribe("t");
+    let mut stream = RestClient::for_broker(&cluster, victim).subscribe("t");
     publish(0..40);
     let mut got: Vec<_> = (0..25).map(|_| stream.record()).collect();
     cluster.kill(victim);

@@ -1,32 +1,21 @@
 //! Tests the deletion of old records. Readers get an error, counts stay correct, consumers
 //! continue, and a restart changes nothing.
 
-use std::time::{Duration, Instant};
-
-use crate::support::{BrokerProcess, Nc, TIMEOUT, TWO_SEGMENTS};
+use crate::support::{BrokerProcess, LineClient, TWO_SEGMENTS, start_broker, wait_until};
 
 /// The value of `--retention-size` in the flags.
 const RETENTION_BYTES: u64 = 2 << 20;
 
 /// Returns the number of records of each topic, counted by reading all records.
-fn count_by_reading(nc: &mut Nc, start: u64) -> Vec<(String, u64)> {
+fn count_by_reading(nc: &mut LineClient, start: u64) -> Vec<(String, u64)> {
     let mut counts = std::collections::BTreeMap::new();
-    let mut next = start;
-    loop {
-        let listing = nc.listing(&format!("FETCH|#|{next}|0|10000|0"));
-        let (end, messages) = listing.split_last().expect("an END");
-        for message in messages {
-            let topic = message.split('|').nth(1).expect("a topic");
-            *counts.entry(topic.to_owned()).or_default() += 1;
-        }
-        next = end.rsplit(':').next().and_then(|n| n.parse().ok()).expect(end);
-        if messages.is_empty() {
-            return counts.into_iter().collect();
-        }
+    for record in nc.fetch_all("#", 0, start, 10_000) {
+        *counts.entry(record.topic).or_default() += 1;
     }
+    counts.into_iter().collect()
 }
 
-fn topics(nc: &mut Nc) -> Vec<(String, u64)> {
+fn topics(nc: &mut LineClient) -> Vec<(String, u64)> {
     let mut listing = nc.listing("TOPICS|#");
     listing.pop();
     let count = |line: String| {
@@ -39,29 +28,21 @@ fn topics(nc: &mut Nc) -> Vec<(String, u64)> {
 
 #[test]
 fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    let (dir, broker) = start_broker(&TWO_SEGMENTS);
     let mut nc = broker.connect();
     assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
     let payload = "x".repeat(4000);
-    assert!(nc.request(&format!("PRODUCE|early|k|{payload}")).starts_with("ACK|"));
+    nc.acked(&format!("PRODUCE|early|k|{payload}"));
     for n in 0..2000 {
-        assert!(nc.request(&format!("PRODUCE|t/{}|k|{payload}", n % 7)).starts_with("ACK|"));
+        nc.acked(&format!("PRODUCE|t/{}|k|{payload}", n % 7));
     }
-    let deadline = Instant::now() + TIMEOUT;
-    let start: u64 = loop {
+    let start = wait_until("8 MB exceed the limit", || {
         let response = nc.listing("FETCH|#|0|0|1|0").swap_remove(0);
-        if let Some(text) = response.strip_prefix("ERR|offset_out_of_range|") {
-            let start = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(text);
-            // Retention may have run before the last records arrived. In that case, the loop waits
-            // for the next run of retention, which deletes more.
-            if (2001 - start) * payload.len() as u64 <= RETENTION_BYTES {
-                break start;
-            }
-        }
-        assert!(Instant::now() < deadline, "8 MB exceed the limit");
-        std::thread::sleep(Duration::from_millis(50));
-    };
+        let text = response.strip_prefix("ERR|offset_out_of_range|")?;
+        let start: u64 = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(text);
+        // Retention may have run before the last records arrived. Its next run then deletes more.
+        ((2001 - start) * payload.len() as u64 <= RETENTION_BYTES).then_some(start)
+    });
     assert!(start > 500 && start < 2001, "{start}");
     let counts = count_by_reading(&mut nc, start);
     assert_eq!(counts.iter().map(|(_, count)| count).sum::<u64>(), 2001 - start);

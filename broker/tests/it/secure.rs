@@ -11,6 +11,7 @@ use aklight_app::ports;
 use aklight_auth::{AUDIT_TOPIC, IssuedCertificate, ROOT, SECRET_FILE, Secrets};
 use aklight_common::tls::BROKER_NAME;
 use aklight_store::transport::{Peer, PeerError, RpcKind};
+use aklight_testkit::FetchedRecord;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nix::sys::signal::Signal;
@@ -21,13 +22,13 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_rustls::TlsConnector;
 
-use crate::support;
+use crate::support::auth::{read_secrets, request_with_key, root_key};
 use crate::support::cluster::Cluster;
-use crate::support::load::Load;
+use crate::support::load::LoadGenerator;
 use crate::support::peer_client::{
     TestPeerClient, assert_unharmed, cluster_id, kinds, peers, vote_request,
 };
-use crate::support::{BrokerProcess, Nc, TIMEOUT, get, wait_until};
+use crate::support::{BrokerProcess, LineClient, TIMEOUT, get, start_broker, try_http, wait_until};
 
 const SERVES: &str = "serves clients on ";
 
@@ -40,10 +41,6 @@ fn secret_dir() -> (TempDir, PathBuf) {
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
-}
-
-fn read(file: &Path) -> Secrets {
-    Secrets::read(file).expect("readable").expect("it exists")
 }
 
 /// Writes a file of secrets in place, as an editor does.
@@ -64,9 +61,9 @@ fn client(trusted: &Secrets, own: Option<IssuedCertificate>) -> Arc<ClientConfig
 }
 
 /// A connection with TLS that sends and reads lines.
-struct Tls(BufReader<StreamOwned<ClientConnection, TcpStream>>);
+struct TlsClient(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
-impl Tls {
+impl TlsClient {
     fn connect(address: SocketAddr, name: &'static str, trusted: &Secrets) -> io::Result<Self> {
         Self::with_config(address, name, client(trusted, None))
     }
@@ -140,23 +137,21 @@ fn auth(secrets: &Secrets) -> String {
 fn a_broker_on_loopback_requires_authentication_only_if_configured() {
     let (dir, file) = secret_dir();
     let broker = BrokerProcess::start(dir.path());
-    assert!(broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"));
+    broker.connect().acked("PRODUCE|t|k|v");
     assert!(get(broker.http, "/debug/events").1.contains("authentication is off"));
     assert!(!file.exists());
-    let error = Tls::connect(broker.address, BROKER_NAME, &Secrets::random()).map(drop);
+    let error = TlsClient::connect(broker.address, BROKER_NAME, &Secrets::random()).map(drop);
     assert!(error.expect_err("no certificate").to_string().contains("HandshakeFailure"));
     broker.terminate();
 
     let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
-    assert_eq!(broker.connect().request(&auth(&read(&file))), "OK");
+    assert_eq!(broker.connect().request(&auth(&read_secrets(dir.path()))), "OK");
     broker.terminate();
 
     let broker = BrokerProcess::start(dir.path());
-    assert!(
-        broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"),
-        "a secret does not turn authentication on"
-    );
+    // A secret does not turn authentication on.
+    broker.connect().acked("PRODUCE|t|k|v");
 }
 
 #[test]
@@ -174,34 +169,24 @@ fn a_reachable_single_broker_requires_authentication_and_prints_a_link() {
         broker.wait_for_log("http://mon.example.com:7070/#login=eyJ");
         assert_eq!(fs::metadata(&file).expect("created").permissions().mode() & 0o777, 0o600);
         broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
-        let key = read(&file).key(ROOT, 0);
-        let head = format!("GET /debug/events HTTP/1.1\r\nAuthorization: Bearer {key}\r\n");
-        let (_, events) = support::try_http(broker.http, &head, "").expect("HTTP is served");
-        assert!(
-            events.contains("authentication is required") && !events.contains("#login="),
-            "{events}"
-        );
+        let key = root_key(dir.path());
+        let (_, events) = request_with_key(broker.http, &key, "GET /debug/events", "");
+        assert!(events.contains("authentication is required"), "{events}");
+        assert!(!events.contains("#login="), "{events}");
     }
 }
 
 #[test]
 fn no_link_is_printed_once_there_is_a_user() {
-    let (dir, file) = secret_dir();
-    let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
-    let key = read(&file).key(ROOT, 0);
-    let head = format!(
-        "POST /auth/register HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
-    );
+    let (dir, broker) = start_broker(&["--require-auth"]);
+    let key = root_key(dir.path());
     wait_until("a user is created", || {
-        support::try_http(broker.http, &head, r#"{"username":"ada"}"#).expect("served").0 == 201
+        request_with_key(broker.http, &key, "POST /auth/register", r#"{"username":"ada"}"#).0 == 201
     });
     broker.kill();
     let mut broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
-    assert!(
-        broker
-            .wait_for_log("aklight users login-link")
-            .contains("the web UI is at http://127.0.0.1:")
-    );
+    let line = broker.wait_for_log("aklight users login-link");
+    assert!(line.contains("the web UI is at http://127.0.0.1:"), "{line}");
     broker.signal(Signal::SIGTERM);
     assert!(!broker.wait_for_exit().1.contains("#login="));
 }
@@ -216,12 +201,9 @@ fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
         &["--cluster-secret-file", text(&file)],
     ] {
         let flags = [flags, &["--peers", &both]].concat();
-        let (status, output) = BrokerProcess::spawn(dir.path(), &flags).wait_for_exit();
-        assert!(!status.success() && !file.exists(), "{output}");
-        assert!(
-            output.contains("--cluster-secret-file") && output.contains("--insecure"),
-            "{output}"
-        );
+        let mut broker = BrokerProcess::spawn(dir.path(), &flags);
+        broker.expect_failure(&["--cluster-secret-file", "--insecure"]);
+        assert!(!file.exists());
     }
     // The cluster has grown, but --peers still names only its first broker.
     let identity = r#"{"version":2,"broker":1,"others":[[2,"127.0.0.1:1"]]}"#;
@@ -235,7 +217,7 @@ fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
 fn an_insecure_broker_has_authentication_off_and_warns() {
     let (dir, file) = secret_dir();
     let broker = BrokerProcess::start_with(dir.path(), &["--listen", "0.0.0.0:0", "--insecure"]);
-    assert!(broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"));
+    broker.connect().acked("PRODUCE|t|k|v");
     assert!(get(broker.http, "/debug/events").1.contains("runs with --insecure"));
     assert!(!file.exists());
 }
@@ -244,20 +226,20 @@ fn an_insecure_broker_has_authentication_off_and_warns() {
 fn tls_and_plain_text_share_a_port() {
     let (dir, file) = secret_dir();
     let broker = BrokerProcess::start_with(dir.path(), &["--cluster-secret-file", text(&file)]);
-    let secrets = read(&file);
+    let secrets = read_secrets(dir.path());
     let mut silent = broker.connect();
     // A client that stalls in its handshake delays nobody.
     let mut stalled = broker.connect();
     stalled.send_bytes(&[22, 3, 1]);
-    assert!(broker.connect().request("PRODUCE|t|k|plain").starts_with("ACK|"));
+    broker.connect().acked("PRODUCE|t|k|plain");
     let long = "x".repeat(900_000);
     for name in [BROKER_NAME, "localhost", "127.0.0.1"] {
-        let mut tls = Tls::connect(broker.address, name, &secrets).expect(name);
+        let mut tls = TlsClient::connect(broker.address, name, &secrets).expect(name);
         let response = tls.send_line(&format!("PRODUCE|t|k|{long}"));
         assert!(response.starts_with("ACK|"), "{response}");
         assert!(tls.send_line("LAST|t").ends_with(&long));
     }
-    let mut https = Tls::connect(broker.http, "localhost", &secrets).expect("a handshake");
+    let mut https = TlsClient::connect(broker.http, "localhost", &secrets).expect("a handshake");
     assert_eq!(https.send_line("GET /livez HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
     assert_eq!(get(broker.http, "/livez").0, 200);
 
@@ -273,7 +255,7 @@ fn tls_and_plain_text_share_a_port() {
     }
     while eager.write_tls(&mut bytes).expect("encrypted") > 0 {}
     socket.write_all(&bytes).expect("the broker reads");
-    assert!(Tls(BufReader::new(StreamOwned::new(eager, socket))).line().starts_with("ACK|"));
+    assert!(TlsClient(BufReader::new(StreamOwned::new(eager, socket))).line().starts_with("ACK|"));
 
     // A ClientHello that announces 16 KiB is cut off before it is complete.
     let mut greedy = broker.connect();
@@ -288,9 +270,8 @@ fn tls_and_plain_text_share_a_port() {
 
 #[test]
 fn plain_text_is_refused_if_tls_is_required() {
-    let (dir, file) = secret_dir();
-    let broker = BrokerProcess::start_with(dir.path(), &["--tls", "required"]);
-    let secrets = read(&file);
+    let (dir, broker) = start_broker(&["--tls", "required"]);
+    let secrets = read_secrets(dir.path());
     let mut plain = broker.connect();
     assert!(plain.refused("PRODUCE|t|k|v", "unauthorized").contains("--tls required"));
     assert_eq!(plain.line(), None);
@@ -300,19 +281,18 @@ fn plain_text_is_refused_if_tls_is_required() {
     }
     assert_eq!(get(broker.http, "/livez").0, 200);
     wait_until("it is ready", || get(broker.http, "/readyz").0 == 200);
-    let mut tls = Tls::connect(broker.address, BROKER_NAME, &secrets).expect("a handshake");
+    let mut tls = TlsClient::connect(broker.address, BROKER_NAME, &secrets).expect("a handshake");
     assert!(tls.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
-    let mut https = Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
+    let mut https = TlsClient::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
     assert_eq!(https.send_line("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
 }
 
 #[test]
 fn topics_and_queues_are_served_over_https() {
-    let (dir, file) = secret_dir();
-    let broker = BrokerProcess::start_with(dir.path(), &["--require-auth", "--tls", "required"]);
-    let secrets = read(&file);
+    let (dir, broker) = start_broker(&["--require-auth", "--tls", "required"]);
+    let secrets = read_secrets(dir.path());
     let key = secrets.key(ROOT, 0);
-    let connect = || Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
+    let connect = || TlsClient::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
     let (topic, queue) = ("/messages/messages/topic/t", "/messages/messages/queue/jobs");
     let (mut stream, mut client) = (connect(), connect());
     assert_eq!(connect().request(&format!("GET {topic}"), "wrong", "").0, 401);
@@ -354,8 +334,8 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     put_certificate(&first_cert).and(put_key(&first_cert)).expect("written");
     let flags = ["--require-auth", "--tls-cert", text(&certificate), "--tls-key", text(&key)];
     let broker = BrokerProcess::start_with(dir.path(), &flags);
-    let connect = |name, trusted: &Secrets| Tls::connect(broker.address, name, trusted);
-    let old = read(&file);
+    let connect = |name, trusted: &Secrets| TlsClient::connect(broker.address, name, trusted);
+    let old = read_secrets(dir.path());
     let mut open = connect("localhost", &first).expect("the user's certificate");
     assert_eq!(open.send_line(&auth(&old)), "OK");
     connect(BROKER_NAME, &old).expect("the cluster's certificate");
@@ -380,9 +360,9 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
 }
 
 /// Adds TLS to the plain connections of a [`TestPeerClient`].
-struct Tunnels(tokio::runtime::Runtime);
+struct TlsTunnels(tokio::runtime::Runtime);
 
-impl Tunnels {
+impl TlsTunnels {
     fn new() -> Self {
         Self(tokio::runtime::Runtime::new().expect("a runtime"))
     }
@@ -411,34 +391,24 @@ impl Tunnels {
 
 /// Requests the status of a broker in the name of another member.
 fn status(peer_client: &TestPeerClient, at: &Peer) -> Result<(), PeerError> {
-    peer_client
-        .call(at, peer_client.envelope(at.id.0 % 3 + 1, at.id.0, 0, RpcKind::Status, b""))
-        .map(drop)
+    let message = peer_client.envelope(at.id.0 % 3 + 1, at.id.0, 0, RpcKind::Status, b"");
+    peer_client.call(at, message).map(drop)
 }
 
 /// Returns the records of a pattern as [`Cluster::records`] does. Audit log entries leave gaps in their offsets.
-fn records(mut nc: Nc, pattern: &str) -> Vec<(u32, u64, String)> {
+fn records(mut nc: LineClient, pattern: &str) -> Vec<(u32, u64, String)> {
     let mut records = Vec::new();
     for partition in 0..2 {
-        let mut next = 0;
-        loop {
-            let mut lines = nc.listing(&format!("FETCH|{pattern}|{next}|{partition}|1000|0"));
-            assert!(lines.pop().is_some_and(|last| last.starts_with("END|")));
-            if lines.is_empty() {
-                break;
-            }
-            for line in lines {
-                let fields: Vec<_> = line.splitn(5, '|').collect();
-                let offset = fields[2].parse().expect("an offset");
-                records.push((partition, offset, format!("{}|{}", fields[1], fields[4])));
-                next = offset + 1;
-            }
+        for FetchedRecord { topic, offset, key, payload } in
+            nc.fetch_all(pattern, partition, 0, 1000)
+        {
+            records.push((partition, offset, format!("{topic}|{key}|{payload}")));
         }
     }
     records
 }
 
-fn assert_nothing_is_lost(cluster: &Cluster, load: Load) {
+fn assert_nothing_is_lost(cluster: &Cluster, load: LoadGenerator) {
     let acks = load.stop();
     for id in cluster.ids() {
         let stored = records(cluster.nc(id), "load/#");
@@ -460,7 +430,7 @@ fn the_secret_is_rotated_while_records_are_produced() {
     }
     cluster.ids().into_iter().for_each(|id| drop(cluster.process(id).wait_for_log(SERVES)));
     cluster.wait_until_ready();
-    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), Tunnels::new());
+    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), TlsTunnels::new());
     let both = Secrets::parse(&(old.text() + &new.text())).expect("two secrets");
     let signed_by = |by: &Secrets| {
         tunnels.to(&peers(&cluster)[0], client(&both, Some(by.issue_certificate(&[], 0))))
@@ -469,7 +439,7 @@ fn the_secret_is_rotated_while_records_are_produced() {
     status(&peer_client, &with_old).expect("a member");
     status(&peer_client, &with_new).expect_err("not a member");
 
-    let load = Load::start(&cluster.clients());
+    let load = LoadGenerator::start(&cluster.clients());
     for lines in [&[&old, &new][..], &[&new, &old], &[&new]] {
         status(&peer_client, &with_old).expect("its connection is still open");
         for id in cluster.ids() {
@@ -490,8 +460,8 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     write(&file, &[&secrets]);
     let cluster = Cluster::start(3, &["--cluster-secret-file", text(&file)]);
     // The attacker knows everything but the secret, and claims to be a member.
-    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), Tunnels::new());
-    let load = Load::start(&cluster.clients());
+    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), TlsTunnels::new());
+    let load = LoadGenerator::start(&cluster.clients());
     for at in peers(&cluster) {
         let with = |own: Option<&Secrets>| {
             tunnels.to(&at, client(&secrets, own.map(|by| by.issue_certificate(&[], 0))))
@@ -508,10 +478,8 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
                     peer_client.call(&route, message.clone()),
                     peer_client.stream(&route, kind, message),
                 ] {
-                    assert!(
-                        matches!(response, Err(PeerError::Unreachable(_))),
-                        "{kind:?}: {response:?}"
-                    );
+                    let is_unreachable = matches!(response, Err(PeerError::Unreachable(_)));
+                    assert!(is_unreachable, "{kind:?}: {response:?}");
                 }
             }
         }
@@ -521,7 +489,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     let at = &peers(&cluster)[0];
     let member = client(&secrets, Some(secrets.issue_certificate(&[], 0)));
     let mut before =
-        Tls::with_config(cluster.peer(1), BROKER_NAME, member.clone()).expect("a handshake");
+        TlsClient::with_config(cluster.peer(1), BROKER_NAME, member.clone()).expect("a handshake");
     before.0.fill_buf().expect("the settings of HTTP/2");
     let flood: Vec<_> = (0..400)
         .map(|number| {
@@ -561,8 +529,7 @@ fn brokers_whose_secrets_differ_report_it() {
     }
     let wait_for_event = |id, text: &str| {
         wait_until(text, || {
-            let events =
-                support::try_http(cluster.http_address(id), "GET /debug/events HTTP/1.1\r\n", "");
+            let events = try_http(cluster.http_address(id), "GET /debug/events HTTP/1.1\r\n", "");
             events.is_ok_and(|(_, events)| events.contains(text))
         });
     };
@@ -576,7 +543,7 @@ fn a_cluster_gets_its_secret_in_two_rolling_restarts() {
     let ((_dir, file), secrets) = (secret_dir(), Secrets::random());
     write(&file, &[&secrets]);
     let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start(&cluster.clients());
+    let load = LoadGenerator::start(&cluster.clients());
     let with_secret = ["--insecure", "--cluster-secret-file", text(&file)];
     for (flags, takes_plain) in [(&with_secret[..], true), (&with_secret[1..], false)] {
         cluster.set_flags(flags);
@@ -585,10 +552,8 @@ fn a_cluster_gets_its_secret_in_two_rolling_restarts() {
             cluster.start_one(at.id.0);
             cluster.wait_until_ready();
             load.wait_for_more(20);
-            assert_eq!(
-                status(&TestPeerClient::new(cluster_id(&cluster)), &at).is_ok(),
-                takes_plain
-            );
+            let plain_client = TestPeerClient::new(cluster_id(&cluster));
+            assert_eq!(status(&plain_client, &at).is_ok(), takes_plain);
         }
     }
     assert_nothing_is_lost(&cluster, load);

@@ -3,24 +3,26 @@
 mod limits;
 mod repeats;
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Write;
+use std::net::SocketAddr;
 
-use aklight_auth::{SECRET_FILE, Secrets};
-use aklight_common::clock::{Clock, SystemClock};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
+use crate::support::auth::{create_key, request_with_key, root_key};
 use crate::support::in_process::InProcessBroker;
-use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, json, post, try_http, wait_until};
+use crate::support::{
+    BrokerProcess, LineClient, TWO_SEGMENTS, json, now_ms, post, produce, read_status, send_raw,
+    start_broker, wait_until,
+};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
 /// Returns the beginning of the current hour.
 fn this_hour() -> u64 {
-    SystemClock::new().wall_ms() / HOUR_MS * HOUR_MS
+    now_ms() / HOUR_MS * HOUR_MS
 }
 
 fn point(ms: u64, value: i64, town: &str) -> Value {
@@ -57,9 +59,11 @@ fn at(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
     response["data"]["result"].as_array().expect("a vector").iter().map(number).collect()
 }
 
-fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
-    let response = nc.request(&format!("PRODUCE|{topic}|k|{payload}"));
-    assert!(response.starts_with("ACK|"), "{response}");
+/// Sends a POST request with a binary body. Returns the status.
+fn post_bytes(http: SocketAddr, path: &str, content_type: &str, body: &[u8]) -> u16 {
+    let headers = format!("Content-Type: {content_type}\r\nContent-Length: {}", body.len());
+    let head = format!("POST {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n");
+    read_status(&send_raw(http, [head.as_bytes(), body].concat()))
 }
 
 #[test]
@@ -72,9 +76,8 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     let broker = BrokerProcess::start(dir.path());
     export(broker.http, &first);
     export(broker.http, &orders("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
-    assert!(
-        broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+")[0].ends_with("|4")
-    );
+    let topics = broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+");
+    assert!(topics[0].ends_with("|4"), "{topics:?}");
     let values = [ms - 1, ms, ms + 1000, ms + 2000]
         .map(|ms| at(broker.http, "orders_total{town='Ipoh'}", ms));
     assert_eq!(values, [[0.0], [3.0], [7.0], [12.0]]);
@@ -96,36 +99,25 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
 
 #[test]
 fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker =
-        BrokerProcess::start_with(dir.path(), &["--max-series=3", "--max-source-series=2"]);
-    let rejected = |service, ms| {
-        let response = export(
-            broker.http,
-            &orders(service, 2, &["a", "b", "c"].map(|town| point(ms, 1, town))),
-        );
-        response["partialSuccess"].to_string()
-    };
+    let (_dir, broker) = start_broker(&["--max-series=3", "--max-source-series=2"]);
+    let ms = this_hour();
     for (service, ms, count, expected) in [
         ("shop", ms, 1, "2 series (--max-source-series): orders_total of shop."),
         ("bank", ms, 2, "3 series (--max-series): orders_total of bank."),
         ("shop", ms + 1, 1, "--max-series"),
         ("shop", ms * 5, 3, "over a day ahead"),
     ] {
-        let response = rejected(service, ms);
-        assert!(
-            response.contains(expected)
-                && response.contains(&format!("\"rejectedDataPoints\":{count}")),
-            "{response}"
-        );
+        let request = orders(service, 2, &["a", "b", "c"].map(|town| point(ms, 1, town)));
+        let rejected = &export(broker.http, &request)["partialSuccess"];
+        assert!(rejected.to_string().contains(expected), "{rejected}");
+        assert_eq!(rejected["rejectedDataPoints"], count, "{rejected}");
     }
     assert_eq!(at(broker.http, "sum(count_over_time(orders_total[1m]))", ms + 1), [5.0]);
 }
 
 #[test]
 fn an_invalid_or_oversized_body_is_rejected() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
     let gzip = |bytes: &[u8]| {
         let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
         compressed.write_all(bytes).and_then(|()| compressed.finish()).expect("in memory")
@@ -159,44 +151,22 @@ fn an_invalid_or_oversized_body_is_rejected() {
             415,
         ),
     ] {
-        let (mut socket, length) =
-            (TcpStream::connect(broker.http).expect("it listens"), body.len());
-        let head = format!(
-            "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\r\n"
-        );
-        let mut response = [0; 12];
-        socket
-            .write_all(&[head.as_bytes(), &body].concat())
-            .and_then(|()| socket.read_exact(&mut response))
-            .expect("a response");
-        assert_eq!(
-            String::from_utf8_lossy(&response),
-            format!("HTTP/1.1 {status}"),
-            "{path} {kind} {length}"
-        );
+        let got = post_bytes(broker.http, path, kind, &body);
+        assert_eq!(got, status, "{path} {kind} {}", body.len());
     }
 }
 
 #[test]
 fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
+    let (dir, broker) = start_broker(&["--require-auth"]);
+    let ms = this_hour();
     let send = |key: &str, path: &str, body: &str| {
-        let head = format!(
-            "POST {path} HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {key}\r\n"
-        );
-        let (status, response) = try_http(broker.http, &head, body).expect("a response");
+        let (status, response) = request_with_key(broker.http, key, &format!("POST {path}"), body);
         (status, serde_json::from_str::<Value>(&response).expect("JSON"))
     };
-    let root = Secrets::read(&dir.path().join(SECRET_FILE))
-        .expect("readable")
-        .expect("a secret")
-        .key("root", 0);
+    let root = root_key(dir.path());
     let new_key = json!({"id": "shop", "rights": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
-    let key = send(&root, "/auth/keys", &new_key.to_string()).1["key"]
-        .as_str()
-        .expect("a key")
-        .to_owned();
+    let key = create_key(broker.http, &root, &new_key.to_string());
     let statuses = [(&key, "shop"), (&key, "bank"), (&root, "bank")].map(|(key, service)| {
         send(key, "/v1/metrics", &orders(service, 2, &[point(ms, 1, "a")])).0
     });
@@ -213,18 +183,15 @@ fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_sa
     let (dir, end_ms) = (tempfile::tempdir().expect("a directory"), this_hour());
     let start_ms = end_ms - 3 * HOUR_MS;
     let broker = InProcessBroker::start(dir.path(), -5 * HOUR_MS.cast_signed());
-    let mut nc = Nc::connect(broker.address);
+    let mut nc = LineClient::connect(broker.address);
     // The samples claim an interval of a second. Those that a query of three hours does not need are left out.
     for ms in (start_ms..=end_ms).step_by(MINUTE_MS as usize) {
         broker.set_clock(ms - 1400);
         let cpu = json!({"ts": ms - 1400, "value": 50, "usage_us": (ms - start_ms) * 500});
         produce(&mut nc, "metrics/docker/nas/web/cpu", &cpu);
     }
-    produce(
-        &mut nc,
-        "info/docker/nas/web",
-        &json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "limit_cpus": 2}),
-    );
+    let info = json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "limit_cpus": 2});
+    produce(&mut nc, "info/docker/nas/web", &info);
     for query in [
         "container_cpu_usage{container_name='web', host_name='nas'}",
         "rate(container_cpu_usage_seconds_total{name='web', image='nginx', instance='nas'}[2m])",
@@ -232,16 +199,10 @@ fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_sa
     ] {
         assert_eq!(at(broker.http, query, end_ms), [0.5], "{query}");
     }
-    assert_eq!(
-        at(broker.http, "container_cpu_usage", end_ms + 20_000),
-        [0.0; 0],
-        "its samples have stopped"
-    );
-    let range = format!(
-        "query_range?start={}&end={}&step=30",
-        (start_ms + 10 * MINUTE_MS) / 1000,
-        end_ms / 1000
-    );
+    let later = at(broker.http, "container_cpu_usage", end_ms + 20_000);
+    assert_eq!(later, [0.0; 0], "its samples have stopped");
+    let (start, end) = ((start_ms + 10 * MINUTE_MS) / 1000, end_ms / 1000);
+    let range = format!("query_range?start={start}&end={end}&step=30");
     let response = promql(broker.http, &range, "rate(container_cpu_time_seconds_total[15s])");
     let values = response["data"]["result"][0]["values"].as_array().expect("values");
     assert!(values.len() > 300 && values.iter().all(|it| it[1] == "0.5"), "{response}");
@@ -252,10 +213,8 @@ fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_sa
     broker.set_clock(end_ms + 1000);
     export(broker.http, &orders("late", 2, &[point(start_ms + 7_200_000, 7200, "a")]));
     let response = promql(broker.http, &range, "rate(orders_total[15s]) == 1");
-    assert!(
-        response["data"]["result"][0]["values"].as_array().is_some_and(|it| it.len() > 200),
-        "{response}"
-    );
+    let values = response["data"]["result"][0]["values"].as_array();
+    assert!(values.is_some_and(|it| it.len() > 200), "{response}");
     assert_eq!(at(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms), [181.0]);
     broker.shutdown();
 }
@@ -266,26 +225,20 @@ fn samples_are_found_that_waited_for_hours_or_come_from_a_clock_that_is_ahead() 
     let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     broker.set_clock(ms);
     let times = (0..600).map(|nth| ms - 5 * HOUR_MS + nth * 1000);
-    export(
-        broker.http,
-        &orders("late", 2, &times.map(|ms| point(ms, 1, &"x".repeat(900))).collect::<Vec<_>>()),
-    );
-    export(
-        broker.http,
-        &orders("ahead", 2, &[point(ms + HOUR_MS, 2, "a"), point(ms + HOUR_MS + 1, 3, "a")]),
-    );
-    assert_eq!(
-        at(broker.http, "count_over_time(orders_total[1h])", ms - 5 * HOUR_MS + 499_000),
-        [500.0]
-    );
+    let late: Vec<_> = times.map(|ms| point(ms, 1, &"x".repeat(900))).collect();
+    export(broker.http, &orders("late", 2, &late));
+    let ahead = [point(ms + HOUR_MS, 2, "a"), point(ms + HOUR_MS + 1, 3, "a")];
+    export(broker.http, &orders("ahead", 2, &ahead));
+    let counts = at(broker.http, "count_over_time(orders_total[1h])", ms - 5 * HOUR_MS + 499_000);
+    assert_eq!(counts, [500.0]);
     assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1), [5.0]);
     broker.shutdown();
 }
 
 #[test]
 fn hourly_rollups_replace_samples_that_retention_has_deleted() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    let (_dir, broker) = start_broker(&TWO_SEGMENTS);
+    let ms = this_hour();
     let mut nc = broker.connect();
     (0..900).for_each(|_| produce(&mut nc, "else", &json!("x".repeat(4000))));
     export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
@@ -300,8 +253,8 @@ fn hourly_rollups_replace_samples_that_retention_has_deleted() {
 
 #[test]
 fn alerts_are_rules_and_series() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     let mut nc = broker.connect();
     for (back, state) in [(9, "firing"), (6, "ok"), (3, "firing")] {
         let ts = ms - back * HOUR_MS;
@@ -319,8 +272,8 @@ fn alerts_are_rules_and_series() {
 
 #[test]
 fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     let mut nc = broker.connect();
     for (value, job, unit) in [(1, "shop", 0), (2, "bank", 0), (3, "shop", 100_000)] {
         let labels = json!({"job": job, "n": value.to_string()});
@@ -331,19 +284,16 @@ fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
     for (name, objects) in [("small", 1), ("large", 10_000)] {
         let info = json!({"ts": ms, "image": "nginx", "more": vec![json!({"": 0}); objects]});
         produce(&mut nc, &format!("info/docker/nas/{name}"), &info);
-        produce(
-            &mut nc,
-            &format!("metrics/docker/nas/{name}/cpu"),
-            &json!({"ts": ms, "value": 50}),
-        );
+        let cpu = json!({"ts": ms, "value": 50});
+        produce(&mut nc, &format!("metrics/docker/nas/{name}/cpu"), &cpu);
     }
     assert_eq!(at(broker.http, "container_cpu_usage{image='nginx'}", ms), [0.5]);
 }
 
 #[test]
 fn a_young_series_has_an_increase_over_a_long_range() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     let points = (0..=240).map(|nth| point(ms - HOUR_MS + nth * 15_000, nth.cast_signed(), "a"));
     export(broker.http, &orders("shop", 2, &points.collect::<Vec<_>>()));
     assert_eq!(at(broker.http, "round(increase(orders_total[30d]))", ms), [240.0]);
@@ -351,8 +301,8 @@ fn a_young_series_has_an_increase_over_a_long_range() {
 
 #[test]
 fn another_value_for_the_newest_time_is_refused_and_does_not_count_as_a_repeat() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
     let response =
         export(broker.http, &orders("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]));
@@ -362,8 +312,8 @@ fn another_value_for_the_newest_time_is_refused_and_does_not_count_as_a_repeat()
 
 #[test]
 fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     let mut labelled = point(ms, 7, "");
     labelled["attributes"] = json!([
         {"key": "a_b", "value": {"stringValue": "second"}},
@@ -380,10 +330,8 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
     let point = json!({"timeUnixNano": format!("{ms}000000"), "explicitBounds": [1], "bucketCounts": [1, 2, 3]});
     let scope = json!({"metrics": [{"name": "size", "histogram": {"dataPoints": [point]}}]});
     let request = json!({"resourceMetrics": [{"scopeMetrics": [scope]}]});
-    assert_eq!(
-        export(broker.http, &request.to_string())["partialSuccess"]["rejectedDataPoints"],
-        1
-    );
+    let response = export(broker.http, &request.to_string());
+    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
 }
 
 /// Returns a request with one metric `m`. `data` is the text of its other fields, with `NOW` for the time of a point.
@@ -394,8 +342,8 @@ fn single_metric(data: &str, ms: u64) -> String {
 
 #[test]
 fn every_valid_form_of_json_is_stored_exactly() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     let cases = [
         (
             r#""gauge":{"dataPoints":[{NOW,"asDouble":7.3739881123282665}]}"#,
@@ -451,8 +399,7 @@ fn every_valid_form_of_json_is_stored_exactly() {
 
 #[test]
 fn json_that_cannot_be_read_or_would_fill_the_memory_is_an_error() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
     let point = |fields: &str| format!(r#""gauge":{{"dataPoints":[{{NOW,{fields}}}]}}"#);
     let attribute =
         |value: &str| point(&format!(r#""asInt":1,"attributes":[{{"key":"a","value":{value}}}]"#));
@@ -480,8 +427,8 @@ fn json_that_cannot_be_read_or_would_fill_the_memory_is_an_error() {
 
 #[test]
 fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     for (name, body, value) in [
         ("nested", r#"{"note":"\"{","previous":{"ts":5,"value":7},"value":42}"#.to_owned(), 42.0),
         ("seconds", format!(r#"{{"ts":{},"value":21.5}}"#, ms / 1000), 21.5),
@@ -489,14 +436,14 @@ fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has()
     ] {
         assert_eq!(post(broker.http, &format!("/metrics/shop/{name}"), &body).0, 200);
         let query = format!("aklight_value{{topic='metrics/shop/{name}'}}");
-        assert_eq!(at(broker.http, &query, SystemClock::new().wall_ms() + 1), [value], "{name}");
+        assert_eq!(at(broker.http, &query, now_ms() + 1), [value], "{name}");
     }
 }
 
 #[test]
 fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     for (start, value, rejected) in [(1, 1, json!(null)), (2, 1, json!(null)), (3, -1, json!(1))] {
         let mut delta = point(ms, value, "a");
         delta["startTimeUnixNano"] = json!(start);
@@ -509,8 +456,8 @@ fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
 
 #[test]
 fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     export(broker.http, &orders("shop", 2, &[point(ms + HOUR_MS, 5, "a")]));
     export(broker.http, &orders("shop", 2, &[point(ms, 6, "a")]));
     assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1000), [5.0]);
@@ -518,8 +465,7 @@ fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
 
 #[test]
 fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     produce(&mut nc, "info/docker/nas/web", &json!({"value": 1, "image": "a".repeat(500_000)}));
     produce(&mut nc, "metrics/docker/nas/web/cpu", &json!({"value": 50}));
@@ -529,8 +475,8 @@ fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
 
 #[test]
 fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     let mut without_value = point(ms, 0, "a");
     without_value["flags"] = 1.into();
     for point in [point(ms + HOUR_MS, 100, "a"), without_value, point(ms + 1, 1, "a")] {

@@ -3,14 +3,14 @@
 
 use serde_json::json;
 
-use crate::support::cluster::{Cluster, assert_same};
-use crate::support::load::Load;
+use crate::support::cluster::{Cluster, assert_same, read_records};
+use crate::support::load::LoadGenerator;
 use crate::support::{corrupt, wait_until};
 
 #[test]
 fn a_shutdown_under_load_loses_and_repeats_no_record() {
     let mut cluster = Cluster::start(1, &[]);
-    let load = Load::start(&cluster.clients());
+    let load = LoadGenerator::start(&cluster.clients());
     for _ in 0..3 {
         load.wait_for_more(50);
         assert!(cluster.stop(1).success());
@@ -34,16 +34,14 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     let mut cluster = Cluster::start(1, &flags);
     let mut nc = cluster.nc(1);
     let old = format!("PRODUCE|old|k|{}", "x".repeat(500_000));
-    (0..72).for_each(|_| assert!(nc.request(&old).starts_with("ACK|")));
+    (0..72).for_each(|_| nc.acked(&old));
     wait_until("old records are deleted", || {
         nc.listing("FETCH|#|0|0|1|0")[0].starts_with("ERR|offset_out_of_range|")
     });
-    let load = Load::start(&cluster.clients());
+    let load = LoadGenerator::start(&cluster.clients());
     for id in [2, 3] {
         load.wait_for_more(50);
-        let peer = cluster.plan([id]).to_string();
-        cluster.post_ok(1, "/cluster/add", &json!({ "id": id, "peer": peer }));
-        cluster.start_one(id);
+        cluster.add(id);
         wait_until("the new broker votes", || {
             let is_voter = |group| {
                 cluster.group(1, group).is_some_and(|group| {
@@ -56,7 +54,7 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     load.wait_for_more(50);
     let clients = load.stop();
     cluster.kill(1);
-    let [second, third] = [2, 3].map(|id| cluster.records_from(id, 72));
+    let [second, third] = [2, 3].map(|id| read_records(&mut cluster.nc(id), 72));
     assert_same(&second, &third);
     clients.iter().for_each(|client| client.check(&second));
 }
@@ -66,7 +64,7 @@ fn a_broker_whose_only_replica_is_corrupt_gets_no_other_broker() {
     let mut cluster = Cluster::start(1, &["--partitions=1"]);
     let mut nc = cluster.nc(1);
     for payload in ["first", "damaged payload", "last"] {
-        assert!(nc.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
+        nc.acked(&format!("PRODUCE|t|k|{payload}"));
     }
     cluster.kill(1);
     let segment = cluster.data_dir(1).join("partition_0.log/00000000000000000000.log");

@@ -1,12 +1,12 @@
 //! Tests reading a topic that has only a few records within large batches. All records of the topic must be found,
 //! whatever the offset at which the reader begins.
 
-use crate::support::{BrokerProcess, Nc};
+use crate::support::{LineClient, start_broker};
 
 const COUNT: u64 = 60_000;
 const TOPICS: u64 = 1_000;
 
-fn produce(nc: &mut Nc) {
+fn produce(nc: &mut LineClient) {
     for from in (0..COUNT).step_by(5_000) {
         let lines = (from..from + 5_000)
             .map(|n| format!("PRODUCE|metrics/docker/web{}/cpu||{n:0>80}\n", n % TOPICS));
@@ -19,33 +19,19 @@ fn produce(nc: &mut Nc) {
 
 /// Returns the offsets of a topic's records from `next` on. Each request returns at most `max`
 /// records.
-fn offsets(nc: &mut Nc, topic: &str, mut next: u64, max: u64) -> Vec<u64> {
-    let mut found = Vec::new();
-    loop {
-        let listing = nc.listing(&format!("FETCH|{topic}|{next}|0|{max}|0"));
-        let (end, messages) = listing.split_last().expect("an END");
-        assert!(messages.len() as u64 <= max);
-        for message in messages {
-            let fields: Vec<&str> = message.split('|').collect();
-            assert_eq!(fields[1], topic);
-            assert_eq!(fields[5].parse(), fields[2].parse::<u64>(), "{message}");
-            found.push(fields[2].parse().expect("an offset"));
-        }
-        let upto = end.rsplit(':').next().and_then(|n| n.parse().ok()).expect(end);
-        if upto == next {
-            return found;
-        }
-        next = upto;
+fn offsets(nc: &mut LineClient, topic: &str, next: u64, max: usize) -> Vec<u64> {
+    let records = nc.fetch_all(topic, 0, next, max);
+    for record in &records {
+        assert_eq!((record.topic.as_str(), record.payload.parse()), (topic, Ok(record.offset)));
     }
+    records.iter().map(|record| record.offset).collect()
 }
 
 #[test]
 fn a_sparse_topic_is_read_completely_from_any_offset() {
-    let dir = tempfile::tempdir().expect("a directory");
     // The segment size is chosen so that the records fill more than two segments. The reads then cover closed segments
     // as well as the newest records, which are still in memory.
-    let broker =
-        BrokerProcess::start_with(dir.path(), &["--partitions", "1", "--segment-size", "3145728"]);
+    let (_dir, broker) = start_broker(&["--partitions", "1", "--segment-size", "3145728"]);
     let mut nc = broker.connect();
     produce(&mut nc);
     let topic = "metrics/docker/web700/cpu";

@@ -2,63 +2,42 @@
 //! requests. Other clients must not be affected.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
-use crate::support::{BrokerProcess, Nc, TIMEOUT, get, wait_until};
-
-fn started_with(flags: &[&str]) -> (tempfile::TempDir, BrokerProcess) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), flags);
-    (dir, broker)
-}
-
-/// Connects, and sends this text.
-fn begin(address: SocketAddr, text: &str) -> TcpStream {
-    let mut socket = TcpStream::connect(address).expect("it listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-    socket.write_all(text.as_bytes()).expect("sent");
-    socket
-}
+use crate::support::{
+    BrokerProcess, LineClient, get, if_accepted, send_raw, start_broker, wait_until,
+};
 
 /// Connects from the loopback address `127.0.0.{last}`, so that the broker sees a client with another address.
-fn connect_from(last: u8, to: SocketAddr) -> Nc {
+fn connect_from(last: u8, to: SocketAddr) -> LineClient {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     let here = SocketAddr::from((Ipv4Addr::new(127, 0, 0, last), 0));
     socket.bind(&here.into()).expect("all of 127.0.0.0/8 is this host");
     socket.connect(&to.into()).expect("it listens");
-    Nc::from_socket(socket.into()).expect("a connection")
+    LineClient::from_socket(socket.into()).expect("a connection")
 }
 
 /// Connects again and again until the broker accepts the client.
-fn connect_until_accepted(connect: impl Fn() -> Nc) -> Nc {
-    let mut accepted = None;
-    wait_until("a permit becomes free", || {
-        let mut nc = connect();
-        let is_in = nc.try_send("PING|in").is_ok() && {
-            nc.try_line().is_ok_and(|line| line.as_deref() == Some("PONG|in"))
-        };
-        accepted = is_in.then_some(nc);
-        is_in
-    });
-    accepted.expect("let in")
+fn connect_until_accepted(broker: &BrokerProcess) -> LineClient {
+    wait_until("a permit becomes free", || if_accepted(broker.connect()))
 }
 
 #[test]
 fn http_is_served_however_many_connections_wait_for_their_clients() {
-    let (_dir, broker) = started_with(&[]);
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     let payload = "x".repeat(900_000);
     for n in 0..16 {
-        assert!(nc.request(&format!("PRODUCE|large/{n}|k|{payload}")).starts_with("ACK|"));
+        nc.acked(&format!("PRODUCE|large/{n}|k|{payload}"));
     }
     // Each of these clients requests 14 MB and deliberately reads nothing, so that the broker cannot finish its
     // response. The broker must still serve other clients.
     let request = "GET /api/last?match=large/%23 HTTP/1.1\r\nHost: x\r\n\r\n";
-    let not_reading: Vec<_> = (0..4).map(|_| begin(broker.http, request)).collect();
+    let not_reading: Vec<_> = (0..4).map(|_| send_raw(broker.http, request)).collect();
     let post_head = "Host: x\r\nContent-Type: application/json\r\nContent-Length: 99\r\n\r\n{";
     let kinds = [
         String::new(),
@@ -68,7 +47,7 @@ fn http_is_served_however_many_connections_wait_for_their_clients() {
         "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n".to_owned(),
     ];
     let idle: Vec<_> =
-        kinds.iter().cycle().take(200).map(|text| begin(broker.http, text)).collect();
+        kinds.iter().cycle().take(200).map(|text| send_raw(broker.http, text)).collect();
     for path in ["/livez", "/readyz", "/metrics", "/", "/cluster", "/api/last?match=t"] {
         assert_eq!(get(broker.http, path).0, 200, "{path}");
     }
@@ -83,16 +62,16 @@ fn http_is_served_however_many_requests_are_queued() {
     /// The time limit for the health check. It is deliberately shorter than the broker's timeout for queued requests.
     /// Otherwise the test would pass even if the broker responded only after the queued requests had timed out.
     const SOON: Duration = Duration::from_secs(8);
-    let (_dir, broker) = started_with(&[]);
+    let (_dir, broker) = start_broker(&[]);
     let mut nc = broker.connect();
     for n in 0..500 {
         nc.send(&format!("PRODUCE|metrics/docker/host/{n}/cpu|k|{{\"value\":1}}"));
     }
-    (0..500).for_each(|_| assert!(nc.line().is_some_and(|line| line.starts_with("ACK|"))));
+    nc.expect_acks(500);
     let scrapes = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(30);
-    let _waiting: Vec<_> = (0..200).map(|_| begin(broker.http, &scrapes)).collect();
+    let _waiting: Vec<_> = (0..200).map(|_| send_raw(broker.http, &scrapes)).collect();
     let request = "GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    let mut probe = begin(broker.http, request);
+    let mut probe = send_raw(broker.http, request);
     probe.set_read_timeout(Some(SOON)).expect("set");
     let mut response = String::new();
     probe.read_to_string(&mut response).expect("a prompt response");
@@ -101,22 +80,22 @@ fn http_is_served_however_many_requests_are_queued() {
 
 #[test]
 fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
-    let (_dir, broker) = started_with(&["--max-connections", "4"]);
+    let (_dir, broker) = start_broker(&["--max-connections", "4"]);
     let mut subscriber = broker.connect();
     assert_eq!(subscriber.request("SUBSCRIBE|t"), "OK");
     let mut waiting = broker.connect();
     waiting.send("FETCH|t|0|*|1|60000");
     let mut producer = broker.connect();
-    assert!(producer.request("PRODUCE|other|k|v").starts_with("ACK|"));
-    let mut silent = begin(broker.address, "");
+    producer.acked("PRODUCE|other|k|v");
+    let mut silent = send_raw(broker.address, "");
     // For a new client, the broker first evicts the connection that never sent anything.
-    let second = connect_until_accepted(|| broker.connect());
+    let second = connect_until_accepted(&broker);
     let mut reply = String::new();
     silent.read_to_string(&mut reply).expect("it ends");
     assert!(reply.starts_with("ERR|busy|") && reply.contains("connect again"), "{reply}");
-    assert!(producer.request("PRODUCE|other|k|v").starts_with("ACK|"));
+    producer.acked("PRODUCE|other|k|v");
     // For another client, the broker evicts `second`, which has sent only a PING.
-    let mut third = connect_until_accepted(|| broker.connect());
+    let mut third = connect_until_accepted(&broker);
     drop(second);
     assert!(third.request("PRODUCE|t|k|v").starts_with("ACK|t|"));
     // Connections whose clients wait for records stay open.
@@ -126,8 +105,8 @@ fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
 
 #[test]
 fn one_address_does_not_keep_the_others_out() {
-    let (_dir, broker) = started_with(&["--max-connections", "8"]);
-    let subscribed = |mut nc: Nc| {
+    let (_dir, broker) = start_broker(&["--max-connections", "8"]);
+    let subscribed = |mut nc: LineClient| {
         assert_eq!(nc.request("SUBSCRIBE|#"), "OK");
         nc
     };
@@ -144,9 +123,9 @@ fn unfinished_long_lines_are_evicted_for_others() {
     // These limits are chosen so that the broker can receive only two long lines at a time. Three clients then each
     // begin a long line, so the broker must disconnect one of them.
     let flags = ["--max-line", "67108864", "--max-inflight", "268435456"];
-    let (_dir, broker) = started_with(&flags);
+    let (_dir, broker) = start_broker(&flags);
     let half = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
-    let mut halves: Vec<_> = (0..3).map(|_| begin(broker.address, &half)).collect();
+    let mut halves: Vec<_> = (0..3).map(|_| send_raw(broker.address, &half)).collect();
     // Each client in `halves` has sent an unfinished line. The clients continue to send single bytes, so that none of
     // them is idle. The broker must still disconnect one, in favour of other long lines.
     wait_until("one of them is cut off", || {
@@ -166,7 +145,7 @@ fn unfinished_long_lines_are_evicted_for_others() {
 #[test]
 fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
     const LEVELS: u32 = 13;
-    let (_dir, broker) = started_with(&[]);
+    let (_dir, broker) = start_broker(&[]);
     let mut subscribes = String::new();
     for n in 0..1 << LEVELS {
         let level = |at: u32| if n >> at & 1 == 0 { "+".to_owned() } else { at.to_string() };
@@ -200,7 +179,7 @@ fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
 
 #[test]
 fn a_broker_that_advertises_an_unreachable_address_warns() {
-    let (_dir, broker) = started_with(&["--advertise", "mon.example.com"]);
+    let (_dir, broker) = start_broker(&["--advertise", "mon.example.com"]);
     let events = get(broker.http, "/debug/events").1;
     assert!(events.contains("add --listen 0.0.0.0:"), "{events}");
 }

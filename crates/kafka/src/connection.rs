@@ -4,8 +4,8 @@
 //! socket ─▶ read_requests ─▶ queue ─▶ write_responses ─▶ socket
 //! ```
 //!
-//! `read` passes records to their partitions at once, and queues all other requests. `answer` takes one item after
-//! another, so responses keep the order of the requests. Both end when the client leaves.
+//! `read_requests` passes records to their partitions at once, and queues all other requests. `write_responses` takes
+//! one item after another, so responses keep the order of the requests. Both end when the client leaves.
 
 use std::io;
 use std::sync::Arc;
@@ -66,25 +66,14 @@ pub async fn serve_connection(
         input.set_authenticated(REQUEST_BYTES_MAX);
         login_timeout = Duration::MAX;
     }
-    let login_future = timeout(
-        login_timeout,
-        login::authenticate(&server.shared, permit.peer_ip(), &mut input, &mut output),
-    );
-    let Some(Ok(authenticated)) =
-        store.stopping().run_until_cancelled(Box::pin(login_future)).await
-    else {
-        return Ok(());
-    };
+    let login = login::authenticate(&server.shared, permit.peer_ip(), &mut input, &mut output);
+    let login = store.stopping().run_until_cancelled(Box::pin(timeout(login_timeout, login)));
+    let Some(Ok(authenticated)) = login.await else { return Ok(()) };
     let ((handle, _counted), first) = authenticated?;
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
-    let client = KafkaClient {
-        server,
-        handle,
-        listener,
-        host: permit.peer_ip().to_string(),
-        first_sequences: Default::default(),
-    };
+    let (host, first_sequences) = (permit.peer_ip().to_string(), Default::default());
+    let client = KafkaClient { server, handle, listener, host, first_sequences };
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
     let reading = async {
         // When the broker stops, the requests that were read still get a response.
@@ -131,10 +120,8 @@ async fn read_requests(
                 timeout(time_limit, reserve_slot(&queue, &memory, bytes)).await??;
             let pending = produce::begin(client, (is_transactional, acks), topics).await;
             sent = sent.max(pending.bytes);
-            slot.send((
-                QueuedRequest::Produced(pending, begin_response(header), acks != 0),
-                permit,
-            ));
+            let queued = QueuedRequest::Produced(pending, begin_response(header), acks != 0);
+            slot.send((queued, permit));
             drop(frame);
         } else {
             let queued = QueuedRequest::Other(frame.bytes.clone(), client.server.reserve(sent)?);
@@ -210,11 +197,11 @@ async fn respond(
         Request::OffsetForLeaderEpoch(requested) => {
             fetch::end_of_epoch(client, requested, out).await
         }
-        Request::Metadata { names, auto_create: creates } => {
-            topics::metadata(client, names, creates, out).await
+        Request::Metadata { names, auto_create } => {
+            topics::metadata(client, names, auto_create, out).await
         }
-        Request::CreateTopics { names, validate_only: only_validates } => {
-            topics::create(client, names, only_validates, out).await
+        Request::CreateTopics { names, validate_only } => {
+            topics::create(client, names, validate_only, out).await
         }
         Request::DeleteTopics(names) => topics::delete(client, names, out).await,
         Request::DescribeConfigs(resources) => topics::configs(client, resources, out),
@@ -245,10 +232,8 @@ async fn respond(
         | Request::Fetch(_)
         | Request::SaslHandshake(_)
         | Request::SaslAuthenticate(_) => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "it tried to log in after other requests",
-            ));
+            let text = "it tried to log in after other requests";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
     }
     Ok(())

@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::group::ConsumerGroup;
+use super::consumer_group::ConsumerGroup;
 
 /// The memory that the members of all groups may take, in bytes. The members of a single account may take at most three
 /// quarters of it.
 const BYTES_MAX: usize = 128 << 20;
 
-pub(super) struct Coordinator {
+pub(super) struct GroupCoordinator {
     started: Instant,
     /// The groups, or `None` while another broker is the coordinator.
     term: Mutex<Option<CoordinatorTerm>>,
@@ -33,7 +33,7 @@ struct CoordinatorTerm {
     groups: HashMap<String, ConsumerGroup>,
 }
 
-impl Coordinator {
+impl GroupCoordinator {
     pub(super) fn new() -> Self {
         Self { started: Instant::now(), term: Mutex::new(None), changed: Notify::new() }
     }
@@ -99,24 +99,20 @@ impl Coordinator {
 mod tests {
     use std::time::Duration;
 
-    use super::super::group::{GroupMember, OpaqueBytes};
+    use super::super::consumer_group::{GroupMember, OpaqueBytes};
     use super::*;
 
     fn saved(assignment_bytes: usize) -> Option<ConsumerGroup> {
-        let (mut group, assignment) =
-            (ConsumerGroup::default(), OpaqueBytes(vec![0; assignment_bytes]));
-        group.members.push(GroupMember {
-            account: "shop".into(),
-            session_ms: 10_000,
-            assignment,
-            ..GroupMember::default()
-        });
+        let (account, assignment) = ("shop".into(), OpaqueBytes(vec![0; assignment_bytes]));
+        let member = GroupMember { account, session_ms: 10_000, assignment, ..Default::default() };
+        let mut group = ConsumerGroup::default();
+        group.members.push(member);
         Some(group)
     }
 
     #[tokio::test(start_paused = true)]
     async fn members_get_a_new_session_timeout_in_each_term() {
-        let coordinator = Coordinator::new();
+        let coordinator = GroupCoordinator::new();
         let members =
             |term| coordinator.with_group((term, "g"), || saved(0), |it, _| it.members.len());
         assert_eq!(members(1), 1);
@@ -128,7 +124,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_account_cannot_use_all_memory() {
-        let coordinator = Coordinator::new();
+        let coordinator = GroupCoordinator::new();
         coordinator.with_group((1, "g"), || saved(100 << 20), |_, _| ());
         assert!(!coordinator.has_capacity("shop", 1));
         assert!(coordinator.has_capacity("garden", 1));

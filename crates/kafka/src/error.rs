@@ -88,7 +88,7 @@ impl From<StoreError> for KafkaError {
 }
 
 /// Translates the error of a request about a group.
-pub(super) fn group_error_code(error: &StoreError) -> ErrorCode {
+pub(super) fn group_error_code(error: StoreError) -> ErrorCode {
     match error {
         StoreError::Denied(AuthError::Unavailable(_)) => COORDINATOR_NOT_AVAILABLE,
         StoreError::Denied(_) => GROUP_AUTHORIZATION_FAILED,
@@ -99,7 +99,5 @@ pub(super) fn group_error_code(error: &StoreError) -> ErrorCode {
 
 /// Returns the code and the reason of a result.
 pub(super) fn split<T>(result: &Result<T, KafkaError>) -> (ErrorCode, Option<&str>) {
-    result
-        .as_ref()
-        .map_or_else(|error| (error.code, Some(error.message.as_str())), |_| (NONE, None))
+    result.as_ref().err().map_or((NONE, None), |error| (error.code, Some(error.message.as_str())))
 }

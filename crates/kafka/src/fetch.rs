@@ -15,11 +15,11 @@ use tokio::task::consume_budget;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::codec::batch::BatchEncoder;
-use super::codec::request::{FetchPartition, FetchRequest, ListOffsetsPartition, Topics};
+use super::codec::request::{FetchPartition, FetchRequest, ListOffsetsPartition, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{self, KafkaError, NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC_OR_PARTITION};
-use super::names::to_pattern;
 use super::server::KafkaClient;
+use super::topic_names::to_pattern;
 
 /// The maximum size of the records in a response, in bytes. The last record may exceed it.
 const BYTES_MAX: usize = 4 << 20;
@@ -223,10 +223,9 @@ impl FetchSession {
     }
 }
 
-/// Handles ListOffsets.
 pub(super) async fn list_offsets(
     client: &KafkaClient,
-    topics: Topics<'_, ListOffsetsPartition>,
+    topics: TopicList<'_, ListOffsetsPartition>,
     out: &mut Encoder,
 ) {
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
@@ -275,7 +274,11 @@ async fn offset_at(
 }
 
 /// Handles OffsetForLeaderEpoch. Clients see only committed records, so no record that they saw is ever truncated.
-pub(super) async fn end_of_epoch(client: &KafkaClient, topics: Topics<'_, i32>, out: &mut Encoder) {
+pub(super) async fn end_of_epoch(
+    client: &KafkaClient,
+    topics: TopicList<'_, i32>,
+    out: &mut Encoder,
+) {
     let caught_up = client.handle.strict_read_barrier().await;
     let partitions = client.handle.partitions();
     out.throttle(2).count(topics.len());

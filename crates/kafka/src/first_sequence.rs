@@ -1,9 +1,9 @@
 //! Decides which batch a partition accepts as the first one from an idempotent producer that it does not know.
 //!
 //! A partition remembers a limited number of producers. When it has reached that limit, an unknown producer may be a
-//! forgotten one, so the partition accepts any sequence number from it. But the batch may also have overtaken an earlier
-//! one, for example after a change of the leader. Such a batch is therefore refused once. A client then sends its oldest
-//! unacknowledged batch again, and only that one is accepted.
+//! forgotten one, so the partition accepts any sequence number from it. But the batch may also have overtaken an
+//! earlier one, for example after a change of the leader. Such a batch is therefore refused once. A client then sends
+//! its oldest unacknowledged batch again, and only that one is accepted.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -9,12 +9,12 @@ use tokio::time::timeout;
 
 use super::codec::request::{JoinGroupRequest, LeavingMember, MemberIdentity};
 use super::codec::wire::{Encoder, List};
+use super::consumer_group::{ConsumerGroup, GroupMember, GroupPhase, OpaqueBytes, RESERVED_BYTES};
 use super::error::{
     self, COORDINATOR_NOT_AVAILABLE, ErrorCode, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
     INVALID_GROUP_ID, INVALID_SESSION_TIMEOUT, KafkaError, NON_EMPTY_GROUP, NONE, NOT_COORDINATOR,
-    UNKNOWN_MEMBER_ID,
+    UNKNOWN_MEMBER_ID, group_error_code,
 };
-use super::group::{ConsumerGroup, GroupMember, GroupPhase, OpaqueBytes, RESERVED_BYTES};
 use super::server::KafkaClient;
 use super::topics::OPERATIONS_OMITTED;
 
@@ -48,21 +48,16 @@ impl KafkaClient {
         if !(1..=ID_BYTES_MAX).contains(&group.len()) {
             return Err(INVALID_GROUP_ID);
         }
-        self.handle.consumer_state(kind, group).map_err(|error| error::group_error_code(&error))
+        self.handle.consumer_state(kind, group).map_err(group_error_code)
     }
 
     fn check_coordinator(&self) -> Result<(), ErrorCode> {
-        match self.coordinator() {
-            Some(node)
-                if node.id == self.own_node_id() && !self.handle.stopping().is_cancelled() =>
-            {
-                Ok(())
-            }
-            _ => {
-                self.server.coordinator.resign();
-                Err(NOT_COORDINATOR)
-            }
+        let is_coordinator = self.coordinator().is_some_and(|node| node.id == self.own_node_id());
+        if is_coordinator && !self.handle.stopping().is_cancelled() {
+            return Ok(());
         }
+        self.server.coordinator.resign();
+        Err(NOT_COORDINATOR)
     }
 
     /// Calls `action` with a group and the time, if this broker is the coordinator and the client may see the group.
@@ -71,10 +66,7 @@ impl KafkaClient {
         id: &str,
         action: impl FnOnce(&mut ConsumerGroup, u64) -> Result<T, ErrorCode>,
     ) -> Result<T, ErrorCode> {
-        let stored = self
-            .handle
-            .get_consumer_state(MEMBERS, id)
-            .map_err(|error| error::group_error_code(&error))?;
+        let stored = self.handle.get_consumer_state(MEMBERS, id).map_err(group_error_code)?;
         self.check_coordinator()?;
         let load = || serde_json::from_str(&stored?.value).ok();
         self.server.coordinator.with_group((self.handle.metadata_term(), id), load, action)
@@ -112,11 +104,8 @@ impl KafkaClient {
             Ok(is_stable.then(|| serde_json::to_string(group).ok()).flatten())
         });
         let (Ok(value), old) = (value, stored.get()) else { return };
-        let new = value.map(|value| ClientState {
-            value,
-            keep_ms: MEMBERS_TTL_MS,
-            ..ClientState::default()
-        });
+        let keep_ms = MEMBERS_TTL_MS;
+        let new = value.map(|value| ClientState { value, keep_ms, ..ClientState::default() });
         if old.as_ref().map(|it| &it.value) != new.as_ref().map(|it| &it.value)
             && let Err(error) = stored.replace(old.as_deref(), new).await
         {
@@ -144,7 +133,6 @@ impl KafkaClient {
     }
 }
 
-/// Handles FindCoordinator.
 pub(super) fn find_coordinator(client: &KafkaClient, is_transactional: bool, out: &mut Encoder) {
     let found = match client.coordinator() {
         _ if is_transactional => Err(KafkaError::transactions_unsupported()),
@@ -212,14 +200,8 @@ pub(super) async fn join(
     match joined.await {
         Ok(()) => guard.1 = None,
         Err(code) => {
-            _ = out
-                .throttle(2)
-                .i16(code)
-                .i32(-1)
-                .string("")
-                .string("")
-                .string(join.identity.member)
-                .count(0)
+            out.throttle(2).i16(code).i32(-1).string("");
+            out.string("").string(join.identity.member).count(0);
         }
     }
 }
@@ -271,9 +253,8 @@ pub(super) async fn sync(
         if assignments.clone().any(|(_, bytes)| bytes.len() > MEMBER_BYTES_MAX) {
             return Err(GROUP_MAX_SIZE_REACHED);
         }
-        client.check_capacity(
-            assignments.clone().map(|it| it.1.len().saturating_sub(RESERVED_BYTES)).sum(),
-        )?;
+        let excess = assignments.clone().map(|it| it.1.len().saturating_sub(RESERVED_BYTES));
+        client.check_capacity(excess.sum())?;
         let sync =
             |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
         let assignment = client.wait_in_group(identity.group, sync).await?;
@@ -290,7 +271,6 @@ pub(super) async fn sync(
     };
 }
 
-/// Handles Heartbeat.
 pub(super) async fn heartbeat(
     client: &KafkaClient,
     identity: MemberIdentity<'_>,
@@ -312,7 +292,6 @@ pub(super) async fn heartbeat(
     out.throttle(1).i16(code);
 }
 
-/// Handles LeaveGroup.
 pub(super) async fn leave(
     client: &KafkaClient,
     group: &str,
@@ -361,7 +340,6 @@ fn protocol_type(group: &ConsumerGroup) -> &str {
     if group.members.is_empty() { "consumer" } else { &group.protocol_type }
 }
 
-/// Handles DescribeGroups.
 pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Encoder) {
     out.throttle(1).count(ids.len());
     for id in ids {
@@ -392,7 +370,6 @@ pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Enco
     }
 }
 
-/// Handles DeleteGroups.
 pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut Encoder) {
     out.throttle(0).count(ids.len());
     for id in ids {
@@ -408,12 +385,8 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
             let Some(old) = offsets.get() else {
                 return if had_members { Ok(()) } else { Err(GROUP_ID_NOT_FOUND) };
             };
-            let is_deleted = offsets.replace(Some(&old), None).await;
-            if is_deleted.map_err(|error| error::group_error_code(&error))? {
-                Ok(())
-            } else {
-                Err(NOT_COORDINATOR)
-            }
+            let is_deleted = offsets.replace(Some(&old), None).await.map_err(group_error_code)?;
+            if is_deleted { Ok(()) } else { Err(NOT_COORDINATOR) }
         };
         let code = deleted.await.err().unwrap_or(NONE);
         if code == NONE {

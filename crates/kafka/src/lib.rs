@@ -6,31 +6,32 @@
 //!                                ├─ produce    record batches into the store (`first_sequence`)
 //!                                ├─ fetch      records of a topic or a pattern, and their offsets
 //!                                ├─ topics     metadata, created and deleted topics
-//!                                ├─ groups     the group coordinator (`coordinator`, `group`)
+//!                                ├─ groups     the group coordinator (`coordinator`, `consumer_group`)
 //!                                └─ offsets    committed offsets
 //! ```
 //!
 //! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream. Responses
 //! keep the order of the requests. [`codec::api::SUPPORTED_APIS`] lists the requests and their versions.
 //!
-//! A Kafka topic is an AKLight topic or pattern (`names`). Every valid name exists, and has all partitions of the
-//! cluster. Every broker accepts writes and reads for every partition. `docs/guides/kafka.md` lists what differs from Kafka.
+//! A Kafka topic is an AKLight topic or pattern (`topic_names`). Every valid name exists, and has all partitions of the
+//! cluster. Every broker accepts writes and reads for every partition. `docs/guides/kafka.md` lists what differs from
+//! Kafka.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 
 pub mod codec;
 mod connection;
+mod consumer_group;
 mod coordinator;
 mod error;
 mod fetch;
 mod first_sequence;
-mod group;
 mod groups;
 mod login;
-mod names;
 mod offsets;
 mod produce;
 mod server;
+mod topic_names;
 mod topics;
 
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 
 use aklight_auth::{AuthError, ConnectionGuard};
-use aklight_net::framed::{Frame, FrameReader, FrameWriter, SharedState};
+use aklight_net::framed::{Frame, FrameReader, FrameWriter, FramedServerState};
 use aklight_store::StoreHandle;
 
 use super::codec::api::SUPPORTED_APIS;
@@ -52,7 +52,7 @@ pub(super) fn api_versions(is_known: bool, out: &mut Encoder) {
 
 /// Authenticates a client. Also returns its first request, if it has sent one without logging in.
 pub(super) async fn authenticate(
-    shared: &SharedState,
+    shared: &FramedServerState,
     peer_ip: IpAddr,
     input: &mut FrameReader,
     output: &mut FrameWriter,
@@ -106,7 +106,7 @@ pub(super) async fn authenticate(
 }
 
 async fn plain(
-    shared: &SharedState,
+    shared: &FramedServerState,
     peer_ip: IpAddr,
     token: &[u8],
 ) -> Result<(StoreHandle, ConnectionGuard), AuthError> {

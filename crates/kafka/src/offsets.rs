@@ -7,14 +7,14 @@ use aklight_common::Pattern;
 use aklight_net::account_semaphore::AccountPermit;
 use aklight_store::{ClientState, run_blocking};
 
-use super::codec::request::{MemberIdentity, OffsetCommitPartition, Topics};
+use super::codec::request::{MemberIdentity, OffsetCommitPartition, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{
     self, ErrorCode, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::groups::OFFSETS;
-use super::names::{to_kafka_name, to_pattern};
 use super::server::{KafkaClient, LARGE_BYTES};
+use super::topic_names::{to_kafka_name, to_pattern};
 
 /// The maximum length of the text that a client commits with an offset, in bytes. Kafka's default is the same.
 const METADATA_BYTES_MAX: usize = 4096;
@@ -46,11 +46,10 @@ fn readable(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
     to_pattern(name).and_then(check).map_err(|error| error.code)
 }
 
-/// Handles OffsetCommit.
 pub(super) async fn commit(
     client: &KafkaClient,
     identity: MemberIdentity<'_>,
-    topics: Topics<'_, OffsetCommitPartition<'_>>,
+    topics: TopicList<'_, OffsetCommitPartition<'_>>,
     out: &mut Encoder,
 ) {
     let (mut new, mut codes) = (Offsets::new(), Vec::new());
@@ -65,9 +64,8 @@ pub(super) async fn commit(
                 }
                 _ if metadata.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
                 Ok(pattern) => {
-                    new.entry(pattern.to_string())
-                        .or_default()
-                        .insert(index, (offset, metadata.to_owned()));
+                    let committed = new.entry(pattern.to_string()).or_default();
+                    committed.insert(index, (offset, metadata.to_owned()));
                     NONE
                 }
             });
@@ -108,7 +106,7 @@ async fn save_offsets(
         Ok(true) => Ok(()),
         // The saved offsets have changed since they were read. Only another coordinator can have done that.
         Ok(false) => Err(NOT_COORDINATOR),
-        Err(error) => Err(error::group_error_code(&error)),
+        Err(error) => Err(error::group_error_code(error)),
     }
 }
 
@@ -116,16 +114,13 @@ async fn save_offsets(
 pub(super) async fn fetch(
     client: &KafkaClient,
     group: &str,
-    topics: Option<Topics<'_, i32>>,
+    topics: Option<TopicList<'_, i32>>,
     out: &mut Encoder,
 ) {
-    let state = client
-        .handle
-        .refresh_states()
-        .await
-        .and_then(|()| client.handle.get_consumer_state(OFFSETS, group));
-    let failure = state.as_ref().err().map(error::group_error_code);
-    let state = state.unwrap_or_default();
+    let refreshed = client.handle.refresh_states().await;
+    let state = refreshed.and_then(|()| client.handle.get_consumer_state(OFFSETS, group));
+    let state = state.map_err(error::group_error_code);
+    let (failure, state) = (state.as_ref().err().copied(), state.unwrap_or_default());
     let permit = permit_for(client, state.as_deref()).await;
     run(permit.as_ref(), || {
         put_offsets(client, &parse_offsets(state.as_deref()), topics, failure, out)
@@ -135,7 +130,7 @@ pub(super) async fn fetch(
 fn put_offsets(
     client: &KafkaClient,
     offsets: &Offsets,
-    topics: Option<Topics<'_, i32>>,
+    topics: Option<TopicList<'_, i32>>,
     failure: Option<ErrorCode>,
     out: &mut Encoder,
 ) {
@@ -155,12 +150,10 @@ fn put_offsets(
                 .for_each(|index| put(out, index, committed.and_then(|it| it.get(&index)), code));
         }
     } else {
-        let permissions = client.handle.principal().acl().ok();
+        let acl = client.handle.principal().acl().ok();
         let may_read = |topic: &str| {
-            permissions
-                .as_ref()
-                .zip(Pattern::new(topic).ok())
-                .is_some_and(|(permissions, it)| !permissions.readable(&it).is_empty())
+            let checked = acl.as_ref().zip(Pattern::new(topic).ok());
+            checked.is_some_and(|(acl, pattern)| !acl.readable(&pattern).is_empty())
         };
         let readable_offsets: Vec<_> =
             offsets.iter().filter(|(topic, _)| may_read(topic)).collect();

@@ -20,14 +20,14 @@ use tokio::task::consume_budget;
 
 use super::codec::batch::{BatchProducer, ProducedBatch};
 use super::codec::decompress::too_large;
-use super::codec::request::{ProducePartition, Topics};
+use super::codec::request::{ProducePartition, TopicList};
 use super::codec::wire::{Encoder, List};
 use super::error::{
     self, DUPLICATE_SEQUENCE_NUMBER, INVALID_REQUIRED_ACKS, INVALID_TOPIC, KAFKA_STORAGE_ERROR,
     KafkaError, OUT_OF_ORDER_SEQUENCE_NUMBER, REQUEST_TIMED_OUT,
 };
-use super::names::to_pattern;
 use super::server::KafkaClient;
+use super::topic_names::to_pattern;
 
 /// The maximum size of a request's records when they are stored, in bytes. They may all go into one batch of the log,
 /// which holds 32 MiB.
@@ -73,7 +73,7 @@ struct BatchAppender<'a> {
 pub(super) async fn begin(
     client: &KafkaClient,
     (is_transactional, acks): (bool, i16),
-    requested: Topics<'_, ProducePartition<'_>>,
+    requested: TopicList<'_, ProducePartition<'_>>,
 ) -> PendingProduce {
     let received_ms = client.now_ms();
     let allowed = match acks {
@@ -95,13 +95,11 @@ pub(super) async fn begin(
         let topic = allowed.clone().and_then(|()| writable(client, name));
         let add = |ProducePartition { index, batch }| {
             let is_first = appender.remaining == STORED_BYTES_MAX;
-            match topic.clone().and_then(|topic| appender.add(&topic, index, batch)) {
-                Err(error) if !is_first && error == too_large() => (
-                    index,
-                    Err(retriable("other batches of the request have used up its size limit")),
-                ),
-                added => (index, added),
+            let mut added = topic.clone().and_then(|topic| appender.add(&topic, index, batch));
+            if !is_first && added.as_ref().is_err_and(|error| *error == too_large()) {
+                added = Err(retriable("other batches of the request have used up its size limit"));
             }
+            (index, added)
         };
         (name.to_owned(), partitions.map(add).collect::<Vec<_>>())
     };
@@ -115,12 +113,8 @@ pub(super) async fn begin(
             consume_budget().await;
         }
     }
-    PendingProduce {
-        bytes: STORED_BYTES_MAX - appender.remaining,
-        received_ms,
-        appends: appender.writer.submit().await,
-        topics,
-    }
+    let bytes = STORED_BYTES_MAX - appender.remaining;
+    PendingProduce { bytes, received_ms, appends: appender.writer.submit().await, topics }
 }
 
 /// Returns an error after which a client sends the batch again.
@@ -163,10 +157,8 @@ impl BatchAppender<'_> {
                 ProducerSequence { producer, sequence: *next }
             });
             let record = Record::new(topic, entry.key, entry.payload);
-            self.writer.add_to_partition(
-                partition,
-                &Record { sequence, attributes: entry.attributes.get(), ..record },
-            )?;
+            let record = Record { sequence, attributes: entry.attributes.get(), ..record };
+            self.writer.add_to_partition(partition, &record)?;
             *added += 1;
             Ok(())
         })?;
@@ -181,18 +173,14 @@ impl BatchAppender<'_> {
         partition: PartitionId,
     ) -> Result<(String, u64), KafkaError> {
         let hash = u128::from_be_bytes(Md5::digest(topic).into()) as u64;
-        let handle = &self.client.handle;
+        let KafkaClient { handle, first_sequences, .. } = self.client;
         let id = handle.scoped_producer_id(format_args!(
             "k.{:x}.{}.{hash:x}{GAPLESS_SUFFIX}",
             producer.id, producer.epoch
         ));
         let highest = handle.highest_sequence(&id, partition);
         if highest.is_none()
-            && !self
-                .client
-                .first_sequences
-                .lock()
-                .accepts((id.clone(), partition), producer.sequence)
+            && !first_sequences.lock().accepts((id.clone(), partition), producer.sequence)
         {
             return Err(retriable("an earlier batch of this producer may not be stored yet"));
         }
@@ -204,10 +192,9 @@ impl BatchAppender<'_> {
 /// to `near`.
 fn unwrap_sequence(sequence: i32, near: u64) -> u64 {
     let sequence = u64::from(sequence.cast_unsigned());
-    (near.saturating_add(SEQUENCE_MODULUS / 2).saturating_sub(sequence) / SEQUENCE_MODULUS
-        * SEQUENCE_MODULUS)
-        .min(u64::MAX / 2)
-        + sequence
+    let wraps =
+        near.saturating_add(SEQUENCE_MODULUS / 2).saturating_sub(sequence) / SEQUENCE_MODULUS;
+    (wraps * SEQUENCE_MODULUS).min(u64::MAX / 2) + sequence
 }
 
 impl PendingProduce {
@@ -280,13 +267,11 @@ fn base_offset(
     let unknown = || KafkaError::new(REQUEST_TIMED_OUT, "the partition has not responded");
     let result = result.ok_or_else(unknown)?.as_ref().map_err(KafkaError::clone)?;
     match (result.get(added.first), result.get(added.first + added.count - 1)) {
-        (_, Some(AppendOutcome::OutOfOrder(next))) => Err(KafkaError::new(
-            OUT_OF_ORDER_SEQUENCE_NUMBER,
-            format!(
-                "the sequence number {} must come first",
-                next.saturating_sub(1) % SEQUENCE_MODULUS
-            ),
-        )),
+        (_, Some(AppendOutcome::OutOfOrder(next))) => {
+            let next = next.saturating_sub(1) % SEQUENCE_MODULUS;
+            let text = format!("the sequence number {next} must come first");
+            Err(KafkaError::new(OUT_OF_ORDER_SEQUENCE_NUMBER, text))
+        }
         (Some(AppendOutcome::Stored(offset)), _) => Ok(offset.0.cast_signed()),
         // The sequence number is older than the partition remembers. Gaps are refused, so the batch must have been
         // stored. Clients treat this code as a success.

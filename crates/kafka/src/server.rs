@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use aklight_common::BrokerId;
 use aklight_net::account_semaphore::AccountSemaphore;
-use aklight_net::framed::SharedState;
-use aklight_net::{Limits, host_of};
+use aklight_net::framed::FramedServerState;
+use aklight_net::{ClientLimits, host_of};
 use aklight_store::{Store, StoreHandle};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::coordinator::Coordinator;
+use super::coordinator::GroupCoordinator;
 use super::first_sequence::FirstSequences;
 
 /// The memory that all connections may use for large Fetch responses, in bytes.
@@ -37,8 +37,8 @@ const LARGE_GROUPS_MAX: usize = 2;
 
 /// The state that all Kafka connections share.
 pub struct KafkaServer {
-    pub(super) shared: SharedState,
-    pub(super) coordinator: Coordinator,
+    pub(super) shared: FramedServerState,
+    pub(super) coordinator: GroupCoordinator,
     pub(super) fetch_budget: Arc<Semaphore>,
     other_budget: Arc<Semaphore>,
     pub(super) decodes: Semaphore,
@@ -51,13 +51,11 @@ pub struct KafkaServer {
 impl KafkaServer {
     /// Creates the server. `advertised` holds a `host:port` for each listener.
     #[must_use]
-    pub fn new(store: Arc<Store>, limits: Limits, advertised: Vec<String>) -> Arc<Self> {
-        let (shared, fetch_budget) =
-            (SharedState::new(store, limits), Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)));
+    pub fn new(store: Arc<Store>, limits: ClientLimits, advertised: Vec<String>) -> Arc<Self> {
         Arc::new(Self {
-            shared,
-            coordinator: Coordinator::new(),
-            fetch_budget,
+            shared: FramedServerState::new(store, limits),
+            coordinator: GroupCoordinator::new(),
+            fetch_budget: Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)),
             other_budget: Arc::new(Semaphore::new(OTHER_BUDGET_BYTES)),
             decodes: Semaphore::new(DECODES_MAX),
             decompressions: AccountSemaphore::new(DECOMPRESSIONS_MAX, ACCOUNT_DECOMPRESSIONS_MAX),
@@ -125,7 +123,6 @@ impl KafkaClient {
         (nth < nodes.len()).then(|| nodes.swap_remove(nth))
     }
 
-    /// Returns this broker's id.
     pub(super) fn own_node_id(&self) -> i32 {
         node_id(self.handle.broker_and_leader().0)
     }

@@ -13,8 +13,8 @@ use super::codec::wire::{Encoder, List};
 use super::error::{
     self, INVALID_TOPIC, KafkaError, NONE, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use super::names::{NAME_BYTES_MAX, to_kafka_name, to_pattern};
 use super::server::{KafkaClient, node_id};
+use super::topic_names::{NAME_BYTES_MAX, to_kafka_name, to_pattern};
 
 /// Kafka's value for the field `authorized_operations` when the broker has not computed it.
 pub(super) const OPERATIONS_OMITTED: i32 = i32::MIN;
@@ -42,20 +42,12 @@ fn check_authorized(client: &KafkaClient, name: &str) -> Result<(), KafkaError> 
 /// Returns the names of the topics that the client may read. A name that is too long for Kafka is omitted, because
 /// sarama 1.22 gives up on the whole list if one topic has an error.
 async fn all_names(client: &KafkaClient) -> Vec<String> {
-    if !client
-        .handle
-        .principal()
-        .acl()
-        .is_ok_and(|permissions| permissions.has_any(Permission::Read))
-    {
+    if !client.handle.principal().acl().is_ok_and(|acl| acl.has_any(Permission::Read)) {
         return Vec::new();
     }
     let topics = client.handle.listed_topics(&Pattern::all()).await.unwrap_or_default();
-    topics
-        .keys()
-        .map(|topic| to_kafka_name(topic))
-        .filter(|name| name.len() <= NAME_BYTES_MAX)
-        .collect()
+    let names = topics.keys().map(|topic| to_kafka_name(topic));
+    names.filter(|name| name.len() <= NAME_BYTES_MAX).collect()
 }
 
 /// Handles Metadata. `auto_create` is set if the client wants missing topics to be created.
@@ -136,7 +128,6 @@ pub(super) async fn create(
     }
 }
 
-/// Handles DeleteTopics.
 pub(super) async fn delete(client: &KafkaClient, names: List<'_, &str>, out: &mut Encoder) {
     out.throttle(1).count(names.len());
     for name in names {

@@ -15,12 +15,10 @@ use aklight_store::{BrokerState, PartitionView, StoreError, StoreHandle};
 use tokio_util::sync::CancellationToken;
 
 use super::errors;
-use super::filtered_records::{FilteredRecords, WriteProgress};
-use super::write_buffer::WriteBuffer;
+use super::write_buffer::{FilteredRecords, WriteBuffer, WriteProgress};
 
 /// A decoded FETCH command.
 pub(crate) struct FetchRequest {
-    /// The topics to read.
     pub(crate) pattern: Pattern,
     /// The first offset to read.
     pub(crate) offset: Offset,
@@ -162,7 +160,6 @@ async fn write_records(
 }
 
 /// Returns a stored record as a MESSAGE reply.
-#[must_use]
 pub(crate) fn message<'a>(
     partition: PartitionId,
     offset: Offset,
@@ -235,8 +232,7 @@ pub(crate) async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
         let (id, address) = (BrokerId(broker.id), &broker.address[..]);
         out.push(&Reply::Broker { id, address, state });
     }
-    for PartitionView { id, leader, start, end, .. } in &partitions {
-        let (id, leader, start, end) = (*id, *leader, *start, *end);
+    for &PartitionView { id, leader, start, end, .. } in &partitions {
         out.push(&Reply::Partition { id, leader, start, end });
     }
     let count = (brokers.len() + partitions.len()) as u64;

@@ -2,6 +2,7 @@
 //! commands, it sends the records of the client's subscriptions.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use aklight_common::{Offset, PartitionId, Pattern};
@@ -10,14 +11,15 @@ use aklight_net::fanout_cache::SubscriberGuard;
 use aklight_protocol::wire::{AckLineEncoder, Command, ErrorCode, ProducerMode, Reply, WireError};
 use aklight_store::reading::{SUBSCRIPTIONS_MAX, SubscriptionSet};
 use aklight_store::{
-    AppendOutcome, AppendResult, ClusterChange, Consumer, StartPosition, StoreError, StoreHandle,
+    AppendOutcome, AppendResult, ClusterChange, RegisteredConsumer, StartPosition, StoreError,
+    StoreHandle,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::fetch::{self, CommandError, FetchRequest};
-use super::produce::{ProducedRun, ReplySlot, RunText, sequence_gap, sequence_too_old};
+use super::produce::{ProduceRun, ReceivedBytes, ReplySlot, sequence_gap, sequence_too_old};
 use super::push::PushEncoder;
 use super::reader::{QueuedWork, WorkItem};
 use super::worker::QueueWorker;
@@ -32,7 +34,7 @@ pub(super) struct CommandHandler {
     mode: ProducerMode,
     // The writers of ACK lines, one for each partition.
     ack_lines: Box<[AckLineEncoder]>,
-    consumer: Option<Consumer>,
+    consumer: Option<RegisteredConsumer>,
     subscriptions: SubscriptionSet,
     push_encoder: PushEncoder,
     worker: QueueWorker,
@@ -46,12 +48,6 @@ pub(super) struct CommandHandler {
     permit: Arc<ConnectionPermit>,
     // Cancelled when the client disconnects or the broker shuts down, so that no FETCH goes on waiting.
     closed: CancellationToken,
-}
-
-/// Whether the connection stays open after a command.
-enum AfterCommand {
-    Continue,
-    Close,
 }
 
 /// The next action of the connection's task: process a command, send records to subscriptions, or end.
@@ -123,7 +119,7 @@ impl CommandHandler {
                 NextAction::End => break,
                 NextAction::Push => {}
                 NextAction::Work((work, _permit)) => {
-                    if let AfterCommand::Close = self.execute(work).await? {
+                    if self.execute(work).await?.is_break() {
                         break;
                     }
                 }
@@ -210,7 +206,8 @@ impl CommandHandler {
         }
     }
 
-    async fn execute(&mut self, work: WorkItem) -> io::Result<AfterCommand> {
+    /// Returns `Break` if the client has sent QUIT.
+    async fn execute(&mut self, work: WorkItem) -> io::Result<ControlFlow<()>> {
         self.subscribing = false;
         if self.worker.has_pending_done()
             && !matches!(&work, WorkItem::Done(queue, receipts) if self.worker.can_batch_done(queue, receipts))
@@ -223,7 +220,7 @@ impl CommandHandler {
             WorkItem::Refused(error) => self.reply_error(error),
             WorkItem::Command(line) => return self.handle_line(&line).await,
         }
-        Ok(AfterCommand::Continue)
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Executes and replies to the DONE commands that `QueueWorker::batch_done` has collected. The future is boxed, so
@@ -238,8 +235,8 @@ impl CommandHandler {
         self.out.push(&Reply::Err(error));
     }
 
-    async fn reply_to_run(&mut self, run: ProducedRun) -> io::Result<()> {
-        let ProducedRun { text, slots, errors, appends } = run;
+    async fn reply_to_run(&mut self, run: ProduceRun) -> io::Result<()> {
+        let ProduceRun { text, slots, errors, appends } = run;
         let mut results: Vec<Option<Result<AppendResult, WireError>>> =
             vec![None; self.ack_lines.len()];
         for mut append in appends {
@@ -264,7 +261,7 @@ impl CommandHandler {
 
     async fn reply_to_slots(
         &mut self,
-        text: &RunText,
+        text: &ReceivedBytes,
         slots: Vec<ReplySlot>,
         errors: Vec<WireError>,
         results: &[Option<Result<AppendResult, WireError>>],
@@ -312,23 +309,21 @@ impl CommandHandler {
         Ok(())
     }
 
-    async fn handle_line(&mut self, line: &Bytes) -> io::Result<AfterCommand> {
+    async fn handle_line(&mut self, line: &Bytes) -> io::Result<ControlFlow<()>> {
         let result = match Command::decode(line) {
             Ok(Command::Quit) => {
                 self.out.push(&Reply::Bye);
-                return Ok(AfterCommand::Close);
+                return Ok(ControlFlow::Break(()));
             }
             Ok(command) => self.handle_command(command).await,
             Err(error) => Err(error.into()),
         };
         match result {
-            Ok(()) => Ok(AfterCommand::Continue),
-            Err(CommandError::Refused(error)) => {
-                self.reply_error(error);
-                Ok(AfterCommand::Continue)
-            }
-            Err(CommandError::Disconnected(error)) => Err(error),
+            Ok(()) => {}
+            Err(CommandError::Refused(error)) => self.reply_error(error),
+            Err(CommandError::Disconnected(error)) => return Err(error),
         }
+        Ok(ControlFlow::Continue(()))
     }
 
     async fn handle_command(&mut self, command: Command<'_>) -> Result<(), CommandError> {
@@ -338,7 +333,9 @@ impl CommandHandler {
                 self.out.push(&Reply::Ok);
             }
             Command::RegisterConsumer { id, persistent } => {
-                self.register_consumer(id, persistent).await?;
+                let (consumer, offsets) = self.store.register(id, persistent).await?;
+                self.consumer = Some(consumer);
+                self.reply_positions(offsets);
             }
             Command::ForgetConsumer { id } => {
                 self.store.change_cluster(ClusterChange::DeleteConsumer(id.to_owned())).await?;
@@ -377,7 +374,7 @@ impl CommandHandler {
             Command::Since { ms } => {
                 let offsets =
                     self.store.positions(StartPosition::Time(ms.saturating_mul(1000))).await?;
-                self.out.push(&Reply::OkPositions((0..).map(PartitionId).zip(offsets).collect()));
+                self.reply_positions(offsets);
             }
             // With authentication off, any token is accepted, so that clients need no special case.
             Command::Auth { .. } if self.server.store.authenticator().allows_anonymous() => {
@@ -397,37 +394,31 @@ impl CommandHandler {
             | Command::ProduceWith { .. }
             | Command::Done { .. }
             | Command::Quit => {
-                return Err(ErrorCode::Internal
-                    .with_message("this command is not handled here")
-                    .into());
+                let text = "this command is not handled here";
+                return Err(ErrorCode::Internal.with_message(text).into());
             }
         }
         Ok(())
     }
 
-    async fn register_consumer(&mut self, id: &str, persistent: bool) -> Result<(), CommandError> {
-        let (consumer, positions) = self.store.register(id, persistent).await?;
-        self.consumer = Some(consumer);
-        let positions = (0..).map(PartitionId).zip(positions).collect();
-        self.out.push(&Reply::OkPositions(positions));
-        Ok(())
+    fn reply_positions(&mut self, offsets: impl IntoIterator<Item = Offset>) {
+        self.out.push(&Reply::OkPositions((0..).map(PartitionId).zip(offsets).collect()));
     }
 
-    async fn subscribe(&mut self, pattern: &Pattern) -> Result<(), WireError> {
+    async fn subscribe(&mut self, pattern: &Pattern) -> Result<(), CommandError> {
         if self.subscriptions.len() >= SUBSCRIPTIONS_MAX {
-            return Err(ErrorCode::Busy.with_message(&format!(
+            let text = format!(
                 "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions: use a wildcard, or another connection"
-            )));
+            );
+            return Err(ErrorCode::Busy.with_message(&text).into());
         }
-        self.store
-            .authorize_read(std::slice::from_ref(pattern))
-            .map_err(|e| errors::from_store_error(&e))?;
+        self.store.authorize_read(std::slice::from_ref(pattern))?;
         if self.consumer.is_none() && self.subscriptions.is_empty() {
             // A new subscription starts at the end of the log. This broker's replica may lag behind, so wait
             // until it is up to date.
             self.store.read_barrier(None).await;
         }
-        let committed = self.consumer.as_ref().and_then(Consumer::positions);
+        let committed = self.consumer.as_ref().and_then(RegisteredConsumer::positions);
         self.subscriptions.subscribe(pattern, committed.unwrap_or_else(|| self.store.ends()));
         self.subscriber.get_or_insert_with(|| self.server.fanout.register());
         self.out.push(&Reply::Ok);
@@ -439,11 +430,8 @@ impl CommandHandler {
             let text = "ACK needs REGISTER_CONSUMER|id|1 before it on this connection";
             return Err(ErrorCode::NotRegistered.with_message(text).into());
         };
-        if let Some(number) =
-            consumer.acknowledge(&mut self.subscriptions, partition, offset).await?
-        {
-            self.last_ack = number;
-        }
+        let number = consumer.acknowledge(&mut self.subscriptions, partition, offset).await?;
+        self.last_ack = number.unwrap_or(self.last_ack);
         Ok(())
     }
 }

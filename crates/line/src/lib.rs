@@ -1,7 +1,7 @@
 //! The server for AKLight's line protocol. Its codec is `aklight_protocol::wire`, which clients use too.
 //!
 //! ```text
-//! socket ─▶ login ─▶ reader ─▶ queue of `Work` ─▶ handler ─▶ write_buffer ─▶ socket
+//! socket ─▶ login ─▶ reader ─▶ queue of `WorkItem` ─▶ handler ─▶ write_buffer ─▶ socket
 //! ```
 //!
 //! [`serve`] accepts clients on a TCP port, and [`serve_connection`] serves one client over any byte stream.
@@ -24,7 +24,6 @@
 
 mod errors;
 mod fetch;
-mod filtered_records;
 mod handler;
 mod in_flight;
 mod listener;
@@ -39,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
-use aklight_net::Limits;
+use aklight_net::ClientLimits;
 use aklight_net::connection_limit::ConnectionLimiter;
 use aklight_net::fanout_cache::FanoutCache;
 use aklight_net::response_budget::ResponseBudget;
@@ -58,7 +57,7 @@ const LONG_LINE_GRACE: Duration = Duration::from_secs(5);
 /// The state that all connections share.
 pub struct LineServer {
     store: Arc<Store>,
-    limits: Limits,
+    limits: ClientLimits,
     /// The MESSAGE lines that are made once and sent to many subscribers.
     fanout: Arc<FanoutCache>,
     /// The permits for long lines. A connection needs a permit once it has received 64 KiB of an unfinished line, and
@@ -73,15 +72,10 @@ pub struct LineServer {
 impl LineServer {
     /// Creates the state that all client connections share.
     #[must_use]
-    pub fn new(store: Arc<Store>, limits: Limits, clock: SharedClock) -> Arc<Self> {
+    pub fn new(store: Arc<Store>, limits: ClientLimits, clock: SharedClock) -> Arc<Self> {
         let permits = (LONG_LINES_BYTES / limits.line_bytes_max).max(2);
         let long_lines = ConnectionLimiter::new(permits, LONG_LINE_GRACE, clock);
-        Arc::new(Self {
-            store,
-            limits,
-            fanout: Arc::default(),
-            long_lines,
-            response_budget: Arc::default(),
-        })
+        let (fanout, response_budget) = (Arc::default(), Arc::default());
+        Arc::new(Self { store, limits, fanout, long_lines, response_budget })
     }
 }

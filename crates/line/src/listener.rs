@@ -1,7 +1,8 @@
 //! Accepts the connections of clients, and starts their tasks.
 //!
 //! At the connection limit, a new connection evicts a less useful one, for example an idle one. The evicted connection
-//! receives the reason and is closed. If no connection can be evicted, the new one receives an error line and is closed.
+//! receives the reason and is closed. If no connection can be evicted, the new one receives an error line and is
+//! closed.
 //!
 //! A connection has two tasks: one reads commands, and one sends replies. They end together. When the client leaves,
 //! the pending replies are still written. When the replies cannot be written, the broker stops reading from the
@@ -18,9 +19,9 @@ use aklight_net::accept::{AcceptedConnection, ConnectionHandler, RejectReason, a
 use aklight_net::client_listener::{ClientListener, EvictionTimeouts, open_stream};
 use aklight_net::connection_limit::{ActivityTracker, ConnectionPermit};
 use aklight_net::socket_writer;
-use aklight_net::tls::{Acceptor, MaybeTlsStream};
+use aklight_net::tls::{MaybeTlsAcceptor, MaybeTlsStream};
 use aklight_protocol::wire::{ErrorCode, Reply, WireError};
-use aklight_store::Fault;
+use aklight_store::InjectedFault;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
@@ -74,18 +75,18 @@ pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
 pub async fn serve(listener: ClientListener, server: Arc<LineServer>) {
     let (store, acceptor) = (server.store.clone(), listener.acceptor.clone());
     let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
-    let handler = LineHandler { server, acceptor, lingering };
+    let handler = LineConnectionHandler { server, acceptor, lingering };
     listener.serve(store, "line protocol", EVICTION_TIMEOUTS, handler).await;
 }
 
-struct LineHandler {
+struct LineConnectionHandler {
     server: Arc<LineServer>,
-    acceptor: Acceptor,
+    acceptor: MaybeTlsAcceptor,
     /// The permits for rejected connections that are still open.
     lingering: Arc<Semaphore>,
 }
 
-impl ConnectionHandler for LineHandler {
+impl ConnectionHandler for LineConnectionHandler {
     async fn serve(&self, connection: AcceptedConnection) {
         let peer = connection.peer;
         if let Err(error) = serve_socket(connection, &self.acceptor, self.server.clone()).await {
@@ -121,7 +122,7 @@ impl ConnectionHandler for LineHandler {
 /// Serves a new connection. If authentication is required, it holds `pre_auth_permit` until it logs in.
 async fn serve_socket(
     AcceptedConnection { socket, permit, pre_auth_permit, .. }: AcceptedConnection,
-    acceptor: &Acceptor,
+    acceptor: &MaybeTlsAcceptor,
     server: Arc<LineServer>,
 ) -> io::Result<()> {
     let permit = Arc::new(permit);
@@ -141,7 +142,7 @@ async fn serve_socket(
 /// Performs the TLS handshake if the client starts one, and authenticates the client.
 async fn handshake(
     socket: TcpStream,
-    acceptor: &Acceptor,
+    acceptor: &MaybeTlsAcceptor,
     server: &LineServer,
     permit: &Arc<ConnectionPermit>,
 ) -> io::Result<Option<AuthenticatedConnection>> {
@@ -149,11 +150,8 @@ async fn handshake(
     let (reader, writer) = match stream {
         MaybeTlsStream::Plain(socket) if acceptor.is_required() => {
             let text = "this broker accepts only TLS (--tls required): give the program --ca";
-            server.store.authenticator().record_denial(
-                permit.peer_ip(),
-                "connect in plain text",
-                &AuthError::Forbidden(text.to_owned()),
-            );
+            let (peer_ip, denial) = (permit.peer_ip(), AuthError::Forbidden(text.to_owned()));
+            server.store.authenticator().record_denial(peer_ip, "connect in plain text", &denial);
             let refused = send_error_and_close(socket, ErrorCode::Unauthorized.with_message(text))?;
             return timeout(LINGER, read_to_end(refused)).await.unwrap_or(Ok(())).map(|()| None);
         }
@@ -257,7 +255,7 @@ async fn serve_client(
     let result = tokio::select! {
         result = handler.run(work) => result,
         () = close_on_eviction(&permit, &login.principal, &closed) => Err(io::ErrorKind::ConnectionAborted.into()),
-        Ok(_) = fault.wait_for(|fault| *fault == Some(Fault::Dead)) => {
+        Ok(_) = fault.wait_for(|fault| *fault == Some(InjectedFault::Dead)) => {
             Err(io::ErrorKind::ConnectionAborted.into())
         }
     };
@@ -291,10 +289,8 @@ fn log_close(server: &LineServer, peer: SocketAddr, error: &io::Error) {
     if error.kind() == io::ErrorKind::TimedOut {
         server.store.stats().slow_clients_disconnected.inc();
         let seconds = server.limits.stall_timeout.as_secs();
-        server
-            .store
-            .events()
-            .warn("slow_client", format!("{peer} was cut off: it read nothing for {seconds} s"));
+        let text = format!("{peer} was cut off: it read nothing for {seconds} s");
+        server.store.events().warn("slow_client", text);
     } else {
         tracing::debug!(%peer, %error, "a connection broke");
     }

@@ -45,7 +45,8 @@ pub(super) async fn authenticate(
     if let Ok(principal) = store.authenticator().try_authenticate(&anonymous) {
         return Ok(Some(AuthenticatedClient { principal, _counted: None }));
     }
-    let mut login = Login { store, peer_ip, writer, buffer: Vec::new(), remaining: BYTES_MAX };
+    let mut login =
+        LoginExchange { store, peer_ip, writer, buffer: Vec::new(), remaining: BYTES_MAX };
     let Ok(client) = timeout(LOGIN_TIMEOUT, login.run(reader)).await else { return Ok(None) };
     if !login.buffer.is_empty() {
         let rest = std::mem::replace(reader, Box::new(tokio::io::empty()));
@@ -54,7 +55,7 @@ pub(super) async fn authenticate(
     client
 }
 
-struct Login<'a> {
+struct LoginExchange<'a> {
     store: &'a Store,
     peer_ip: IpAddr,
     writer: &'a mut BoxedWriter,
@@ -63,7 +64,7 @@ struct Login<'a> {
     remaining: usize,
 }
 
-impl Login<'_> {
+impl LoginExchange<'_> {
     async fn run(&mut self, reader: &mut BoxedReader) -> io::Result<Option<AuthenticatedClient>> {
         for _ in 0..OTHER_LINES_MAX {
             let Some(line) = self.line(reader).await? else { break };
@@ -107,13 +108,11 @@ impl Login<'_> {
 
     async fn auth(&mut self, token: &[u8]) -> io::Result<Option<AuthenticatedClient>> {
         let credential = Credential::parse(std::str::from_utf8(token).unwrap_or_default());
-        let principal = self
-            .store
-            .authenticate(&AuthRequest { credential, from: self.peer_ip, action: "AUTH" })
-            .await;
-        match principal.and_then(|principal| {
+        let request = AuthRequest { credential, from: self.peer_ip, action: "AUTH" };
+        let client = self.store.authenticate(&request).await.and_then(|principal| {
             Ok(AuthenticatedClient { _counted: Some(principal.connect()?), principal })
-        }) {
+        });
+        match client {
             Ok(client) => self.send(&Reply::Ok).await.map(|()| Some(client)),
             Err(auth_error) => {
                 self.send(&Reply::Err(errors::from_auth_error(&auth_error))).await.map(|()| None)

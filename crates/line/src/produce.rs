@@ -25,7 +25,7 @@ pub(super) enum ReplySlot {
 /// The received bytes that contain the PRODUCE lines of one socket read. Replies take their topic names from these
 /// bytes.
 #[derive(Clone, Default)]
-pub(super) struct RunText(Bytes);
+pub(super) struct ReceivedBytes(Bytes);
 
 /// The position of a topic's name in the received bytes.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +34,7 @@ pub(super) struct TopicSpan {
     len: u8,
 }
 
-impl RunText {
+impl ReceivedBytes {
     /// Returns the position of `topic` in the received bytes. `topic` must be a slice of them.
     #[inline]
     fn span(&self, topic: &str) -> TopicSpan {
@@ -54,16 +54,16 @@ impl RunText {
 
 /// The PRODUCE commands of one socket read (a run), after their records were sent to the partitions. It
 /// holds the data that is needed to write the replies.
-pub(super) struct ProducedRun {
-    pub(super) text: RunText,
+pub(super) struct ProduceRun {
+    pub(super) text: ReceivedBytes,
     pub(super) slots: Vec<ReplySlot>,
     pub(super) errors: Vec<WireError>,
     pub(super) appends: Vec<AppendHandle>,
 }
 
 /// Collects a run: the PRODUCE commands that arrive in one read of the socket.
-pub(super) struct RunBuilder {
-    text: RunText,
+pub(super) struct ProduceRunBuilder {
+    text: ReceivedBytes,
     slots: Vec<ReplySlot>,
     // The number of PRODUCE commands in the previous run (the commands of one socket read).
     previous_len: usize,
@@ -76,10 +76,10 @@ pub(super) struct RunBuilder {
 /// connection's memory limit.
 const ERROR_BYTES: usize = 256;
 
-impl RunBuilder {
+impl ProduceRunBuilder {
     pub(super) fn new(writer: BatchWriter) -> Self {
         Self {
-            text: RunText::default(),
+            text: ReceivedBytes::default(),
             slots: Vec::new(),
             previous_len: 0,
             errors: Vec::new(),
@@ -91,7 +91,7 @@ impl RunBuilder {
     /// Sets the received bytes from which the next commands are parsed.
     pub(super) fn read_from(&mut self, text: &Bytes) {
         self.writer.reserve(text.len());
-        self.text = RunText(text.clone());
+        self.text = ReceivedBytes(text.clone());
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -122,14 +122,11 @@ impl RunBuilder {
             }
             Command::ProduceOnce { sequence, topic, key, payload } => {
                 let Some(producer) = producer else { return self.refuse(not_registered()) };
-                let producer_sequence = Some(ProducerSequence { producer, sequence: *sequence });
-                self.append(&Record {
-                    sequence: producer_sequence,
-                    ..Record::new(topic, key, payload)
-                });
+                let sequence = Some(ProducerSequence { producer, sequence: *sequence });
+                self.append(&Record { sequence, ..Record::new(topic, key, payload) });
             }
             Command::ProduceWith { options, topic, key, payload } => {
-                let producer_sequence = match (options.sequence, producer) {
+                let sequence = match (options.sequence, producer) {
                     (None, _) => None,
                     (Some(sequence), Some(producer)) => {
                         Some(ProducerSequence { producer, sequence })
@@ -137,11 +134,7 @@ impl RunBuilder {
                     (Some(_), None) => return self.refuse(not_registered()),
                 };
                 let attributes = options.attributes.get();
-                self.append(&Record {
-                    sequence: producer_sequence,
-                    attributes,
-                    ..Record::new(topic, key, payload)
-                });
+                self.append(&Record { sequence, attributes, ..Record::new(topic, key, payload) });
             }
             _ => {
                 self.refuse(ErrorCode::Internal.with_message("this command does not send a record"))
@@ -166,13 +159,13 @@ impl RunBuilder {
     /// Sends each partition its batch. Waits up to a few seconds for memory and for space in the partition's queue, and
     /// refuses the batch if either is still unavailable. The result of each batch, including an error, arrives through
     /// its [`AppendHandle`].
-    pub(super) async fn dispatch(&mut self) -> ProducedRun {
+    pub(super) async fn dispatch(&mut self) -> ProduceRun {
         let appends = self.writer.submit().await;
         self.bytes = 0;
         let slots = std::mem::take(&mut self.slots);
         self.previous_len = slots.len();
         let errors = std::mem::take(&mut self.errors);
-        ProducedRun { text: self.text.clone(), slots, errors, appends }
+        ProduceRun { text: self.text.clone(), slots, errors, appends }
     }
 }
 
@@ -181,7 +174,6 @@ fn not_registered() -> WireError {
         .with_message("a sequence needs REGISTER_PRODUCER|id before it on this connection")
 }
 
-/// Returns the error for a sequence number that is too old.
 pub(super) fn sequence_too_old(upto: u64) -> WireError {
     ErrorCode::BadSequence.with_message(&format!(
         "the cluster no longer knows this producer's sequences up to {upto}, so this record may be a repeat: send new records with higher sequences, or register with an id that no other producer uses"

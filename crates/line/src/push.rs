@@ -34,12 +34,8 @@ impl PushEncoder {
         out: &mut WriteBuffer,
     ) -> Result<PushResult, StoreError> {
         store.push_batches(subscription_set, &mut |pending, batch| {
-            let lines = cache.message_lines(
-                (pending.partition, out.shows_headers()),
-                batch,
-                pending.end,
-                &mut self.topic_ids,
-            )?;
+            let key = (pending.partition, out.shows_headers());
+            let lines = cache.message_lines(key, batch, pending.end, &mut self.topic_ids)?;
             Ok(self.write_matching(pending, &lines, out))
         })
     }
@@ -55,11 +51,11 @@ impl PushEncoder {
     ) -> (u64, Offset) {
         let matches = &mut self.matches;
         matches.validate(lines.table_id(), pending.generation());
-        let is_even = pending.is_aligned();
+        let is_aligned = pending.is_aligned();
         let offset = |line: usize| Offset(lines.base().0 + line as u64);
         let mut should_send = |line: usize, topic| {
             let name = || lines.topic(line);
-            if is_even {
+            if is_aligned {
                 return matches.is_match(topic, || pending.is_subscribed(name()));
             }
             pending.should_deliver(offset(line), name())
@@ -89,7 +85,7 @@ impl PushEncoder {
 /// is assigned when MESSAGE lines are encoded.
 #[derive(Default)]
 struct MatchCache {
-    /// Two version numbers. The cached results in `wanted` are valid only while both are unchanged. The first changes
+    /// Two version numbers. The cached results in `results` are valid only while both are unchanged. The first changes
     /// when the topics are renumbered. The second changes when the connection's subscriptions change.
     state: Option<(u64, u64)>,
     results: Vec<Option<bool>>,
@@ -120,10 +116,7 @@ impl MatchCache {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::io;
-    use std::pin::Pin;
-    use std::sync::{Arc, Mutex};
-    use std::task::{Context, Poll};
+    use std::sync::Arc;
     use std::time::Duration;
 
     use aklight_common::{PartitionId, Pattern};
@@ -132,33 +125,10 @@ mod tests {
     use aklight_testkit::batches::{batch, records};
     use proptest::collection::vec;
     use proptest::prelude::*;
-    use tokio::io::AsyncWrite;
+    use tokio::io::{AsyncReadExt, duplex};
 
     use super::super::fetch::message;
     use super::*;
-
-    /// A fake socket. Its first field is the maximum number of bytes that it accepts in one write.
-    struct ShortWriter(usize, Arc<Mutex<Vec<u8>>>);
-
-    impl AsyncWrite for ShortWriter {
-        fn poll_write(
-            self: Pin<&mut Self>,
-            _: &mut Context<'_>,
-            bytes: &[u8],
-        ) -> Poll<io::Result<usize>> {
-            let taken = bytes.len().min(self.0);
-            self.1.lock().expect("no panic").extend_from_slice(&bytes[..taken]);
-            Poll::Ready(Ok(taken))
-        }
-
-        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-            Poll::Ready(Ok(()))
-        }
-
-        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-            Poll::Ready(Ok(()))
-        }
-    }
 
     fn pattern() -> impl Strategy<Value = Pattern> {
         let pattern = prop::sample::select(vec!["#", "a/#", "a/+", "+/b", "a/b", "c", "x/#"]);
@@ -176,9 +146,11 @@ mod tests {
         ) {
             let match_work = Cell::new(0);
             let (mut subscription_set, mut encoder) = (SubscriptionSet::default(), PushEncoder::default());
-            let (cache, got) = (Arc::new(FanoutCache::default()), Arc::default());
+            let cache = Arc::new(FanoutCache::default());
             let _subscribers = [cache.register(), cache.register()];
-            let mut out = WriteBuffer::new(Box::new(ShortWriter(taken, Arc::clone(&got))), Duration::MAX);
+            // The socket accepts at most `taken` bytes in one write.
+            let (mut client, socket) = duplex(taken);
+            let mut out = WriteBuffer::new(Box::new(socket), Duration::MAX);
             let (mut expect, mut base) = (Vec::new(), 0);
             for (nth, records) in batches.iter().enumerate() {
                 for (pattern, start, from) in &subscriptions {
@@ -204,29 +176,29 @@ mod tests {
                 let end = batch.header.end_offset();
                 let pending = |from| subscription_set.pending_records(partition, from, end, &match_work);
                 let shown = pending(from).deliver_to(&batch, &mut show).expect("decodes");
-                // In the first pass, `shared.of` only encodes the batch as protocol lines. The second pass finds these
-                // lines in the cache and sends them.
-                for is_sent in [false, true] {
-                    let lines = cache.message_lines((partition, false), &batch, end, &mut encoder.topic_ids);
-                    if is_sent {
-                        let lines = lines.expect("decodes");
-                        let (mut sent, mut from) = (0, from);
-                        while from < end {
-                            // `match_work` counts the work spent on matching patterns. Starting it at its limit
-                            // simulates expensive patterns, so that `share` stops in the middle of a batch.
-                            match_work.set(if is_expensive { MATCH_NODES_MAX } else { 0 });
-                            let (more, upto) = encoder.write_matching(&pending(from), &lines, &mut out);
-                            prop_assert!(upto > from);
-                            (sent, from) = (sent + more, upto);
-                        }
-                        prop_assert_eq!(sent, shown);
-                    }
+                // The first call encodes the batch as protocol lines. The second one finds these lines in the cache.
+                let [_, lines] = [(); 2].map(|()| {
+                    cache.message_lines((partition, false), &batch, end, &mut encoder.topic_ids).expect("decodes")
+                });
+                let (mut sent, mut from) = (0, from);
+                while from < end {
+                    // `match_work` counts the work spent on matching patterns. Starting it at its limit simulates
+                    // expensive patterns, so that `write_matching` stops in the middle of a batch.
+                    match_work.set(if is_expensive { MATCH_NODES_MAX } else { 0 });
+                    let (more, upto) = encoder.write_matching(&pending(from), &lines, &mut out);
+                    prop_assert!(upto > from);
+                    (sent, from) = (sent + more, upto);
                 }
+                prop_assert_eq!(sent, shown);
                 subscription_set.advance_to(partition, end.max(subscription_set.next(partition)));
             }
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-            runtime.expect("a runtime").block_on(out.flush()).expect("it takes all");
-            prop_assert_eq!(&*got.lock().expect("no panic"), &expect);
+            let mut got = Vec::new();
+            // Dropping `out` closes the socket, which ends the read.
+            let writing = async move { out.flush().await };
+            let both = futures_util::future::try_join(writing, client.read_to_end(&mut got));
+            runtime.expect("a runtime").block_on(both).expect("it takes all");
+            prop_assert_eq!(got, expect);
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::produce::{ProducedRun, RunBuilder};
+use super::produce::{ProduceRun, ProduceRunBuilder};
 use super::{LineServer, errors};
 
 /// The initial limit on the number of bytes in one read of the socket.
@@ -40,13 +40,12 @@ pub(crate) type BoxedReader = Box<dyn AsyncRead + Send + Sync + Unpin>;
 /// Something that the client sent and that needs a reply.
 pub(super) enum WorkItem {
     /// Records that are being stored.
-    Produced(ProducedRun),
+    Produced(ProduceRun),
     /// The queue and the receipts of a DONE.
     Done(QueueName, Vec<Receipt>),
     /// The protocol line of a command that waits to be executed. The line is known to be valid, because it was already
     /// decoded once.
     Command(Bytes),
-    /// A refused line.
     Refused(WireError),
 }
 
@@ -71,7 +70,7 @@ pub(super) struct CommandReader {
     headers_allowed: Option<Result<(), WireError>>,
     // The cached result of checking whether the cluster accepts queue messages. It works like `headers_allowed`.
     queues_allowed: Option<Result<(), WireError>>,
-    run: RunBuilder,
+    run: ProduceRunBuilder,
     permit: Arc<ConnectionPermit>,
     // Cancelled when the broker stops sending replies on this connection, or when the client disconnects.
     closed: CancellationToken,
@@ -104,7 +103,7 @@ impl CommandReader {
             producer: None,
             headers_allowed: None,
             queues_allowed: None,
-            run: RunBuilder::new(store.writer()),
+            run: ProduceRunBuilder::new(store.writer()),
             permit,
             closed,
             long_line: None,
@@ -276,8 +275,8 @@ impl CommandReader {
         let record = match &command {
             Command::Produce { topic, .. } => Some((*topic, false, false)),
             Command::ProduceOnce { topic, .. } => Some((*topic, true, false)),
-            Command::ProduceWith { options: with, topic, .. } => {
-                Some((*topic, with.sequence.is_some(), !with.attributes.get().is_none()))
+            Command::ProduceWith { options, topic, .. } => {
+                Some((*topic, options.sequence.is_some(), !options.attributes.get().is_none()))
             }
             _ => None,
         };

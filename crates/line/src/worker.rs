@@ -99,24 +99,21 @@ impl QueueWorker {
             }
             Command::Return { queue, receipt, delay_ms, reason } => {
                 let (queue, reason) = (self.queue(queue)?, String::from_utf8_lossy(&reason));
-                let effects = queue.nack(&[receipt], delay_ms, &reason).await;
-                let effects = effects.map_err(|error| to_wire_error(&error))?;
+                let effects =
+                    queue.nack(&[receipt], delay_ms, &reason).await.map_err(to_wire_error)?;
                 if effects == [true] {
                     self.in_flight.remove(queue.name(), receipt);
                 }
                 (receipt, effects)
             }
             Command::Hold { queue, receipt, visibility_timeout_ms } => {
-                let effects = self
-                    .queue(queue)?
-                    .set_visibility_timeout(&[receipt], visibility_timeout_ms)
-                    .await;
-                (receipt, effects.map_err(|error| to_wire_error(&error))?)
+                let queue = self.queue(queue)?;
+                let effects = queue.set_visibility_timeout(&[receipt], visibility_timeout_ms).await;
+                (receipt, effects.map_err(to_wire_error)?)
             }
             _ => {
-                return Err(ErrorCode::Internal
-                    .with_message("this is no command of a worker")
-                    .into());
+                let text = "this is no command of a worker";
+                return Err(ErrorCode::Internal.with_message(text).into());
             }
         };
         if effects != [true] {
@@ -130,10 +127,8 @@ impl QueueWorker {
     }
 
     fn queue(&self, name: &str) -> Result<QueueHandle, WireError> {
-        let name = name
-            .parse::<QueueName>()
-            .map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?;
-        Ok(self.store.queue(name))
+        let name = name.parse::<QueueName>();
+        Ok(self.store.queue(name.map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?))
     }
 
     /// Handles a RECEIVE. Returns `None` if the client has left.
@@ -155,13 +150,13 @@ impl QueueWorker {
         // its sending side still gets the messages that are available now.
         let receive = |request| self.response_budget.receive(queue, request, &self.permit);
         let first = receive(ReceiveRequest { wait_ms: 0, ..request.clone() }).await;
-        let (tasks, budget_permit) = first.map_err(|error| to_wire_error(&error))?;
+        let (tasks, budget_permit) = first.map_err(to_wire_error)?;
         if !tasks.is_empty() || request.wait_ms == 0 {
             return Ok(Some((tasks, budget_permit)));
         }
         drop(budget_permit);
         let later = self.input_closed.run_until_cancelled(receive(request)).await;
-        Ok(later.transpose().map_err(|error| to_wire_error(&error))?)
+        Ok(later.transpose().map_err(to_wire_error)?)
     }
 
     async fn write_messages(
@@ -230,7 +225,7 @@ impl QueueWorker {
             ReceiveRequest { max, wait_ms: 0, visibility_timeout_ms, whole_groups: false };
         match self.response_budget.receive(&self.queue(queue).ok()?, request, &self.permit).await {
             Ok((tasks, _)) if tasks.is_empty() => None,
-            received => Some(received.map_err(|error| to_wire_error(&error))),
+            received => Some(received.map_err(to_wire_error)),
         }
     }
 
@@ -246,7 +241,7 @@ impl QueueWorker {
         let effects = match effects {
             Ok(effects) => effects,
             Err(error) => {
-                let reply = Reply::Err(to_wire_error(&error));
+                let reply = Reply::Err(to_wire_error(error));
                 counts.iter().for_each(|_| out.push(&reply));
                 return counts.len() as u64;
             }
@@ -295,11 +290,11 @@ fn size(task: &DeliveredMessage<'_>) -> usize {
 
 /// Translates an error of the store for a worker. If the outcome is unknown, the worker should repeat the command.
 /// That is safe for a worker's commands, unlike for a PRODUCE.
-fn to_wire_error(error: &StoreError) -> WireError {
+fn to_wire_error(error: StoreError) -> WireError {
     match error {
         StoreError::Unknown(_) => {
             ErrorCode::Unavailable.with_message(&format!("{error}; repeat it"))
         }
-        _ => errors::from_store_error(error),
+        _ => errors::from_store_error(&error),
     }
 }

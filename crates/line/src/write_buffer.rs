@@ -9,15 +9,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use aklight_common::Offset;
-use aklight_common::record::RecordAttributes;
+use aklight_common::record::{RawRecords, RecordAttributes};
 use aklight_net::fanout_cache::{FLUSH_BYTES, reserve_aligned};
 use aklight_protocol::wire::{AckLineEncoder, ErrorCode, MessageLineEncoder, Reply, put_task};
+use aklight_store::reading::{ScanChunk, TopicFilter};
 use aklight_store::{DeliveredMessage, StoreError};
 use bytes::Bytes;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
-
-use super::filtered_records::{FilteredRecords, WriteProgress};
 
 /// The maximum capacity that the buffer of an idle connection keeps, in bytes.
 const IDLE_CAPACITY_MAX: usize = 256 << 10;
@@ -51,8 +50,6 @@ pub(crate) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    /// Creates an empty buffer for the writing half of a connection.
-    #[must_use]
     pub(crate) fn new(socket: BoxedWriter, stall_timeout: Duration) -> Self {
         Self {
             socket,
@@ -212,6 +209,64 @@ impl WriteBuffer {
             async { self.socket.write_all(&last_bytes).await.and(self.socket.flush().await) };
         let _ = timeout(CLOSE_TIMEOUT, sent).await;
         Err(io::ErrorKind::TimedOut.into())
+    }
+}
+
+/// The stored records that match a FETCH, in order.
+pub(crate) struct FilteredRecords<'a> {
+    filter: &'a TopicFilter,
+    records: RawRecords<'a, Option<&'a [u8]>>,
+    next_offset: Offset,
+}
+
+/// How much of a batch was written to the output for a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteProgress {
+    /// Writing stopped early, so the batch may have more records.
+    Partial,
+    /// The end of the batch was reached.
+    Complete,
+}
+
+impl<'a> FilteredRecords<'a> {
+    /// Returns the records of `chunk` whose topics match `filter`. `chunk` is a batch or a part of a batch.
+    pub(crate) fn new(chunk: &'a ScanChunk, filter: &'a TopicFilter) -> Self {
+        Self { filter, records: chunk.records(), next_offset: chunk.base_offset() }
+    }
+
+    /// Returns the offset after the last record that was read, whether or not its topic matched.
+    pub(crate) const fn position(&self) -> Offset {
+        self.next_offset
+    }
+
+    /// Writes records, starting at the offset `from`, until `remaining` records are written or `out` is `bytes_max`
+    /// bytes long. Subtracts the number of written records from `remaining`.
+    ///
+    /// # Errors
+    /// When the stored data cannot be decoded.
+    fn write_lines(
+        &mut self,
+        lines: &mut MessageLineEncoder,
+        from: Offset,
+        remaining: &mut u64,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<WriteProgress, StoreError> {
+        let filter = self.filter;
+        while *remaining > 0 && out.len() < bytes_max {
+            let name = |name| Some(filter.matches(name).then_some(name));
+            let Some(record) = self.records.next(name) else { return Ok(WriteProgress::Complete) };
+            let record = record?;
+            let offset = self.next_offset;
+            self.next_offset = offset.next();
+            if let Some(topic) = record.topic
+                && offset >= from
+            {
+                lines.put(out, topic, offset, (record.key, record.payload), record.attributes);
+                *remaining -= 1;
+            }
+        }
+        Ok(WriteProgress::Partial)
     }
 }
 

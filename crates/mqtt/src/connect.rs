@@ -12,7 +12,7 @@ use aklight_net::framed::{FrameReader, FrameWriter, LOGIN_TIMEOUT, millis};
 use aklight_store::{StoreError, StoreHandle, Will};
 use tokio::time::timeout;
 
-use super::codec::packet::{Connect, Message, decode_connect};
+use super::codec::packet::{ConnectPacket, Message, decode_connect};
 use super::codec::properties::{
     ASSIGNED_CLIENT_ID, AUTHENTICATION_METHOD, MAXIMUM_PACKET_SIZE, PropertyValue, RECEIVE_MAXIMUM,
     SERVER_KEEP_ALIVE, SESSION_EXPIRY, TOPIC_ALIAS_MAXIMUM, WILL_DELAY, put_property,
@@ -26,7 +26,7 @@ use super::reason::{
 use super::server::MqttServer;
 use super::session::Session;
 use super::session_owner::OwnedSession;
-use super::{headers, names};
+use super::{headers, topic_names};
 
 /// The maximum length of a packet after CONNECT, in bytes. It equals the limit for a record in every protocol.
 pub(super) const PACKET_BYTES_MAX: usize = LINE_BYTES_MAX;
@@ -87,11 +87,11 @@ async fn accept(
     server: &Arc<MqttServer>,
     peer_ip: IpAddr,
     peer: &ClientEncoder,
-    connect: Connect<'_>,
+    connect: ConnectPacket<'_>,
     input: &mut FrameReader,
     out: &mut Vec<u8>,
 ) -> Result<AcceptedClient, Reason> {
-    let Connect { clean_start, mut keep_alive, properties, .. } = connect;
+    let ConnectPacket { clean_start, mut keep_alive, properties, .. } = connect;
     if properties.has(AUTHENTICATION_METHOD) {
         return Err(Reason::new(BAD_AUTHENTICATION_METHOD, "send a key as the password instead"));
     }
@@ -101,15 +101,13 @@ async fn accept(
         return Err(Reason::new(CLIENT_IDENTIFIER_NOT_VALID, text));
     }
     let login = connect.password.map(|password| (connect.user.unwrap_or_default(), password));
-    let (handle, counted) =
-        server.shared.authenticate(peer_ip, "connect with MQTT", login).await.map_err(
-            |auth_error| match auth_error {
-                AuthError::Unauthorized(text) if login.is_some() => {
-                    Reason::new(BAD_USER_NAME_OR_PASSWORD, text)
-                }
-                other => StoreError::from(other).into(),
-            },
-        )?;
+    let authenticated = server.shared.authenticate(peer_ip, "connect with MQTT", login).await;
+    let (handle, counted) = authenticated.map_err(|auth_error| match auth_error {
+        AuthError::Unauthorized(text) if login.is_some() => {
+            Reason::new(BAD_USER_NAME_OR_PASSWORD, text)
+        }
+        other => StoreError::from(other).into(),
+    })?;
     input.set_authenticated(PACKET_BYTES_MAX);
     let client_id = if is_id_empty {
         format!("{:016x}", rand::random::<u64>())
@@ -118,11 +116,8 @@ async fn accept(
     };
     let will = connect.will.map(|will| build_will(&handle, &will)).transpose()?;
     let is_persistent = !peer.is_v5 && !clean_start;
-    let expiry = if is_persistent {
-        u32::MAX
-    } else {
-        properties.number(SESSION_EXPIRY).unwrap_or_default()
-    };
+    let expiry =
+        if is_persistent { u32::MAX } else { properties.number(SESSION_EXPIRY).unwrap_or(0) };
     let ttl_ms = session_ttl_ms(&handle, expiry);
     let (owner, present) =
         OwnedSession::acquire(server, &handle, (&client_id, clean_start), ttl_ms, will).await?;
@@ -142,11 +137,8 @@ async fn accept(
         put_number(SERVER_KEEP_ALIVE, keep_alive.into());
     }
     if is_id_empty {
-        put_property(
-            &mut connack_properties,
-            ASSIGNED_CLIENT_ID,
-            PropertyValue::Bytes(client_id.as_bytes()),
-        );
+        let assigned = PropertyValue::Bytes(client_id.as_bytes());
+        put_property(&mut connack_properties, ASSIGNED_CLIENT_ID, assigned);
     }
     peer.accept(out, present.is_some(), &connack_properties);
     let mut session = present.unwrap_or_default();
@@ -159,7 +151,8 @@ async fn accept(
 }
 
 fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> {
-    let (topic, attributes) = (names::to_topic(will.topic)?, headers::from_message(will, None)?);
+    let (topic, attributes) =
+        (topic_names::to_topic(will.topic)?, headers::from_message(will, None)?);
     let record = Record { attributes: attributes.get(), ..Record::new(&topic, b"", will.payload) };
     let delay_ms = u64::from(will.properties.number(WILL_DELAY).unwrap_or_default()) * 1000;
     Ok(handle.will(&record, delay_ms)?)

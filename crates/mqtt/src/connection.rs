@@ -21,21 +21,20 @@ use futures_util::future::select_all;
 use tokio::task::{consume_budget, unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::codec::packet::{self, Filters, PINGRESP, PUBREL, Packet, SUBACK, UNSUBACK};
+use super::codec::packet::{self, PINGRESP, PUBREL, Packet, SUBACK, TopicFilters, UNSUBACK};
 use super::codec::reply::ClientEncoder;
 use super::connect::{self, AcceptedClient, PACKET_BYTES_MAX};
-use super::delivery::Deliverer;
-use super::disconnect::{DisconnectReason, from_read_error};
-use super::names::{FilterKind, parse_filter};
+use super::delivery::MessageSender;
 use super::publish::{PendingPublishes, Publisher};
 use super::reason::{
-    KEEP_ALIVE_TIMEOUT, NO_SUBSCRIPTION_EXISTED, QUOTA_EXCEEDED, Reason, SERVER_BUSY,
-    SERVER_SHUTTING_DOWN, SUCCESS,
+    KEEP_ALIVE_TIMEOUT, MALFORMED_PACKET, NO_SUBSCRIPTION_EXISTED, PACKET_TOO_LARGE,
+    QUOTA_EXCEEDED, Reason, SERVER_BUSY, SERVER_SHUTTING_DOWN, SUCCESS,
 };
 use super::server::MqttServer;
 use super::session::{Delivery, DeliverySource, PendingRetained, Session, Subscription};
 use super::session_owner::OwnedSession;
-use super::shared_subscription::{Membership, Presence, SharedMember};
+use super::shared_subscription::{GroupMembership, MemberStatus, SharedMember};
+use super::topic_names::{FilterKind, parse_filter};
 
 /// No packet is read while the output buffer holds at least this many bytes. A single message of the largest size stays
 /// below this limit.
@@ -59,6 +58,40 @@ const CLOSE_TIMEOUT_REFUSED: Duration = Duration::from_secs(10);
 /// The maximum number of shared subscriptions of a client.
 const SHARED_MAX: usize = 64;
 
+/// Why a connection ends. This decides whether the will is published, and what the client receives.
+enum DisconnectReason {
+    /// The client has sent DISCONNECT with this reason code.
+    ByClient(u8),
+    /// The network has failed, or the client has closed the connection without DISCONNECT.
+    Network(io::Error),
+    /// The broker ends the connection, and the client has done nothing wrong.
+    ByServer(Reason),
+    /// The broker has refused a packet.
+    Refused(Reason),
+}
+
+impl From<Reason> for DisconnectReason {
+    fn from(reason: Reason) -> Self {
+        Self::Refused(reason)
+    }
+}
+
+impl From<StoreError> for DisconnectReason {
+    fn from(error: StoreError) -> Self {
+        Self::Refused(error.into())
+    }
+}
+
+/// Translates an error of reading a packet.
+fn from_read_error(error: io::Error) -> DisconnectReason {
+    let code = match error.kind() {
+        io::ErrorKind::FileTooLarge => PACKET_TOO_LARGE,
+        io::ErrorKind::InvalidData => MALFORMED_PACKET,
+        _ => return DisconnectReason::Network(error),
+    };
+    DisconnectReason::Refused(Reason::new(code, error.to_string()))
+}
+
 struct MqttConnection {
     server: Arc<MqttServer>,
     handle: StoreHandle,
@@ -69,9 +102,9 @@ struct MqttConnection {
     owner: OwnedSession,
     session: Session,
     publishes: PendingPublishes,
-    deliverer: Deliverer,
+    sender: MessageSender,
     member: SharedMember,
-    groups: Vec<Membership>,
+    groups: Vec<GroupMembership>,
     /// How long the client may be silent, or `None` if there is no limit.
     keep_alive_timeout: Option<Duration>,
     /// The number of bytes at the start of `output` that may be sent even if saving the session fails.
@@ -107,9 +140,11 @@ impl MqttConnection {
         let (token, window) = (state.owner.map(|holder| holder.token), peer.window);
         let member =
             SharedMember { client_id, session: state.id, token, window, assigned: Vec::new() };
-        let deliverer = Deliverer::resume(&handle, &mut session, &peer, &mut output.bytes);
+        let sender = MessageSender::resume(&handle, &mut session, &peer, &mut output.bytes);
         let group = |filter: &String| match parse_filter(filter) {
-            Ok((FilterKind::Shared, pattern)) => Some(Membership::new(&handle, filter, pattern)),
+            Ok((FilterKind::Shared, pattern)) => {
+                Some(GroupMembership::new(&handle, filter, pattern))
+            }
             _ => None,
         };
         let groups = session.subscriptions.keys().filter_map(group).collect();
@@ -123,7 +158,7 @@ impl MqttConnection {
             owner,
             session,
             publishes: PendingPublishes::default(),
-            deliverer,
+            sender,
             member,
             groups,
             keep_alive_timeout,
@@ -151,7 +186,7 @@ impl MqttConnection {
                 keep_alive_deadline.into_iter().chain(ticks.then(|| last_tick + TICK)).min();
             let waiting = self.output.bytes.len();
             let is_due = self.groups.iter().any(|group| group.is_due)
-                || self.deliverer.can_deliver(&self.session, &self.peer, &self.output.bytes);
+                || self.sender.can_deliver(&self.session, &self.peer, &self.output.bytes);
             let has_groups = !self.groups.is_empty();
             let groups = async {
                 select_all(self.groups.iter_mut().map(|group| Box::pin(group.changed()))).await.1
@@ -166,7 +201,7 @@ impl MqttConnection {
                     return DisconnectReason::Network(error);
                 },
                 () = yield_now(), if is_due => {}
-                () = self.deliverer.subscriptions.changed() => {}
+                () = self.sender.subscriptions.changed() => {}
                 _ = groups, if has_groups => {}
                 () = self.owner.watch.changed() => if let Err(reason) = self.owner.state() {
                     return DisconnectReason::ByServer(reason);
@@ -199,13 +234,13 @@ impl MqttConnection {
             self.process_packets(frame).await?;
         }
         self.step_all().await?;
-        let Self { handle, session, peer, output, deliverer, .. } = self;
-        if deliverer.can_deliver(session, peer, &output.bytes) {
-            let count = if deliverer.may_search() {
+        let Self { handle, session, peer, output, sender, .. } = self;
+        if sender.can_deliver(session, peer, &output.bytes) {
+            let count = if sender.may_search() {
                 let _permit = self.server.searches.acquire(handle.principal().name()).await;
-                run_blocking(|| deliverer.deliver(handle, session, peer, &mut output.bytes))?
+                run_blocking(|| sender.deliver(handle, session, peer, &mut output.bytes))?
             } else {
-                deliverer.deliver(handle, session, peer, &mut output.bytes)?
+                sender.deliver(handle, session, peer, &mut output.bytes)?
             };
             self.server.shared.store.stats().records_pushed.inc_by(count);
             self.collect_finished();
@@ -242,20 +277,17 @@ impl MqttConnection {
         frame: &[u8],
         is_caught_up: &mut bool,
     ) -> Result<(), DisconnectReason> {
-        let Self { handle, session, peer, output, deliverer, publishes, owner, .. } = self;
+        let Self { handle, session, peer, output, sender, publishes, owner, .. } = self;
         match packet::decode(frame, peer.is_v5)? {
             Packet::Publish { id, message } => {
-                let (subscriptions, is_persistent) =
-                    (&deliverer.subscriptions, owner.ttl_ms > 0 || owner.is_resumed);
-                publishes.publish(
-                    Publisher { handle, session, subscriptions, is_v5: peer.is_v5, is_persistent },
-                    id,
-                    &message,
-                )?;
+                let (subscriptions, is_v5) = (&sender.subscriptions, peer.is_v5);
+                let is_persistent = owner.ttl_ms > 0 || owner.is_resumed;
+                let publisher = Publisher { handle, session, subscriptions, is_v5, is_persistent };
+                publishes.publish(publisher, id, &message)?;
             }
             Packet::Ack { kind: PUBREL, id, .. } => publishes.release(session, id),
             Packet::Ack { kind, id, reason } => {
-                deliverer.acknowledge(session, (peer, &mut output.bytes), (kind, id, reason))
+                sender.acknowledge(session, (peer, &mut output.bytes), (kind, id, reason))
             }
             Packet::Subscribe { id, subscription_id, filters } => {
                 // The broker first stores this client's pending messages and catches up with the log. The subscription
@@ -276,16 +308,13 @@ impl MqttConnection {
             }
             Packet::Unsubscribe { id, filters } => self.unsubscribe(id, filters).await?,
             Packet::Ping if !handle.has_quorum() => {
-                return Err(
-                    Reason::new(SERVER_BUSY, "this broker is cut off from its cluster").into()
-                );
+                let text = "this broker is cut off from its cluster";
+                return Err(Reason::new(SERVER_BUSY, text).into());
             }
             Packet::Ping => output.bytes.extend_from_slice(&[PINGRESP, 0]),
             Packet::Disconnect { expiry: Some(1..), .. } if owner.ttl_ms == 0 => {
-                return Err(Reason::protocol(
-                    "a session without an expiry interval cannot get one",
-                )
-                .into());
+                let text = "a session without an expiry interval cannot get one";
+                return Err(Reason::protocol(text).into());
             }
             Packet::Disconnect { reason, expiry } => {
                 // The pending messages are stored first, while the session still has its old expiry interval.
@@ -333,16 +362,16 @@ impl MqttConnection {
             }
             // QoS 2 is lowered to 1, because a shared subscription may deliver a message again to another member.
             subscription.options -= subscription.qos() / 2;
-            self.groups.extend(is_new.then(|| Membership::new(&self.handle, filter, pattern)));
+            self.groups.extend(is_new.then(|| GroupMembership::new(&self.handle, filter, pattern)));
         } else {
             if self.peer.is_bridge {
                 subscription.options |= Subscription::BRIDGE_OPTIONS;
             }
             if subscription.wants_retained(is_new) {
                 subscription.pending_retained = Some(PendingRetained { from: (0, 0), ends });
-                self.deliverer.queue_retained(filter);
+                self.sender.queue_retained(filter);
             }
-            self.deliverer.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &[]);
+            self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &[]);
         }
         let qos = subscription.qos();
         self.session.subscriptions.insert(filter.to_owned(), Box::new(subscription));
@@ -350,19 +379,19 @@ impl MqttConnection {
         Ok(Ok(qos))
     }
 
-    async fn unsubscribe(&mut self, id: u16, filters: Filters<'_>) -> Result<(), Reason> {
+    async fn unsubscribe(&mut self, id: u16, filters: TopicFilters<'_>) -> Result<(), Reason> {
         let mut results = Vec::new();
         for (filter, _) in filters {
             let existed = self.session.subscriptions.remove(filter).is_some();
             self.session.must_save |= existed;
-            self.deliverer.remove_subscription(filter);
+            self.sender.remove_subscription(filter);
             consume_budget().await;
             if let Some(nth) = self.groups.iter().position(|group| group.filter == filter) {
                 self.collect_finished();
-                self.step(nth, Presence::Left).await?;
+                self.step(nth, MemberStatus::Left).await?;
                 self.groups.swap_remove(nth);
             } else if existed && let Ok((kind, pattern)) = parse_filter(filter) {
-                self.deliverer.subscriptions.remove((kind, &pattern));
+                self.sender.subscriptions.remove((kind, &pattern));
             }
             results.push(Ok(if existed { SUCCESS } else { NO_SUBSCRIPTION_EXISTED }));
         }
@@ -371,7 +400,7 @@ impl MqttConnection {
     }
 
     fn collect_finished(&mut self) {
-        for (filter, position) in self.deliverer.finished.drain(..) {
+        for (filter, position) in self.sender.finished.drain(..) {
             if let Some(group) = self.groups.iter_mut().find(|group| group.filter == filter) {
                 group.finished.push(position);
                 group.is_due = true;
@@ -381,30 +410,23 @@ impl MqttConnection {
 
     async fn step_all(&mut self) -> Result<(), Reason> {
         for nth in 0..self.groups.len() {
-            self.step(nth, Presence::Connected).await?;
+            self.step(nth, MemberStatus::Connected).await?;
         }
         Ok(())
     }
 
     /// Updates the group of the client's `nth` shared subscription. Records that the group assigns to this client are
     /// queued for delivery.
-    async fn step(&mut self, nth: usize, presence: Presence) -> Result<(), Reason> {
+    async fn step(&mut self, nth: usize, status: MemberStatus) -> Result<(), Reason> {
         let group = &mut self.groups[nth];
-        if group.is_due || presence != Presence::Connected {
-            let assigned = group
-                .step(
-                    (&self.server.shared, &self.handle),
-                    &self.member,
-                    presence,
-                    self.owner.ttl_ms,
-                )
-                .await?;
+        if group.is_due || status != MemberStatus::Connected {
+            let context = (&self.server.shared, &self.handle);
+            let assigned = group.step(context, &self.member, status, self.owner.ttl_ms).await?;
             if let Some(subscription) = self.session.subscriptions.get(&group.filter) {
-                let delivery = |at| {
-                    Delivery::new(at, DeliverySource::Shared(group.filter.clone()))
-                        .with_subscription(subscription)
-                };
-                assigned.into_iter().for_each(|at| self.deliverer.assign(delivery(at)));
+                for at in assigned {
+                    let delivery = Delivery::new(at, DeliverySource::Shared(group.filter.clone()));
+                    self.sender.assign(delivery.with_subscription(subscription));
+                }
             }
         }
         Ok(())
@@ -437,7 +459,7 @@ impl MqttConnection {
 
     fn update_positions(&mut self) {
         let partitions = self.server.shared.store.partitions();
-        self.deliverer.subscriptions.update_positions(&mut self.session, partitions);
+        self.sender.subscriptions.update_positions(&mut self.session, partitions);
     }
 
     async fn disconnect(mut self: Box<Self>, mut disconnect: DisconnectReason) -> io::Result<()> {
@@ -455,23 +477,14 @@ impl MqttConnection {
             let Some(frame) = frame else { break };
             disconnect = self.process_packets(frame).await.err().unwrap_or(disconnect);
         }
-        let presence = if self.owner.ttl_ms > 0 { Presence::Away } else { Presence::Left };
+        let status = if self.owner.ttl_ms > 0 { MemberStatus::Away } else { MemberStatus::Left };
         for nth in 0..self.groups.len() {
             // A failure is ignored, because the other members notice by themselves that this connection has ended.
-            let _ = self.step(nth, presence).await;
+            let _ = self.step(nth, status).await;
         }
         self.update_positions();
-        let Self {
-            handle,
-            mut input,
-            mut output,
-            peer,
-            owner,
-            session,
-            safe_bytes,
-            is_unsaved,
-            ..
-        } = *self;
+        let (safe_bytes, is_unsaved) = (self.safe_bytes, self.is_unsaved);
+        let Self { handle, mut input, mut output, peer, owner, session, .. } = *self;
         let keeps_will = !matches!(disconnect, DisconnectReason::ByClient(SUCCESS));
         let released =
             owner.release(&handle, Some(&session).filter(|_| !is_unsaved), keeps_will).await;
@@ -482,11 +495,8 @@ impl MqttConnection {
         {
             peer.disconnect(&mut output.bytes, reason);
         }
-        let wait = if matches!(disconnect, DisconnectReason::Refused(_)) {
-            CLOSE_TIMEOUT_REFUSED
-        } else {
-            CLOSE_TIMEOUT
-        };
+        let is_refused = matches!(disconnect, DisconnectReason::Refused(_));
+        let wait = if is_refused { CLOSE_TIMEOUT_REFUSED } else { CLOSE_TIMEOUT };
         // Errors are ignored, because the last packets cannot reach a client that has left or does not read.
         let _ = timeout(wait, async { output.close().await.and(input.discard().await) }).await;
         match disconnect {

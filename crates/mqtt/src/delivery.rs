@@ -16,21 +16,21 @@ use super::codec::packet::{PUBREC, PUBREL};
 use super::codec::properties::{PropertyValue, SUBSCRIPTION_ID, as_valid_str, put_property};
 use super::codec::reply::{ClientEncoder, OutgoingPublish};
 use super::headers;
-use super::names::{FilterKind, LAST, parse_filter, to_mqtt_name};
 use super::reason::{PACKET_IDENTIFIER_NOT_FOUND, Reason, UNSPECIFIED_ERROR};
 use super::session::{
-    Delivery, DeliverySource, InFlightMessage, PendingRetained, Position, RetainMode, Session,
-    to_log_position,
+    Delivery, DeliverySource, InFlightMessage, PendingRetained, RecordPosition, RetainMode,
+    Session, to_log_position,
 };
 use super::subscriptions::{LoadedRecord, READ_AHEAD_BYTES, Subscriptions};
+use super::topic_names::{FilterKind, LAST, parse_filter, to_mqtt_name};
 
 /// No message is added to a client's output once it has this many bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
 
-/// The maximum number of records that one call of `Deliverer::load` reads from the log.
+/// The maximum number of records that one call of `MessageSender::load` reads from the log.
 const READ_RECORDS: usize = 128;
 
-/// The maximum number of retained or newest records whose positions are queued in `Deliverer::listed` at once. They
+/// The maximum number of retained or newest records whose positions are queued in `MessageSender::listed` at once. They
 /// take less than 1 MB.
 const LISTED_MAX: usize = 8192;
 
@@ -39,14 +39,14 @@ const LISTED_MAX: usize = 8192;
 enum SendReason {
     /// The record was in flight on the last connection, with this packet identifier.
     Resend(u16),
-    /// It is a retained or newest record for the subscription in `Deliverer::listing`. The offset is where the record
+    /// It is a retained or newest record for the subscription in `MessageSender::listing`. The offset is where the record
     /// was first stored, and does not change when retention moves the record.
     Retained(Offset),
     New,
 }
 
 #[derive(Default)]
-pub(super) struct Deliverer {
+pub(super) struct MessageSender {
     pub(super) subscriptions: Subscriptions,
     /// The filters of the subscriptions that must still get their retained or newest records.
     pending_retained: BTreeSet<String>,
@@ -56,17 +56,17 @@ pub(super) struct Deliverer {
     listed: VecDeque<(SendReason, Delivery)>,
     /// `listed` was full before all records that match the filter in `listing` were added. Listing continues at this
     /// record.
-    unlisted: Option<Position>,
+    unlisted: Option<RecordPosition>,
     assigned: VecDeque<(SendReason, Delivery)>,
     loaded: VecDeque<(SendReason, LoadedRecord)>,
     /// The messages of shared subscriptions that the client is done with, each with its filter.
-    pub(super) finished: Vec<(String, Position)>,
+    pub(super) finished: Vec<(String, RecordPosition)>,
     last_id: u16,
     /// Whether a new record is sent before a record of a shared subscription. The two kinds alternate.
     prefers_new: bool,
 }
 
-impl Deliverer {
+impl MessageSender {
     /// Continues a session. Sends PUBREL again for the messages that the client has received.
     pub(super) fn resume(
         handle: &StoreHandle,
@@ -189,7 +189,8 @@ impl Deliverer {
         Ok(count)
     }
 
-    /// Once `listed` is empty, fills it with the retained or newest records of the next subscription in `owed`.
+    /// Once `listed` is empty, fills it with the retained or newest records of the next subscription in
+    /// `pending_retained`.
     fn list(&mut self, handle: &StoreHandle, session: &mut Session) {
         if !self.listed.is_empty() {
             return;
@@ -199,10 +200,8 @@ impl Deliverer {
         {
             self.pending_retained.extend(self.unlisted.map(|_| done.clone()));
             session.subscriptions.entry(done).and_modify(|done| {
-                done.pending_retained =
-                    done.pending_retained.take().zip(self.unlisted).map(
-                        |(pending_retained, from)| PendingRetained { from, ..pending_retained },
-                    );
+                let rest = done.pending_retained.take().zip(self.unlisted);
+                done.pending_retained = rest.map(|(rest, from)| PendingRetained { from, ..rest });
             });
             self.listed = VecDeque::new();
         }
@@ -220,10 +219,8 @@ impl Deliverer {
         let (mut positions, source) = if kind == FilterKind::Last {
             let latest = handle.latest(&[pattern]).unwrap_or_default().into_iter();
             let earlier = latest.filter(|latest| latest.offset < ends[latest.partition.0 as usize]);
-            (
-                earlier.map(|latest| (latest.partition, latest.offset, latest.offset)).collect(),
-                DeliverySource::Last,
-            )
+            let positions = earlier.map(|latest| (latest.partition, latest.offset, latest.offset));
+            (positions.collect(), DeliverySource::Last)
         } else {
             (handle.retained(&pattern, &ends), DeliverySource::Plain)
         };
@@ -336,21 +333,16 @@ impl Deliverer {
             put_property(&mut properties, SUBSCRIPTION_ID, PropertyValue::Number(*id))
         });
         let flags = u8::from(resent.is_some()) << 3 | qos << 1 | u8::from(retain);
+        let packet = OutgoingPublish { flags, id, topic: &name, properties, payload: &payload };
         let is_sent = (resent.is_some() || !headers::has_expired(attributes, age_us))
             && as_valid_str(name.as_bytes()).is_some_and(|name| !name.is_empty())
-            && peer.publish(
-                out,
-                OutgoingPublish { flags, id, topic: &name, properties, payload: &payload },
-            );
+            && peer.publish(out, packet);
         match (id.filter(|_| is_sent), resent) {
             (None, _) => self.drop_message(session, reason, delivery),
             (Some(_), Some(nth)) => session.sent[nth].is_current = true,
             (Some(id), None) => {
-                session.sent.push_back(InFlightMessage {
-                    id,
-                    delivery: Some(delivery),
-                    is_current: true,
-                });
+                let sent = InFlightMessage { id, delivery: Some(delivery), is_current: true };
+                session.sent.push_back(sent);
                 session.must_save |= qos == 2;
             }
         }

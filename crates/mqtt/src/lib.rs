@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! socket ─▶ codec ─▶ connection ─┬─ connect               the login, and session takeover (`session_owner`)
-//!                                ├─ publish               PUBLISH into the store (`headers`, `names`)
+//!                                ├─ publish               PUBLISH into the store (`headers`, `topic_names`)
 //!                                ├─ subscriptions         which new records the client gets
 //!                                ├─ delivery              PUBLISH to the client, and the messages in flight
 //!                                └─ shared_subscription   `$share/` groups
@@ -19,9 +19,7 @@ pub mod codec;
 mod connect;
 mod connection;
 mod delivery;
-mod disconnect;
 mod headers;
-mod names;
 mod publish;
 mod reason;
 mod server;
@@ -29,6 +27,7 @@ mod session;
 mod session_owner;
 mod shared_subscription;
 mod subscriptions;
+mod topic_names;
 
 use std::sync::Arc;
 

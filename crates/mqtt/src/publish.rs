@@ -19,7 +19,7 @@ use super::reason::{
 };
 use super::session::Session;
 use super::subscriptions::Subscriptions;
-use super::{headers, names};
+use super::{headers, topic_names};
 
 /// The maximum number of messages with QoS 2 that a client has not released with PUBREL. Their sequence numbers must
 /// stay within the range that a partition remembers.
@@ -67,13 +67,10 @@ impl PendingPublishes {
     ) -> Result<(), Reason> {
         let aliased = self.resolve(message)?;
         let message = Message { topic: aliased.as_deref().unwrap_or(message.topic), ..*message };
-        let existing = publisher.session.received.get(&id).copied().filter(|_| message.qos == 2);
-        let sequence =
-            (message.qos == 2).then(|| existing.unwrap_or(publisher.session.sequence + 1));
-        if sequence.is_some()
-            && existing.is_none()
-            && publisher.session.received.len() >= RECEIVE_MAX
-        {
+        let Session { received, sequence: highest, .. } = &*publisher.session;
+        let existing = received.get(&id).copied().filter(|_| message.qos == 2);
+        let sequence = (message.qos == 2).then(|| existing.unwrap_or(highest + 1));
+        if sequence.is_some() && existing.is_none() && received.len() >= RECEIVE_MAX {
             let text = format!("at most {RECEIVE_MAX} messages with QoS 2 may wait for PUBREL");
             return Err(Reason::new(RECEIVE_MAXIMUM_EXCEEDED, text));
         }
@@ -99,11 +96,8 @@ impl PendingPublishes {
             _ => {}
         }
         if message.qos > 0 {
-            self.acks.push(PendingAck {
-                kind: if message.qos == 1 { PUBACK } else { PUBREC },
-                id,
-                result,
-            });
+            let kind = if message.qos == 1 { PUBACK } else { PUBREC };
+            self.acks.push(PendingAck { kind, id, result });
         }
         Ok(())
     }
@@ -113,25 +107,20 @@ impl PendingPublishes {
     fn resolve(&mut self, message: &Message<'_>) -> Result<Option<String>, Reason> {
         let alias = message.properties.number(TOPIC_ALIAS);
         if alias.is_some_and(|alias| !(1..=ALIASES_MAX).contains(&alias)) {
-            return Err(Reason::new(
-                TOPIC_ALIAS_INVALID,
-                format!("an alias is a number from 1 to {ALIASES_MAX}"),
-            ));
+            let text = format!("an alias is a number from 1 to {ALIASES_MAX}");
+            return Err(Reason::new(TOPIC_ALIAS_INVALID, text));
         }
         if message.topic.is_empty() {
             let topic = alias.and_then(|alias| self.aliases.get(&alias)).cloned();
-            return topic
-                .map(Some)
-                .ok_or_else(|| Reason::protocol("a message needs a topic or a known alias"));
+            let unknown = || Reason::protocol("a message needs a topic or a known alias");
+            return topic.map(Some).ok_or_else(unknown);
         }
         if !is_topic_name(message.topic.as_bytes()) {
-            return Err(Reason::new(
-                TOPIC_NAME_INVALID,
-                "the topic of a message must not contain + or #",
-            ));
+            let text = "the topic of a message must not contain + or #";
+            return Err(Reason::new(TOPIC_NAME_INVALID, text));
         }
         if let Some(alias) = alias {
-            names::to_topic(message.topic)?;
+            topic_names::to_topic(message.topic)?;
             self.aliases.insert(alias, message.topic.to_owned());
         }
         Ok(None)
@@ -143,21 +132,16 @@ impl PendingPublishes {
         message: &Message<'_>,
         sequence: Option<u64>,
     ) -> Result<PartitionId, Reason> {
-        let (topic, name) = (names::to_topic(message.topic)?, publisher.session.name);
+        let (topic, name) = (topic_names::to_topic(message.topic)?, publisher.session.name);
         let sender = publisher.subscriptions.is_no_local(&topic).then(|| name.to_string());
         let attributes = headers::from_message(message, sender.as_deref())?;
         let sequence = sequence.filter(|_| publisher.is_persistent);
         let producer =
             sequence.map(|_| publisher.handle.scoped_producer_id(format_args!("mqtt.{name:x}")));
-        let producer_sequence = producer
-            .as_deref()
-            .zip(sequence)
-            .map(|(producer, sequence)| ProducerSequence { producer, sequence });
-        let record = Record {
-            sequence: producer_sequence,
-            attributes: attributes.get(),
-            ..Record::new(&topic, b"", message.payload)
-        };
+        let sequence = producer.as_deref().zip(sequence);
+        let sequence = sequence.map(|(producer, sequence)| ProducerSequence { producer, sequence });
+        let record = Record::new(&topic, b"", message.payload);
+        let record = Record { sequence, attributes: attributes.get(), ..record };
         let writer = self.writer.get_or_insert_with(|| Box::new(publisher.handle.writer()));
         let partition = writer.add_by_topic(&record)?;
         self.records += 1;
@@ -170,11 +154,8 @@ impl PendingPublishes {
         session.must_save |= is_known;
         let unknown =
             || Reason::new(PACKET_IDENTIFIER_NOT_FOUND, "the message was released before");
-        self.acks.push(PendingAck {
-            kind: PUBCOMP,
-            id,
-            result: is_known.then_some(None).ok_or_else(unknown),
-        });
+        let result = is_known.then_some(None).ok_or_else(unknown);
+        self.acks.push(PendingAck { kind: PUBCOMP, id, result });
     }
 
     /// Whether nothing waits to be stored or acknowledged.

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use aklight_net::Limits;
+use aklight_net::ClientLimits;
 use aklight_net::account_semaphore::AccountSemaphore;
-use aklight_net::framed::SharedState;
+use aklight_net::framed::FramedServerState;
 use aklight_store::Store;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -15,7 +15,7 @@ const SEARCHES_MAX: usize = 2;
 
 /// The state that all MQTT connections share.
 pub struct MqttServer {
-    pub(super) shared: SharedState,
+    pub(super) shared: FramedServerState,
     /// The longest keep-alive that a client of MQTT 5 may use, in seconds, or 0 if there is no limit.
     pub(super) keep_alive_max: u16,
     pub(super) searches: AccountSemaphore,
@@ -39,8 +39,8 @@ pub(super) struct SessionLock {
 impl MqttServer {
     /// Creates the server. `keep_alive_max` is `--mqtt-max-keepalive`.
     #[must_use]
-    pub fn new(store: Arc<Store>, limits: Limits, keep_alive_max: u16) -> Arc<Self> {
-        let shared = SharedState::new(store, limits);
+    pub fn new(store: Arc<Store>, limits: ClientLimits, keep_alive_max: u16) -> Arc<Self> {
+        let shared = FramedServerState::new(store, limits);
         let searches = AccountSemaphore::new(SEARCHES_MAX, 1);
         Arc::new(Self { shared, keep_alive_max, searches, connections: Mutex::default() })
     }

@@ -9,9 +9,9 @@ use aklight_common::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
 /// A partition and an offset.
-pub(super) type Position = (u32, u64);
+pub(super) type RecordPosition = (u32, u64);
 
-pub(super) fn to_log_position((partition, offset): Position) -> (PartitionId, Offset) {
+pub(super) fn to_log_position((partition, offset): RecordPosition) -> (PartitionId, Offset) {
     (PartitionId(partition), Offset(offset))
 }
 
@@ -28,7 +28,7 @@ pub(super) struct Session {
     /// A record that matches both a plain and a `$last/` subscription is sent twice. These are the records at the
     /// offsets in `next` for which only the `$last/` copy remains to be sent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) half_sent: Vec<Position>,
+    pub(super) half_sent: Vec<RecordPosition>,
     /// The messages that are in flight to the client, oldest first.
     #[serde(skip_serializing_if = "VecDeque::is_empty")]
     pub(super) sent: VecDeque<InFlightMessage>,
@@ -66,7 +66,7 @@ pub(super) struct Subscription {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PendingRetained {
     /// The first position. Positions are ordered by partition, and then by offset.
-    pub(super) from: Position,
+    pub(super) from: RecordPosition,
     /// The end of each partition. Later records are delivered as new ones.
     pub(super) ends: Vec<u64>,
 }
@@ -114,7 +114,7 @@ pub(super) enum RetainMode {
 /// A record for a client, and how it is sent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Delivery {
-    pub(super) at: Position,
+    pub(super) at: RecordPosition,
     pub(super) source: DeliverySource,
     /// The maximum QoS. A message that was published with a lower QoS is sent with the lower QoS.
     pub(super) qos: u8,
@@ -126,7 +126,7 @@ pub(super) struct Delivery {
 
 impl Delivery {
     /// Returns a delivery that belongs to no subscription yet.
-    pub(super) const fn new(at: Position, source: DeliverySource) -> Self {
+    pub(super) const fn new(at: RecordPosition, source: DeliverySource) -> Self {
         Self { at, source, qos: 0, retain: RetainMode::Never, ids: Vec::new() }
     }
 

@@ -50,10 +50,8 @@ impl OwnedSession {
         let (lock, mut watch, owner_guard) =
             (server.lock_session(stored.key()).await, stored.watch(), handle.state_owner());
         let is_owned_elsewhere = || {
-            stored
-                .get()
-                .and_then(|it| it.owner)
-                .is_some_and(|it| it.broker != owner_guard.owner.broker)
+            let owner = stored.get().and_then(|state| state.owner);
+            owner.is_some_and(|owner| owner.broker != owner_guard.owner.broker)
         };
         let released = async {
             while is_owned_elsewhere() {
@@ -96,10 +94,8 @@ impl OwnedSession {
             }
             if stored.replace(old.as_deref(), Some(new)).await? {
                 let is_resumed = session.is_some();
-                return Ok((
-                    Self { ttl_ms, is_resumed, watch, lock, stored, owner_guard },
-                    session,
-                ));
+                let owned = Self { ttl_ms, is_resumed, watch, lock, stored, owner_guard };
+                return Ok((owned, session));
             }
         }
         Err(Reason::new(SERVER_BUSY, "another connection keeps using this client id"))

@@ -8,13 +8,13 @@
 use std::collections::{HashSet, VecDeque};
 
 use aklight_common::{Offset, PartitionId, Pattern};
-use aklight_net::framed::SharedState;
+use aklight_net::framed::FramedServerState;
 use aklight_store::reading::PatternWatch;
 use aklight_store::{ClientState, ClientStateHandle, ClientStateWatch, StoreHandle};
 use serde::{Deserialize, Serialize};
 
 use super::reason::{Reason, SERVER_BUSY};
-use super::session::Position;
+use super::session::RecordPosition;
 use super::session_owner::SESSION;
 
 /// The name under which the groups of shared subscriptions are saved in the cluster's metadata.
@@ -34,7 +34,7 @@ struct SharedGroup {
     /// For each partition, the first offset that was never assigned.
     next: Vec<u64>,
     /// The records that were assigned to members that are gone, and that must be assigned again.
-    returned: VecDeque<Position>,
+    returned: VecDeque<RecordPosition>,
     members: Vec<SharedMember>,
     /// The index of the member that gets the next record.
     #[serde(rename = "turn")]
@@ -51,12 +51,12 @@ pub(super) struct SharedMember {
     pub(super) token: Option<u64>,
     /// The number of messages that may be in flight to the client.
     pub(super) window: usize,
-    pub(super) assigned: Vec<Position>,
+    pub(super) assigned: Vec<RecordPosition>,
 }
 
 /// The status that a member sets for itself when it updates its group.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Presence {
+pub(super) enum MemberStatus {
     Connected,
     Away,
     Left,
@@ -79,7 +79,7 @@ impl SharedGroup {
     }
 
     /// Assigns a record to the next member that has capacity. Returns false if none has.
-    fn assign(&mut self, position: Position) -> bool {
+    fn assign(&mut self, position: RecordPosition) -> bool {
         let count = self.members.len();
         let has_capacity = |member: &SharedMember| {
             member.token.is_some() && member.assigned.len() < member.window.min(ASSIGNED_MAX)
@@ -95,38 +95,35 @@ impl SharedGroup {
 }
 
 /// One connection's membership in a group.
-pub(super) struct Membership {
+pub(super) struct GroupMembership {
     pub(super) filter: String,
     /// Whether [`Self::step`] may have something to do.
     pub(super) is_due: bool,
     /// The records whose delivery to the client is complete, but which the saved group still lists as assigned.
-    pub(super) finished: Vec<Position>,
+    pub(super) finished: Vec<RecordPosition>,
     pattern: Pattern,
     stored: ClientStateHandle,
     changes: ClientStateWatch,
     records: PatternWatch,
     /// The assigned records that were passed on for delivery.
-    dispatched: HashSet<Position>,
+    dispatched: HashSet<RecordPosition>,
     /// For each partition, the offset up to which the log was searched without finding a new record for the group.
     searched: Vec<u64>,
 }
 
-impl Membership {
+impl GroupMembership {
     pub(super) fn new(handle: &StoreHandle, filter: &str, pattern: Pattern) -> Self {
-        let (stored, records) =
-            (handle.account_state(GROUP, filter), handle.watch(pattern.clone()));
-        let (changes, searched) = (stored.watch(), vec![0; handle.ends().len()]);
-        let (filter, finished, dispatched) = (filter.to_owned(), Vec::new(), HashSet::new());
+        let stored = handle.account_state(GROUP, filter);
         Self {
-            filter,
+            filter: filter.to_owned(),
             is_due: true,
-            finished,
+            finished: Vec::new(),
+            records: handle.watch(pattern.clone()),
+            changes: stored.watch(),
             pattern,
             stored,
-            changes,
-            records,
-            dispatched,
-            searched,
+            dispatched: HashSet::new(),
+            searched: vec![0; handle.ends().len()],
         }
     }
 
@@ -143,33 +140,28 @@ impl Membership {
     /// Returns the records that are newly assigned to this member.
     pub(super) async fn step(
         &mut self,
-        (shared, handle): (&SharedState, &StoreHandle),
+        (shared, handle): (&FramedServerState, &StoreHandle),
         own_member: &SharedMember,
-        presence: Presence,
+        status: MemberStatus,
         ttl_ms: u64,
-    ) -> Result<Vec<Position>, Reason> {
+    ) -> Result<Vec<RecordPosition>, Reason> {
         let _guard = shared.lock_state(self.stored.key()).await;
         for _ in 0..ATTEMPTS_MAX {
             let old = self.stored.get();
-            let before: SharedGroup = old
-                .as_ref()
-                .and_then(|old| serde_json::from_str(&old.value).ok())
-                .unwrap_or_default();
-            let mut group = self.with_own_member(handle, before.clone(), own_member, presence);
+            let saved = old.as_ref().and_then(|old| serde_json::from_str(&old.value).ok());
+            let before: SharedGroup = saved.unwrap_or_default();
+            let mut group = self.with_own_member(handle, before.clone(), own_member, status);
             self.distribute(handle, &mut group).await?;
-            let ttl_ms = old.as_ref().map_or(TTL_MS_MIN, |old| old.keep_ms).max(ttl_ms);
+            let keep_ms = old.as_ref().map_or(TTL_MS_MIN, |old| old.keep_ms).max(ttl_ms);
             let is_old = |old: &ClientState| {
-                old.has_expired((handle.now_us() / 1000).saturating_add(ttl_ms / 2))
+                old.has_expired((handle.now_us() / 1000).saturating_add(keep_ms / 2))
             };
             let is_same = (&group.members, &group.returned) == (&before.members, &before.returned);
             if !is_same || old.as_deref().is_some_and(is_old) {
                 let value =
                     serde_json::to_string(&group).ok().filter(|_| !group.members.is_empty());
-                let new = value.map(|value| ClientState {
-                    value,
-                    keep_ms: ttl_ms,
-                    ..ClientState::default()
-                });
+                let new =
+                    value.map(|value| ClientState { value, keep_ms, ..ClientState::default() });
                 if !self.stored.replace(old.as_deref(), new).await? {
                     continue;
                 }
@@ -178,11 +170,8 @@ impl Membership {
             self.finished.drain(..).for_each(|position| _ = self.dispatched.remove(&position));
             let own =
                 group.members.iter().filter(|member| member.client_id == own_member.client_id);
-            let new: Vec<_> = own
-                .flat_map(|it| &it.assigned)
-                .copied()
-                .filter(|it| self.dispatched.insert(*it))
-                .collect();
+            let assigned = own.flat_map(|it| &it.assigned).copied();
+            let new: Vec<_> = assigned.filter(|it| self.dispatched.insert(*it)).collect();
             let ends = handle.ends();
             if new.iter().any(|(partition, offset)| *offset >= ends[*partition as usize].0) {
                 // This broker catches up with the log. A member at another broker has assigned records that the local
@@ -194,50 +183,43 @@ impl Membership {
         // All attempts have failed. That is not an error for a connected member, which tries again in its next
         // iteration.
         let busy = || Reason::new(SERVER_BUSY, "the members of the group keep changing it");
-        (presence == Presence::Connected).then(Vec::new).ok_or_else(busy)
+        (status == MemberStatus::Connected).then(Vec::new).ok_or_else(busy)
     }
 
-    /// Returns `group` after removing this member's finished records and applying its `presence`.
+    /// Returns `group` after removing this member's finished records and applying its `status`.
     fn with_own_member(
         &self,
         handle: &StoreHandle,
         mut group: SharedGroup,
         own_member: &SharedMember,
-        presence: Presence,
+        status: MemberStatus,
     ) -> SharedGroup {
         for member in group.members.iter_mut().filter(|member| member.token == own_member.token) {
             member.assigned.retain(|position| !self.finished.contains(position));
         }
         group.check_members(handle);
         if group.members.is_empty() {
-            group = SharedGroup {
-                next: handle.ends().iter().map(|end| end.0).collect(),
-                ..SharedGroup::default()
-            };
+            let next = handle.ends().iter().map(|end| end.0).collect();
+            group = SharedGroup { next, ..SharedGroup::default() };
         }
         // A connection that has lost its session must not disturb the one that has it now.
-        let holder = handle
-            .account_state(SESSION, &own_member.client_id)
-            .get()
-            .and_then(|state| state.owner);
-        if holder.map(|holder| holder.token) != own_member.token {
+        let session = handle.account_state(SESSION, &own_member.client_id).get();
+        if session.and_then(|state| Some(state.owner?.token)) != own_member.token {
             return group;
         }
-        match (
-            group.members.iter().position(|member| member.client_id == own_member.client_id),
-            presence,
-        ) {
-            (None, Presence::Connected) => group.members.push(own_member.clone()),
+        let own = group.members.iter().position(|member| member.client_id == own_member.client_id);
+        match (own, status) {
+            (None, MemberStatus::Connected) => group.members.push(own_member.clone()),
             (None, _) => {}
-            (Some(nth), Presence::Connected) => {
+            (Some(nth), MemberStatus::Connected) => {
                 (group.members[nth].token, group.members[nth].window) =
                     (own_member.token, own_member.window)
             }
-            (Some(nth), Presence::Away) => {
+            (Some(nth), MemberStatus::Away) => {
                 group.members[nth].token = None;
                 group.returned.extend(group.members[nth].assigned.drain(..));
             }
-            (Some(nth), Presence::Left) => {
+            (Some(nth), MemberStatus::Left) => {
                 group.returned.extend(group.members.remove(nth).assigned)
             }
         }

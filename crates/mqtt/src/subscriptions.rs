@@ -16,8 +16,8 @@ use futures_util::future::select_all;
 use tokio::sync::watch;
 
 use super::headers::SENDER;
-use super::names::FilterKind;
-use super::session::{Delivery, DeliverySource, Position, Session, Subscription};
+use super::session::{Delivery, DeliverySource, RecordPosition, Session, Subscription};
+use super::topic_names::FilterKind;
 
 /// Up to this many patterns, a connection is woken only by records that match. With more, every commit wakes it.
 const WATCHED_MAX: usize = 32;
@@ -37,13 +37,8 @@ pub(super) struct LoadedRecord {
 impl LoadedRecord {
     pub(super) fn new(delivery: Delivery, record: &Record<'_>) -> Self {
         let (topic, payload) = (record.topic.to_owned(), record.payload.to_vec());
-        Self {
-            delivery,
-            time_us: record.time_us,
-            topic,
-            payload,
-            attributes: record.attributes.to_buf(),
-        }
+        let attributes = record.attributes.to_buf();
+        Self { delivery, time_us: record.time_us, topic, payload, attributes }
     }
 
     /// Returns the approximate memory that a record takes when it is loaded, in bytes.
@@ -186,7 +181,7 @@ impl Subscriptions {
         {
             return Ok(());
         }
-        let mut reader = ReadAhead {
+        let mut reader = ReadAheadBuilder {
             trees: &self.trees,
             read_ahead: &mut self.read_ahead,
             name: session.name,
@@ -207,16 +202,16 @@ impl Subscriptions {
     }
 }
 
-struct ReadAhead<'a> {
+struct ReadAheadBuilder<'a> {
     trees: &'a [PatternTree<Box<Subscription>>; 2],
     read_ahead: &'a mut Vec<VecDeque<LoadedRecord>>,
     name: u64,
-    half_sent: &'a [Position],
+    half_sent: &'a [RecordPosition],
     /// The partition that is being read, and the memory that its records take.
     bytes: (PartitionId, usize),
 }
 
-impl ReadAhead<'_> {
+impl ReadAheadBuilder<'_> {
     fn read_batch(
         &mut self,
         pending: &PendingRecords<'_>,
@@ -242,10 +237,8 @@ impl ReadAhead<'_> {
 
     fn buffer_record(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
         let nth = partition.0 as usize;
-        let is_own = record
-            .attributes
-            .header(SENDER)
-            .is_some_and(|it| it == self.name.to_string().as_bytes());
+        let sender = record.attributes.header(SENDER);
+        let is_own = sender.is_some_and(|it| it == self.name.to_string().as_bytes());
         for (tree, source) in self.trees.iter().zip([DeliverySource::Plain, DeliverySource::Last]) {
             if source == DeliverySource::Plain && self.half_sent.contains(&(partition.0, offset)) {
                 continue;

@@ -9,7 +9,7 @@ use aklight_app::ports;
 use nix::sys::signal::Signal;
 
 use crate::process::{RunningProcess, program};
-use crate::{Nc, TIMEOUT};
+use crate::{LineClient, TIMEOUT};
 
 /// The text that a broker logs when it serves clients.
 pub(crate) const SERVES: &str = "serves clients on ";
@@ -53,8 +53,8 @@ impl BrokerProcess {
     }
 
     /// Opens a connection for the line protocol.
-    pub fn connect(&self) -> Nc {
-        Nc::connect(self.address)
+    pub fn connect(&self) -> LineClient {
+        LineClient::connect(self.address)
     }
 
     /// Kills the broker with SIGKILL, and waits until it has ended.

@@ -4,18 +4,17 @@
 //! of all others when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::broker::SERVES;
 use crate::http::{get, post, try_http};
-use crate::{BrokerProcess, Nc, free_port, wait_until};
+use crate::{BrokerProcess, FetchedRecord, LineClient, free_port, wait_until};
 
 /// Brokers that know each other. They are killed when this value is dropped.
 pub struct Cluster {
@@ -37,11 +36,7 @@ impl Cluster {
     /// know the leader of each Raft group.
     pub fn start(brokers: u64, flags: &[&str]) -> Self {
         let mut cluster = Self::planned(brokers, flags);
-        cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
-        for id in cluster.ids() {
-            cluster.process(id).wait_for_log(SERVES);
-        }
-        cluster.wait_until_ready();
+        cluster.start_all();
         cluster
     }
 
@@ -90,10 +85,8 @@ impl Cluster {
 
     /// Starts a broker, and does not wait until it serves clients.
     pub fn spawn(&mut self, id: u64) {
-        let mut peers = String::new();
-        for (id, node) in &self.nodes {
-            write!(peers, "{id}@{},", node.peer).expect("written");
-        }
+        let peers: String =
+            self.nodes.iter().map(|(id, node)| format!("{id}@{},", node.peer)).collect();
         let node = &self.nodes[&id];
         let number = id.to_string();
         let addresses = [node.client, node.http, node.peer].map(|address| address.to_string());
@@ -109,6 +102,24 @@ impl Cluster {
     pub fn start_one(&mut self, id: u64) {
         self.spawn(id);
         self.process(id).wait_for_log(SERVES);
+    }
+
+    /// Starts all brokers that do not run, and waits until the cluster is ready.
+    pub fn start_all(&mut self) {
+        let mut stopped = self.ids();
+        stopped.retain(|id| self.nodes[id].process.is_none());
+        stopped.iter().for_each(|id| self.spawn(*id));
+        for id in stopped {
+            self.process(id).wait_for_log(SERVES);
+        }
+        self.wait_until_ready();
+    }
+
+    /// Adds a broker through broker 1, and starts it.
+    pub fn add(&mut self, id: u64) {
+        let peer = self.plan([id]).to_string();
+        self.post_ok(1, "/cluster/add", &json!({ "id": id, "peer": peer }));
+        self.start_one(id);
     }
 
     /// Returns the process of a running broker.
@@ -158,8 +169,8 @@ impl Cluster {
     }
 
     /// Connects to a broker with the line protocol.
-    pub fn nc(&self, id: u64) -> Nc {
-        Nc::connect(self.client(id))
+    pub fn nc(&self, id: u64) -> LineClient {
+        LineClient::connect(self.client(id))
     }
 
     /// Sends a broker a GET request. Returns the status and the body.
@@ -180,6 +191,13 @@ impl Cluster {
         let (status, text) = self.post(id, path, body);
         assert_eq!(status, 200, "{path} {body}: {text}");
         text
+    }
+
+    /// Sends a broker a change request, and checks that it fails with this status and a text that contains `reason`.
+    #[track_caller]
+    pub fn post_refused(&self, id: u64, path: &str, body: &Value, status: u16, reason: &str) {
+        let (got, text) = self.post(id, path, body);
+        assert!(got == status && text.contains(reason), "{path} {body}: {got} {text}");
     }
 
     /// Sends an arbitrary HTTP request to a broker.
@@ -229,30 +247,35 @@ impl Cluster {
         }
     }
 
-    /// Returns every record of a broker as (partition, offset, the rest of the line), and checks
-    /// that the offsets have no gaps. First queries the broker for the end offset of each partition.
-    /// The broker must then return all records up to those offsets.
+    /// Returns every record of a broker, as [`read_records`] does.
     pub fn records(&self, id: u64) -> Vec<(u32, u64, String)> {
-        self.records_from(id, 0)
+        read_records(&mut self.nc(id), 0)
     }
+}
 
-    /// Like `records`, but leaves out the records before an offset.
-    pub fn records_from(&self, id: u64, offset: u64) -> Vec<(u32, u64, String)> {
-        let mut nc = self.nc(id);
-        let cluster = wait_until("the end of every partition is known", || {
-            let cluster = nc.listing("CLUSTER");
-            let mut partitions = cluster.iter().filter(|line| line.starts_with("PARTITION|"));
-            let has_leader = |line: &String| line.split('|').nth(2).is_some_and(|id| id != "-");
-            partitions.all(has_leader).then_some(cluster)
-        });
-        let mut all = Vec::new();
-        for line in cluster.iter().filter_map(|line| line.strip_prefix("PARTITION|")) {
-            let fields: Vec<u64> = line.split('|').map(|f| f.parse().unwrap_or(0)).collect();
-            let (partition, start, end) = (fields[0] as u32, fields[2], fields[3]);
-            all.extend(partition_records(&mut nc, partition, start.max(offset), end));
+/// Returns the records of a broker from the offset `from` on, as (partition, offset, `topic|key|payload`). Checks that
+/// the offsets have no gaps, and that they reach the end offsets that the broker has reported before.
+pub fn read_records(nc: &mut LineClient, from: u64) -> Vec<(u32, u64, String)> {
+    let cluster = wait_until("the end of every partition is known", || {
+        let cluster = nc.listing("CLUSTER");
+        let mut partitions = cluster.iter().filter(|line| line.starts_with("PARTITION|"));
+        let has_leader = |line: &String| line.split('|').nth(2).is_some_and(|id| id != "-");
+        partitions.all(has_leader).then_some(cluster)
+    });
+    let mut all = Vec::new();
+    for line in cluster.iter().filter_map(|line| line.strip_prefix("PARTITION|")) {
+        let fields: Vec<u64> = line.split('|').map(|f| f.parse().unwrap_or(0)).collect();
+        let (partition, mut next, end) = (fields[0] as u32, fields[2].max(from), fields[3]);
+        for FetchedRecord { topic, offset, key, payload } in
+            nc.fetch_all("#", partition, next, 1000)
+        {
+            assert_eq!(offset, next, "the offsets of partition {partition} have no gap");
+            all.push((partition, offset, format!("{topic}|{key}|{payload}")));
+            next += 1;
         }
-        all
+        assert!(next >= end, "partition {partition} ends at {end}, but is shown up to {next}");
     }
+    all
 }
 
 /// Checks that two brokers showed the same records. If not, the message names the first difference.
@@ -260,25 +283,4 @@ pub fn assert_same(one: &[(u32, u64, String)], other: &[(u32, u64, String)]) {
     let difference = one.iter().zip(other).find(|(one, other)| one != other);
     assert_eq!(difference, None);
     assert_eq!(one.len(), other.len(), "one of them shows more");
-}
-
-fn partition_records(nc: &mut Nc, partition: u32, start: u64, end: u64) -> Vec<(u32, u64, String)> {
-    let mut records = Vec::new();
-    let mut next = start;
-    loop {
-        let mut listing = nc.listing(&format!("FETCH|#|{next}|{partition}|1000|0"));
-        let last = listing.pop().expect("an END");
-        assert!(last.starts_with("END|"), "{last}");
-        if listing.is_empty() {
-            break;
-        }
-        for message in listing {
-            let fields: Vec<_> = message.splitn(6, '|').collect();
-            assert_eq!(fields[2], next.to_string(), "offsets have no gap: {message}");
-            records.push((partition, next, format!("{}|{}|{}", fields[1], fields[4], fields[5])));
-            next += 1;
-        }
-    }
-    assert!(next >= end, "partition {partition} ends at {end}, but is shown up to {next}");
-    records
 }

@@ -14,5 +14,5 @@ pub mod process;
 mod wait;
 
 pub use broker::{BrokerProcess, broker_command, free_port, free_ports};
-pub use line_client::Nc;
+pub use line_client::{FetchedRecord, LineClient};
 pub use wait::{LONG_TIMEOUT, PollResult, TIMEOUT, until, wait_until, wait_within};

@@ -5,14 +5,24 @@ use std::net::{SocketAddr, TcpStream};
 
 use crate::TIMEOUT;
 
+/// The fields of a MESSAGE line. The key and the payload are still escaped.
+#[expect(missing_docs, reason = "the fields have the names of docs/reference/protocol.md")]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FetchedRecord {
+    pub topic: String,
+    pub offset: u64,
+    pub key: String,
+    pub payload: String,
+}
+
 /// A connection that sends and reads lines.
-pub struct Nc {
+pub struct LineClient {
     /// The socket. Reading from it bypasses the buffer of lines.
     pub socket: TcpStream,
     reader: BufReader<TcpStream>,
 }
 
-impl Nc {
+impl LineClient {
     /// Connects to a port of the line protocol.
     pub fn connect(address: SocketAddr) -> Self {
         Self::try_connect(address).expect("the broker listens")
@@ -86,6 +96,49 @@ impl Nc {
             if ends {
                 return lines;
             }
+        }
+    }
+
+    /// Returns the records of a partition that match a pattern, from the offset `next` on. Each FETCH asks for at most
+    /// `max` records.
+    pub fn fetch_all(
+        &mut self,
+        pattern: &str,
+        partition: u32,
+        mut next: u64,
+        max: usize,
+    ) -> Vec<FetchedRecord> {
+        let mut records = Vec::new();
+        loop {
+            let listing = self.listing(&format!("FETCH|{pattern}|{next}|{partition}|{max}|0"));
+            let (end, messages) = listing.split_last().expect("an END");
+            assert!(end.starts_with("END|") && messages.len() <= max, "{end}");
+            for message in messages {
+                let fields: Vec<_> = message.splitn(6, '|').collect();
+                let [topic, key, payload] = [1, 4, 5].map(|nth| fields[nth].to_owned());
+                let offset = fields[2].parse().expect(message);
+                records.push(FetchedRecord { topic, offset, key, payload });
+            }
+            if messages.is_empty() {
+                return records;
+            }
+            next = end.rsplit(':').next().and_then(|next| next.parse().ok()).expect(end);
+        }
+    }
+
+    /// Sends a command that gets the reply `ACK|…`.
+    #[track_caller]
+    pub fn acked(&mut self, command: &str) {
+        self.send(command);
+        self.expect_acks(1);
+    }
+
+    /// Checks that the next `count` lines are `ACK|…`.
+    #[track_caller]
+    pub fn expect_acks(&mut self, count: usize) {
+        for _ in 0..count {
+            let reply = self.line().expect("a reply");
+            assert!(reply.starts_with("ACK|"), "{reply}");
         }
     }
 

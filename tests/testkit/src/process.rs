@@ -159,6 +159,14 @@ impl RunningProcess {
         (self.wait(), self.stderr.unread(Duration::ZERO).collect::<Vec<_>>().join("\n"))
     }
 
+    /// Waits until the process ends, and checks that its exit code is 1 and that its log contains all of these texts.
+    #[track_caller]
+    pub fn expect_failure(&mut self, texts: &[&str]) {
+        let (status, log) = self.wait_for_exit();
+        assert_eq!(status.code(), Some(1), "{log}");
+        assert!(texts.iter().all(|text| log.contains(text)), "{texts:?}: {log}");
+    }
+
     /// Kills the process with SIGKILL, and waits until it has ended.
     pub fn kill(&mut self) {
         self.child.kill().expect("it runs");

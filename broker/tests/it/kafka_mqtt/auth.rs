@@ -1,19 +1,21 @@
 //! Kafka and MQTT with authentication required: logins, the audit log, and what a revoked key leaves behind.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{ErrorKind, Read};
+use std::net::SocketAddr;
 
-use aklight_auth::{ROOT, SECRET_FILE, Secrets};
-use aklight_kafka::codec::api::{Api, ApiKey, SUPPORTED_APIS};
+use aklight_auth::{ROOT, Secrets};
+use aklight_kafka::codec::api::{ApiKey, SUPPORTED_APIS, SupportedApi};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::Value;
 
 use crate::kafka_mqtt::KafkaMqttBroker;
 use crate::kafka_mqtt::frames::{ConnectOptions, request};
 use crate::kafka_mqtt::kafka::KafkaTestClient;
-use crate::kafka_mqtt::mqtt::{MqttTestClient, PERSISTENT};
-use crate::support::tokens::{invalid_tokens, token_of};
-use crate::support::{TIMEOUT, try_http, wait_until};
+use crate::kafka_mqtt::mqtt::{MqttTestClient, PERSISTENT, with_key};
+use crate::support::auth::{
+    create_key, invalid_tokens, read_secrets, request_with_key, root_key, token_of,
+};
+use crate::support::{open_socket, send_raw, wait_until};
 
 /// The requests that Kafka clients send before they log in.
 const BEFORE_LOGIN: [ApiKey; 3] =
@@ -28,28 +30,20 @@ const AUDIT: &str = "/api/records?match=$SYS/audit&limit=1000";
 const MANY_CONNECTIONS: usize = 300;
 
 impl KafkaMqttBroker {
-    fn secrets(&self) -> Secrets {
-        Secrets::read(&self.dir.path().join(SECRET_FILE)).expect("read").expect("there")
-    }
-
-    pub fn root(&self) -> String {
-        self.secrets().key(ROOT, 0)
-    }
-
+    /// Sends a request as `root`, and checks that it succeeds.
     pub fn http(&self, method: &str, path: &str, body: &str) -> String {
-        let root = self.root();
-        let head = format!(
-            "{method} {path} HTTP/1.1\r\nAuthorization: Bearer {root}\r\nContent-Type: application/json\r\n"
-        );
-        let (status, response) = try_http(self.broker.http, &head, body).expect("served");
+        let request = format!("{method} {path}");
+        let (status, response) = request_with_key(self.broker.http, &self.root(), &request, body);
         assert!(status < 300, "{response}");
         response
     }
 
+    pub fn root(&self) -> String {
+        root_key(self.dir.path())
+    }
+
     pub fn key(&self, account: &str) -> String {
-        let created = self.http("POST", "/auth/keys", account);
-        let json: Value = serde_json::from_str(&created).expect(&created);
-        json["key"].as_str().expect(&created).to_owned()
+        create_key(self.broker.http, &self.root(), account)
     }
 
     /// Returns how often the audit log has this action with this outcome.
@@ -64,35 +58,23 @@ impl KafkaMqttBroker {
 /// Logs in with SASL/PLAIN. Also returns the error code.
 fn log_in(address: SocketAddr, password: &str) -> (KafkaTestClient, i16) {
     let mut kafka = KafkaTestClient::connect(address);
-    assert_eq!(
-        kafka.call(&request(ApiKey::SaslHandshake, 1, |out| out.string("PLAIN")), |r| r.i16()),
-        0
-    );
+    let handshake = request(ApiKey::SaslHandshake, 1, |out| out.string("PLAIN"));
+    assert_eq!(kafka.call(&handshake, |r| r.i16()), 0);
     let token = format!("\0user\0{password}");
-    let code = kafka
-        .call(&request(ApiKey::SaslAuthenticate, 0, |out| out.bytes(token.as_bytes())), |r| {
-            r.i16()
-        });
+    let login = request(ApiKey::SaslAuthenticate, 0, |out| out.bytes(token.as_bytes()));
+    let code = kafka.call(&login, |r| r.i16());
     (kafka, code)
-}
-
-fn connect(address: SocketAddr) -> TcpStream {
-    let socket = TcpStream::connect(address).expect("it listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-    socket
 }
 
 #[test]
 fn no_kafka_request_is_served_without_a_login() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let requests = SUPPORTED_APIS.iter().filter(|api| !BEFORE_LOGIN.contains(&api.key));
-    for Api { key, versions } in requests.clone() {
+    for SupportedApi { key, versions } in requests.clone() {
         // A body of zeros is valid for every request: all of its strings and lists are empty.
-        let (mut socket, mut response) = (connect(server.kafka), Vec::new());
         let empty = request(*key, *versions.start(), |out| (0..8).fold(out, |out, _| out.i64(0)));
-        socket.write_all(&empty).expect("sent");
-        socket.read_to_end(&mut response).expect("closed");
-        assert!(response.is_empty(), "request {key:?}");
+        let length = send_raw(server.kafka, empty).read_to_end(&mut Vec::new()).expect("closed");
+        assert_eq!(length, 0, "request {key:?}");
     }
     let count = requests.count();
     wait_until("each is recorded", || {
@@ -105,12 +87,13 @@ fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let deleted = server.key(r#"{"id": "gone", "rights": ["admin"]}"#);
     server.http("DELETE", "/auth/keys/gone", "");
-    let tokens = invalid_tokens(&server.secrets()).map(|(_, token)| token);
+    let secrets = read_secrets(server.dir.path());
+    let tokens = invalid_tokens(&secrets).map(|(_, token)| token);
     let invalid: Vec<_> =
         tokens.into_iter().chain([deleted, Secrets::random().key(ROOT, 0)]).collect();
-    let valid = [server.root(), token_of(&server.secrets(), 0)];
+    let valid = [server.root(), token_of(&secrets, 0)];
     let login_codes = |credential: &str| {
-        let hello = ConnectOptions { key: Some(credential), ..ConnectOptions::default() };
+        let hello = with_key(credential);
         (log_in(server.kafka, credential).1, MqttTestClient::try_connect(server.mqtt, hello).1[1])
     };
     valid.iter().for_each(|credential| assert_eq!(login_codes(credential), (0, 0)));
@@ -133,13 +116,13 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
-    let hello = ConnectOptions { key: Some(&root), ..ConnectOptions::default() };
+    let hello = with_key(&root);
     let mut authenticated: Vec<_> =
         (0..MANY_CONNECTIONS).map(|_| log_in(server.kafka, &root).0).collect();
-    let mut devices: Vec<_> =
-        (0..MANY_CONNECTIONS).map(|_| MqttTestClient::connect(server.mqtt, hello)).collect();
+    let mut devices: Vec<_> = (0..MANY_CONNECTIONS).map(|_| server.mqtt_client(hello)).collect();
     for address in [server.kafka, server.mqtt] {
-        let mut unauthenticated: Vec<_> = (0..MANY_CONNECTIONS).map(|_| connect(address)).collect();
+        let mut unauthenticated: Vec<_> =
+            (0..MANY_CONNECTIONS).map(|_| open_socket(address)).collect();
         unauthenticated.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
         let open = wait_until("an unauthenticated client is disconnected", || {
             unauthenticated.retain_mut(|socket| socket.read(&mut [0]).is_err());
@@ -168,25 +151,14 @@ fn a_delayed_will_needs_its_permission_when_it_is_due() {
     const AFTER_A_SECOND: &[u8] = &[0x18, 0, 0, 0, 1];
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
-    let mut admin = MqttTestClient::connect(
-        server.mqtt,
-        ConnectOptions { key: Some(&root), ..ConnectOptions::default() },
-    );
+    let mut admin = server.mqtt_client(with_key(&root));
     admin.subscribe("wills/#", 0);
     let ids = ["deleted", "limited", "valid"];
     let clients = ids.map(|id| {
         let key = server.key(&format!(r#"{{"id": "{id}", "rights": ["write wills/#"]}}"#));
         let will = Some(&*format!("wills/{id}"));
-        MqttTestClient::connect(
-            server.mqtt,
-            ConnectOptions {
-                id,
-                properties: PERSISTENT,
-                will,
-                will_properties: AFTER_A_SECOND,
-                key: Some(&key),
-            },
-        )
+        let (properties, will_properties, key) = (PERSISTENT, AFTER_A_SECOND, Some(&*key));
+        server.mqtt_client(ConnectOptions { id, properties, will, will_properties, key })
     });
     server.http("PATCH", "/auth/keys/limited", r#"{"rights": ["write other"]}"#);
     server.http("DELETE", "/auth/keys/deleted", "");
@@ -210,8 +182,7 @@ fn no_port_executes_the_body_of_an_http_request() {
             let body = format!("\nAUTH|{key}\nPRODUCE|attack||from a web page\nQUIT\n");
             let request = format!("POST /{path} HTTP/1.1\r\nHost: localhost\r\n\r\n{body}");
             for port in [server.broker.address, server.kafka, server.mqtt] {
-                let (mut socket, mut response) = (connect(port), Vec::new());
-                socket.write_all(request.as_bytes()).expect("sent");
+                let (mut socket, mut response) = (send_raw(port, &request), Vec::new());
                 // A port that closes the connection with unread input resets it.
                 let end = socket.read_to_end(&mut response).map_err(|error| error.kind());
                 assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{port}: {end:?}");
@@ -230,12 +201,12 @@ fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
     const NOT_AUTHORIZED: u8 = 0x87;
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "oncall", "rights": ["write actions/alerts"]}"#);
-    let hello = || ConnectOptions { key: Some(&key), ..ConnectOptions::default() };
+    let hello = with_key(&key);
     let action = r##"{"action":"test","rule":"+","match":"#","by":"ada"}"##;
-    MqttTestClient::connect(server.mqtt, hello()).publish(0, "actions/alerts", action);
+    server.mqtt_client(hello).publish(0, "actions/alerts", action);
     let stored = server.http("GET", "/api/last?match=actions/alerts", "");
     assert!(stored.contains(r#""by":"oncall""#), "{stored}");
     wait_until("it is recorded", || server.audited("act on alerts: test + for #", true) == 1);
-    let with_will = ConnectOptions { will: Some("actions/alerts"), ..hello() };
+    let with_will = ConnectOptions { will: Some("actions/alerts"), ..hello };
     assert_eq!(MqttTestClient::try_connect(server.mqtt, with_will).1[1], NOT_AUTHORIZED);
 }

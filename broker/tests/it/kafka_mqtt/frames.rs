@@ -43,9 +43,10 @@ pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
 pub fn produce(batches: &[(&str, &[u8])]) -> Vec<u8> {
     request(ApiKey::Produce, 3, |out| {
         out.nullable_string(None).i16(-1).i32(0).count(batches.len());
-        batches
-            .iter()
-            .fold(out, |out, (topic, batch)| out.string(topic).count(1).i32(0).bytes(batch))
+        for (topic, batch) in batches {
+            out.string(topic).count(1).i32(0).bytes(batch);
+        }
+        out
     })
 }
 
@@ -68,21 +69,14 @@ pub fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     [frame, body].concat()
 }
 
-pub fn connect(
-    ConnectOptions { id, properties, will, will_properties, key }: ConnectOptions<'_>,
-) -> Vec<u8> {
+pub fn connect(options: ConnectOptions<'_>) -> Vec<u8> {
+    let ConnectOptions { id, properties, will, will_properties, key } = options;
     let flags = u8::from(will.is_some()) << 2 | u8::from(key.is_some()) << 6;
-    let will = will
-        .map(|topic| {
-            [vec![will_properties.len() as u8], will_properties.to_vec(), text(topic), text("gone")]
-                .concat()
-        })
-        .unwrap_or_default();
-    let head = [5, flags, 0, 0, properties.len() as u8];
-    frame(
-        CONNECT,
-        &[&text("MQTT"), &head, properties, &text(id), &will, &key.map(text).unwrap_or_default()],
-    )
+    let will = will.map_or_else(Vec::new, |topic| {
+        [&[will_properties.len() as u8][..], will_properties, &text(topic), &text("gone")].concat()
+    });
+    let (head, key) = ([5, flags, 0, 0, properties.len() as u8], key.map(text).unwrap_or_default());
+    frame(CONNECT, &[&text("MQTT"), &head, properties, &text(id), &will, &key])
 }
 
 pub fn publish(flags: u8, topic: &str, payload: &str) -> Vec<u8> {

@@ -10,8 +10,8 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use crate::kafka_mqtt::KafkaMqttBroker;
-use crate::kafka_mqtt::frames::{ConnectOptions, connect, kafka_frame, mqtt_frame};
-use crate::kafka_mqtt::kafka::KafkaTestClient;
+use crate::kafka_mqtt::frames::{connect, kafka_frame, mqtt_frame};
+use crate::kafka_mqtt::mqtt::session;
 
 #[test]
 fn no_frame_makes_the_broker_panic() {
@@ -34,11 +34,7 @@ fn no_frame_makes_the_broker_panic() {
             packet::frame_length(frame).ok() == Some(Some(frame.len()))
                 && packet::decode(frame, true).is_ok()
         };
-        let hello = connect(ConnectOptions {
-            id: "a",
-            properties: &[0x11, 0, 0, 1, 0],
-            ..Default::default()
-        });
+        let hello = connect(session("a", &[0x11, 0, 0, 1, 0]));
         let packets = (0..30).map(|_| mqtt_frame(rng)).filter(is_whole).flatten();
         for (address, bytes) in
             [(server.kafka, requests), (server.mqtt, hello.into_iter().chain(packets).collect())]
@@ -49,7 +45,7 @@ fn no_frame_makes_the_broker_panic() {
             let _ = socket.read_to_end(&mut Vec::new());
         }
     }
-    assert_eq!(KafkaTestClient::connect(server.kafka).produce("t", None, 1).0, 0);
+    assert_eq!(server.kafka_client().produce("t", None, 1).0, 0);
     server.broker.signal(Signal::SIGTERM);
     let (status, log) = server.broker.wait_for_exit();
     assert!(status.success() && !log.contains("panicked"), "{log}");

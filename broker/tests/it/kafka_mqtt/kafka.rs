@@ -12,7 +12,7 @@ use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
 use crate::kafka_mqtt::frames::{batch, produce, request};
 use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
-use crate::support::{BrokerProcess, TIMEOUT, TWO_SEGMENTS, command, wait_until};
+use crate::support::{BrokerProcess, TWO_SEGMENTS, command, open_socket, wait_until};
 
 pub struct KafkaTestClient(TcpStream);
 
@@ -29,9 +29,11 @@ fn compressed_batch(codec: u8, records: &[u8]) -> Vec<u8> {
 
 impl KafkaTestClient {
     pub fn connect(address: SocketAddr) -> Self {
-        let socket = TcpStream::connect(address).expect("the broker listens");
-        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-        Self(socket)
+        Self(open_socket(address))
+    }
+
+    fn send(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).expect("sent");
     }
 
     fn read<T>(&mut self, read: impl FnOnce(&mut Decoder<'_>) -> Option<T>) -> T {
@@ -47,7 +49,7 @@ impl KafkaTestClient {
         request: &[u8],
         read: impl FnOnce(&mut Decoder<'_>) -> Option<T>,
     ) -> T {
-        self.0.write_all(request).expect("sent");
+        self.send(request);
         self.read(read)
     }
 
@@ -62,7 +64,7 @@ impl KafkaTestClient {
     }
 
     pub fn produce(&mut self, topic: &str, sequence: Option<i32>, count: u64) -> (i16, i64) {
-        self.0.write_all(&produce(&[(topic, &batch(sequence, count))])).expect("sent");
+        self.send(&produce(&[(topic, &batch(sequence, count))]));
         self.produced()[0]
     }
 
@@ -82,12 +84,12 @@ impl KafkaTestClient {
 #[test]
 fn a_batch_is_stored_once_and_never_after_a_gap() {
     let server = KafkaMqttBroker::start(&[]);
-    let mut kafka = KafkaTestClient::connect(server.kafka);
+    let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("a", Some(2), 2), (45, -1));
     assert_eq!(kafka.produce("a", Some(0), 2), (0, 0));
     assert_eq!(kafka.produce("b", Some(0), 1), (0, 2), "each topic has its own sequence");
     let server = server.kill_and_start(&[]);
-    let mut kafka = KafkaTestClient::connect(server.kafka);
+    let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("a", Some(0), 2), (0, 0));
     assert_eq!(kafka.produce("a", Some(3), 1), (45, -1));
     assert_eq!(kafka.produce("a", Some(2), 9000), (0, 3));
@@ -98,21 +100,18 @@ fn a_batch_is_stored_once_and_never_after_a_gap() {
 #[test]
 fn a_partition_that_has_forgotten_producers_lets_them_continue_in_order() {
     let server = KafkaMqttBroker::start(&[]);
-    let mut kafka = KafkaTestClient::connect(server.kafka);
+    let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("idle", Some(0), 1).0, 0);
     let (names, first) =
         ((0..16_384).map(|n| format!("t{n}")).collect::<Vec<_>>(), batch(Some(0), 1));
     let batches: Vec<_> = names.iter().map(|name| (name.as_str(), &first[..])).collect();
-    kafka.0.write_all(&produce(&batches)).expect("sent");
+    kafka.send(&produce(&batches));
     assert!(kafka.produced().iter().all(|(code, _)| *code == 0));
-    let mut other = KafkaTestClient::connect(server.kafka);
+    let mut other = server.kafka_client();
     assert_eq!(other.produce("new", Some(1), 1), (56, -1), "it has overtaken the first batch");
     assert_eq!(kafka.produce("idle", Some(1), 1), (56, -1), "it may have overtaken one");
     // Both batches are in one request, so the first cannot be stored yet when the second is looked at.
-    kafka
-        .0
-        .write_all(&produce(&[("idle", &batch(Some(1), 1)), ("idle", &batch(Some(2), 1))]))
-        .expect("sent");
+    kafka.send(&produce(&[("idle", &batch(Some(1), 1)), ("idle", &batch(Some(2), 1))]));
     assert_eq!(kafka.produced(), [(0, 16_385), (56, -1)]);
     assert_eq!(kafka.produce("idle", Some(2), 1), (0, 16_386));
     assert_eq!(other.produce("new", Some(0), 1), (0, 16_387));
@@ -126,10 +125,10 @@ fn large_requests_that_wait_do_not_block_producers() {
     let fetch = request(ApiKey::Fetch, 4, |out| {
         out.i32(-1).i32(300_000).i32(1).i32(1000).i8(0).count(0).bytes(&padding)
     });
-    let mut waiting = [(); 8].map(|()| KafkaTestClient::connect(server.kafka));
+    let mut waiting = [(); 8].map(|()| server.kafka_client());
     // The broker closes the connections for which it has no memory.
     waiting.iter_mut().for_each(|kafka| _ = kafka.0.write_all(&fetch.repeat(2)));
-    assert_eq!(KafkaTestClient::connect(server.kafka).produce("a", None, 30_000), (0, 0));
+    assert_eq!(server.kafka_client().produce("a", None, 30_000), (0, 0));
 }
 
 #[test]
@@ -138,13 +137,13 @@ fn large_responses_that_are_not_read_share_a_memory_limit() {
     let commit = request(ApiKey::OffsetCommit, 0, |out| {
         out.string("g").count(1).string("a").count(1).i32(0).i64(1).string(&"x".repeat(4096))
     });
-    KafkaTestClient::connect(server.kafka).call(&commit, |r| r.i32());
+    server.kafka_client().call(&commit, |r| r.i32());
     let fetch = request(ApiKey::OffsetFetch, 1, |out| {
         (0..16_000).fold(out.string("g").count(1).string("a").count(16_000), |out, _| out.i32(0))
     });
-    let mut clients = [(); 3].map(|()| KafkaTestClient::connect(server.kafka));
+    let mut clients = [(); 3].map(|()| server.kafka_client());
     let responded = clients.each_mut().map(|kafka| {
-        kafka.0.write_all(&fetch).expect("sent");
+        kafka.send(&fetch);
         kafka.0.read_exact(&mut [0]).is_ok()
     });
     assert_eq!(responded, [true, true, false]);
@@ -158,8 +157,8 @@ fn a_request_cannot_start_many_large_decoders() {
     encoder.write_all(&records).expect("compressed");
     let bytes = compressed_batch(3, &encoder.finish().expect("compressed"));
     let server = KafkaMqttBroker::start(&[]);
-    let mut kafka = KafkaTestClient::connect(server.kafka);
-    kafka.0.write_all(&produce(&[("a", &bytes[..]); 500])).expect("sent");
+    let mut kafka = server.kafka_client();
+    kafka.send(&produce(&[("a", &bytes[..]); 500]));
     let responses = kafka.produced();
     assert_eq!((responses[300], responses[499]), ((0, 300), (56, -1)));
 }
@@ -172,7 +171,7 @@ fn decompression_does_not_delay_other_clients() {
     let zeros = compressed_batch(1, &encoder.finish().expect("compressed").repeat(25));
     let requests = produce(&[("a", &zeros)]).repeat(REQUESTS);
     let server = KafkaMqttBroker::start(&[]);
-    let mut flooding = [(); 8].map(|()| KafkaTestClient::connect(server.kafka));
+    let mut flooding = [(); 8].map(|()| server.kafka_client());
     for kafka in &flooding {
         let (mut socket, requests) = (kafka.0.try_clone().expect("a socket"), requests.clone());
         // The write fails when the test stops the broker.
@@ -180,7 +179,7 @@ fn decompression_does_not_delay_other_clients() {
     }
     let before = server.broker.cpu_ticks();
     wait_until("the broker decompresses", || server.broker.cpu_ticks() > before + 20);
-    let mut other = KafkaTestClient::connect(server.kafka);
+    let mut other = server.kafka_client();
     (0..20).for_each(|offset| assert_eq!(other.produce("b", None, 1), (0, offset)));
     assert_eq!(flooding[0].produced(), [(10, -1)]);
     // A response has 45 bytes.
@@ -198,13 +197,13 @@ fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
         let topics = (0..20_000).map(|number| format!("t{number}"));
         topics.fold(out, |out, topic| out.string(&topic).count(1).i32(0).i64(1).string(""))
     });
-    let mut flooding = [(); 8].map(|()| KafkaTestClient::connect(server.kafka));
+    let mut flooding = [(); 8].map(|()| server.kafka_client());
     flooding[0].call(&commit, |_| Some(()));
     let requests = request(ApiKey::OffsetFetch, 1, |out| out.string("g").count(0)).repeat(REQUESTS);
     let before = server.broker.cpu_ticks();
-    flooding.iter_mut().for_each(|kafka| kafka.0.write_all(&requests).expect("sent"));
+    flooding.iter_mut().for_each(|kafka| kafka.send(&requests));
     wait_until("the broker parses the offsets", || server.broker.cpu_ticks() > before + 20);
-    let mut other = KafkaTestClient::connect(server.kafka);
+    let mut other = server.kafka_client();
     (0..20).for_each(|offset| assert_eq!(other.produce("b", None, 1), (0, offset)));
     // A response has 12 bytes.
     flooding[0].0.set_nonblocking(true).expect("set");
@@ -215,7 +214,7 @@ fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
 #[test]
 fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
     let server = KafkaMqttBroker::start(&[]);
-    let mut kafka = KafkaTestClient::connect(server.kafka);
+    let mut kafka = server.kafka_client();
     let mut join = |group: usize, member: &str, bytes| {
         let join = request(ApiKey::JoinGroup, 0, |out| {
             out.string(&group.to_string()).i32(1_800_000).string(member).string("consumer");
@@ -235,13 +234,10 @@ fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
 #[test]
 fn a_corrupt_batch_is_not_stored_and_its_neighbour_may_be_sent_again() {
     let server = KafkaMqttBroker::start(&[]);
-    let (mut kafka, good) = (KafkaTestClient::connect(server.kafka), batch(None, 2));
+    let (mut kafka, good) = (server.kafka_client(), batch(None, 2));
     let mut bad = good.clone();
     *bad.last_mut().expect("bytes") ^= 1;
-    kafka
-        .0
-        .write_all(&produce(&[("a", &good), ("b._all_", &good), ("c", &bad), ("d", &good)]))
-        .expect("sent");
+    kafka.send(&produce(&[("a", &good), ("b._all_", &good), ("c", &bad), ("d", &good)]));
     assert_eq!(kafka.produced(), [(0, 0), (17, -1), (2, -1), (56, -1)]);
     assert_eq!(kafka.fetch("_all_", 2), (0, 2, None));
 }
@@ -249,7 +245,7 @@ fn a_corrupt_batch_is_not_stored_and_its_neighbour_may_be_sent_again() {
 #[test]
 fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
     let server = KafkaMqttBroker::start(&TWO_SEGMENTS);
-    let (mut kafka, mut nc) = (KafkaTestClient::connect(server.kafka), server.broker.connect());
+    let (mut kafka, mut nc) = (server.kafka_client(), server.broker.connect());
     assert_eq!(kafka.produce("quiet", None, 1), (0, 0));
     outlive_retention(&mut nc);
     let (_, later) = kafka.produce("quiet", None, 1);
@@ -265,7 +261,7 @@ fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
 #[test]
 fn the_end_of_an_epoch_is_the_end_of_the_partition() {
     let server = KafkaMqttBroker::start(&["--partitions", "1"]);
-    let mut kafka = KafkaTestClient::connect(server.kafka);
+    let mut kafka = server.kafka_client();
     let (_, first) = kafka.produce("a", None, 3);
     let request = request(ApiKey::OffsetForLeaderEpoch, 1, |out| {
         out.count(1).string("a").count(1).i32(0).i32(0)
@@ -283,13 +279,12 @@ fn a_commit_is_stored_although_the_client_leaves_at_once() {
     let commit = request(ApiKey::OffsetCommit, 0, |out| {
         out.string("g").count(1).string("a/b").count(1).i32(1).i64(42).string("")
     });
-    KafkaTestClient::connect(server.kafka).0.write_all(&commit).expect("sent");
+    server.kafka_client().send(&commit);
     let fetch = request(ApiKey::OffsetFetch, 1, |out| {
         out.string("g").count(1).string("a.b").count(1).i32(1)
     });
     let offset = |server: &KafkaMqttBroker| {
-        KafkaTestClient::connect(server.kafka)
-            .call(&fetch, |r| (r.i32()?, r.string()?, r.take(8)?, r.i64()).3)
+        server.kafka_client().call(&fetch, |r| (r.i32()?, r.string()?, r.take(8)?, r.i64()).3)
     };
     wait_until("the offset is stored", || offset(&server) == 42);
     assert_eq!(offset(&server.kill_and_start(&[])), 42);

@@ -15,7 +15,7 @@ use crate::kafka_mqtt::frames::{
 };
 use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
 use crate::support::cluster::Cluster;
-use crate::support::{TIMEOUT, TWO_SEGMENTS};
+use crate::support::{TWO_SEGMENTS, open_socket, wait_until};
 
 /// The properties of CONNECT for a session that lasts an hour, and for one message in flight.
 pub const PERSISTENT: &[u8] = &[0x11, 0, 0, 14, 16];
@@ -28,15 +28,21 @@ const DUP: u8 = 8;
 /// A client of MQTT 5.
 pub struct MqttTestClient(TcpStream);
 
+pub fn with_key(key: &str) -> ConnectOptions<'_> {
+    ConnectOptions { key: Some(key), ..ConnectOptions::default() }
+}
+
+pub fn session<'a>(id: &'a str, properties: &'a [u8]) -> ConnectOptions<'a> {
+    ConnectOptions { id, properties, ..ConnectOptions::default() }
+}
+
 fn ack(kind: u8, id: u16) -> Vec<u8> {
     frame(kind, &[&id.to_be_bytes()])
 }
 
 impl MqttTestClient {
     fn open(address: SocketAddr) -> Self {
-        let socket = TcpStream::connect(address).expect("the broker listens");
-        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-        Self(socket)
+        Self(open_socket(address))
     }
 
     /// Disconnects, and waits until the broker has saved the session.
@@ -111,7 +117,7 @@ impl MqttTestClient {
 #[test]
 fn retained_messages_outlive_retention_and_a_kill() {
     let server = KafkaMqttBroker::start(&TWO_SEGMENTS);
-    let mut writer = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    let mut writer = server.mqtt_client(ConnectOptions::default());
     for (flags, topic, payload) in [
         (RETAIN, "r/a", "old"),
         (RETAIN, "r/a", "1"),
@@ -124,10 +130,7 @@ fn retained_messages_outlive_retention_and_a_kill() {
     // These messages are too large for one read, so retention moves them before the slow client has got them all.
     let large = "x".repeat(150_000);
     (0..4).for_each(|n| writer.publish(RETAIN, &format!("large/{n}"), &large));
-    let mut slow = MqttTestClient::connect(
-        server.mqtt,
-        ConnectOptions { properties: ONE_IN_FLIGHT, ..ConnectOptions::default() },
-    );
+    let mut slow = server.mqtt_client(session("", ONE_IN_FLIGHT));
     slow.subscribe("large/#", 1);
     outlive_retention(&mut server.broker.connect());
     let mut taken = [(); 4].map(|()| slow.receive().replace(&large, "large"));
@@ -135,7 +138,7 @@ fn retained_messages_outlive_retention_and_a_kill() {
     assert_eq!(taken, [0, 1, 2, 3].map(|n| format!("large/{n}=large")));
     server.broker.connect().refused("PRODUCE|$retained||x", "forbidden");
     let server = server.kill_and_start(&TWO_SEGMENTS);
-    let mut reader = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    let mut reader = server.mqtt_client(ConnectOptions::default());
     reader.subscribe("r/#", 1);
     assert_eq!(reader.receive(), "r/a=1");
     assert_eq!(reader.call(&[PINGREQ, 0]), [PINGRESP, 0]);
@@ -144,32 +147,19 @@ fn retained_messages_outlive_retention_and_a_kill() {
 #[test]
 fn both_directions_of_qos_2_continue_after_a_kill() {
     let server = KafkaMqttBroker::start(&[]);
-    let [writer, reader] = ["w", "r"].map(|id| ConnectOptions {
-        id,
-        properties: PERSISTENT,
-        ..ConnectOptions::default()
-    });
-    let (mut writing, mut reading) = (
-        MqttTestClient::connect(server.mqtt, writer),
-        MqttTestClient::connect(server.mqtt, reader),
-    );
+    let sessions = ["w", "r"].map(|id| session(id, PERSISTENT));
+    let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     reading.subscribe("t", 2);
     assert_eq!(writing.call(&publish(QOS_2, "t", "1")), ack(PUBREC, 1));
     let (_, id) = reading.message();
     let server = server.kill_and_start(&[]);
-    let (mut writing, mut reading) = (
-        MqttTestClient::connect(server.mqtt, writer),
-        MqttTestClient::connect(server.mqtt, reader),
-    );
+    let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     assert_eq!(reading.message(), ("t=1".to_owned(), id));
     assert_eq!(reading.call(&ack(PUBREC, id)), ack(PUBREL, id));
     assert_eq!(writing.call(&publish(QOS_2 | DUP, "t", "1")), ack(PUBREC, 1));
     assert_eq!(writing.call(&ack(PUBREL, 1)), ack(PUBCOMP, 1));
     let server = server.kill_and_start(&[]);
-    let (mut writing, mut reading) = (
-        MqttTestClient::connect(server.mqtt, writer),
-        MqttTestClient::connect(server.mqtt, reader),
-    );
+    let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     assert_eq!(reading.next(), ack(PUBREL, id));
     // The same packet identifier now names a new message, whose first attempt was lost.
     assert_eq!(writing.call(&publish(QOS_2 | DUP, "t", "2")), ack(PUBREC, 1));
@@ -181,7 +171,8 @@ fn both_directions_of_qos_2_continue_after_a_kill() {
 fn a_packet_identifier_of_zero_ends_only_its_connection() {
     let server = KafkaMqttBroker::start(&[]);
     for flags in [QOS_1, QOS_2] {
-        let response = MqttTestClient::connect(server.mqtt, ConnectOptions::default())
+        let response = server
+            .mqtt_client(ConnectOptions::default())
             .call(&frame(PUBLISH | flags, &[&text("t"), &[0, 0, 0]]));
         assert_eq!([response[0], response[2]], [DISCONNECT, 0x81]);
     }
@@ -190,14 +181,11 @@ fn a_packet_identifier_of_zero_ends_only_its_connection() {
 #[test]
 fn a_shared_backlog_does_not_starve_other_subscriptions() {
     let server = KafkaMqttBroker::start(&[]);
-    let mut worker = MqttTestClient::connect(
-        server.mqtt,
-        ConnectOptions { properties: ONE_IN_FLIGHT, ..ConnectOptions::default() },
-    );
+    let mut worker = server.mqtt_client(session("", ONE_IN_FLIGHT));
     worker.subscribe("stop", 1);
     worker.send(&[subscribe("$share/g/job", 1), publish(0, "job", "first")].concat());
     assert_eq!(worker.next()[0], SUBACK);
-    let mut writer = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    let mut writer = server.mqtt_client(ConnectOptions::default());
     (0..20).for_each(|_| writer.publish(0, "job", "later"));
     writer.publish(0, "stop", "now");
     // The broker wakes subscribers after it has acknowledged to the writer. A second record gives it time for that.
@@ -219,10 +207,9 @@ fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
     let hellos =
         names.iter().map(|id| ConnectOptions { id, will: Some(id), ..ConnectOptions::default() });
     let admitted = |address, hello| {
-        crate::support::wait_until("a broker admits the client", || {
-            Some(MqttTestClient::try_connect(address, hello))
-                .filter(|(_, connack)| connack[1] == 0)
-                .map(|it| it.0)
+        wait_until("a broker admits the client", || {
+            let (client, [_, reason]) = MqttTestClient::try_connect(address, hello);
+            (reason == 0).then_some(client)
         })
     };
     let first: Vec<_> = hellos.clone().map(|hello| admitted(addresses[0], hello)).collect();
@@ -233,7 +220,7 @@ fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
     let before = wills(&cluster);
     assert_eq!(before.len(), names.len() + 1, "taking over a session publishes its will");
     cluster.process(1).signal(Signal::SIGCONT);
-    crate::support::wait_until("the old connections have ended", || {
+    wait_until("the old connections have ended", || {
         cluster.get(1, "/metrics").1.contains("\naklight_connections 0\n")
     });
     assert_eq!(wills(&cluster), before);
@@ -244,7 +231,7 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
     let key = server.key(r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
-    let lamp = ConnectOptions { id: "same", key: Some(&key), ..ConnectOptions::default() };
+    let lamp = ConnectOptions { id: "same", ..with_key(&key) };
     for (hello, reason) in [
         (ConnectOptions::default(), 0x87),
         (ConnectOptions { key: Some("lamp.wrong"), ..lamp }, 0x86),
@@ -252,12 +239,10 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
     ] {
         assert_eq!(MqttTestClient::try_connect(server.mqtt, hello).1, [0, reason]);
     }
-    let mut admin =
-        MqttTestClient::connect(server.mqtt, ConnectOptions { key: Some(&root), ..lamp });
+    let mut admin = server.mqtt_client(ConnectOptions { key: Some(&root), ..lamp });
     admin.publish(RETAIN, "hidden", "1");
     admin.subscribe("own/#", 1);
-    let mut limited =
-        MqttTestClient::connect(server.mqtt, ConnectOptions { will: Some("own/will"), ..lamp });
+    let mut limited = server.mqtt_client(ConnectOptions { will: Some("own/will"), ..lamp });
     assert_eq!(limited.call(&publish(QOS_1, "other", ""))[4], 0x87);
     assert_eq!((limited.subscribe("hidden", 1), limited.subscribe("#", 1)), (0x87, 1));
     admin.publish(0, "hidden", "2");
@@ -274,31 +259,20 @@ fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
     let hello = ConnectOptions { will: Some("$queue/mine"), ..ConnectOptions::default() };
     let forged = [vec![0x26], text("$from"), text("payroll")].concat();
     assert_eq!(MqttTestClient::try_connect(server.mqtt, hello).1[1], 0);
-    assert_ne!(
-        MqttTestClient::try_connect(
-            server.mqtt,
-            ConnectOptions { will_properties: &forged, ..hello }
-        )
-        .1[1],
-        0
-    );
+    let hello = ConnectOptions { will_properties: &forged, ..hello };
+    assert_ne!(MqttTestClient::try_connect(server.mqtt, hello).1[1], 0);
 }
 
 #[test]
 fn a_session_continues_without_permission_for_its_shared_subscription() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "lamp", "rights": ["read a", "read b", "write b"]}"#);
-    let hello = ConnectOptions {
-        id: "c",
-        properties: PERSISTENT,
-        key: Some(&key),
-        ..ConnectOptions::default()
-    };
-    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    let hello = ConnectOptions { key: Some(&key), ..session("c", PERSISTENT) };
+    let mut client = server.mqtt_client(hello);
     assert_eq!([client.subscribe("$share/g/a", 1), client.subscribe("b", 1)], [1, 1]);
     client.disconnect();
     server.http("PATCH", "/auth/keys/lamp", r#"{"rights": ["read b", "write b"]}"#);
-    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    let mut client = server.mqtt_client(hello);
     client.publish(0, "b", "1");
     assert_eq!(client.receive(), "b=1");
 }
@@ -308,12 +282,11 @@ fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
         .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 5}}"#);
-    let hello = ConnectOptions { id: "c", key: Some(&key), ..ConnectOptions::default() };
-    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    let hello = ConnectOptions { id: "c", ..with_key(&key) };
+    let mut client = server.mqtt_client(hello);
     // The long message makes the broker read thousands of the short ones at once.
-    client.send(
-        &[publish(QOS_1, "a", &"x".repeat(30_000)), publish(QOS_1, "a", "").repeat(3000)].concat(),
-    );
+    let long = publish(QOS_1, "a", &"x".repeat(30_000));
+    client.send(&[long, publish(QOS_1, "a", "").repeat(3000)].concat());
     (0..10).for_each(|_| assert_eq!(client.next(), ack(PUBACK, 1)));
 }
 
@@ -322,16 +295,12 @@ fn the_last_packets_of_a_client_with_a_rate_limit_count_although_it_connects_aga
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
         .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 50}}"#);
-    let mut reader = MqttTestClient::connect(
-        server.mqtt,
-        ConnectOptions { key: Some(&server.root()), ..ConnectOptions::default() },
-    );
+    let mut reader = server.mqtt_client(with_key(&server.root()));
     reader.subscribe("a", 0);
-    let hello =
-        ConnectOptions { id: "c", key: Some(&key), will: Some("a"), ..ConnectOptions::default() };
-    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    let hello = ConnectOptions { id: "c", will: Some("a"), ..with_key(&key) };
+    let mut client = server.mqtt_client(hello);
     client.send(&[publish(0, "a", "x").repeat(150), vec![DISCONNECT, 0]].concat());
-    MqttTestClient::connect(server.mqtt, hello).publish(0, "a", "back");
+    server.mqtt_client(hello).publish(0, "a", "back");
     (0..150).for_each(|_| assert_eq!(reader.receive(), "a=x"));
     assert_eq!(reader.receive(), "a=back");
 }
@@ -340,28 +309,21 @@ fn the_last_packets_of_a_client_with_a_rate_limit_count_although_it_connects_aga
 fn a_bridge_gets_the_retain_flag_and_none_of_its_own_messages() {
     let server = KafkaMqttBroker::start(&[]);
     let mut bridge = MqttTestClient::open(server.mqtt);
-    assert_eq!(
-        bridge.call(&frame(CONNECT, &[&text("MQTT"), &[0x84, 2, 0, 0], &text("b")])),
-        [CONNACK, 2, 0, 0]
-    );
+    let hello = frame(CONNECT, &[&text("MQTT"), &[0x84, 2, 0, 0], &text("b")]);
+    assert_eq!(bridge.call(&hello), [CONNACK, 2, 0, 0]);
     bridge.call(&frame(SUBSCRIBE, &[&[0, 1], &text("t"), &[0]]));
-    assert_eq!(
-        bridge.call(&frame(PUBLISH | QOS_1, &[&text("t"), &[0, 1], b"own"])),
-        ack(PUBACK, 1)
-    );
-    MqttTestClient::connect(server.mqtt, ConnectOptions::default()).publish(RETAIN, "t", "other");
+    let own = frame(PUBLISH | QOS_1, &[&text("t"), &[0, 1], b"own"]);
+    assert_eq!(bridge.call(&own), ack(PUBACK, 1));
+    server.mqtt_client(ConnectOptions::default()).publish(RETAIN, "t", "other");
     assert_eq!(bridge.next(), frame(PUBLISH | RETAIN, &[&text("t"), b"other"]));
 }
 
 #[test]
 fn a_retained_message_does_not_overtake_a_backlog() {
     let server = KafkaMqttBroker::start(&[]);
-    let mut reader = MqttTestClient::connect(
-        server.mqtt,
-        ConnectOptions { properties: ONE_IN_FLIGHT, ..ConnectOptions::default() },
-    );
+    let mut reader = server.mqtt_client(session("", ONE_IN_FLIGHT));
     reader.subscribe("t", 1);
-    let mut writer = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    let mut writer = server.mqtt_client(ConnectOptions::default());
     ["1", "2", "3"].iter().for_each(|payload| writer.publish(RETAIN, "t", payload));
     let (_, id) = reader.message();
     reader.subscribe("t", 1);
@@ -372,47 +334,41 @@ fn a_retained_message_does_not_overtake_a_backlog() {
 #[test]
 fn a_session_continues_between_the_two_copies_of_a_record() {
     let server = KafkaMqttBroker::start(&[]);
-    let hello = ConnectOptions {
-        id: "c",
-        properties: &[PERSISTENT, ONE_IN_FLIGHT].concat(),
-        ..ConnectOptions::default()
-    };
-    let mut reader = MqttTestClient::connect(server.mqtt, hello);
+    let properties = [PERSISTENT, ONE_IN_FLIGHT].concat();
+    let hello = session("c", &properties);
+    let mut reader = server.mqtt_client(hello);
     assert_eq!([reader.subscribe("t", 1), reader.subscribe("$last/t", 1)], [1, 1]);
-    MqttTestClient::connect(server.mqtt, ConnectOptions::default()).publish(0, "t", "1");
+    server.mqtt_client(ConnectOptions::default()).publish(0, "t", "1");
     assert_eq!(reader.message().0, "t=1");
     reader.disconnect();
-    let mut reader = MqttTestClient::connect(server.mqtt, hello);
+    let mut reader = server.mqtt_client(hello);
     assert_eq!([reader.receive(), reader.receive()], ["t=1", "$last/t=1"]);
 }
 
 #[test]
 fn searches_for_wildcards_do_not_delay_other_clients() {
     let server = KafkaMqttBroker::start(&[]);
-    let mut other = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    let mut other = server.mqtt_client(ConnectOptions::default());
     other.send(&(0..9000).flat_map(|n| publish(0, &format!("{n}/x"), "x")).collect::<Vec<_>>());
     other.publish(0, "z/last", "found");
     // The filters are searched in the order of their names, and only the last one matches.
     let filters = (0..30).map(|n| format!("$last/+/{n}")).chain(["$last/z/+".to_owned()]);
     let requests: Vec<_> = filters.flat_map(|filter| subscribe(&filter, 0)).collect();
-    let mut flooding =
-        [(); 8].map(|()| MqttTestClient::connect(server.mqtt, ConnectOptions::default()));
+    let mut flooding = [(); 8].map(|()| server.mqtt_client(ConnectOptions::default()));
     flooding.iter_mut().for_each(|client| client.send(&requests));
     assert_eq!(flooding[0].next()[0], SUBACK);
     (0..60).for_each(|_| assert_eq!(other.call(&[PINGREQ, 0]), [PINGRESP, 0]));
     flooding[0].0.set_nonblocking(true).expect("set");
     let mut received = [0; 4096];
     let length = flooding[0].0.read(&mut received).unwrap_or_default();
-    assert!(
-        !received[..length].ends_with(b"found"),
-        "the other client has waited for all searches"
-    );
+    let is_finished = received[..length].ends_with(b"found");
+    assert!(!is_finished, "the other client has waited for all searches");
 }
 
 #[test]
 fn more_retained_messages_than_one_list_holds_arrive_once() {
     let server = KafkaMqttBroker::start(&["--partitions=1"]);
-    let mut client = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    let mut client = server.mqtt_client(ConnectOptions::default());
     client.send(&(0..9000).flat_map(|n| publish(RETAIN, &n.to_string(), "x")).collect::<Vec<_>>());
     client.subscribe("#", 0);
     (0..9000).for_each(|n| assert_eq!(client.receive(), format!("{n}=x")));
@@ -422,8 +378,7 @@ fn more_retained_messages_than_one_list_holds_arrive_once() {
 #[test]
 fn a_response_does_not_wait_behind_megabytes_of_a_backlog() {
     let server = KafkaMqttBroker::start(&[]);
-    let [mut reader, mut writer] =
-        [(); 2].map(|()| MqttTestClient::connect(server.mqtt, ConnectOptions::default()));
+    let [mut reader, mut writer] = [(); 2].map(|()| server.mqtt_client(ConnectOptions::default()));
     socket2::SockRef::from(&reader.0).set_recv_buffer_size(64 << 10).expect("set");
     reader.subscribe("t", 0);
     (0..200).for_each(|_| writer.publish(0, "t", &"x".repeat(20_000)));

@@ -1,36 +1,28 @@
 //! One client's queries cannot take the broker's memory, or its time from other clients.
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use aklight_auth::{SECRET_FILE, Secrets};
-use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{BrokerProcess, TIMEOUT, try_http, wait_until};
+use crate::support::auth::{create_key, root_key};
+use crate::support::{BrokerProcess, TIMEOUT, read_status, send_raw, start_broker, wait_until};
 
 /// A broker that requires a login, with the keys of `root` and of an account that may read no existing topic.
-struct Fixture {
+struct QueryFixture {
     broker: BrokerProcess,
     root: String,
     viewer: String,
     _dir: TempDir,
 }
 
-impl Fixture {
+impl QueryFixture {
     fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
-        let secrets = Secrets::read(&dir.path().join(SECRET_FILE)).expect("readable");
-        let root = secrets.expect("a secret").key("root", 0);
-        let head = format!(
-            "POST /auth/keys HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {root}\r\n"
-        );
-        let key = json!({"id": "viewer", "rights": ["read nothing"]}).to_string();
-        let (_, key) = try_http(broker.http, &head, &key).expect("a response");
-        let key: Value = serde_json::from_str(&key).expect("JSON");
-        let viewer = key["key"].as_str().expect("a key").to_owned();
+        let (dir, broker) = start_broker(&["--require-auth"]);
+        let root = root_key(dir.path());
+        let account = r#"{"id": "viewer", "rights": ["read nothing"]}"#;
+        let viewer = create_key(broker.http, &root, account);
         Self { broker, root, viewer, _dir: dir }
     }
 
@@ -41,19 +33,15 @@ impl Fixture {
             "POST /api/v1/query HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: Bearer {key}\r\nContent-Length: {}\r\n\r\nquery={query}",
             query.len() + "query=".len()
         );
-        let mut socket = TcpStream::connect(self.broker.http).expect("it listens");
+        let socket = send_raw(self.broker.http, request);
         socket.set_read_timeout(Some(2 * TIMEOUT)).expect("set");
-        socket.write_all(request.as_bytes()).expect("sent");
         socket
     }
 
     /// Sends queries that run until their time limit, and waits until the broker works on them.
     fn start_slow_queries(&self, count: usize) -> Vec<TcpStream> {
-        let query = format!(
-            "label_replace({}, 'b', '', 'a', '{}')",
-            labelled_series(500, &"a".repeat(4000)),
-            "a*".repeat(500)
-        );
+        let (series, regex) = (labelled_series(500, &"a".repeat(4000)), "a*".repeat(500));
+        let query = format!("label_replace({series}, 'b', '', 'a', '{regex}')");
         let before = self.broker.cpu_ticks();
         let sockets = (0..count).map(|_| self.send(&self.viewer, &query)).collect();
         wait_until("the queries run", || self.broker.cpu_ticks() > before + 50);
@@ -72,17 +60,11 @@ fn large_query(megabytes: usize) -> String {
     labelled_series(megabytes * 11, &"\u{1}".repeat(15_000))
 }
 
-fn status(socket: &mut TcpStream) -> String {
-    let mut line = [0; 12];
-    socket.read_exact(&mut line).expect("a response");
-    String::from_utf8_lossy(&line[9..]).into_owned()
-}
-
 #[test]
 fn a_response_beyond_the_size_limit_is_an_error() {
-    let fixture = Fixture::start();
+    let fixture = QueryFixture::start();
     let mut socket = fixture.send(&fixture.viewer, &large_query(80));
-    assert_eq!(status(&mut socket), "422");
+    assert_eq!(read_status(&socket), 422);
     let mut text = String::new();
     socket.read_to_string(&mut text).expect("a body");
     assert!(text.contains("the response has over 64 MiB"), "{text}");
@@ -90,10 +72,10 @@ fn a_response_beyond_the_size_limit_is_an_error() {
 
 #[test]
 fn unread_responses_share_a_memory_limit() {
-    let fixture = Fixture::start();
+    let fixture = QueryFixture::start();
     let sockets = [(); 5].map(|()| {
-        let mut socket = fixture.send(&fixture.viewer, &large_query(60));
-        assert_eq!(status(&mut socket), "200");
+        let socket = fixture.send(&fixture.viewer, &large_query(60));
+        assert_eq!(read_status(&socket), 200);
         socket
     });
     let is_complete = |mut socket: &TcpStream| {
@@ -105,17 +87,17 @@ fn unread_responses_share_a_memory_limit() {
 
 #[test]
 fn one_account_cannot_hold_all_permits_for_queries() {
-    let fixture = Fixture::start();
+    let fixture = QueryFixture::start();
     let _slow = fixture.start_slow_queries(40);
-    assert_eq!(status(&mut fixture.send(&fixture.root, "1")), "200");
+    assert_eq!(read_status(&fixture.send(&fixture.root, "1")), 200);
 }
 
 #[test]
 fn a_query_ends_when_its_client_leaves() {
-    let fixture = Fixture::start();
+    let fixture = QueryFixture::start();
     drop(fixture.start_slow_queries(2));
-    let mut socket = fixture.send(&fixture.viewer, "1");
+    let socket = fixture.send(&fixture.viewer, "1");
     // The slow queries would end by themselves after 30 seconds.
     socket.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
-    assert_eq!(status(&mut socket), "200");
+    assert_eq!(read_status(&socket), 200);
 }

@@ -1,15 +1,11 @@
 //! A sample is skipped only if it is stored already.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
-use aklight_common::clock::{Clock, SystemClock};
 use prost::encoding::{bytes, double, uint64};
 use serde_json::json;
 
-use crate::series::{HOUR_MS, MINUTE_MS, at, export, orders, point, this_hour};
-use crate::support::BrokerProcess;
+use crate::series::{HOUR_MS, MINUTE_MS, at, export, orders, point, post_bytes, this_hour};
 use crate::support::in_process::InProcessBroker;
+use crate::support::{BrokerProcess, now_ms, start_broker};
 
 /// Sends samples of the series `m` by remote write. Returns the status.
 fn remote_write(broker: &BrokerProcess, samples: &[(u64, f64)]) -> u16 {
@@ -25,14 +21,7 @@ fn remote_write(broker: &BrokerProcess, samples: &[(u64, f64)]) -> u16 {
     }
     bytes::encode(1, &series, &mut request);
     let body = snap::raw::Encoder::new().compress_vec(&request).expect("in memory");
-    let head = format!(
-        "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-protobuf\r\nContent-Length: {}\r\n\r\n",
-        body.len()
-    );
-    let (mut socket, mut line) = (TcpStream::connect(broker.http).expect("it listens"), [0; 12]);
-    socket.write_all(&[head.as_bytes(), &body].concat()).expect("sent");
-    socket.read_exact(&mut line).expect("a response");
-    String::from_utf8_lossy(&line[9..]).parse().expect("a status")
+    post_bytes(broker.http, "/api/v1/write", "application/x-protobuf", &body)
 }
 
 fn records(broker: &BrokerProcess) -> u64 {
@@ -42,8 +31,8 @@ fn records(broker: &BrokerProcess) -> u64 {
 
 #[test]
 fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let (dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     let samples: Vec<_> = (1..=101).map(|n| (ms - 100_000 + n * 1000, n as f64)).collect();
     assert_eq!(remote_write(&broker, &samples[99..100]), 204);
     for _ in 0..2 {
@@ -62,8 +51,8 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
 
 #[test]
 fn deltas_before_a_repeated_one_are_added_once() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     let points: Vec<_> = (0..100).map(|n| point(ms - 100_000 + n * 1000, 1, "a")).collect();
     export(broker.http, &orders("shop", 1, &points[99..]));
     for _ in 0..2 {
@@ -74,8 +63,8 @@ fn deltas_before_a_repeated_one_are_added_once() {
 
 #[test]
 fn a_delta_that_is_not_finite_is_refused() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(dir.path());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = this_hour();
     let nan = json!({"timeUnixNano": format!("{ms}000000"), "asDouble": "NaN"});
     let response = export(broker.http, &orders("shop", 1, &[nan]));
     assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");

@@ -4,15 +4,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::{Nc, wait_until};
+use parking_lot::Mutex;
 
-/// The number of records that a client sends before it waits for acknowledgements.
-const WINDOW: u64 = 8;
+use super::{LineClient, wait_until};
 
 /// The pause before the next broker is tried. It keeps clients from wasting processor time while
 /// they search for a running broker.
@@ -34,20 +33,26 @@ pub struct RecordPosition {
 pub struct AckLog {
     pub name: &'static str,
     once: bool,
+    /// The number of records that the client sends before it waits for acknowledgements.
+    window: u64,
     acks: Mutex<BTreeMap<u64, RecordPosition>>,
 }
 
 /// Two running clients. One uses PRODUCE, the other one PRODUCE_ONCE.
-pub struct Load {
+pub struct LoadGenerator {
     ended: Arc<AtomicBool>,
     clients: Vec<(Arc<AckLog>, JoinHandle<()>)>,
 }
 
-impl Load {
+impl LoadGenerator {
     pub fn start(brokers: &[SocketAddr]) -> Self {
+        Self::with_window(brokers, 8)
+    }
+
+    pub fn with_window(brokers: &[SocketAddr], window: u64) -> Self {
         let ended = Arc::new(AtomicBool::new(false));
         let clients = [("plain", false), ("once", true)].map(|(name, once)| {
-            let ack_log = Arc::new(AckLog { name, once, acks: Mutex::default() });
+            let ack_log = Arc::new(AckLog { name, once, window, acks: Mutex::default() });
             let (brokers, ended, own_log) = (brokers.to_vec(), ended.clone(), ack_log.clone());
             let client = std::thread::spawn(move || produce(&brokers, &own_log, &ended));
             (ack_log, client)
@@ -77,7 +82,7 @@ impl Load {
 
 impl AckLog {
     pub fn count(&self) -> usize {
-        self.acks.lock().expect("not poisoned").len()
+        self.acks.lock().len()
     }
 
     /// Returns the line that produces a record.
@@ -92,12 +97,12 @@ impl AckLog {
 
     /// Returns the reply that a broker must give when the record is sent again.
     pub fn expected_ack(&self, number: u64) -> String {
-        let position = self.acks.lock().expect("not poisoned")[&number];
+        let position = self.acks.lock()[&number];
         format!("ACK|load/{}|{}|{}", self.name, position.offset, position.partition)
     }
 
     pub fn numbers(&self) -> Vec<u64> {
-        self.acks.lock().expect("not poisoned").keys().copied().collect()
+        self.acks.lock().keys().copied().collect()
     }
 
     fn ack(&self, number: u64, line: &str, connection: u64) -> bool {
@@ -109,7 +114,7 @@ impl AckLog {
             line.split('|').skip(1).map(|field| field.parse().expect(line)).collect();
         let position =
             RecordPosition { partition: numbers[1] as u32, offset: numbers[0], connection };
-        let before = self.acks.lock().expect("not poisoned").insert(number, position);
+        let before = self.acks.lock().insert(number, position);
         let is_same =
             |b: RecordPosition| (b.partition, b.offset) == (position.partition, position.offset);
         assert!(before.is_none_or(is_same), "{number} got two positions");
@@ -130,21 +135,13 @@ impl AckLog {
             assert!(before.is_none(), "{} {number} is stored twice", self.name);
         }
         let mut last = BTreeMap::new();
-        for (number, position) in self.acks.lock().expect("not poisoned").iter() {
-            let there = positions.get(number);
-            assert_eq!(
-                there,
-                Some(&(position.partition, position.offset)),
-                "{} {number}",
-                self.name
-            );
+        for (number, position) in self.acks.lock().iter() {
+            let acked = (position.partition, position.offset);
+            assert_eq!(positions.get(number), Some(&acked), "{} {number}", self.name);
             let key = (number % KEYS, position.connection);
             let before = last.insert(key, position.offset);
-            assert!(
-                before.is_none_or(|before| before < position.offset),
-                "{} {number} overtook another of its key",
-                self.name
-            );
+            let is_in_order = before.is_none_or(|before| before < position.offset);
+            assert!(is_in_order, "{} {number} overtook another of its key", self.name);
         }
     }
 }
@@ -172,18 +169,16 @@ fn produce_on_connection(
     connection: u64,
     next: &mut u64,
 ) -> io::Result<()> {
-    let mut nc = Nc::try_connect(address)?;
+    let mut nc = LineClient::try_connect(address)?;
     nc.try_send(&format!("REGISTER_PRODUCER|{}", ack_log.name))?;
     // A broker that is stopping may close a new connection, and one that is starting may refuse it.
     let registered = nc.try_line()?.filter(|line| !line.starts_with("ERR|unavailable|"));
     assert_eq!(registered.ok_or(io::ErrorKind::ConnectionAborted)?, "OK");
     let (mut first_unacked, mut sent) = (*next, *next);
     while !ended.load(Ordering::SeqCst) {
-        let mut lines = Vec::new();
-        while sent < first_unacked + WINDOW {
-            lines.push(ack_log.line(sent));
-            sent += 1;
-        }
+        let unsent = sent..first_unacked + ack_log.window;
+        sent = unsent.end;
+        let lines: Vec<_> = unsent.map(|number| ack_log.line(number)).collect();
         if !ack_log.once {
             *next = sent;
         }

@@ -1,30 +1,94 @@
 //! Helpers of the broker's tests. Those that other crates use too are in `aklight_testkit`.
 
+pub mod auth;
 pub mod in_process;
 pub mod load;
 pub mod peer_client;
 pub mod tmpfs;
-pub mod tokens;
 
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
+use aklight_common::clock::{Clock, SystemClock};
 pub use aklight_testkit::http::{get, json, post, try_http};
 pub use aklight_testkit::{
-    BrokerProcess, Nc, TIMEOUT, broker_command as command, cluster, wait_until,
+    BrokerProcess, LineClient, TIMEOUT, broker_command as command, cluster, wait_until,
 };
+use serde_json::Value;
+use tempfile::TempDir;
+
+pub const TWO_PARTITIONS: &[&str] = &["--partitions", "2"];
 
 /// The flags for a broker with one partition, which keeps two segments of 1 MiB each. The segments are
 /// not compressed, so their size on the disk matches the number of bytes that were sent.
-pub const TWO_SEGMENTS: [&str; 8] = [
-    "--partitions",
-    "1",
-    "--segment-size",
-    "1048576",
-    "--retention-size",
-    "2097152",
-    "--compression",
-    "none",
-];
+pub const TWO_SEGMENTS: [&str; 4] =
+    ["--partitions=1", "--segment-size=1MiB", "--retention-size=2MiB", "--compression=none"];
+
+/// Starts a broker in a new data directory.
+pub fn start_broker(flags: &[&str]) -> (TempDir, BrokerProcess) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), flags);
+    (dir, broker)
+}
+
+pub fn now_ms() -> u64 {
+    SystemClock::new().wall_ms()
+}
+
+/// Returns the partition of a key: its DJB2 hash modulo 2. It is computed here, so that the tests do not rely on the
+/// tested code.
+pub fn partition_of(key: &str) -> u32 {
+    key.bytes().fold(5381_u32, |h, b| h.wrapping_mul(33).wrapping_add(u32::from(b))) % 2
+}
+
+/// Stores a record with the key `k`.
+#[track_caller]
+pub fn produce(nc: &mut LineClient, topic: &str, payload: &Value) {
+    nc.acked(&format!("PRODUCE|{topic}|k|{payload}"));
+}
+
+/// Returns the start offset and the end offset of partition 0.
+pub fn log_range(nc: &mut LineClient) -> std::ops::Range<u64> {
+    let lines = nc.listing("CLUSTER");
+    let line = lines.iter().find(|line| line.starts_with("PARTITION|")).expect("a partition");
+    let field = |nth| line.split('|').nth(nth).and_then(|it| it.parse::<u64>().ok()).expect(line);
+    field(3)..field(4)
+}
+
+/// Returns the connection if the broker has accepted it.
+pub fn if_accepted(mut nc: LineClient) -> Option<LineClient> {
+    nc.try_send("PING|in").ok()?;
+    (nc.try_line().ok()?? == "PONG|in").then_some(nc)
+}
+
+/// Connects, and sends these bytes. A read from the socket fails after [`TIMEOUT`].
+pub fn send_raw(address: SocketAddr, bytes: impl AsRef<[u8]>) -> TcpStream {
+    let mut socket = open_socket(address);
+    socket.write_all(bytes.as_ref()).expect("sent");
+    socket
+}
+
+/// Connects. A read from the socket fails after [`TIMEOUT`].
+pub fn open_socket(address: SocketAddr) -> TcpStream {
+    let socket = TcpStream::connect(address).expect("the broker listens");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
+    socket
+}
+
+/// Reads an HTTP response up to the end of its status code, and returns that code.
+pub fn read_status(mut socket: &TcpStream) -> u16 {
+    let mut start = [0; 12];
+    socket.read_exact(&mut start).expect("a response");
+    let start = String::from_utf8_lossy(&start);
+    start.strip_prefix("HTTP/1.1 ").and_then(|code| code.parse().ok()).expect(&start)
+}
+
+/// Returns the content of a broker's `broker.json`.
+pub fn read_identity(data_dir: &Path) -> Value {
+    let text = std::fs::read_to_string(data_dir.join("broker.json")).expect("its identity");
+    serde_json::from_str(&text).expect("JSON")
+}
 
 /// Returns whether a file contains a text.
 pub fn file_contains(path: &Path, text: &[u8]) -> bool {
@@ -33,9 +97,15 @@ pub fn file_contains(path: &Path, text: &[u8]) -> bool {
 
 /// Flips a bit in the first occurrence of `text` in a file.
 pub fn corrupt(path: &Path, text: &[u8]) {
+    edit_file(path, |bytes| {
+        let at = find_bytes(bytes, text).expect("stored");
+        bytes[at] ^= 0x10;
+    });
+}
+
+pub fn edit_file(path: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = std::fs::read(path).expect("there");
-    let at = find_bytes(&bytes, text).expect("stored");
-    bytes[at] ^= 0x10;
+    edit(&mut bytes);
     std::fs::write(path, &bytes).expect("written");
 }
 

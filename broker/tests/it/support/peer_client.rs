@@ -7,9 +7,9 @@ use aklight_common::BrokerId;
 use aklight_store::transport::{Envelope, Peer, PeerError, PeerTransport, RpcKind, WIRE_VERSION};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use serde_json::Value;
 
 use super::cluster::Cluster;
+use super::read_identity;
 
 /// The time limit for a response. It is long on purpose, so that only a broker that is not running exceeds it.
 const TTL: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ pub struct TestPeerClient {
 impl TestPeerClient {
     pub fn new(cluster: String) -> Self {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        Self { runtime, transport: GrpcTransport::new(), cluster }
+        Self { runtime, transport: GrpcTransport::default(), cluster }
     }
 
     pub fn envelope(&self, from: u64, to: u64, group: u32, kind: RpcKind, body: &[u8]) -> Envelope {
@@ -62,9 +62,7 @@ pub fn peers(cluster: &Cluster) -> Vec<Peer> {
 
 /// Returns the id of a cluster. Only someone who can read a broker's directory can learn this id.
 pub fn cluster_id(cluster: &Cluster) -> String {
-    let file = std::fs::read_to_string(cluster.data_dir(1).join("broker.json")).expect("there");
-    let identity: Value = serde_json::from_str(&file).expect("JSON");
-    identity["cluster"].as_str().expect("a text").to_owned()
+    read_identity(&cluster.data_dir(1))["cluster"].as_str().expect("a text").to_owned()
 }
 
 /// Encodes a vote as `replication/wire.rs` does.
@@ -88,8 +86,7 @@ pub fn heartbeat(term: u64, from: u64) -> Vec<u8> {
 pub fn assert_unharmed(cluster: &Cluster) {
     for id in cluster.ids() {
         for key in 0..4 {
-            let acked = cluster.nc(id).request(&format!("PRODUCE|t|key{key}|still"));
-            assert!(acked.starts_with("ACK|"), "{acked}");
+            cluster.nc(id).acked(&format!("PRODUCE|t|key{key}|still"));
         }
         let view = cluster.view(id).expect("it shows");
         for group in view["groups"].as_array().expect("a list") {

@@ -33,43 +33,43 @@ pub enum ApiKey {
 
 /// A type of request, with the versions that the broker supports.
 #[derive(Debug)]
-pub struct Api {
+pub struct SupportedApi {
     /// The type of the request.
     pub key: ApiKey,
     /// The supported versions.
     pub versions: RangeInclusive<i16>,
 }
 
-impl Api {
+impl SupportedApi {
     const fn new(key: ApiKey, versions: RangeInclusive<i16>) -> Self {
         Self { key, versions }
     }
 }
 
 /// The APIs that the broker accepts, and lists in its response to ApiVersions.
-pub const SUPPORTED_APIS: &[Api] = &[
+pub const SUPPORTED_APIS: &[SupportedApi] = &[
     // Produce is advertised from version 0 although records are accepted only from version 3. Otherwise librdkafka
     // 2.0.2 silently sends them uncompressed (KAFKA-18659).
-    Api::new(ApiKey::Produce, 0..=8),
-    Api::new(ApiKey::Fetch, 4..=11),
-    Api::new(ApiKey::ListOffsets, 1..=5),
-    Api::new(ApiKey::Metadata, 0..=8),
-    Api::new(ApiKey::OffsetCommit, 0..=7),
-    Api::new(ApiKey::OffsetFetch, 0..=5),
-    Api::new(ApiKey::FindCoordinator, 0..=2),
-    Api::new(ApiKey::JoinGroup, 0..=5),
-    Api::new(ApiKey::Heartbeat, 0..=3),
-    Api::new(ApiKey::LeaveGroup, 0..=3),
-    Api::new(ApiKey::SyncGroup, 0..=3),
-    Api::new(ApiKey::DescribeGroups, 0..=4),
-    Api::new(ApiKey::ListGroups, 0..=2),
-    Api::new(ApiKey::SaslHandshake, 0..=1),
-    Api::new(ApiKey::ApiVersions, 0..=2),
-    Api::new(ApiKey::CreateTopics, 0..=4),
-    Api::new(ApiKey::DeleteTopics, 0..=3),
-    Api::new(ApiKey::InitProducerId, 0..=1),
-    Api::new(ApiKey::OffsetForLeaderEpoch, 0..=3),
-    Api::new(ApiKey::DescribeConfigs, 0..=2),
-    Api::new(ApiKey::SaslAuthenticate, 0..=1),
-    Api::new(ApiKey::DeleteGroups, 0..=1),
+    SupportedApi::new(ApiKey::Produce, 0..=8),
+    SupportedApi::new(ApiKey::Fetch, 4..=11),
+    SupportedApi::new(ApiKey::ListOffsets, 1..=5),
+    SupportedApi::new(ApiKey::Metadata, 0..=8),
+    SupportedApi::new(ApiKey::OffsetCommit, 0..=7),
+    SupportedApi::new(ApiKey::OffsetFetch, 0..=5),
+    SupportedApi::new(ApiKey::FindCoordinator, 0..=2),
+    SupportedApi::new(ApiKey::JoinGroup, 0..=5),
+    SupportedApi::new(ApiKey::Heartbeat, 0..=3),
+    SupportedApi::new(ApiKey::LeaveGroup, 0..=3),
+    SupportedApi::new(ApiKey::SyncGroup, 0..=3),
+    SupportedApi::new(ApiKey::DescribeGroups, 0..=4),
+    SupportedApi::new(ApiKey::ListGroups, 0..=2),
+    SupportedApi::new(ApiKey::SaslHandshake, 0..=1),
+    SupportedApi::new(ApiKey::ApiVersions, 0..=2),
+    SupportedApi::new(ApiKey::CreateTopics, 0..=4),
+    SupportedApi::new(ApiKey::DeleteTopics, 0..=3),
+    SupportedApi::new(ApiKey::InitProducerId, 0..=1),
+    SupportedApi::new(ApiKey::OffsetForLeaderEpoch, 0..=3),
+    SupportedApi::new(ApiKey::DescribeConfigs, 0..=2),
+    SupportedApi::new(ApiKey::SaslAuthenticate, 0..=1),
+    SupportedApi::new(ApiKey::DeleteGroups, 0..=1),
 ];

@@ -111,24 +111,19 @@ impl<'a> ProducedBatch<'a> {
         }
         let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
         let codec = attributes & CODEC;
-        Ok(Self {
-            producer,
-            count,
-            decompress_cost: decompress_cost(codec, r.rest),
-            records: decompress(codec, r.rest, bytes_max)?,
-        })
+        let records = decompress(codec, r.rest, bytes_max)?;
+        Ok(Self { producer, count, decompress_cost: decompress_cost(codec, r.rest), records })
     }
 
     /// Returns the size of the records without compression, in bytes.
-    #[must_use]
     pub(crate) fn size(&self) -> usize {
         self.records.len()
     }
 
-    /// Calls `take` with each record.
+    /// Calls `visit` with each record.
     ///
     /// # Errors
-    /// When a record is not valid or too large, or `take` fails.
+    /// When a record is not valid or too large, or `visit` fails.
     pub fn for_each(
         &self,
         mut visit: impl FnMut(&KafkaRecord<'_>) -> Result<(), KafkaError>,
@@ -172,11 +167,8 @@ fn parse_record(mut r: Decoder<'_>) -> Option<Result<KafkaRecord<'_>, KafkaError
         }
     }
     attributes.set_nulls(false, payload.is_none());
-    Some(Ok(KafkaRecord {
-        key: key.unwrap_or_default(),
-        payload: payload.unwrap_or_default(),
-        attributes,
-    }))
+    let (key, payload) = (key.unwrap_or_default(), payload.unwrap_or_default());
+    Some(Ok(KafkaRecord { key, payload, attributes }))
 }
 
 /// Appends records to a buffer as batches. The timestamps are the broker's (`LogAppendTime`), and Kafka has only one of
@@ -227,14 +219,9 @@ impl BatchEncoder {
             self.close(out);
         }
         let open = self.open.get_or_insert_with(|| {
-            out.resize(out.len() + HEADER_BYTES, 0);
-            OpenBatch {
-                position: out.len() - HEADER_BYTES,
-                first: offset,
-                last: offset,
-                time_ms,
-                count: 0,
-            }
+            let position = out.len();
+            out.resize(position + HEADER_BYTES, 0);
+            OpenBatch { position, first: offset, last: offset, time_ms, count: 0 }
         });
         (open.last, open.count) = (offset, open.count + 1);
         let (bytes, attributes) = (&mut self.record, record.attributes);

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::io::{self, Read};
 
+use ruzstd::decoding::StreamingDecoder;
+
 use super::wire::Decoder;
 use crate::error::{INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_COMPRESSION_TYPE};
 
@@ -25,27 +27,18 @@ pub(super) fn decompress(
         1 => read(&mut flate2::read::MultiGzDecoder::new(compressed)),
         2 => snappy(compressed, bytes_max, &mut plain),
         3 => read(&mut lz4_flex::frame::FrameDecoder::new(compressed)),
-        4 => ruzstd::decoding::StreamingDecoder::new_with_max_window_size(
-            compressed,
-            ZSTD_WINDOW_MAX,
-        )
-        .map_err(io::Error::other)
-        .and_then(|mut decoder| read(&mut decoder)),
+        4 => StreamingDecoder::new_with_max_window_size(compressed, ZSTD_WINDOW_MAX)
+            .map_err(io::Error::other)
+            .and_then(|mut decoder| read(&mut decoder)),
         _ => {
-            return Err(KafkaError::new(
-                UNSUPPORTED_COMPRESSION_TYPE,
-                "use gzip, snappy, lz4 or zstd",
-            ));
+            let text = "use gzip, snappy, lz4 or zstd";
+            return Err(KafkaError::new(UNSUPPORTED_COMPRESSION_TYPE, text));
         }
     };
-    match result {
-        Ok(bytes) if bytes <= bytes_max => Ok(Cow::Owned(plain)),
-        Ok(_) => Err(too_large()),
-        Err(error) => Err(KafkaError::new(
-            INVALID_RECORD,
-            format!("the batch cannot be decompressed: {error}"),
-        )),
-    }
+    let bytes = result.map_err(|error| {
+        KafkaError::new(INVALID_RECORD, format!("the batch cannot be decompressed: {error}"))
+    })?;
+    if bytes <= bytes_max { Ok(Cow::Owned(plain)) } else { Err(too_large()) }
 }
 
 /// Returns the cost of starting a decoder. The unit is the work of processing one byte of records. The decoder of lz4
@@ -60,10 +53,8 @@ pub(super) fn decompress_cost(codec: i16, compressed: &[u8]) -> usize {
 
 /// Returns the error for a request with too many records.
 pub(crate) fn too_large() -> KafkaError {
-    KafkaError::new(
-        MESSAGE_TOO_LARGE,
-        "the request is too large without compression: lower batch.size",
-    )
+    let text = "the request is too large without compression: lower batch.size";
+    KafkaError::new(MESSAGE_TOO_LARGE, text)
 }
 
 /// Decompresses snappy data into `plain`, and returns its size. Stops early if the size exceeds `bytes_max`.

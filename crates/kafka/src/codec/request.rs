@@ -9,7 +9,7 @@ use super::api::{ApiKey, SUPPORTED_APIS};
 use super::wire::{Decoder, ITEMS_MAX, List};
 
 /// A list of topics, each with a list of its partitions.
-pub(crate) type Topics<'a, T> = List<'a, (&'a str, List<'a, T>)>;
+pub(crate) type TopicList<'a, T> = List<'a, (&'a str, List<'a, T>)>;
 
 /// The beginning of every request.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +34,7 @@ pub struct FetchRequest<'a> {
     pub wait_ms: i32,
     pub bytes_min: i32,
     pub bytes_max: i32,
-    pub topics: Topics<'a, FetchPartition>,
+    pub topics: TopicList<'a, FetchPartition>,
 }
 
 #[derive(Debug, Clone)]
@@ -88,12 +88,12 @@ pub struct ConfigResource<'a> {
 /// The body of a request. A variant has the name of its [`ApiKey`].
 #[derive(Debug, Clone)]
 pub enum Request<'a> {
-    Produce { is_transactional: bool, acks: i16, topics: Topics<'a, ProducePartition<'a>> },
+    Produce { is_transactional: bool, acks: i16, topics: TopicList<'a, ProducePartition<'a>> },
     Fetch(FetchRequest<'a>),
-    ListOffsets(Topics<'a, ListOffsetsPartition>),
+    ListOffsets(TopicList<'a, ListOffsetsPartition>),
     Metadata { names: Option<List<'a, &'a str>>, auto_create: bool },
-    OffsetCommit(MemberIdentity<'a>, Topics<'a, OffsetCommitPartition<'a>>),
-    OffsetFetch(&'a str, Option<Topics<'a, i32>>),
+    OffsetCommit(MemberIdentity<'a>, TopicList<'a, OffsetCommitPartition<'a>>),
+    OffsetFetch(&'a str, Option<TopicList<'a, i32>>),
     FindCoordinator { is_transactional: bool },
     JoinGroup(JoinGroupRequest<'a>),
     Heartbeat(MemberIdentity<'a>),
@@ -106,7 +106,7 @@ pub enum Request<'a> {
     CreateTopics { names: List<'a, &'a str>, validate_only: bool },
     DeleteTopics(List<'a, &'a str>),
     InitProducerId { is_transactional: bool },
-    OffsetForLeaderEpoch(Topics<'a, i32>),
+    OffsetForLeaderEpoch(TopicList<'a, i32>),
     DescribeConfigs(List<'a, ConfigResource<'a>>),
     SaslAuthenticate(&'a [u8]),
     DeleteGroups(List<'a, &'a str>),
@@ -114,9 +114,8 @@ pub enum Request<'a> {
 
 impl Request<'_> {
     /// Returns the number of topics and partitions that the request names together.
-    #[must_use]
     pub(crate) fn items(&self) -> usize {
-        fn count<T>(topics: &Topics<'_, T>) -> usize {
+        fn count<T>(topics: &TopicList<'_, T>) -> usize {
             topics.clone().map(|(_, partitions)| 1 + partitions.len()).sum()
         }
         match self {
@@ -165,13 +164,8 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
 }
 
 fn header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
-    r.i32()?;
-    Some(RequestHeader {
-        key: r.i16()?,
-        version: r.i16()?,
-        correlation_id: r.i32()?,
-        client_id: r.string()?,
-    })
+    let (_length, key, version, correlation_id) = (r.i32()?, r.i16()?, r.i16()?, r.i32()?);
+    Some(RequestHeader { key, version, correlation_id, client_id: r.string()? })
 }
 
 fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
@@ -195,10 +189,8 @@ fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::OffsetCommit => commit(r)?,
         ApiKey::OffsetFetch => {
             let group = r.string()?;
-            Request::OffsetFetch(
-                group,
-                r.nullable_list(|r| Some((r.string()?, r.list(Decoder::i32)?)))?,
-            )
+            let topics = r.nullable_list(|r| Some((r.string()?, r.list(Decoder::i32)?)))?;
+            Request::OffsetFetch(group, topics)
         }
         ApiKey::FindCoordinator => {
             r.string()?;
@@ -225,9 +217,8 @@ fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         }
         ApiKey::OffsetForLeaderEpoch => {
             r.since(3, Decoder::i32)?;
-            Request::OffsetForLeaderEpoch(
-                r.list(|r| Some((r.string()?, r.list(partition_epoch)?)))?,
-            )
+            let topics = r.list(|r| Some((r.string()?, r.list(partition_epoch)?)))?;
+            Request::OffsetForLeaderEpoch(topics)
         }
         ApiKey::DescribeConfigs => Request::DescribeConfigs(r.list(config_resource)?),
         ApiKey::SaslAuthenticate => Request::SaslAuthenticate(r.bytes()?),
@@ -272,12 +263,8 @@ fn partition_epoch(r: &mut Decoder<'_>) -> Option<i32> {
 
 fn member_identity<'a>(r: &mut Decoder<'a>, instance_since: i16) -> Option<MemberIdentity<'a>> {
     let (group, generation, member) = (r.string()?, r.i32()?, r.string()?);
-    Some(MemberIdentity {
-        group,
-        generation,
-        member,
-        instance: r.since(instance_since, Decoder::nullable_string)?,
-    })
+    let instance = r.since(instance_since, Decoder::nullable_string)?;
+    Some(MemberIdentity { group, generation, member, instance })
 }
 
 fn commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {

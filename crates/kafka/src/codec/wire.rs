@@ -119,11 +119,8 @@ impl<'a> Decoder<'a> {
     ) -> Option<Option<List<'a, T>>> {
         let Ok(count) = usize::try_from(self.i32()?) else { return Some(None) };
         let items = *self;
-        (count <= ITEMS_MAX && (0..count).all(|_| read(self).is_some())).then_some(Some(List {
-            count,
-            items,
-            read,
-        }))
+        let is_valid = count <= ITEMS_MAX && (0..count).all(|_| read(self).is_some());
+        is_valid.then_some(Some(List { count, items, read }))
     }
 
     /// Reads a list whose items are parsed by `read`. Null is read as empty.
@@ -192,7 +189,6 @@ impl Encoder {
     }
 
     /// Whether the frame is too large to be sent. Further fields are then dropped.
-    #[must_use]
     pub(crate) const fn is_full(&self) -> bool {
         self.bytes.len() > RESPONSE_BYTES_MAX
     }

@@ -52,7 +52,7 @@ pub struct Message<'a> {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Connect<'a> {
+pub struct ConnectPacket<'a> {
     /// Whether the client is another broker, which must not get its own messages back.
     pub is_bridge: bool,
     pub clean_start: bool,
@@ -66,7 +66,7 @@ pub struct Connect<'a> {
 
 /// The topic filters of a packet, each with its subscription options. These are 0 in UNSUBSCRIBE.
 #[derive(Debug, Clone)]
-pub struct Filters<'a> {
+pub struct TopicFilters<'a> {
     rest: Decoder<'a>,
     has_options: bool,
 }
@@ -87,11 +87,11 @@ pub enum Packet<'a> {
     Subscribe {
         id: u16,
         subscription_id: Option<u32>,
-        filters: Filters<'a>,
+        filters: TopicFilters<'a>,
     },
     Unsubscribe {
         id: u16,
-        filters: Filters<'a>,
+        filters: TopicFilters<'a>,
     },
     Ping,
     Disconnect {
@@ -100,7 +100,7 @@ pub enum Packet<'a> {
     },
 }
 
-impl<'a> Iterator for Filters<'a> {
+impl<'a> Iterator for TopicFilters<'a> {
     type Item = (&'a str, u8);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -161,8 +161,8 @@ impl<'a> PacketBody<'a> {
         Ok((reason.unwrap_or(SUCCESS), properties))
     }
 
-    fn filters(&mut self, has_options: bool) -> Result<Filters<'a>, Reason> {
-        let filters = Filters { rest: std::mem::take(&mut self.r), has_options };
+    fn filters(&mut self, has_options: bool) -> Result<TopicFilters<'a>, Reason> {
+        let filters = TopicFilters { rest: std::mem::take(&mut self.r), has_options };
         let reserved = if self.is_v5 { 0b1100_0000 } else { 0b1111_1100 };
         let mut rest = filters.clone();
         loop {
@@ -184,7 +184,7 @@ impl<'a> PacketBody<'a> {
 /// Decodes the first packet. Also returns whether the client speaks MQTT 5. Returns `None` if the packet is not an
 /// MQTT CONNECT, in which case no response is possible.
 #[must_use]
-pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>)> {
+pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, Reason>)> {
     let (CONNECT, mut body) = PacketBody::from_frame(frame, false).ok()? else { return None };
     let (name, level) = (body.r.string()?, body.r.byte()?);
     // Mosquitto sets the highest bit for a bridge (`try_private` in mosquitto.conf(5)).
@@ -200,7 +200,7 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>
     Some((body.is_v5, connect))
 }
 
-fn connect<'a>(body: &mut PacketBody<'a>, is_bridge: bool) -> Result<Connect<'a>, Reason> {
+fn connect<'a>(body: &mut PacketBody<'a>, is_bridge: bool) -> Result<ConnectPacket<'a>, Reason> {
     let (flags, keep_alive) = (body.read(Decoder::byte)?, body.read(Decoder::u16)?);
     let has = |bit: u8| flags & 1 << bit != 0;
     let (qos, retain) = (flags >> 3 & 3, has(5));
@@ -218,7 +218,7 @@ fn connect<'a>(body: &mut PacketBody<'a>, is_bridge: bool) -> Result<Connect<'a>
     }
     let user = has(7).then(|| body.read(Decoder::string)).transpose()?;
     let password = has(6).then(|| body.read(Decoder::binary)).transpose()?;
-    body.end(Connect {
+    body.end(ConnectPacket {
         is_bridge,
         clean_start: has(1),
         keep_alive,
@@ -268,9 +268,8 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
             Packet::Disconnect { reason, expiry: properties.number(SESSION_EXPIRY) }
         }
         _ => {
-            return Err(Reason::protocol(
-                "a client may not send this packet now, or its flags are not valid",
-            ));
+            let text = "a client may not send this packet now, or its flags are not valid";
+            return Err(Reason::protocol(text));
         }
     };
     body.end(packet)

@@ -92,9 +92,7 @@ impl<'a> Decoder<'a> {
         let value = match (id, width(id)) {
             (_, Some(width)) => {
                 let bytes = self.0.split_off(..width)?;
-                PropertyValue::Number(
-                    bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte)),
-                )
+                PropertyValue::Number(bytes.iter().fold(0, |n, byte| n << 8 | u32::from(*byte)))
             }
             (SUBSCRIPTION_ID, _) => PropertyValue::Number(self.varint()?),
             (CORRELATION_DATA | AUTHENTICATION_DATA, _) => PropertyValue::Bytes(self.binary()?),
@@ -116,10 +114,9 @@ impl<'a> Decoder<'a> {
                 continue;
             }
             let is_valid = match (id, value) {
-                (
-                    RECEIVE_MAXIMUM | MAXIMUM_PACKET_SIZE | SUBSCRIPTION_ID,
-                    PropertyValue::Number(n),
-                ) => n > 0,
+                (RECEIVE_MAXIMUM | MAXIMUM_PACKET_SIZE | SUBSCRIPTION_ID, _) => {
+                    value != PropertyValue::Number(0)
+                }
                 (_, PropertyValue::Number(number)) if width(id) == Some(1) => number <= 1,
                 (RESPONSE_TOPIC, PropertyValue::Bytes(topic)) => is_topic_name(topic),
                 _ => true,

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::packet::{CONNACK, Connect, DISCONNECT, PUBLISH, SUBACK};
+use super::packet::{CONNACK, ConnectPacket, DISCONNECT, PUBLISH, SUBACK};
 use super::properties::{
     MAXIMUM_PACKET_SIZE, PropertyValue, REASON_STRING, RECEIVE_MAXIMUM, REQUEST_PROBLEM,
     TOPIC_ALIAS, TOPIC_ALIAS_MAXIMUM, as_valid_str, put_binary, put_property, put_varint,
@@ -42,20 +42,16 @@ pub(crate) struct OutgoingPublish<'a> {
 
 impl ClientEncoder {
     /// Reads the properties of CONNECT.
-    pub(crate) fn new(is_v5: bool, connect: Option<&Connect<'_>>) -> Self {
+    pub(crate) fn new(is_v5: bool, connect: Option<&ConnectPacket<'_>>) -> Self {
         let properties = connect.map(|it| it.properties).unwrap_or_default();
+        let limit = |id| properties.number(id).unwrap_or(u32::MAX) as usize;
         Self {
             is_v5,
             is_bridge: connect.is_some_and(|it| it.is_bridge),
-            window: properties
-                .number(RECEIVE_MAXIMUM)
-                .map_or(WINDOW_MAX, |max| WINDOW_MAX.min(max as usize)),
-            packet_bytes_max: properties.number(MAXIMUM_PACKET_SIZE).unwrap_or(u32::MAX) as usize,
+            window: limit(RECEIVE_MAXIMUM).min(WINDOW_MAX),
+            packet_bytes_max: limit(MAXIMUM_PACKET_SIZE),
             wants_reasons: properties.number(REQUEST_PROBLEM) != Some(0),
-            aliases_max: properties
-                .number(TOPIC_ALIAS_MAXIMUM)
-                .unwrap_or_default()
-                .min(ALIASES_MAX),
+            aliases_max: properties.number(TOPIC_ALIAS_MAXIMUM).unwrap_or(0).min(ALIASES_MAX),
             aliases: HashMap::new(),
         }
     }

@@ -1,4 +1,4 @@
-//! The members of one consumer group, under Kafka's classic protocol. This is a state host without input or output.
+//! The members of one consumer group, under Kafka's classic protocol. This is a state machine without input or output.
 //!
 //! ```text
 //! stable ──a member joins, leaves or is silent──▶ joining ──all have joined, or time is up──▶ syncing
@@ -178,6 +178,12 @@ impl ConsumerGroup {
         self.members.first().map_or("", |leader| &leader.id)
     }
 
+    /// Returns the position in `members` of the member with the same instance id, if `identity` has one.
+    fn static_member(&self, identity: MemberIdentity<'_>) -> Option<usize> {
+        let instance = identity.instance?;
+        self.members.iter().position(|member| member.instance.as_deref() == Some(instance))
+    }
+
     /// Records that a member is alive, and returns its position in `members`.
     pub(super) fn touch(
         &mut self,
@@ -185,11 +191,7 @@ impl ConsumerGroup {
         now_ms: u64,
     ) -> Result<usize, ErrorCode> {
         let Some(nth) = self.members.iter().position(|member| member.id == identity.member) else {
-            let is_replaced = identity.instance.is_some()
-                && self
-                    .members
-                    .iter()
-                    .any(|member| member.instance.as_deref() == identity.instance);
+            let is_replaced = self.static_member(identity).is_some();
             return Err(if is_replaced { FENCED_INSTANCE_ID } else { UNKNOWN_MEMBER_ID });
         };
         self.members[nth].last_heartbeat_ms = now_ms;
@@ -217,10 +219,7 @@ impl ConsumerGroup {
         now_ms: u64,
     ) -> Result<(), ErrorCode> {
         let existing = match identity.member {
-            "" => self
-                .members
-                .iter()
-                .position(|it| identity.instance.is_some() && it.instance == member.instance),
+            "" => self.static_member(identity),
             _ => Some(self.touch(identity, now_ms)?),
         };
         let others = || self.members.iter().enumerate().filter(|(nth, _)| Some(*nth) != existing);
@@ -277,17 +276,15 @@ impl ConsumerGroup {
         }
     }
 
-    /// Handles a heartbeat.
     pub(super) fn heartbeat(
         &mut self,
         identity: MemberIdentity<'_>,
         now_ms: u64,
     ) -> Result<(), ErrorCode> {
         self.touch_current(identity, now_ms)?;
-        if matches!(self.phase, GroupPhase::Joining { .. }) {
-            Err(REBALANCE_IN_PROGRESS)
-        } else {
-            Ok(())
+        match self.phase {
+            GroupPhase::Joining { .. } => Err(REBALANCE_IN_PROGRESS),
+            _ => Ok(()),
         }
     }
 
@@ -301,10 +298,9 @@ impl ConsumerGroup {
             return Ok(());
         }
         self.touch_current(identity, now_ms)?;
-        if matches!(self.phase, GroupPhase::Syncing { .. }) {
-            Err(REBALANCE_IN_PROGRESS)
-        } else {
-            Ok(())
+        match self.phase {
+            GroupPhase::Syncing { .. } => Err(REBALANCE_IN_PROGRESS),
+            _ => Ok(()),
         }
     }
 }

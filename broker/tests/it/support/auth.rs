@@ -1,13 +1,44 @@
-//! Makes valid and invalid access tokens of `root`.
+//! Keys, valid and invalid access tokens of `root`, and HTTP requests that present them.
+
+use std::net::SocketAddr;
+use std::path::Path;
 
 use aklight_auth::{
-    ACCESS_SECONDS, AuthConfig, AuthRequest, Authenticator, Credential, ROOT, Secrets,
+    ACCESS_SECONDS, AuthConfig, AuthRequest, Authenticator, Credential, ROOT, SECRET_FILE, Secrets,
 };
 use aklight_common::clock::{ManualClock, SystemClock};
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde_json::json;
+use serde_json::{Value, json};
+
+use super::try_http;
+
+pub fn read_secrets(dir: &Path) -> Secrets {
+    Secrets::read(&dir.join(SECRET_FILE)).expect("readable").expect("a secret")
+}
+
+pub fn root_key(dir: &Path) -> String {
+    read_secrets(dir).key(ROOT, 0)
+}
+
+/// Sends a request such as `POST /auth/keys` with a key and a body of JSON. Returns the status and the body.
+pub fn request_with_key(http: SocketAddr, key: &str, request: &str, body: &str) -> (u16, String) {
+    let headers = format!("Authorization: Bearer {key}\r\nContent-Type: application/json\r\n");
+    try_http(http, &format!("{request} HTTP/1.1\r\n{headers}"), body).expect("HTTP is served")
+}
+
+/// Checks that a request has succeeded, and returns the JSON of its response.
+pub fn success_json((status, body): (u16, String)) -> Value {
+    assert!((200..300).contains(&status), "{status}: {body}");
+    serde_json::from_str(&body).expect("JSON")
+}
+
+/// Creates the key that `account` describes in JSON, and returns it as `id.secret`.
+pub fn create_key(http: SocketAddr, root: &str, account: &str) -> String {
+    let created = success_json(request_with_key(http, root, "POST /auth/keys", account));
+    created["key"].as_str().expect("a key").to_owned()
+}
 
 /// Returns an access token of `root` that was issued some seconds ago.
 pub fn token_of(secrets: &Secrets, age_seconds: u64) -> String {
