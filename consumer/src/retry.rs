@@ -142,7 +142,7 @@ async fn send(
 /// Removes outdated alerts from the dead letters, and returns those that still contain an
 /// alert. An alert is outdated if its state (firing or resolved) in the message differs from its current state. The
 /// current state comes from the state file of the consumer that created the message. If there is no such file, the
-/// message is returned unchanged.
+/// message is returned unchanged. A test notification has no state, and is never outdated.
 fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter> {
     let mut states: BTreeMap<String, Option<ConsumerState>> = BTreeMap::new();
     let mut remaining = Vec::new();
@@ -155,7 +155,7 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
             let fires = entries.any(|it| {
                 (&it.rule, &it.topic) == (&alert.rule, &alert.topic) && it.state.is_firing()
             });
-            fires != (alert.kind == ChangeKind::Resolved)
+            alert.is_test() || fires != (alert.kind == ChangeKind::Resolved)
         };
         let alerts: Vec<_> =
             dead_letter.notification.alerts().filter(is_current).cloned().collect();
@@ -250,7 +250,10 @@ mod tests {
                 notification: PendingNotification::new(1, Destination::Console, alert),
             }
         };
+        let mut test = dead_letter("test", ChangeKind::Fired);
+        test.notification.alert = Alert::test("c", "anna", 1);
         let dead_letters = vec![
+            test,
             dead_letter("lasts", ChangeKind::Fired),
             dead_letter("over", ChangeKind::Fired),
             dead_letter("lasts", ChangeKind::Resolved),
@@ -273,6 +276,13 @@ mod tests {
             .iter()
             .map(|it| (it.notification.alert.rule.as_str(), it.notification.alert.kind))
             .collect();
-        assert_eq!(remaining, [("lasts", ChangeKind::Fired), ("over", ChangeKind::Resolved)]);
+        assert_eq!(
+            remaining,
+            [
+                ("test", ChangeKind::Fired),
+                ("lasts", ChangeKind::Fired),
+                ("over", ChangeKind::Resolved)
+            ]
+        );
     }
 }
