@@ -168,6 +168,9 @@ impl ConnectionPool {
         (topic, key): (&str, &[u8]),
         payloads: &[&[u8]],
     ) -> Result<Option<RecordMetadata>, ClientError> {
+        if first == 0 {
+            return Err(ClientError::InvalidInput("sequence numbers must begin at 1".to_owned()));
+        }
         // The payloads are sent in parts, each after the previous part is stored. So if the broker has forgotten a
         // sequence number (`BadSequence`), the record with that number is already stored.
         const PART: usize = SEQUENCE_WINDOW as usize / 2;
