@@ -175,7 +175,10 @@ impl JobStatus {
     /// Returns the numbers of finished tasks and of all tasks, over all stages.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
-        self.stages.iter().fold((0, 0), |(done, all), stage| (done + stage.done, all + stage.tasks))
+        // The sums saturate, because the numbers come from a record and may be arbitrarily large.
+        self.stages.iter().fold((0, 0), |(done, all), stage| {
+            (stage.done.saturating_add(done), stage.tasks.saturating_add(all))
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 //! Errors and the hint for dead letters have lines of their own below the table, because a row has no space for them.
 
 use aklight_cli_support::output::printable;
-use aklight_protocol::jobs::{JobState, JobStatus, StageProgress, WorkerStatus, check_name};
+use aklight_protocol::jobs::{JobState, JobStatus, WorkerStatus, check_name};
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -91,14 +91,12 @@ fn job(
         (state @ JobState::Failed, _) => (state.as_str(), Tone::Bad),
         (state @ JobState::Stopped, _) => (state.as_str(), Tone::Neutral),
     };
-    // The sum saturates, because the numbers come from a record and may be arbitrarily large.
-    let sum =
-        |of: fn(&StageProgress) -> u64| status.stages.iter().map(of).fold(0, u64::saturating_add);
+    let (done, tasks) = status.progress();
     let dead = if status.dead > 0 { theme.tone(Tone::Warn) } else { Style::new() };
     vec![
         Span::raw(name),
         Span::styled(format!("● {state}"), theme.tone(tone)),
-        Span::raw(format!("{}/{}", sum(|stage| stage.done), sum(|stage| stage.tasks))),
+        Span::raw(format!("{done}/{tasks}")),
         Span::raw(status.runs.to_string()),
         Span::raw(status.rows.to_string()),
         Span::raw(status.retries.to_string()),
