@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex, Term};
+use aklight_common::{BrokerId, Offset, PartitionId, Term};
 
 use crate::QueueClientEvent;
 
@@ -181,17 +181,6 @@ pub enum Event {
         term: Term,
         /// The leader.
         broker: BrokerId,
-    },
-    /// A broker applied an entry of a replicated log. Only a test harness that can see inside the broker reports this.
-    Applied {
-        /// The broker.
-        broker: BrokerId,
-        /// The id of the log's Raft group, as in [`Event::LeaderObserved`].
-        group: u32,
-        /// The index of the entry.
-        index: RaftIndex,
-        /// A digest of the entry's content.
-        digest: u64,
     },
     /// A sender or a worker of a queue does or sees something.
     Queue(QueueClientEvent),

@@ -48,7 +48,7 @@ impl Rule {
             Self::ConsumerPositions => "an acknowledged offset never goes back",
             Self::AtLeastOnce => "every record is delivered at least once",
             Self::Liveness => "the cluster recovers when all faults are repaired",
-            Self::ReplicaAgreement => "replicas apply the same entries",
+            Self::ReplicaAgreement => "replicas end at the same offset",
             Self::Retention => "no record is deleted before its retention time",
             Self::NoMessageLoss => {
                 "every acknowledged message is finished or becomes a dead letter"
