@@ -110,7 +110,7 @@ def send_queue_and_workers(broker):
     send(broker, messages, [(f"workers/jobs/{name}", "", payload) for name, payload in workers.items()])
 
 
-def test_a_new_broker_says_what_to_start(context, broker):
+def test_a_new_broker_shows_setup_instructions(context, broker):
     page = open_page(context, broker.url)
     warning = page.locator("#alerting-warning")
     expect(warning).to_contain_text("Alerting inactive: no consumer is running")
@@ -264,6 +264,7 @@ def test_the_alerts_view_shows_consumers_mutes_and_notifications(page):
     expect(page.locator(".consumers")).to_contain_text(status)
     expect(page.locator(".status-list li", has_text="by anna: all rules").locator("button")).to_have_text("Unmute")
     expect(page.locator("main")).to_contain_text("ntfy returned 502")
+    expect(page.locator("td .badge", has_text="sent").locator(".dot")).to_have_attribute("data-kind", "good")
     page.get_by_role("button", name="Send test notification").click()
     expect(page.locator("main")).to_contain_text("Test notification requested")
 
@@ -403,7 +404,7 @@ def test_the_page_reconnects_after_a_crash_of_the_broker(page, broker):
     page.errors.clear()
 
 
-def test_more_tabs_than_connections_are_live(page, broker):
+def test_tabs_beyond_the_connection_limit_stay_live(page, broker):
     """A browser opens at most six connections to a broker, so all tabs share one stream."""
 
     def set_visibility(state):

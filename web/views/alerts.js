@@ -12,7 +12,7 @@ const MUTE_DURATIONS = [[1, '1 h'], [8, '8 h'], [24, '24 h']];
 // The maximum number of alerts that each list shows.
 const MAX_ALERTS = { firing: 200, pending: 200, ok: 30 };
 const MAX_DELIVERIES = 50;
-const DELIVERY_KINDS = { delivered: 'good', deliveryRows: 'good', queued: 'busy', delayed: 'warn', failed: 'bad' };
+const DELIVERY_KINDS = { delivered: 'good', sent: 'good', queued: 'busy', delayed: 'warn', failed: 'bad' };
 
 export class AlertsView {
   constructor(store) {
@@ -97,9 +97,9 @@ export class AlertsView {
     // Only the newest state of each notification is shown.
     const latestById = new Map();
     for (const delivery of this.store.deliveries) {
-      const message = `${delivery.recordTopic} ${delivery.id ?? delivery.time}`;
-      latestById.delete(message);
-      latestById.set(message, delivery);
+      const key = `${delivery.recordTopic} ${delivery.id ?? delivery.time}`;
+      latestById.delete(key);
+      latestById.set(key, delivery);
     }
     const newest = [...latestById.values()].slice(-MAX_DELIVERIES).reverse();
     const denial = this.store.forbidden.get('deliveries/#');
