@@ -1,7 +1,6 @@
 //! Reusable buffers into which segments are read.
 //!
-//! The system gives new memory to a process page by page and fills each page with zeros, which takes more time than
-//! the read itself. To avoid this, a few buffers are kept and shared by all logs of the process.
+//! The page faults of a new buffer take longer than the read itself, so all logs of the process share a small pool.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -79,8 +78,8 @@ mod tests {
             buffer.as_mut().fill(byte);
             buffer.into_bytes(1000)
         };
-        let all: Vec<_> = (0..10).map(fill).collect();
-        for (byte, bytes) in (0..10).zip(&all) {
+        let buffers: Vec<_> = (0..10).map(fill).collect();
+        for (byte, bytes) in (0..10).zip(&buffers) {
             assert!(bytes.iter().all(|actual| *actual == byte), "{byte}");
         }
     }

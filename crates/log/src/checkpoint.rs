@@ -1,5 +1,4 @@
-//! Reads and writes the checkpoint. A state machine applies the log's entries, and the checkpoint is its saved state.
-//! The checkpoint is one file, which is either complete or absent.
+//! Reads and writes the checkpoint: the saved state of the state machine, in one file that is replaced atomically.
 //!
 //! ```text
 //! checkpoint = "AKC1" crc32c index length bytes       4 + 4 + 8 + 8 bytes, then the state
@@ -19,7 +18,7 @@ use crate::disk::{Disk, read_if_exists, replace_file};
 const FILE_NAME: &str = "checkpoint";
 const MAGIC: [u8; 4] = *b"AKC1";
 const HEADER_BYTES: usize = 24;
-const CRC_FROM: usize = 8;
+const CRC_DATA_START: usize = 8;
 
 /// Replaces the checkpoint and syncs it to disk.
 pub(crate) fn write(disk: &dyn Disk, dir: &Path, index: RaftIndex, bytes: &[u8]) -> io::Result<()> {
@@ -27,7 +26,7 @@ pub(crate) fn write(disk: &dyn Disk, dir: &Path, index: RaftIndex, bytes: &[u8])
     header[..4].copy_from_slice(&MAGIC);
     header[8..16].copy_from_slice(&index.0.to_le_bytes());
     header[16..24].copy_from_slice(&(bytes.len() as u64).to_le_bytes());
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&header[CRC_FROM..]), bytes);
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&header[CRC_DATA_START..]), bytes);
     header[4..8].copy_from_slice(&crc.to_le_bytes());
     replace_file(disk, dir, FILE_NAME, &[&header, bytes])
 }
@@ -54,7 +53,7 @@ fn decode(bytes: &[u8]) -> Option<(RaftIndex, Vec<u8>)> {
     let len = u64::from_le_bytes(header[16..24].try_into().ok()?);
     let is_valid = header[..4] == MAGIC
         && len == state.len() as u64
-        && crc32c::crc32c(&bytes[CRC_FROM..]) == crc;
+        && crc32c::crc32c(&bytes[CRC_DATA_START..]) == crc;
     is_valid.then(|| (RaftIndex(index), state.to_vec()))
 }
 

@@ -35,29 +35,31 @@ impl BatchChunk {
 }
 
 impl SharedLog {
-    /// Reads the chunk of a large batch that holds the offset `at`. Returns `None` if that chunk ends after `to`, if
-    /// the batch has no chunks, or if the whole batch is still in memory.
-    pub(crate) fn read_chunk(&self, at: Offset, to: Offset) -> Option<BatchChunk> {
+    /// Reads the chunk of a large batch that holds `offset`. Returns `None` if that chunk ends after `to`, if the batch
+    /// has no chunks, or if the whole batch is still in memory.
+    pub(crate) fn read_chunk(&self, offset: Offset, to: Offset) -> Option<BatchChunk> {
         let segment = {
             let state = self.state.read();
-            if at < state.first_readable() || state.tail.since_offset(at).is_some() {
+            if offset < state.first_readable() || state.tail.since_offset(offset).is_some() {
                 return None;
             }
-            let next_segment = state.segments.partition_point(|segment| segment.base_offset <= at);
+            let next_segment =
+                state.segments.partition_point(|segment| segment.base_offset <= offset);
             state.segments.get(next_segment.checked_sub(1)?)?.clone()
         };
-        let is_lost = |corruption: &Corruption| (corruption.from..corruption.resume).contains(&at);
+        let is_lost =
+            |corruption: &Corruption| (corruption.from..corruption.resume).contains(&offset);
         if segment.corruptions.lock().iter().any(is_lost) {
             return None;
         }
-        let (base_offset, chunk) = self.with_index(&segment, |index| index.chunk_of(at))??;
+        let (base_offset, chunk) = self.with_index(&segment, |index| index.chunk_of(offset))??;
         let end_offset = Offset(base_offset.0 + u64::from(chunk.records));
-        if at >= end_offset || end_offset > to {
+        if offset >= end_offset || end_offset > to {
             return None;
         }
         let len = usize::try_from(chunk.len).ok()?;
         let mut buffer = ReadBuffer::new(len);
-        read_exact_at(&**segment.file()?, buffer.as_mut(), chunk.at).ok()?;
+        read_exact_at(&**segment.file()?, buffer.as_mut(), chunk.position).ok()?;
         let is_valid = crc32c::crc32c(buffer.as_ref()) == chunk.crc;
         is_valid.then(|| BatchChunk { base_offset, end_offset, bytes: buffer.into_bytes(len) })
     }

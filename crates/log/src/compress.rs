@@ -1,5 +1,4 @@
-//! Compresses sealed segments while the log is in use. A segment is sealed when nothing more is written to it. Each
-//! call compresses one segment.
+//! Compresses sealed segments while the log is in use. Each call compresses one segment.
 //!
 //! ```text
 //! caller: check the segment ─▶ write and sync a compressed copy (….new) ─▶ check the copy
@@ -23,7 +22,7 @@ use std::sync::atomic::Ordering;
 
 use aklight_common::RaftIndex;
 
-use crate::compressed::write::{StagedSegment, estimate, stage_compressed};
+use crate::compressed::write::{StagedSegment, estimate_size, stage_compressed};
 use crate::disk::DiskFile;
 use crate::index::SegmentSummary;
 use crate::log::Log;
@@ -34,7 +33,7 @@ use crate::writer::WriterOp;
 
 /// Compressing a segment must leave this many bytes free on the disk, so that Raft votes and checkpoints can still be
 /// written.
-const CHECKPOINT_BYTES: u64 = 1 << 20;
+const METADATA_RESERVE_BYTES: u64 = 1 << 20;
 
 /// The result of compressing a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +47,7 @@ pub struct CompressionReport {
 impl Log {
     /// Compresses the oldest sealed segment that qualifies. A segment qualifies if it is not compressed yet, ends at or
     /// before `upto`, and would shrink enough (see the module `compressed`). The caller guarantees that entries up to
-    /// `upto` will not be truncated. The call reads the segment twice and writes the smaller copy. The log's writer
+    /// `upto` are never truncated. The call reads the segment twice and writes the smaller copy. The log's writer
     /// continues meanwhile.
     ///
     /// # Errors
@@ -133,12 +132,12 @@ impl SharedLog {
         if !segment.corruptions.lock().is_empty() {
             return Ok(None);
         }
-        estimate(&**file, segment.summary().size)
+        estimate_size(&**file, segment.summary().size)
     }
 
     /// Whether the disk has space for `bytes` in addition to what votes and checkpoints need.
     fn has_free_space(&self, bytes: u64) -> bool {
-        let needed = bytes + bytes / 8 + self.options.reserve_bytes.min(CHECKPOINT_BYTES);
+        let needed = bytes + bytes / 8 + self.options.reserve_bytes.min(METADATA_RESERVE_BYTES);
         self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= needed)
     }
 
@@ -172,9 +171,9 @@ impl SharedLog {
             Ok(None) => return Ok(Some(staged)),
             Ok(Some(corrupt_index)) => {
                 let path = segment.path.display();
-                let text =
-                    format!("the compressed {path} cannot be read from entry {corrupt_index} on");
-                io::Error::new(io::ErrorKind::InvalidData, text)
+                let message =
+                    format!("the compressed {path} is unreadable from entry {corrupt_index}");
+                io::Error::new(io::ErrorKind::InvalidData, message)
             }
             Err(error) => error,
         };
@@ -188,7 +187,7 @@ pub(crate) fn first_corrupt_index(
     file: &dyn DiskFile,
     summary: SegmentSummary,
 ) -> io::Result<Option<RaftIndex>> {
-    let mut cursor = BatchCursor::over(file, &summary);
+    let mut cursor = BatchCursor::for_segment(file, &summary);
     loop {
         match cursor.step()? {
             ScanStep::Batch(..) => {}

@@ -7,12 +7,12 @@
 //! ```text
 //! at            size
 //!  0             24   header
-//! 24                  blocks, each of 12 bytes and the stored bytes:
+//! 24                  blocks, each a 12-byte header and the stored bytes:
 //!                       4  number of the block, from 0
 //!                       4  bytes of the segment in it: 16384, fewer in the last one
 //!                       4  bytes stored: the same number if uncompressed, else in lz4's block format
-//! …     8 × blocks    where each block begins in this file
-//! end-24         24   the header once more
+//! …     8 × blocks    block table: the position of each block
+//! end-24         24   a copy of the header
 //!
 //! header:  4  magic "LZAK"    4  crc32c over the rest of the header
 //!          8  bytes of the segment    4  blocks    4  codec: 1, lz4
@@ -65,9 +65,9 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     if size < 2 * HEADER_BYTES as u64 {
         return Ok(raw);
     }
-    let header_at = |at| -> io::Result<[u8; HEADER_BYTES]> {
+    let header_at = |pos| -> io::Result<[u8; HEADER_BYTES]> {
         let mut bytes = [0; HEADER_BYTES];
-        read_exact_at(&*file, &mut bytes, at)?;
+        read_exact_at(&*file, &mut bytes, pos)?;
         Ok(bytes)
     };
     let first = header_at(0)?;
@@ -77,15 +77,20 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     let last = CompressedHeader::decode(&header_at(size - HEADER_BYTES as u64)?);
     let Some(header) = CompressedHeader::decode(&first).or(last) else { return Ok(raw) };
     let CompressedHeader { bytes, blocks } = header;
-    let table_position =
+    let computed_position =
         (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64);
-    // The file ends with the block table and a copy of the header. The table's position (`table_position`) is computed
-    // from the file's size. So it is trusted only if the file really ends with an intact copy of the header (`last`).
-    let table_at = table_position.filter(|_| last == Some(header));
-    let blocks_end = table_at.unwrap_or(size);
+    // The table's position is computed from the file's size, so it is trusted only if the trailing header is intact.
+    let table_position = computed_position.filter(|_| last == Some(header));
+    let blocks_end = table_position.unwrap_or(size);
     let scanned_positions = OnceLock::new();
-    let file =
-        Arc::new(CompressedFile { file, bytes, blocks, table_at, blocks_end, scanned_positions });
+    let file = Arc::new(CompressedFile {
+        file,
+        bytes,
+        blocks,
+        table_position,
+        blocks_end,
+        scanned_positions,
+    });
     Ok(SegmentFile { file, compressed_bytes: Some(size) })
 }
 
@@ -119,12 +124,13 @@ impl CompressedHeader {
             header.starts_with(&MAGIC) && read_u32(&header[4..]) == crc32c::crc32c(&header[8..]);
         let bytes = u64::from(read_u32(&header[8..])) | u64::from(read_u32(&header[12..])) << 32;
         let decoded = Self::for_len(bytes)?;
-        let fits = read_u32(&header[16..]) == decoded.blocks && read_u32(&header[20..]) == LZ4;
-        (is_intact && fits).then_some(decoded)
+        let is_supported =
+            read_u32(&header[16..]) == decoded.blocks && read_u32(&header[20..]) == LZ4;
+        (is_intact && is_supported).then_some(decoded)
     }
 }
 
-/// Returns the first four bytes as a number; 0 if there are fewer.
+/// Decodes the first four bytes as a little-endian `u32`; 0 if there are fewer.
 fn read_u32(bytes: &[u8]) -> u32 {
     bytes.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
@@ -135,30 +141,29 @@ struct CompressedFile {
     /// The length of the segment before compression.
     bytes: u64,
     blocks: u32,
-    /// The position of the table that says where each block begins; `None` if the end of the file is corrupt.
-    table_at: Option<u64>,
+    /// The position of the block table; `None` if the end of the file is corrupt.
+    table_position: Option<u64>,
     blocks_end: u64,
-    /// The position of each block, found by scanning the file. Set only if the file's table of block positions has
-    /// turned out to be wrong.
+    /// The position of each block, found by scanning the file. Set only if the block table has turned out to be wrong.
     scanned_positions: OnceLock<Vec<Option<u64>>>,
 }
 
 impl CompressedFile {
     /// Returns the uncompressed size of a block in bytes.
     fn block_len(&self, block: u64) -> usize {
-        let left = self.bytes - block * BLOCK_BYTES as u64;
-        usize::try_from(left).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES))
+        let remaining = self.bytes - block * BLOCK_BYTES as u64;
+        usize::try_from(remaining).map_or(BLOCK_BYTES, |remaining| remaining.min(BLOCK_BYTES))
     }
 
-    /// Returns the file positions of `blocks` consecutive blocks, starting with block number `from`,
-    /// followed by the position where the last of them ends. The positions come from the file's table of
-    /// blocks. The result is empty if the table cannot be found.
-    fn positions(&self, from: u64, blocks: u64) -> io::Result<Vec<u64>> {
-        let Some(table_at) = self.table_at else { return Ok(Vec::new()) };
+    /// Returns the file positions of `blocks` consecutive blocks, starting with block number `from`, followed by the
+    /// position where the last of them ends. The positions come from the block table. The result is empty if the table
+    /// cannot be found.
+    fn read_positions(&self, from: u64, blocks: u64) -> io::Result<Vec<u64>> {
+        let Some(table_position) = self.table_position else { return Ok(Vec::new()) };
         let has_next = from + blocks < u64::from(self.blocks);
         let count = usize::try_from(blocks).map_err(io::Error::other)? + usize::from(has_next);
         let mut bytes = vec![0; count * POSITION_BYTES];
-        read_exact_at(&*self.file, &mut bytes, table_at + from * POSITION_BYTES as u64)?;
+        read_exact_at(&*self.file, &mut bytes, table_position + from * POSITION_BYTES as u64)?;
         let (positions, _) = bytes.as_chunks();
         let positions = positions.iter().map(|position| u64::from_le_bytes(*position));
         Ok(positions.chain((!has_next).then_some(self.blocks_end)).collect())
@@ -166,7 +171,7 @@ impl CompressedFile {
 
     /// Returns the stored (compressed) size of block number `block`. The block is expected at the file
     /// position `position`. Returns `None` if it does not begin there.
-    fn stored_at(&self, position: u64, block: u64) -> io::Result<Option<usize>> {
+    fn read_stored_len(&self, position: u64, block: u64) -> io::Result<Option<usize>> {
         let remaining =
             self.blocks_end.checked_sub(position.saturating_add(BLOCK_HEADER_BYTES as u64));
         let Some(remaining) = remaining else { return Ok(None) };
@@ -186,19 +191,19 @@ impl CompressedFile {
     }
 
     /// Finds the position of every block in the file. Each block is expected directly after the previous one. If it is
-    /// not there, the position given in the file's table of blocks is tried.
+    /// not there, the position given in the block table is tried.
     fn scan_blocks(&self) -> io::Result<&[Option<u64>]> {
         if let Some(found) = self.scanned_positions.get() {
             return Ok(found);
         }
-        let table = self.positions(0, u64::from(self.blocks))?;
+        let table = self.read_positions(0, u64::from(self.blocks))?;
         let mut found = Vec::new();
         let mut expected = Some(HEADER_BYTES as u64);
         for block in 0..u64::from(self.blocks) {
             let by_table = usize::try_from(block).ok().and_then(|block| table.get(block)).copied();
             let mut located = None;
             for position in [expected, by_table].into_iter().flatten() {
-                if let Some(stored) = self.stored_at(position, block)? {
+                if let Some(stored) = self.read_stored_len(position, block)? {
                     located = Some((position, stored));
                     break;
                 }
@@ -210,12 +215,12 @@ impl CompressedFile {
         Ok(self.scanned_positions.get_or_init(|| found))
     }
 
-    /// Decodes a block whose position in the file's table of blocks is wrong or missing.
+    /// Decodes a block whose position in the block table is wrong or missing.
     fn decode_by_scan(&self, block: u64, into: &mut [u8]) -> io::Result<()> {
-        let all = self.scan_blocks()?;
-        let position = usize::try_from(block).ok().and_then(|block| *all.get(block)?);
+        let positions = self.scan_blocks()?;
+        let position = usize::try_from(block).ok().and_then(|block| *positions.get(block)?);
         let stored =
-            position.map(|position| self.stored_at(position, block)).transpose()?.flatten();
+            position.map(|position| self.read_stored_len(position, block)).transpose()?.flatten();
         let (Some(position), Some(stored)) = (position, stored) else {
             into.fill(0);
             return Ok(());
@@ -246,15 +251,15 @@ impl DiskFile for CompressedFile {
         Ok(self.bytes)
     }
 
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        let read_len = (buffer.len() as u64).min(self.bytes.saturating_sub(at));
+    fn read_at(&self, buffer: &mut [u8], pos: u64) -> io::Result<usize> {
+        let read_len = (buffer.len() as u64).min(self.bytes.saturating_sub(pos));
         if read_len == 0 {
             return Ok(0);
         }
-        let first = at / BLOCK_BYTES as u64;
+        let first = pos / BLOCK_BYTES as u64;
         let end_block =
-            (at + read_len).div_ceil(BLOCK_BYTES as u64).min(first + BLOCKS_PER_READ_MAX);
-        let positions = self.positions(first, end_block - first)?;
+            (pos + read_len).div_ceil(BLOCK_BYTES as u64).min(first + BLOCKS_PER_READ_MAX);
+        let positions = self.read_positions(first, end_block - first)?;
         let (from, end) = (positions.first().copied(), positions.last().copied());
         let (from, end) = (from.unwrap_or_default(), end.unwrap_or_default());
         let is_plausible = positions.is_sorted()
@@ -268,7 +273,7 @@ impl DiskFile for CompressedFile {
         for (nth, block) in (first..end_block).enumerate() {
             let position = positions.get(nth).copied().unwrap_or(u64::MAX);
             let len = self.block_len(block);
-            let skip = ((at + filled as u64) % BLOCK_BYTES as u64) as usize;
+            let skip = ((pos + filled as u64) % BLOCK_BYTES as u64) as usize;
             let take = (len - skip).min(buffer.len() - filled);
             let target = if take == len {
                 &mut buffer[filled..filled + take]
@@ -377,12 +382,12 @@ mod tests {
             let on_disk = disk.contents(&staged_path()).map(|bytes| bytes.len() as u64);
             prop_assert_eq!(opened.compressed_bytes, on_disk);
             prop_assert_eq!(opened.file.size().expect("size"), content.len() as u64);
-            for (at, len) in ranges {
-                let at = at.index(content.len());
-                let len = len.min(content.len() - at);
+            for (pos, len) in ranges {
+                let pos = pos.index(content.len());
+                let len = len.min(content.len() - pos);
                 let mut bytes = vec![1; len];
-                read_exact_at(&*opened.file, &mut bytes, at as u64).expect("read");
-                prop_assert!(bytes == content[at..at + len]);
+                read_exact_at(&*opened.file, &mut bytes, pos as u64).expect("read");
+                prop_assert!(bytes == content[pos..pos + len]);
             }
             prop_assert_eq!(opened.file.read_at(&mut [0; 9], content.len() as u64).expect("read"), 0);
         }
@@ -391,17 +396,17 @@ mod tests {
         fn a_corrupt_file_reads_fully_and_deterministically(
             runs in runs(),
             corruption in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..60),
-            cut in prop::option::of(any::<prop::sample::Index>()),
+            truncate_at in prop::option::of(any::<prop::sample::Index>()),
         ) {
             let (_, disk) = compressed_copy(&runs);
             let path = staged_path();
             let Some(len) = disk.contents(&path).map(|bytes| bytes.len()) else { return Ok(()) };
             let file = disk.shared().open(&path).expect("exists");
-            for (at, byte) in corruption {
-                file.write_at(&[IoSlice::new(&[byte])], at.index(len) as u64).expect("written");
+            for (pos, byte) in corruption {
+                file.write_at(&[IoSlice::new(&[byte])], pos.index(len) as u64).expect("written");
             }
-            if let Some(cut) = cut {
-                file.set_size(cut.index(len) as u64).expect("cut");
+            if let Some(truncate_at) = truncate_at {
+                file.set_size(truncate_at.index(len) as u64).expect("cut");
             }
             let found = open(file).expect("opened");
             let size = found.file.size().expect("size");

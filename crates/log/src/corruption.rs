@@ -1,9 +1,9 @@
-//! Handles corrupt bytes in a segment: copies them to a file, reports them, and finds where the log continues.
+//! Handles corrupt bytes in a segment: quarantines them, reports them, and finds where the log continues.
 //!
 //! Nothing is repaired here. A copy of the corrupt bytes is written next to the segment as
-//! `<segment>.damaged-<position>`, because retention will remove the segment one day. If an earlier copy has that
-//! name, a number is appended. A read of corrupt entries returns an error that says where the corruption begins, where
-//! the log continues and where the copy is.
+//! `<segment>.damaged-<position>`, because retention eventually removes the segment. If an earlier copy has that name,
+//! a number is appended. A read of corrupt entries returns an error that says where the corruption begins, where the
+//! log continues and where the copy is.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -12,8 +12,7 @@ use crate::disk::{Disk, DiskFile, read_exact_at, read_if_exists, write_all_at};
 use crate::report::Corruption;
 use crate::scan::{BatchStart, next_valid_batch, read_rest};
 
-/// Corrupt bytes of a segment are copied to a separate file. The same position may be corrupt again after a repair, so
-/// this constant limits the number of copies per position.
+/// The maximum number of quarantine files per position. A position may become corrupt again after a repair.
 const COPIES_MAX: u32 = 100;
 
 /// Copies a range of a segment to a file in the same directory, and returns the path of the copy. If
@@ -78,17 +77,16 @@ pub(crate) struct CorruptRange<'a> {
 }
 
 impl CorruptRange<'_> {
-    /// Finds how far the corruption reaches, and copies the corrupt bytes to a file.
+    /// Finds the end of the corruption, and quarantines the corrupt bytes.
     pub(crate) fn examine(&self) -> io::Result<Corruption> {
         let rest = read_rest(self.file, self.position, self.end)?;
         let found = next_valid_batch(&rest, 0, self.from);
         let (bytes, resume) =
-            found.map_or((rest.len(), self.segment_end), |found| (found.at, found.next));
+            found.map_or((rest.len(), self.segment_end), |found| (found.position, found.start));
         Ok(self.report(bytes as u64, resume))
     }
 
-    /// Copies a corrupt range of a segment, `bytes` long, to a separate file. Logs the corruption and returns its
-    /// description.
+    /// Quarantines `bytes` corrupt bytes, and logs and returns the corruption.
     pub(crate) fn report(&self, bytes: u64, resume: BatchStart) -> Corruption {
         let file = match bytes {
             0 => self.segment.to_owned(),

@@ -1,11 +1,11 @@
-//! The disk as the log sees it: traits for directories and files, which the caller passes in.
+//! The file system abstraction of the log: traits for directories and files.
 //!
-//! [`RealDisk`] is the only place where this crate uses the file system. [`MemoryDisk`] keeps files in memory and can
-//! be made to fail. It knows which bytes and names were synced, so a simulated crash loses exactly what a real crash
-//! may lose.
+//! [`RealDisk`] is the only place where this crate uses the file system. [`MemoryDisk`] keeps files in memory and
+//! supports fault injection. It knows which bytes and directory entries were synced, so a simulated crash loses exactly
+//! what a real crash may lose.
 //!
 //! A disk guarantees little. A write may be short. Written bytes may be lost until [`DiskFile::sync`] has returned, and
-//! names may be lost until [`Disk::sync_dir`] has returned. The log handles everything else.
+//! directory entries may be lost until [`Disk::sync_dir`] has returned. The log handles everything else.
 
 mod memory;
 mod real;
@@ -97,25 +97,25 @@ pub trait DiskFile: Send + Sync {
     ///
     /// # Errors
     /// Returns the file system's error.
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize>;
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
 
-    /// Returns the first position at or after `at` where non-zero bytes may begin; `None` if only zeros follow. If the
-    /// disk cannot determine this, it returns `at`.
+    /// Returns the first position at or after `position` where non-zero bytes may begin; `None` if only zeros follow.
+    /// If the disk cannot determine this, it returns `position`.
     ///
     /// # Errors
     /// Returns the file system's error.
-    fn seek_data(&self, at: u64) -> io::Result<Option<u64>> {
-        Ok(Some(at))
+    fn seek_data(&self, position: u64) -> io::Result<Option<u64>> {
+        Ok(Some(position))
     }
 
-    /// Drops the file from the system's page cache, so that the next read goes to the disk.
+    /// Drops the file from the page cache, so that the next read goes to the disk.
     fn evict_cache(&self) {}
 
-    /// Writes the parts one after another, and returns how many bytes were written. These may be fewer than given.
+    /// Does a vectored write, and returns how many bytes were written. The write may be short.
     ///
     /// # Errors
     /// Returns the file system's error.
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize>;
+    fn write_at(&self, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
 
     /// Makes the written bytes and the file's length durable.
     ///
@@ -137,10 +137,14 @@ pub trait DiskFile: Send + Sync {
 }
 
 /// Reads until `bytes` is full or the file ends. Returns the number of bytes read.
-pub(crate) fn read_up_to(file: &dyn DiskFile, bytes: &mut [u8], at: u64) -> io::Result<usize> {
+pub(crate) fn read_up_to(
+    file: &dyn DiskFile,
+    bytes: &mut [u8],
+    position: u64,
+) -> io::Result<usize> {
     let mut filled = 0;
     while filled < bytes.len() {
-        match file.read_at(&mut bytes[filled..], at + filled as u64) {
+        match file.read_at(&mut bytes[filled..], position + filled as u64) {
             Ok(0) => break,
             Ok(read) => filled += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -151,8 +155,12 @@ pub(crate) fn read_up_to(file: &dyn DiskFile, bytes: &mut [u8], at: u64) -> io::
 }
 
 /// Fills `buffer` from a position.
-pub(crate) fn read_exact_at(file: &dyn DiskFile, buffer: &mut [u8], at: u64) -> io::Result<()> {
-    if read_up_to(file, buffer, at)? < buffer.len() {
+pub(crate) fn read_exact_at(
+    file: &dyn DiskFile,
+    buffer: &mut [u8],
+    position: u64,
+) -> io::Result<()> {
+    if read_up_to(file, buffer, position)? < buffer.len() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(())
@@ -176,19 +184,19 @@ pub(crate) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Writes all parts one after another, in as few calls as the system allows.
+/// Writes all parts, with as few vectored writes as possible.
 pub(crate) fn write_all_at(
     file: &dyn DiskFile,
     mut parts: &mut [IoSlice<'_>],
-    mut at: u64,
+    mut position: u64,
 ) -> io::Result<()> {
     IoSlice::advance_slices(&mut parts, 0);
     while !parts.is_empty() {
         let chunk = &parts[..parts.len().min(PARTS_MAX)];
-        match file.write_at(chunk, at) {
+        match file.write_at(chunk, position) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => {
-                at += written as u64;
+                position += written as u64;
                 IoSlice::advance_slices(&mut parts, written);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -198,8 +206,7 @@ pub(crate) fn write_all_at(
     Ok(())
 }
 
-/// Replaces the file `name` in `dir` with the concatenation of `parts`, and returns when the new content is durable.
-/// After a crash, the file has either its old or its new content.
+/// Atomically and durably replaces the file `name` in `dir` with the concatenation of `parts`.
 ///
 /// # Errors
 /// Returns the file system's error.

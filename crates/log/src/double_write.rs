@@ -1,5 +1,5 @@
-//! Stores a small value in a file with two slots. Such files hold Raft's vote, the last purged entry
-//! (the purge mark), and the acknowledged and committed positions of the log (the hint).
+//! Stores a small value in a file with two slots. Such files hold Raft's vote, the last purged entry (the purge mark),
+//! and the acknowledged and committed positions of the log (the commit hint).
 //!
 //! A write goes to the slot with the older value, so a write that is torn by a power loss leaves the previous value
 //! intact. The slots are a page apart, so a torn page cannot corrupt both.
@@ -24,8 +24,8 @@ const SLOT_STRIDE: u64 = 4096;
 const MAGIC: [u8; 4] = *b"AKS1";
 const HEADER_BYTES: usize = 20;
 
-/// The checksum covers a slot's bytes from this position on.
-const CRC_FROM: usize = 8;
+/// The position of the first byte of a slot that the checksum covers.
+const CRC_DATA_START: usize = 8;
 
 /// The maximum length of the value in a slot, in bytes. A Raft vote needs up to 64 bytes. The file `committed` needs
 /// the id of the last acknowledged entry, plus up to 64 bytes from `Log::save_committed`.
@@ -40,7 +40,7 @@ pub(crate) struct DoubleWriteFile {
     is_durable: bool,
 }
 
-/// The result of opening a file that stores a small value in two alternating slots.
+/// The result of opening a [`DoubleWriteFile`].
 pub(crate) enum OpenedMetadata {
     Value(DoubleWriteFile),
     Missing,
@@ -97,7 +97,7 @@ impl DoubleWriteFile {
         if value.len() > PAYLOAD_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("{} bytes do not fit into a slot of {PAYLOAD_BYTES_MAX}", value.len()),
+                format!("a value must have at most {PAYLOAD_BYTES_MAX} bytes, not {}", value.len()),
             ));
         }
         self.is_durable = false;
@@ -124,7 +124,7 @@ impl DoubleWriteFile {
         bytes[8..16].copy_from_slice(&sequence.to_le_bytes());
         bytes[16..20].copy_from_slice(&(value.len() as u32).to_le_bytes());
         bytes.extend_from_slice(value);
-        let crc = crc32c::crc32c(&bytes[CRC_FROM..]);
+        let crc = crc32c::crc32c(&bytes[CRC_DATA_START..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         write_all_at(&*self.file, &mut [IoSlice::new(&bytes)], sequence % 2 * SLOT_STRIDE)
     }
@@ -142,9 +142,9 @@ pub(crate) fn temp_path(path: &Path) -> PathBuf {
     path.with_extension("new")
 }
 
-fn read_slot(file: &dyn DiskFile, at: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+fn read_slot(file: &dyn DiskFile, position: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
     let mut bytes = [0; HEADER_BYTES + PAYLOAD_BYTES_MAX];
-    let filled = read_up_to(file, &mut bytes, at)?;
+    let filled = read_up_to(file, &mut bytes, position)?;
     Ok(decode(&bytes[..filled]))
 }
 
@@ -154,7 +154,7 @@ fn decode(bytes: &[u8]) -> Option<(u64, Vec<u8>)> {
     let sequence = u64::from_le_bytes(header[8..16].try_into().ok()?);
     let len = usize::try_from(u32::from_le_bytes(header[16..20].try_into().ok()?)).ok()?;
     let value = payload.get(..len)?;
-    let checked = &bytes[CRC_FROM..HEADER_BYTES + len];
+    let checked = &bytes[CRC_DATA_START..HEADER_BYTES + len];
     (header[..4] == MAGIC && crc32c::crc32c(checked) == crc).then(|| (sequence, value.to_vec()))
 }
 
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_write_leaves_the_value_before_it() {
+    fn a_torn_write_keeps_the_previous_value() {
         let disk = with_two_values();
         assert_eq!(value(&disk), Some(b"two".to_vec()));
         let after: Vec<_> = (0..64).map(|seed| value(&disk.crash(seed))).collect();

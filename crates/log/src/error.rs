@@ -11,7 +11,7 @@ use crate::format::BODY_BYTES_MAX;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process has the log open.
-    #[error("{} is in use by another process: stop it, or give this one a directory of its own", dir.display())]
+    #[error("{} is in use by another process: stop it, or use another directory", dir.display())]
     InUse {
         /// The log's directory.
         dir: PathBuf,
@@ -29,7 +29,7 @@ pub enum OpenError {
     },
     /// The file `vote` (Raft's vote) or `purged` (the last purged entry) cannot be used. Each stores two copies of its
     /// value. Either both copies are corrupt, or the file is missing.
-    #[error("{} is missing or corrupt, so this log may not vote or append any more; \
+    #[error("{} is missing or corrupt, so this log cannot vote or append; \
              restore the file from a backup, or move the directory away and start the broker without it", path.display())]
     MetadataCorrupt {
         /// The file.
@@ -55,7 +55,7 @@ pub enum LogError {
         got: RaftIndex,
     },
     /// The term of a new entry is below the last entry's.
-    #[error("term {got} is below the last entry's, {last}")]
+    #[error("term {got} is below term {last} of the last entry")]
     TermRegression {
         /// The last entry's term.
         last: Term,
@@ -66,14 +66,14 @@ pub enum LogError {
     #[error("entry {0} contains records, but entries of its kind have none")]
     NoRecordsInKind(RaftIndex),
     /// The body of an entry is longer than the format allows.
-    #[error("the body of entry {index} has {bytes} bytes; at most {BODY_BYTES_MAX} are allowed")]
+    #[error("the body of entry {index} has {bytes} bytes, but the limit is {BODY_BYTES_MAX}")]
     TooLarge {
         /// The index of the entry.
         index: RaftIndex,
         /// The size of the body in bytes.
         bytes: usize,
     },
-    /// A small file of the log, such as the checkpoint, could not be read.
+    /// A metadata file of the log, such as the checkpoint, could not be read.
     #[error("cannot read {}", path.display())]
     Io {
         /// The file.
@@ -105,7 +105,7 @@ pub enum ReadError {
     },
     /// The bytes on disk differ from those that were written. The records in them are lost in this log. Everything from
     /// `resume` on can be read.
-    #[error("offsets {from} to {resume} (the last not included) are corrupt on disk; \
+    #[error("offsets {from} to {resume} (exclusive) are corrupt on disk; \
              the corrupt bytes are saved in {}", file.display())]
     Corrupt {
         /// The first offset that cannot be read.

@@ -13,7 +13,7 @@
 //! 14  2  reserved     0
 //! 16  8  index        the Raft index; the next batch has the next one
 //! 24  8  term         the Raft term; never decreases
-//! 32  8  base offset  of the first record; if there is none, of the next record to come
+//! 32  8  base offset  of the first record; if there is none, of the next record
 //! 40  4  records      number of offsets that the batch takes; 0 except for kind 1
 //! 44  4  unsynced     bytes of this segment, directly before this batch, that were not yet known
 //!                     to be durable when this batch was written
@@ -23,7 +23,7 @@
 //!
 //! Recovery uses the field `unsynced` to distinguish corruption from an interrupted write. A valid batch proves that
 //! all bytes before it had reached the disk, except for the last `unsynced` bytes. So invalid data *before* the
-//! unsynced bytes is corruption to entries that may have been acknowledged. Invalid data within the unsynced bytes can
+//! unsynced bytes is corruption of entries that may have been acknowledged. Invalid data within the unsynced bytes can
 //! come from a write that a power loss interrupted. After the last batch, the file may continue with zeros, because
 //! space is preallocated. So a header of zeros means that the log ends.
 //!
@@ -49,7 +49,7 @@ pub(crate) const MAGIC: [u8; 4] = *b"AKB1";
 const VERSION: u8 = 1;
 
 /// The position of the first header byte that the checksum covers.
-const CRC_FROM: usize = 8;
+const CRC_DATA_START: usize = 8;
 
 /// The kind of a batch, which determines the content of its body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -93,9 +93,9 @@ pub struct BatchHeader {
     pub base_offset: Offset,
     /// The number of offsets that the batch uses, one for each record.
     pub records: u32,
-    /// Time of the first record, microseconds since the Unix epoch.
+    /// The timestamp of the first record, in microseconds since the Unix epoch.
     pub first_time_us: u64,
-    /// Time of the last record, microseconds since the Unix epoch.
+    /// The timestamp of the last record, in microseconds since the Unix epoch.
     pub last_time_us: u64,
     /// The length of the body in bytes.
     pub body_len: u32,
@@ -127,8 +127,8 @@ pub struct Batch {
 impl Batch {
     /// Creates a batch to be appended. Its offset is 0; the log assigns the real one.
     ///
-    /// The index must follow the log's last index, and the term must not be below the log's last term. The body has at
-    /// most [`BODY_BYTES_MAX`] bytes, and has records only if the kind is [`BatchKind::Records`].
+    /// The index must follow the log's last index, and the term must not be below the log's last term. The body must
+    /// have at most [`BODY_BYTES_MAX`] bytes, and may have records only if the kind is [`BatchKind::Records`].
     #[must_use]
     pub fn new(index: RaftIndex, term: Term, kind: BatchKind, body: RecordBatch) -> Self {
         let header = BatchHeader {
@@ -149,13 +149,13 @@ impl Batch {
     /// Returns the records in order. There are none unless the kind is [`BatchKind::Records`].
     #[must_use]
     pub fn records(&self) -> Records<'_> {
-        Records::new(self.stored(), self.header.first_time_us)
+        Records::new(self.record_bytes(), self.header.first_time_us)
     }
 
     /// Returns the records as they are stored, for callers that do not need each record's topic as a string.
     #[must_use]
     pub fn stored_records<T: Copy>(&self) -> RawRecords<'_, T> {
-        RawRecords::new(self.stored(), self.header.first_time_us)
+        RawRecords::new(self.record_bytes(), self.header.first_time_us)
     }
 
     /// Returns the body, together with the header fields that describe the body.
@@ -165,7 +165,7 @@ impl Batch {
         RecordBatch { records, first_time_us, last_time_us, bytes: self.body.clone() }
     }
 
-    fn stored(&self) -> &[u8] {
+    fn record_bytes(&self) -> &[u8] {
         if self.header.kind == BatchKind::Records { &self.body } else { &[] }
     }
 }
@@ -231,15 +231,20 @@ impl RawHeader {
 }
 
 fn checksum(header: &[u8; HEADER_BYTES], body: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&header[CRC_FROM..]), body)
+    crc32c::crc32c_append(crc32c::crc32c(&header[CRC_DATA_START..]), body)
 }
 
-fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
-    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+fn u32_at(bytes: &[u8; HEADER_BYTES], position: usize) -> u32 {
+    u32::from_le_bytes([
+        bytes[position],
+        bytes[position + 1],
+        bytes[position + 2],
+        bytes[position + 3],
+    ])
 }
 
-fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
-    u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
+fn u64_at(bytes: &[u8; HEADER_BYTES], position: usize) -> u64 {
+    u64::from(u32_at(bytes, position)) | u64::from(u32_at(bytes, position + 4)) << 32
 }
 
 #[cfg(test)]
@@ -262,28 +267,28 @@ mod tests {
     #[test]
     fn the_version_1_encoding_is_stable() {
         let bytes = encode_header(&header(), 9, b"body");
-        let expect = "414b4231 dc12b75d 04000000 01 01 0000 0700000000000000 0300000000000000 \
+        let expected = "414b4231 dc12b75d 04000000 01 01 0000 0700000000000000 0300000000000000 \
                       2800000000000000 02000000 09000000 e803000000000000 d007000000000000";
-        let expect: String = expect.split_whitespace().collect();
+        let expected: String = expected.split_whitespace().collect();
         let got: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(got, expect);
+        assert_eq!(got, expected);
     }
 
     #[test]
     fn any_flipped_bit_of_header_or_body_is_detected() {
-        let good = encode_header(&header(), 0, b"body");
+        let intact = encode_header(&header(), 0, b"body");
         for bit in 0..(HEADER_BYTES + 4) * 8 {
-            let (mut bytes, mut body) = (good, *b"body");
+            let (mut bytes, mut body) = (intact, *b"body");
             match bit / 8 {
-                at if at < HEADER_BYTES => bytes[at] ^= 1 << (bit % 8),
-                at => body[at - HEADER_BYTES] ^= 1 << (bit % 8),
+                position if position < HEADER_BYTES => bytes[position] ^= 1 << (bit % 8),
+                position => body[position - HEADER_BYTES] ^= 1 << (bit % 8),
             }
             let accepted =
                 RawHeader::read(&bytes).is_some_and(|raw| raw.checksum_matches(&bytes, &body));
             assert!(!accepted, "bit {bit}");
         }
-        let raw = RawHeader::read(&good).expect("reads");
-        assert!(raw.checksum_matches(&good, b"body"));
+        let raw = RawHeader::read(&intact).expect("reads");
+        assert!(raw.checksum_matches(&intact, b"body"));
         assert_eq!(raw.header, header());
     }
 

@@ -5,8 +5,8 @@
 //! latest timestamp from the start of the segment to the end of the block. For each topic, it stores the number of
 //! records and the blocks that hold them. A search ends by reading through one block.
 //!
-//! The body of a large batch is divided into chunks (see `common::record`). Each chunk gets its own block and its own
-//! checksum. So a chunk can be read and checked without the rest of its batch.
+//! The body of a large batch is divided into chunks (see `aklight_common::record`). Each chunk gets its own block and
+//! its own checksum. So a chunk can be read and checked without the rest of its batch.
 //!
 //! After the writer thread has written a batch to the open segment (the last one), it adds the batch to the index of
 //! that segment. When the segment is full, the index is saved next to it as an index file, `….index`, with its own
@@ -74,9 +74,9 @@ pub(crate) struct SegmentSummary {
     pub last_position: u64,
     /// The length of all batches in bytes, without preallocated space.
     pub size: u64,
-    /// The latest time of a record.
+    /// The highest record timestamp.
     pub time_us_max: u64,
-    /// The approximate time of the first record; 0 if there is none.
+    /// The approximate timestamp of the first record; 0 if there is none.
     pub first_time_us: u64,
     /// The time from the first record to the last record. Each gap between two records counts as at most
     /// [`TIME_GAP_US_MAX`], because a longer gap may come from a wrong clock.
@@ -126,7 +126,7 @@ impl IndexBlock {
     /// Whether the block begins at the start of a batch, and not in the middle of a batch.
     const fn begins_batch(&self) -> bool {
         match &self.chunk {
-            Some(chunk) => chunk.at > self.position,
+            Some(chunk) => chunk.position > self.position,
             None => true,
         }
     }
@@ -136,7 +136,7 @@ impl IndexBlock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChunkEntry {
     /// The position of the records in the segment.
-    pub at: u64,
+    pub position: u64,
     pub len: u32,
     pub records: u32,
     /// The crc32c checksum of the records.
@@ -144,21 +144,23 @@ pub(crate) struct ChunkEntry {
 }
 
 impl ChunkEntry {
-    /// Creates a `ChunkEntry` for the byte range `range` of a batch's body. `body_at` is the position of the body in
-    /// the segment.
-    fn new(batch: &Batch, body_at: u64, range: Range<usize>, records: u32) -> Self {
-        let at = body_at + range.start as u64;
+    /// Creates a `ChunkEntry` for the byte range `range` of a batch's body. `body_position` is the position of the body
+    /// in the segment.
+    fn new(batch: &Batch, body_position: u64, range: Range<usize>, records: u32) -> Self {
+        let position = body_position + range.start as u64;
         let bytes = batch.body.get(range).unwrap_or_default();
         // The length always fits, because a batch's header stores the length of the body in 32 bits.
         let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        Self { at, len, records, crc: crc32c::crc32c(bytes) }
+        Self { position, len, records, crc: crc32c::crc32c(bytes) }
     }
 
     /// Appends the position, sizes and checksum of `chunk` to `bytes`. Appends a single zero if `chunk` is `None`,
     /// which means that the index block holds whole batches.
-    fn encode(chunk: Option<&Self>, block_at: u64, bytes: &mut Vec<u8>) {
-        let Some(Self { at, len, records, crc }) = chunk else { return put_varint(bytes, 0) };
-        for number in [u64::from(*len), at - block_at, u64::from(*records), u64::from(*crc)] {
+    fn encode(chunk: Option<&Self>, block_position: u64, bytes: &mut Vec<u8>) {
+        let Some(Self { position, len, records, crc }) = chunk else { return put_varint(bytes, 0) };
+        for number in
+            [u64::from(*len), position - block_position, u64::from(*records), u64::from(*crc)]
+        {
             put_varint(bytes, number);
         }
     }
@@ -167,15 +169,15 @@ impl ChunkEntry {
     /// block holds whole batches, and not a chunk of one.
     #[expect(clippy::option_option, reason = "invalid input, or no chunk")]
     #[inline]
-    fn decode(block_at: u64, numbers: &mut VarintReader<'_>) -> Option<Option<Self>> {
-        let mut number = || numbers.next();
-        let small = |number: u64| u32::try_from(number).ok();
-        let len = small(number()?)?;
+    fn decode(block_position: u64, reader: &mut VarintReader<'_>) -> Option<Option<Self>> {
+        let mut number = || reader.next();
+        let to_u32 = |number: u64| u32::try_from(number).ok();
+        let len = to_u32(number()?)?;
         if len == 0 {
             return Some(None);
         }
-        let at = block_at.checked_add(number()?)?;
-        Some(Some(Self { at, len, records: small(number()?)?, crc: small(number()?)? }))
+        let position = block_position.checked_add(number()?)?;
+        Some(Some(Self { position, len, records: to_u32(number()?)?, crc: to_u32(number()?)? }))
     }
 }
 
@@ -232,10 +234,10 @@ impl SegmentIndex {
         }
         let time_us_max = self.summary.time_us_max;
         // A batch larger than `PART_BYTES` is indexed in several chunks, and always begins a new block of the index.
-        let is_short = batch.body.len() <= PART_BYTES;
+        let is_small = batch.body.len() <= PART_BYTES;
         match self.blocks.last_mut() {
             Some(block)
-                if is_short && block.chunk.is_none() && position - block.position < BLOCK_BYTES =>
+                if is_small && block.chunk.is_none() && position - block.position < BLOCK_BYTES =>
             {
                 block.time_us_max = time_us_max;
             }
@@ -258,7 +260,7 @@ impl SegmentIndex {
     /// large batch is divided into chunks, each chunk after the first starts a new block.
     fn add_topics(&mut self, position: u64, batch: &Batch) {
         let base = batch.header.base_offset.0;
-        let body_at = position + HEADER_BYTES as u64;
+        let body_position = position + HEADER_BYTES as u64;
         let mut block = self.blocks.len() - 1;
         // The chunks of a large batch get separate index blocks only if the batch is the first one in its block.
         let may_have_chunks = self.blocks[block].position == position;
@@ -271,36 +273,40 @@ impl SegmentIndex {
         for number in 0_u32.. {
             if may_have_chunks && records.begins_part() && number > chunk.1 {
                 if count > 0 {
-                    self.topics.count(run, block, std::mem::take(&mut count));
+                    self.topics.add(run, block, std::mem::take(&mut count));
                 }
-                let at = records.position();
+                let split = records.position();
                 self.blocks[block].chunk =
-                    Some(ChunkEntry::new(batch, body_at, chunk.0..at, number - chunk.1));
-                self.begin_block(body_at + at as u64, batch, Offset(base + u64::from(number)));
-                (chunk, block) = ((at, number), block + 1);
+                    Some(ChunkEntry::new(batch, body_position, chunk.0..split, number - chunk.1));
+                self.begin_block(
+                    body_position + split as u64,
+                    batch,
+                    Offset(base + u64::from(number)),
+                );
+                (chunk, block) = ((split, number), block + 1);
             }
             let Some(record) = records.next(Some) else { break };
             let Ok(record) = record else {
-                self.topics.count(UNKNOWN_TOPIC.as_bytes(), block, 0);
+                self.topics.add(UNKNOWN_TOPIC.as_bytes(), block, 0);
                 break;
             };
             if record.topic != run {
                 if count > 0 {
-                    self.topics.count(run, block, count);
+                    self.topics.add(run, block, count);
                 }
                 (run, count) = (record.topic, 0);
             }
             count += 1;
         }
         if count > 0 {
-            self.topics.count(run, block, count);
+            self.topics.add(run, block, count);
         }
         if chunk.0 > 0 {
             // A large batch is indexed in several chunks. The last chunk extends to the end of the batch's body, even
             // if a record could not be decoded. The decoding error is then reported when that chunk is read.
             let records = batch.header.records.saturating_sub(chunk.1);
             let rest = chunk.0..batch.body.len();
-            self.blocks[block].chunk = Some(ChunkEntry::new(batch, body_at, rest, records));
+            self.blocks[block].chunk = Some(ChunkEntry::new(batch, body_position, rest, records));
         }
     }
 
@@ -425,8 +431,8 @@ impl SegmentIndex {
     /// records are missing.
     fn resume_offset(&self, block: Option<usize>, from: Offset) -> Option<Offset> {
         let block = block.and_then(|block| self.blocks.get(block));
-        let ahead = self.corruptions.iter().filter(|corruption| corruption.resume > from);
-        let corrupt_offsets = ahead.map(|corruption| corruption.from.max(from));
+        let upcoming = self.corruptions.iter().filter(|corruption| corruption.resume > from);
+        let corrupt_offsets = upcoming.map(|corruption| corruption.from.max(from));
         block.map(|block| block.base_offset.max(from)).into_iter().chain(corrupt_offsets).min()
     }
 
@@ -481,45 +487,45 @@ impl SegmentIndex {
         if header[..4] != MAGIC || crc != crc32c::crc32c(payload) {
             return None;
         }
-        let mut numbers = VarintReader::new(payload);
-        let version = numbers.next()?;
+        let mut reader = VarintReader::new(payload);
+        let version = reader.next()?;
         if !(VERSION..=VERSION_WITH_CHUNKS).contains(&version) {
             return None;
         }
         let mut summary = SegmentSummary {
-            first_index: RaftIndex(numbers.next()?),
-            next_index: RaftIndex(numbers.next()?),
-            base_offset: Offset(numbers.next()?),
-            end_offset: Offset(numbers.next()?),
-            last_term: Term(numbers.next()?),
-            last_position: numbers.next()?,
-            size: numbers.next()?,
+            first_index: RaftIndex(reader.next()?),
+            next_index: RaftIndex(reader.next()?),
+            base_offset: Offset(reader.next()?),
+            end_offset: Offset(reader.next()?),
+            last_term: Term(reader.next()?),
+            last_position: reader.next()?,
+            size: reader.next()?,
             ..SegmentSummary::default()
         };
-        let time_us_max = numbers.next()?;
-        let count = usize::try_from(numbers.next()?).ok()?;
-        let mut blocks = Vec::with_capacity(count.min(numbers.remaining()));
+        let time_us_max = reader.next()?;
+        let count = usize::try_from(reader.next()?).ok()?;
+        let mut blocks = Vec::with_capacity(count.min(reader.remaining()));
         for _ in 0..count {
             let mut block = IndexBlock {
-                position: numbers.next()?,
-                index: RaftIndex(numbers.next()?),
-                base_offset: Offset(numbers.next()?),
-                time_us_max: numbers.next()?,
+                position: reader.next()?,
+                index: RaftIndex(reader.next()?),
+                base_offset: Offset(reader.next()?),
+                time_us_max: reader.next()?,
                 chunk: None,
             };
             if version == VERSION_WITH_CHUNKS {
-                block.chunk = ChunkEntry::decode(block.position, &mut numbers)?;
+                block.chunk = ChunkEntry::decode(block.position, &mut reader)?;
             }
             summary.record_time(block.time_us_max);
             blocks.push(block);
         }
         summary.time_us_max = time_us_max;
-        let topics = TopicIndex::decode(bytes, &mut numbers)?;
+        let topics = TopicIndex::decode(bytes, &mut reader)?;
         let mut corruptions = Vec::new();
-        for _ in 0..numbers.next()? {
-            corruptions.push(Corruption::decode(&mut numbers)?);
+        for _ in 0..reader.next()? {
+            corruptions.push(Corruption::decode(&mut reader)?);
         }
-        numbers.is_empty().then_some(Self { summary, blocks, topics, corruptions })
+        reader.is_empty().then_some(Self { summary, blocks, topics, corruptions })
     }
 }
 
@@ -540,7 +546,7 @@ mod tests {
 
     /// Returns an index of 40 batches with one record each, at the offsets 100 to 139. A block has
     /// about 5 batches. The topic `rare/a` occurs only at offset 130.
-    fn sample() -> SegmentIndex {
+    fn sample_index() -> SegmentIndex {
         let mut index = SegmentIndex::new(RaftIndex(0), Offset(0));
         let mut position = 0;
         for n in 0..40 {
@@ -554,7 +560,7 @@ mod tests {
 
     #[test]
     fn a_search_finds_the_block_that_holds_the_target() {
-        let index = sample();
+        let index = sample_index();
         assert_eq!(
             (index.summary().first_index, index.summary().next_index),
             (RaftIndex(7), RaftIndex(47))
@@ -572,7 +578,7 @@ mod tests {
 
     #[test]
     fn blocks_without_a_matching_topic_are_skipped() {
-        let index = sample();
+        let index = sample_index();
         let rare = |topic: &str| topic == "rare/a";
         let found = index.next_with_topics(Offset(100), &rare).expect("there is one");
         assert!(found <= Offset(130) && found > Offset(120), "{found}");
@@ -582,9 +588,9 @@ mod tests {
         let stored = SegmentIndex::decode(&index.encode().into()).expect("intact");
         for from in (99..141).map(Offset) {
             for topic_name in ["rare/a", "usual/b", "none"] {
-                let expect = index.next_with_topics(from, &|topic| topic == topic_name);
+                let expected = index.next_with_topics(from, &|topic| topic == topic_name);
                 let blocks = index.blocks_with(&|topic| topic == topic_name);
-                assert_eq!(index.next_in(&blocks, from), expect, "{from}");
+                assert_eq!(index.next_in(&blocks, from), expected, "{from}");
                 assert_eq!(index.blocks_with_topic(topic_name), blocks, "{from}");
                 assert_eq!(stored.blocks_with_topic(topic_name), blocks, "{from}");
             }
@@ -595,8 +601,8 @@ mod tests {
     }
 
     #[test]
-    fn a_search_of_very_many_topics_does_not_block_the_writer() {
-        let mut index = sample();
+    fn an_open_segment_with_too_many_topics_is_not_filtered() {
+        let mut index = sample_index();
         for n in 0..topics::OPEN_TOPICS_MAX as u64 {
             let position = index.summary().size;
             index.add(position, &batch(47 + n, 140 + n, &format!("many/{n}"), 1));
@@ -632,7 +638,7 @@ mod tests {
 
     #[test]
     fn a_body_that_does_not_decode_is_never_skipped() {
-        let mut index = sample();
+        let mut index = sample_index();
         let mut opaque = batch(47, 140, "x", 10);
         opaque.body = bytes::Bytes::from_static(b"\xff\xff");
         opaque.header.body_len = 2;
@@ -643,13 +649,13 @@ mod tests {
 
     #[test]
     fn an_index_file_round_trips_or_is_rejected() {
-        let index = sample();
+        let index = sample_index();
         let bytes = index.encode();
         let decode = |bytes: &[u8]| SegmentIndex::decode(&Bytes::copy_from_slice(bytes));
         let mut stored = decode(&bytes).expect("intact");
         assert_eq!(stored.encode(), bytes);
-        for cut in 0..bytes.len() {
-            assert!(decode(&bytes[..cut]).is_none(), "cut at {cut}");
+        for len in 0..bytes.len() {
+            assert!(decode(&bytes[..len]).is_none(), "cut at {len}");
         }
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();

@@ -1,4 +1,4 @@
-//! A cache of the indexes of sealed segments.
+//! An LRU cache of the indexes of sealed segments.
 //!
 //! An index takes about a hundredth of its segment's size, so not all of them can stay in memory. The cache keeps the
 //! most recently used ones and reads others from their files. If a segment has no matching index file, the
@@ -127,7 +127,7 @@ pub(crate) fn build_index(segment: &Segment, last: Option<RaftIndex>) -> io::Res
     let summary = segment.summary();
     let mut index = SegmentIndex::new(summary.first_index, summary.base_offset);
     let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
-    let mut cursor = BatchCursor::over(&**file, &summary);
+    let mut cursor = BatchCursor::for_segment(&**file, &summary);
     loop {
         match cursor.step()? {
             ScanStep::Batch(position, batch) if Some(batch.header.index) <= last => {
@@ -139,7 +139,7 @@ pub(crate) fn build_index(segment: &Segment, last: Option<RaftIndex>) -> io::Res
                 let can_skip =
                     |known: &Corruption| known.bytes > 0 && Some(known.resume_index) <= last;
                 let Some(corruption) = segment.corruption_at(position).filter(can_skip) else {
-                    let text = format!("{} is corrupt at {position}", segment.path.display());
+                    let text = format!("{} is corrupt at byte {position}", segment.path.display());
                     return Err(io::Error::new(io::ErrorKind::InvalidData, text));
                 };
                 cursor.skip(&corruption);

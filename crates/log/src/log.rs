@@ -185,29 +185,29 @@ impl Log {
     /// operations finish before that, and are as durable as the log's options require.
     pub fn save_vote(&self, vote: Vec<u8>, done: DoneCallback) {
         if vote.len() > VOTE_BYTES_MAX {
-            let text = format!("a vote has at most {VOTE_BYTES_MAX} bytes, not {}", vote.len());
-            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, text)));
+            let message =
+                format!("a vote must have at most {VOTE_BYTES_MAX} bytes, not {}", vote.len());
+            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
         }
         self.submit(WriterOp::Vote { vote, done });
     }
 
-    /// Returns the Raft vote that was saved last.
+    /// Returns the last saved Raft vote.
     #[must_use]
     pub fn read_vote(&self) -> Option<Vec<u8>> {
         self.inner.shared.status.lock().vote.clone()
     }
 
-    /// Saves the caller's commit position, which states up to which entry the log is committed. The caller chooses the
-    /// format of `bytes`, whose length is at most `COMMITTED_BYTES_MAX`. The bytes are written soon, without a sync.
-    /// The call does not wait.
+    /// Saves the caller's commit position. The caller chooses the format of `bytes`, whose length is at most
+    /// `COMMITTED_BYTES_MAX`. The bytes are written soon, without a sync. The call does not wait.
     pub fn save_committed(&self, bytes: Vec<u8>) {
         debug_assert!(bytes.len() <= COMMITTED_BYTES_MAX, "the hint would not fit its slot");
-        let was_new = {
+        let was_dirty = {
             let mut committed = self.inner.shared.committed.lock();
             committed.bytes = Some(bytes);
-            std::mem::replace(&mut committed.is_new, true)
+            std::mem::replace(&mut committed.is_dirty, true)
         };
-        if !was_new && let Some(wake) = self.inner.writer_handle.try_run_inline(WriterOp::Wake) {
+        if !was_dirty && let Some(wake) = self.inner.writer_handle.try_run_inline(WriterOp::Wake) {
             // A failure to send is ignored. If the queue is full, the writer is already awake and will see the new
             // `committed.bytes` anyway.
             let _ = self.inner.queue.try_send(wake);
@@ -215,7 +215,7 @@ impl Log {
         }
     }
 
-    /// Returns the bytes that [`Self::save_committed`] saved last, which state up to which entry the log was committed.
+    /// Returns the commit position that [`Self::save_committed`] saved last.
     #[must_use]
     pub fn read_committed(&self) -> Option<Vec<u8>> {
         self.inner.shared.committed.lock().bytes.clone()
@@ -237,7 +237,7 @@ impl Log {
     /// The last checkpoint. `None` if no checkpoint was written yet, or if it is corrupt.
     ///
     /// # Errors
-    /// When the file system refuses to read it.
+    /// When the file cannot be read.
     pub fn read_checkpoint(&self) -> Result<Option<(RaftIndex, Vec<u8>)>, LogError> {
         let shared = &self.inner.shared;
         checkpoint::read(&*shared.disk, &shared.dir)
@@ -251,7 +251,7 @@ impl Log {
         let (applied_tx, applied_rx) = bounded(0);
         let queued = {
             let closed = self.inner.submit.lock();
-            let queued = self.queue(*closed, WriterOp::Truncate { last, done, applied_tx });
+            let queued = self.enqueue(*closed, WriterOp::Truncate { last, done, applied_tx });
             queued.inspect(|()| self.inner.writer_handle.wait_until_applied(&applied_rx))
         };
         self.finish_submit(queued);
@@ -280,7 +280,7 @@ impl Log {
     /// watermark before the log is purged. Readers must not get the log's old, uncommitted records in between.
     pub fn hide_before(&self, end: Offset) {
         let mut state = self.inner.shared.state.write();
-        state.hidden = state.hidden.max(end);
+        state.hidden_before = state.hidden_before.max(end);
     }
 
     fn purge_with(
@@ -295,18 +295,18 @@ impl Log {
         let is_past_end = last.is_none_or(|last| upto > last.1);
         if is_past_end && (term.is_none() || end_offset.is_none()) {
             drop(closed);
-            let text = format!(
+            let message = format!(
                 "cannot purge up to entry {upto}: the log ends before it, \
                  and its term and offset were not supplied"
             );
-            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, text)));
+            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
         }
         // A purge past the end of the log changes where the next append goes, so this function waits until that purge
         // has taken effect.
         let (applied_tx, applied_rx) = bounded(0);
         let applied_tx = is_past_end.then_some(applied_tx);
         let queued =
-            self.queue(*closed, WriterOp::Purge { upto, term, end_offset, done, applied_tx });
+            self.enqueue(*closed, WriterOp::Purge { upto, term, end_offset, done, applied_tx });
         if is_past_end && queued.is_ok() {
             self.inner.writer_handle.wait_until_applied(&applied_rx);
         }
@@ -353,12 +353,12 @@ impl Log {
         self.inner.shared.read_indexes(from, to, bytes_max)
     }
 
-    /// Reads the chunk of a large batch that holds the offset `at`. Meant for callers that need just a few records.
-    /// Returns `None` if there is no such chunk, or if it extends beyond the offset `to` or cannot be read. The caller
-    /// then reads the whole batch.
+    /// Reads the chunk of a large batch that holds `offset`. Meant for callers that need just a few records. Returns
+    /// `None` if there is no such chunk, or if it extends beyond the offset `to` or cannot be read. The caller then
+    /// reads the whole batch.
     #[must_use]
-    pub fn read_chunk(&self, at: Offset, to: Offset) -> Option<BatchChunk> {
-        self.inner.shared.read_chunk(at, to)
+    pub fn read_chunk(&self, offset: Offset, to: Offset) -> Option<BatchChunk> {
+        self.inner.shared.read_chunk(offset, to)
     }
 
     /// Reads batches of records, from the one that holds `from` up to, but not including, `to`. Returns at most as many
@@ -384,7 +384,9 @@ impl Log {
         to: Offset,
         filter: &dyn Fn(&str) -> bool,
     ) -> Offset {
-        self.inner.shared.next_by(from, to, &mut |_, index, at| index.next_with_topics(at, filter))
+        self.inner
+            .shared
+            .find_offset(from, to, &mut |_, index, offset| index.next_with_topics(offset, filter))
     }
 
     /// Returns a `TopicSearch`, which searches like `next_with_topics` but caches results for repeated searches.
@@ -475,14 +477,14 @@ impl Log {
     fn submit(&self, op: WriterOp) {
         let queued = {
             let closed = self.inner.submit.lock();
-            self.queue(*closed, op)
+            self.enqueue(*closed, op)
         };
         self.finish_submit(queued);
     }
 
     /// Queues an operation, or returns it if the log is closed. The caller must hold the mutex `submit`, and passes its
     /// value as `closed`.
-    fn queue(&self, closed: bool, op: WriterOp) -> Result<(), WriterOp> {
+    fn enqueue(&self, closed: bool, op: WriterOp) -> Result<(), WriterOp> {
         if closed { Err(op) } else { self.inner.queue.send(op).map_err(|error| error.0) }
     }
 

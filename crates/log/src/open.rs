@@ -1,5 +1,4 @@
-//! Builds a working log from what recovery found on disk. A working log consists of the shared state and
-//! the writer.
+//! Builds the shared state and the writer of a log from the result of recovery.
 
 use std::io;
 use std::path::Path;
@@ -59,12 +58,10 @@ pub(crate) fn open_recovered(
     let size = open.summary().size;
     let is_dirty = synced < size;
     if report.missing_tail.is_none() && end > hint.acknowledged {
-        // `hint` is the content of the file `committed`, which records the last acknowledged entry. The file is synced
-        // only from time to time, so it may be out of date. Update it to the last entry that recovery found (`end`), so
-        // that a later loss of any recovered entry is detected.
+        // The commit hint is rarely synced, so it may be stale. Advance it to the last recovered entry, so that a later
+        // loss of any recovered entry is detected.
         hint.acknowledged = end;
-        // `hint_file` writes the file `committed`. The file must not reach the disk before the entries that it names,
-        // so it is not synced while the log has unsynced entries (`is_dirty`).
+        // The hint must not become durable before the entries that it names.
         let result = hint_file.write(&hint.encode());
         let result = result.and_then(|()| if is_dirty { Ok(()) } else { hint_file.sync() });
         if let Err(error) = result {
@@ -80,7 +77,7 @@ pub(crate) fn open_recovered(
         state: RwLock::new(state),
         status: Mutex::new(WriterStatus { flushed, failed: None, vote: saved_vote }),
         status_changed: Condvar::new(),
-        committed: Mutex::new(CommitPosition { bytes: hint.committed.clone(), is_new: false }),
+        committed: Mutex::new(CommitPosition { bytes: hint.committed.clone(), is_dirty: false }),
         found_corruption: AtomicBool::new(false),
         queued_bytes: AtomicU64::new(0),
         inline_hits: AtomicU64::new(0),

@@ -18,8 +18,8 @@ pub enum Fsync {
 /// The options of a log. A broker uses [`Default`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOptions {
-    /// The maximum length of a segment in bytes. If a batch would make a segment longer, the segment is closed and a
-    /// new one is started. A segment that holds only one batch may exceed the limit.
+    /// The maximum length of a segment in bytes. If a batch would make a segment longer, the log rolls to a new
+    /// segment. A segment that holds only one batch may exceed the limit.
     pub segment_bytes: u64,
     /// The number of bytes of disk space that are preallocated at a time. With preallocation, most syncs are faster
     /// because they need not record a new file length. The value 0 turns preallocation off.
@@ -51,7 +51,7 @@ impl Default for LogOptions {
             // many, so that the next operations are ready when the writer finishes.
             queue_ops_max: 1024,
             // The cache is large enough for the batches of the last few writes, so readers at the end of the log find
-            // them in memory. Readers that are further behind read from the system's page cache.
+            // them in memory. Lagging readers read from the page cache.
             tail_cache_bytes: 3 << 20,
             reserve_bytes: 1 << 20,
         }

@@ -1,9 +1,9 @@
 //! Reads batches: the newest ones from the tail cache, all others from the segment files.
 //!
 //! A read looks up the position of its first batch while it holds the lock of the log's state, and then releases the
-//! lock. Then it reads the file from the start of the index block that holds the batch, with positioned reads. The
-//! checksum of every batch that is read from a file is verified. The result may be shorter than requested. It is never
-//! empty if there is something to read, and it never continues past corruption: the next read reports the corruption.
+//! lock. Then it reads the file from the start of the index block that holds the batch, with `pread`. The checksum of
+//! every batch that is read from a file is verified. The result may be shorter than requested. It is never empty if
+//! there is something to read, and it never continues past corruption: the next read reports the corruption.
 //!
 //! A truncation may remove the data that is being read. A reader that finds invalid data therefore checks whether the
 //! log was truncated in the meantime. If so, the read starts again. If not, the data is corrupt.
@@ -172,7 +172,7 @@ impl SharedLog {
         let new = || ReadBatches { batches: Vec::new(), bytes: 0, limit };
         let (mut result, mut seek, mut from_disk) = (new(), start, false);
         loop {
-            let outcome = match self.find(seek, &mut result) {
+            let outcome = match self.locate(seek, &mut result) {
                 BatchLocation::End | BatchLocation::Tail => SegmentReadOutcome::Done,
                 BatchLocation::Missing(corruption) => SegmentReadOutcome::Corrupt(corruption),
                 BatchLocation::Segment(view) => {
@@ -213,7 +213,7 @@ impl SharedLog {
     }
 
     /// Finds where the read begins. Batches in the tail cache are added to the result immediately.
-    fn find(&self, seek: ReadStart, result: &mut ReadBatches) -> BatchLocation {
+    fn locate(&self, seek: ReadStart, result: &mut ReadBatches) -> BatchLocation {
         let state = self.state.read();
         let in_tail = match seek {
             ReadStart::Index(index) => {
@@ -226,11 +226,11 @@ impl SharedLog {
         if in_tail.is_some() {
             return BatchLocation::Tail;
         }
-        let ended = match seek {
+        let is_past_end = match seek {
             ReadStart::Index(index) => state.last.is_none_or(|last| index > last.1),
             ReadStart::Offset(offset) => offset >= state.end_offset,
         };
-        if ended {
+        if is_past_end {
             return BatchLocation::End;
         }
         let next_segment = state.segments.partition_point(|segment| match seek {
@@ -279,18 +279,18 @@ impl SharedLog {
     }
 
     /// Returns the index block at which to start reading a segment in order to find an entry or an offset.
-    fn block(&self, segment: &Segment, seek: ReadStart) -> io::Result<Option<IndexBlock>> {
+    fn find_block(&self, segment: &Segment, seek: ReadStart) -> io::Result<Option<IndexBlock>> {
         let lookup = |index: &SegmentIndex| match seek {
-            ReadStart::Index(at) => index.block_of_index(at),
-            ReadStart::Offset(at) => index.block_of_offset(at),
+            ReadStart::Index(entry) => index.block_of_index(entry),
+            ReadStart::Offset(offset) => index.block_of_offset(offset),
         };
         if let IndexState::Open(index) = &*segment.index_state.read() {
             return Ok(lookup(index));
         }
-        if let (ReadStart::Offset(at), Some(sparse)) =
+        if let (ReadStart::Offset(offset), Some(sparse)) =
             (seek, self.indexes.sparse_index_only(segment))
         {
-            return Ok(sparse.block_of_offset(at));
+            return Ok(sparse.block_of_offset(offset));
         }
         Ok(lookup(&*self.indexes.get(&*self.disk, segment)?))
     }
@@ -341,7 +341,7 @@ impl SegmentReader<'_> {
                 SegmentReadOutcome::Done
             });
         };
-        let (position, next) = match self.shared.block(segment, seek) {
+        let (position, next) = match self.shared.find_block(segment, seek) {
             Ok(Some(block)) => {
                 (block.position, BatchStart { index: block.index, offset: block.base_offset })
             }
@@ -396,7 +396,7 @@ impl SegmentReader<'_> {
         self.shared.state.read().truncations != self.view.truncations
     }
 
-    /// Returns the corruption at a position. Corruption that is not known yet is examined and remembered.
+    /// Returns the corruption at a position. Corruption that is not known yet is examined and recorded.
     fn corruption_at(
         &self,
         file: &dyn DiskFile,

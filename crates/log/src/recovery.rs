@@ -6,21 +6,21 @@
 //! cases applies:
 //!
 //! * A valid batch follows in this segment or a later one, and the bytes before it are known to have been durable. Then
-//!   these bytes are corrupt. They are copied to a file, and the log continues with the valid batch.
-//! * The expected entry or a later one had been acknowledged. Then the end of the log is lost. The bytes that are there
-//!   are copied to a file, and the log continues after the last acknowledged entry, in a new segment.
+//!   these bytes are corrupt. They are quarantined, and the log continues with the valid batch.
+//! * The expected entry or a later one had been acknowledged. Then the end of the log is lost. The remaining bytes are
+//!   quarantined, and the log continues after the last acknowledged entry, in a new segment.
 //! * Only zeros follow. Then the log ends here.
-//! * Otherwise, the bytes are a write that was never finished and never acknowledged. They are truncated. If they hold
-//!   whole batches, they are copied to a file first.
+//! * Otherwise, the bytes are a torn write that was never acknowledged. They are truncated. If they hold whole batches,
+//!   they are quarantined first.
 //!
 //! Bytes are known to have been durable in three cases: another segment follows, the header of a later batch shows that
-//! they were synced (`unsynced` in `format`), or the hint names the expected entry or a later one. The hint is a small
-//! file that records how far the log was acknowledged (see `watermarks`).
+//! they were synced (`unsynced` in `format`), or the commit hint names the expected entry or a later one (see
+//! `watermarks`).
 //!
 //! A gap between two segments is corruption too. Data at the end of the log that is not known to be durable is written
-//! again and synced, because Raft will then rely on it. After a `kill -9` such data may exist only in the system's
-//! memory, and after a failed sync the system may never write it to the disk. If the log's options allow
-//! acknowledgements without a sync, writing the data again may be put off until the log's first sync.
+//! again and synced, because Raft will then rely on it. After a `kill -9` such data may exist only in the page cache,
+//! and after a failed sync the system may never write it to the disk. If the log's options allow acknowledgements
+//! without a sync, writing the data again may be deferred until the log's first sync.
 //!
 //! A loss at the end of the log is worse than a gap in the middle. An entry may have been committed only because this
 //! broker acknowledged it. So a broker must not vote for a candidate that lacks entries which the broker has
@@ -30,16 +30,16 @@
 //!
 //! This module does not repair a corrupt log from a peer's replica (see `repair`).
 
-mod end;
 mod load_segment;
+mod log_end;
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use aklight_common::{Offset, RaftIndex, Term};
-pub(crate) use end::rewrite_range;
 use load_segment::LoadedSegment;
+pub(crate) use log_end::rewrite_range;
 
 use crate::disk::{Disk, DiskLock, remove_if_exists};
 use crate::double_write::{DoubleWriteFile, OpenedMetadata};
@@ -120,24 +120,24 @@ fn recover_with(
     let acknowledged = hint.acknowledged;
     let mut recovery =
         LogRecovery { disk, dir, trusts_index_files, defers_sync, acknowledged, purged, report };
-    let mut segments_loaded = Vec::new();
+    let mut loaded_segments = Vec::new();
     for (position, name) in segments.iter().enumerate() {
-        let start = recovery.start_of(*name, segments_loaded.last());
-        segments_loaded.push(recovery.load(*name, start, position + 1 == segments.len())?);
+        let start = recovery.start_of(*name, loaded_segments.last());
+        loaded_segments.push(recovery.load(*name, start, position + 1 == segments.len())?);
     }
-    if recovery.needs_hint_sync(&segments_loaded) {
-        // Acknowledged entries may have been lost. Only the file `committed` can show this, because it records how far
-        // the log was acknowledged. That file may not be durable yet, so it is synced before the log is truncated or a
-        // new segment is created. Otherwise a crash could keep these changes but lose the evidence of the loss.
+    if recovery.needs_hint_sync(&loaded_segments) {
+        // Acknowledged entries may have been lost. Only the commit hint can show this. It may not be durable yet, so it
+        // is synced before the log is truncated or a new segment is created. Otherwise a crash could keep these changes
+        // but lose the evidence of the loss.
         hint_file.rewrite().map_err(io_error("sync", &hint_path))?;
     }
-    if let Some(tail) = segments_loaded.last_mut() {
+    if let Some(tail) = loaded_segments.last_mut() {
         recovery.set_empty_start(tail);
     }
-    recovery.drop_purged(&mut segments_loaded)?;
-    recovery.find_gaps(&mut segments_loaded);
-    let end = recovery.resolve_end(&mut segments_loaded)?;
-    recovery.finish(segments_loaded, end, MetadataFiles { lock, vote, purge, hint_file, hint })
+    recovery.drop_purged(&mut loaded_segments)?;
+    recovery.find_gaps(&mut loaded_segments);
+    let end = recovery.resolve_end(&mut loaded_segments)?;
+    recovery.finish(loaded_segments, end, MetadataFiles { lock, vote, purge, hint_file, hint })
 }
 
 /// The directory's lock and the files `vote`, `purged` and `committed`. Recovery opens them first, and returns them as
@@ -171,13 +171,12 @@ impl LogRecovery<'_> {
     }
 
     /// Whether acknowledged entries may have been lost. This is so if the segments end before the last acknowledged
-    /// entry, or if the last segment is corrupt. In both cases the file `committed` is needed as evidence, because only
-    /// that file records how far the log was acknowledged.
-    fn needs_hint_sync(&self, segments_loaded: &[LoadedSegment]) -> bool {
-        if segments_loaded.last().is_some_and(|tail| !tail.corruptions.is_empty()) {
+    /// entry, or if the last segment is corrupt. In both cases the commit hint is the only evidence.
+    fn needs_hint_sync(&self, loaded_segments: &[LoadedSegment]) -> bool {
+        if loaded_segments.last().is_some_and(|tail| !tail.corruptions.is_empty()) {
             return true;
         }
-        let stored = segments_loaded.iter().rev().find(|loaded| !loaded.is_empty());
+        let stored = loaded_segments.iter().rev().find(|loaded| !loaded.is_empty());
         let stored = stored.map(|loaded| loaded.summary.next_index);
         let upto = stored.max(self.purged.map(|pos| pos.index.next()));
         self.acknowledged.is_some_and(|pos| upto.is_none_or(|upto| pos.index >= upto))
@@ -190,8 +189,8 @@ impl LogRecovery<'_> {
     /// The first segment of a log that was never purged keeps its index, because no entry precedes it. If it is empty
     /// although entries were acknowledged, those entries are lost, and a higher index would hide the loss.
     fn set_empty_start(&self, tail: &mut LoadedSegment) {
-        let is_begin = tail.name == SegmentName::FIRST && self.purged.is_none();
-        if is_begin || !tail.is_empty() || tail.leftover > 0 {
+        let is_first_segment = tail.name == SegmentName::FIRST && self.purged.is_none();
+        if is_first_segment || !tail.is_empty() || tail.leftover > 0 {
             return;
         }
         let before = self.acknowledged.filter(|pos| pos.end_offset <= tail.name.offset);
@@ -203,7 +202,7 @@ impl LogRecovery<'_> {
     }
 
     /// Removes purged segments that are still on disk because the purge was interrupted.
-    fn drop_purged(&self, segments_loaded: &mut Vec<LoadedSegment>) -> Result<(), OpenError> {
+    fn drop_purged(&self, loaded_segments: &mut Vec<LoadedSegment>) -> Result<(), OpenError> {
         let Some(purged) = self.purged else { return Ok(()) };
         let first_retained = purged.index.next();
         let is_purged = |loaded: &LoadedSegment, is_last: bool| match is_last {
@@ -212,10 +211,10 @@ impl LogRecovery<'_> {
             // It is also kept if bytes are left over after its last valid batch, because recovery must examine them.
             true => loaded.summary.next_index < first_retained && loaded.leftover == 0,
         };
-        let last = segments_loaded.len().saturating_sub(1);
+        let last = loaded_segments.len().saturating_sub(1);
         let retained =
-            (0..segments_loaded.len()).find(|n| !is_purged(&segments_loaded[*n], *n == last));
-        let obsolete = segments_loaded.drain(..retained.unwrap_or(segments_loaded.len()));
+            (0..loaded_segments.len()).find(|n| !is_purged(&loaded_segments[*n], *n == last));
+        let obsolete = loaded_segments.drain(..retained.unwrap_or(loaded_segments.len()));
         self.remove(obsolete)
     }
 
@@ -234,8 +233,7 @@ pub(crate) fn remove_segment(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     remove_if_exists(disk, path)
 }
 
-/// Removes the leftovers of interrupted writes and removals: temporary files, and index files without a
-/// segment.
+/// Removes the leftovers of interrupted writes and removals: temporary files and orphaned index files.
 fn remove_leftovers(
     disk: &dyn Disk,
     dir: &Path,

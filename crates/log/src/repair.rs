@@ -11,16 +11,15 @@
 //! its own.
 //!
 //! ```text
-//! check the entries ─▶ write and sync the new files ─▶ remove segments of replaced entries (see below)
+//! check the entries ─▶ write and sync the new files ─▶ remove segments of conflicting entries (see below)
 //!     ─▶ remove index files that no longer match ─▶ rename the new files ─▶ sync the directory
 //! ```
 //!
 //! The log is not changed before all new files are written and synced. After a crash, each gap is either unchanged or
 //! completely filled, because a segment changes only by the rename. The index files are removed before the rename, so
-//! that an old index is never used with a new segment file. The files in which corrupt bytes were saved are kept as
-//! evidence.
+//! that an old index is never used with a new segment file. Quarantine files are kept as evidence.
 //!
-//! **Replaced entries**: this log may hold entries that were never committed, and that a later leader replaced while
+//! **Conflicting entries**: this log may hold entries that were never committed, and that a later leader replaced while
 //! this broker was offline. If such entries are before or after a gap, they and everything after them are removed. Raft
 //! would do the same when that leader sends its own entries. The log then ends with the given entries. If a crash
 //! interrupts the removal, more entries are missing at the log's end. They are then restored like any other entries
@@ -48,7 +47,7 @@ use std::sync::Arc;
 
 pub use advance_start::advance_start;
 use aklight_common::{Offset, RaftIndex, Term};
-use gaps::{LogGap, find_gaps, first_index};
+use gaps::{MissingEntries, find_gaps, first_index};
 use log_matching::{MatchedEntries, match_entries};
 use patch::{SegmentPatch, StagedFile};
 
@@ -85,7 +84,7 @@ pub enum RepairError {
     /// The log could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// A file system operation failed. The next try undoes or completes a change that is half done.
+    /// A file system operation failed. A retry undoes or completes a partial change.
     #[error("cannot {operation} {}: check that the disk works and has free space, then try again", path.display())]
     Io {
         /// The operation that failed.
@@ -101,7 +100,7 @@ pub enum RepairError {
     NoGap(RaftIndex),
     /// Another replica supplied entries for the repair, and the first one differs from this log's entry at that index.
     /// Earlier entries are needed to find where the two logs diverge.
-    #[error("entry {0} differs from the entry in the log: give the entries before it too")]
+    #[error("entry {0} differs from the entry in the log: supply the preceding entries too")]
     Diverged(RaftIndex),
     /// The given entries leave a part of a gap open, or extend past its end.
     #[error(
@@ -130,11 +129,11 @@ pub enum RepairError {
         lost: MissingTail,
     },
     /// An entry does not match the one before or after it, or is not a valid entry.
-    #[error("entry {index} does not fit: {reason}")]
+    #[error("entry {index} does not match the log: {reason}")]
     EntryMismatch {
         /// The index of the entry.
         index: RaftIndex,
-        /// Why the entry does not fit.
+        /// Why the entry does not match.
         reason: String,
     },
 }
@@ -151,7 +150,7 @@ pub enum RepairError {
 /// is empty, the whole log is still read and its gaps are reported.
 ///
 /// # Errors
-/// When the log is open, cannot be read or written, or when the entries do not fit.
+/// When the log is open, cannot be read or written, or when the entries do not match.
 pub fn repair(
     disk: &dyn Disk,
     dir: &Path,
@@ -169,7 +168,7 @@ pub fn repair(
             .ok_or(RepairError::NoGap(first))
             .and_then(|gap| match_entries(&recovered, gap, run, committed))
         {
-            Ok(more) => matches.extend(more),
+            Ok(matched) => matches.extend(matched),
             Err(error) if matches.is_empty() => return Err(error),
             // This run does not match its gap, but the earlier runs can still be inserted.
             Err(_) => break,
@@ -187,7 +186,7 @@ pub fn repair(
         repairer.apply(&matches)?;
     }
     let end = matches.last().filter(|matched| matched.truncates_after);
-    let is_repaired = |gap: &LogGap| {
+    let is_repaired = |gap: &MissingEntries| {
         end.is_some_and(|end| gap.corruption.from_index >= end.corruption.from_index)
             || matches.iter().any(|matched| gap.ranges.contains(&matched.corruption))
     };
@@ -205,8 +204,8 @@ pub fn repair(
     Ok(report)
 }
 
-/// Records in the file `committed` that `end` is the last acknowledged entry. The next open compares the log's last
-/// entry with this value, to detect whether entries are missing at the end.
+/// Records `end` in the commit hint as the last acknowledged entry. The next open compares the log's last entry with
+/// this value, to detect whether entries are missing at the end.
 fn record_end(
     dir: &Path,
     recovered: &mut RecoveredLog,
@@ -234,15 +233,15 @@ struct LogRepair<'a> {
 impl LogRepair<'_> {
     /// Writes the replacement entries in `matches` into the corrupt or missing ranges of the log.
     fn apply(&self, matches: &[MatchedEntries<'_>]) -> Result<(), RepairError> {
-        let (mut inserts, mut obsolete): (_, &[_]) = (Vec::new(), &[]);
+        let (mut patches, mut obsolete): (_, &[_]) = (Vec::new(), &[]);
         for matched in matches {
-            let (insert, next_segment) = self.locate(matched)?;
-            inserts.push(insert);
+            let (patch, next_segment) = self.locate(matched)?;
+            patches.push(patch);
             if matched.truncates_after {
                 obsolete = &self.recovered.segments[next_segment..];
             }
         }
-        let staged = self.write(&inserts)?;
+        let staged = self.write(&patches)?;
         self.install(&staged, obsolete)
     }
 
@@ -256,22 +255,20 @@ impl LogRepair<'_> {
         let segments = &self.recovered.segments;
         let own_segment = segments.iter().position(|segment| segment.path == corruption.segment);
         let before = match own_segment {
-            Some(at) if is_before_segment(&segments[at], corruption) => at,
-            Some(at) if is_after_segment(&segments[at], corruption) => at + 1,
-            Some(at) => return Ok((SegmentPatch::in_segment(&segments[at], matched), at + 1)),
+            Some(i) if is_before_segment(&segments[i], corruption) => i,
+            Some(i) if is_after_segment(&segments[i], corruption) => i + 1,
+            Some(i) => return Ok((SegmentPatch::in_segment(&segments[i], matched), i + 1)),
             None => 0,
         };
         // The restored entries get a segment of their own, unless its file name would clash with that of the next
         // segment. No clash is possible if the repair discards all later segments (`truncates_after`).
-        let last = before.checked_sub(1).map(|at| segments[at].name);
+        let last = before.checked_sub(1).map(|i| segments[i].name);
         let name = SegmentName::after(last, corruption.from, corruption.from_index);
         if matched.truncates_after || segments.get(before).is_none_or(|next| name < next.name) {
             return Ok((SegmentPatch::in_new_segment(self.dir, name, matched), before));
         }
         match own_segment {
-            Some(at) if at == before => {
-                Ok((SegmentPatch::in_segment(&segments[at], matched), at + 1))
-            }
+            Some(i) if i == before => Ok((SegmentPatch::in_segment(&segments[i], matched), i + 1)),
             _ => {
                 let reason = format!("no segment of {} can hold it", self.dir.display());
                 Err(RepairError::EntryMismatch { index: corruption.from_index, reason })
@@ -280,15 +277,16 @@ impl LogRepair<'_> {
     }
 
     /// Writes a new version of every file that changes, next to the old one.
-    fn write(&self, inserts: &[SegmentPatch<'_>]) -> Result<Vec<StagedFile>, RepairError> {
-        let mut paths: Vec<&PathBuf> = inserts.iter().map(|insert| &insert.path).collect();
+    fn write(&self, patches: &[SegmentPatch<'_>]) -> Result<Vec<StagedFile>, RepairError> {
+        let mut paths: Vec<&PathBuf> = patches.iter().map(|patch| &patch.path).collect();
         paths.sort_unstable();
         paths.dedup();
         let mut staged = Vec::new();
         for path in paths {
-            let mut into: Vec<_> = inserts.iter().filter(|insert| insert.path == *path).collect();
-            into.sort_by_key(|insert| (insert.position, insert.first_index()));
-            let file = patch::write_staged(self.disk, path, &into);
+            let mut file_patches: Vec<_> =
+                patches.iter().filter(|patch| patch.path == *path).collect();
+            file_patches.sort_by_key(|patch| (patch.position, patch.first_index()));
+            let file = patch::write_staged(self.disk, path, &file_patches);
             staged.push(file.map_err(io_error("rewrite", path))?);
         }
         Ok(staged)

@@ -29,8 +29,7 @@ pub struct Corruption {
     pub from_index: RaftIndex,
     /// The first readable entry after the corruption. If there is none, the next entry to be written.
     pub resume_index: RaftIndex,
-    /// The file that holds a copy of the corrupt bytes. If no copy could be made, this is the segment's own
-    /// file.
+    /// The quarantine file with the corrupt bytes, or the segment itself if they could not be copied.
     pub file: PathBuf,
 }
 
@@ -72,16 +71,16 @@ impl Corruption {
         }
     }
 
-    pub(crate) fn decode(numbers: &mut VarintReader<'_>) -> Option<Self> {
+    pub(crate) fn decode(reader: &mut VarintReader<'_>) -> Option<Self> {
         Some(Self {
-            segment: numbers.next_str()?.into(),
-            file: numbers.next_str()?.into(),
-            position: numbers.next()?,
-            bytes: numbers.next()?,
-            from: Offset(numbers.next()?),
-            resume: Offset(numbers.next()?),
-            from_index: RaftIndex(numbers.next()?),
-            resume_index: RaftIndex(numbers.next()?),
+            segment: reader.next_str()?.into(),
+            file: reader.next_str()?.into(),
+            position: reader.next()?,
+            bytes: reader.next()?,
+            from: Offset(reader.next()?),
+            resume: Offset(reader.next()?),
+            from_index: RaftIndex(reader.next()?),
+            resume_index: RaftIndex(reader.next()?),
         })
     }
 
@@ -93,16 +92,16 @@ impl Corruption {
     }
 }
 
-/// Bytes after the last complete batch. They belong to a write that was never finished and never acknowledged.
+/// The bytes of a torn, unacknowledged write after the last complete batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment that ended with the unfinished write.
+    /// The segment that ended with the torn write.
     pub segment: PathBuf,
     /// Where the segment was truncated.
     pub position: u64,
     /// The number of bytes that were truncated.
     pub bytes: u64,
-    /// The file in which the removed bytes were saved. They are saved only if they contain whole batches.
+    /// The quarantine file with the removed bytes. It is written only if they contain whole batches.
     pub file: Option<PathBuf>,
 }
 
@@ -131,14 +130,14 @@ pub struct OpenReport {
     /// The segments whose index was rebuilt, because the index file was missing or did not match the
     /// segment.
     pub indexes_rebuilt: Vec<PathBuf>,
-    /// The unfinished write that was truncated from the end of the log.
+    /// The torn write that was truncated from the end of the log.
     pub torn: Option<TornTail>,
     /// The ranges of the log that can no longer be read.
     pub corruptions: Vec<Corruption>,
     /// The acknowledged entries that are missing at the end of the log.
     pub missing_tail: Option<MissingTail>,
-    /// Whether the file `committed` was missing or unreadable. It stores how far the log was acknowledged. Without
-    /// it, a loss at the log's end cannot be distinguished from a write that was never finished.
+    /// Whether the commit hint was missing or unreadable. Without it, a lost tail cannot be distinguished from a torn
+    /// write.
     pub hint_lost: bool,
 }
 

@@ -6,11 +6,10 @@
 //! The caller decides what that means: for recovery it may be the end of a torn write, for a reader it
 //! is corruption.
 //!
-//! After corrupt bytes, [`next_valid_batch`] searches for the next batch that can be trusted. Its checksum must
-//! be right, its index and offset must not be lower than expected, and the skipped entries must fit into
-//! the corrupt bytes. One case is not handled: a payload may contain batches of this same log, for
-//! example if a backup was sent as a record. If the enclosing batch is corrupt, the batches in the
-//! payload could be mistaken for real ones.
+//! After corrupt bytes, [`next_valid_batch`] searches for the next batch that can be trusted. Its checksum must match,
+//! its index and offset must not be lower than expected, and the skipped entries must fit into the corrupt bytes. One
+//! case is not handled: a payload may contain batches of this same log, for example if a backup was sent as a record.
+//! If the enclosing batch is corrupt, the batches in the payload could be mistaken for real ones.
 
 use std::io;
 
@@ -65,7 +64,7 @@ pub(crate) struct BatchCursor<'a> {
     next: Option<BatchStart>,
     chunk_bytes: usize,
     buffer: Bytes,
-    buffer_at: u64,
+    buffer_position: u64,
     synced_upto: u64,
 }
 
@@ -84,13 +83,13 @@ impl<'a> BatchCursor<'a> {
             next,
             chunk_bytes,
             buffer: Bytes::new(),
-            buffer_at: 0,
+            buffer_position: 0,
             synced_upto: 0,
         }
     }
 
     /// Returns a cursor over all batches of a segment.
-    pub(crate) fn over(file: &'a dyn DiskFile, summary: &SegmentSummary) -> Self {
+    pub(crate) fn for_segment(file: &'a dyn DiskFile, summary: &SegmentSummary) -> Self {
         Self::new(file, 0, summary.size, Some(summary.start()), READ_CHUNK_BYTES)
     }
 
@@ -126,12 +125,14 @@ impl<'a> BatchCursor<'a> {
         if self.position >= self.end {
             return Ok(ScanStep::End);
         }
-        let Some(header_bytes) = self.window(HEADER_BYTES)? else { return Ok(ScanStep::Invalid) };
+        let Some(header_bytes) = self.peek_bytes(HEADER_BYTES)? else {
+            return Ok(ScanStep::Invalid);
+        };
         let Some(raw) = header_bytes.first_chunk().and_then(RawHeader::read) else {
             return Ok(ScanStep::Invalid);
         };
         let len = HEADER_BYTES + raw.header.body_len as usize;
-        let Some(whole) = self.window(len)? else { return Ok(ScanStep::Invalid) };
+        let Some(whole) = self.peek_bytes(len)? else { return Ok(ScanStep::Invalid) };
         let body = whole.slice(HEADER_BYTES..);
         let follows = self.next.is_none_or(|next| next == BatchStart::of(&raw.header));
         let is_valid = whole
@@ -156,7 +157,7 @@ impl<'a> BatchCursor<'a> {
     }
 
     /// Returns the next `len` bytes, or `None` if the segment has fewer.
-    fn window(&mut self, len: usize) -> io::Result<Option<Bytes>> {
+    fn peek_bytes(&mut self, len: usize) -> io::Result<Option<Bytes>> {
         if self.position + len as u64 > self.end {
             return Ok(None);
         }
@@ -169,27 +170,27 @@ impl<'a> BatchCursor<'a> {
 
     /// Returns the buffered bytes from the cursor's position on.
     fn buffered(&self) -> &[u8] {
-        let from = self.position.checked_sub(self.buffer_at);
+        let from = self.position.checked_sub(self.buffer_position);
         let from = from.and_then(|from| usize::try_from(from).ok());
         from.and_then(|from| self.buffer.get(from..)).unwrap_or_default()
     }
 
     /// Reads at least `len` bytes, or as many as there are.
     fn read(&mut self, len: usize) -> io::Result<()> {
-        let left = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
+        let remaining = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
         let read_len = len.max(self.chunk_bytes);
         // The read is extended to the end of a compressed block, so that the next read need not decode it again.
         let end = self.position + read_len as u64;
         let rest = (end.next_multiple_of(compressed::BLOCK_BYTES as u64) - end) as usize;
         let read_len = if read_len + rest <= BUFFER_BYTES { read_len + rest } else { read_len };
-        let mut buffer = ReadBuffer::new(read_len.min(left));
+        let mut buffer = ReadBuffer::new(read_len.min(remaining));
         let bytes = buffer.as_mut();
         // The old buffer may hold the beginning of the next batch. Those bytes are copied instead of being read again.
         let carried = self.buffered().len();
         bytes[..carried].copy_from_slice(self.buffered());
         let filled =
             carried + read_up_to(self.file, &mut bytes[carried..], self.position + carried as u64)?;
-        (self.buffer, self.buffer_at) = (buffer.into_bytes(filled), self.position);
+        (self.buffer, self.buffer_position) = (buffer.into_bytes(filled), self.position);
         Ok(())
     }
 }
@@ -200,9 +201,9 @@ pub(crate) fn is_zeroed(file: &dyn DiskFile, mut from: u64, end: u64) -> io::Res
     let mut chunk = vec![0; READ_CHUNK_BYTES];
     while let Some(data) = file.seek_data(from)?.filter(|data| *data < end) {
         from = data;
-        let left = usize::try_from(end - from).unwrap_or(usize::MAX);
-        let filled = read_up_to(file, &mut chunk[..left.min(READ_CHUNK_BYTES)], from)?;
-        if chunk[..filled].iter().fold(0, |all, byte| all | byte) != 0 {
+        let remaining = usize::try_from(end - from).unwrap_or(usize::MAX);
+        let filled = read_up_to(file, &mut chunk[..remaining.min(READ_CHUNK_BYTES)], from)?;
+        if chunk[..filled].iter().fold(0, |bits, byte| bits | byte) != 0 {
             return Ok(false);
         }
         if filled == 0 {
@@ -227,13 +228,13 @@ pub(crate) fn read_rest(file: &dyn DiskFile, position: u64, end: u64) -> io::Res
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NextValidBatch {
     /// The number of bytes from the start of the corruption to the start of the valid batch that follows it.
-    pub at: usize,
+    pub position: usize,
     /// The number of bytes from the start of the corruption to the end of the valid batch that follows it.
     pub end: usize,
     /// The batch's Raft index and first offset.
-    pub next: BatchStart,
+    pub start: BatchStart,
     /// The entry index and the offset with which the next batch must begin.
-    pub after: BatchStart,
+    pub next_start: BatchStart,
     /// The number of bytes directly before this batch that may not have been synced when the batch was written.
     pub unsynced: u32,
 }
@@ -255,12 +256,14 @@ pub(crate) fn next_valid_batch(
         .and_then(RawHeader::read)
         .filter(|raw| raw.header.index == next.index)
         .map(|raw| from + HEADER_BYTES + raw.header.body_len as usize);
-    if let Some(found) = after_invalid.and_then(|at| valid_batch_at(rest, at, from, next)) {
+    if let Some(found) =
+        after_invalid.and_then(|position| valid_batch_at(rest, position, from, next))
+    {
         return Some(found);
     }
     let searched = rest.get(from..)?;
     memchr::memmem::find_iter(searched, &MAGIC)
-        .find_map(|at| valid_batch_at(rest, from + at, from, next))
+        .find_map(|position| valid_batch_at(rest, from + position, from, next))
 }
 
 /// Returns whether the corrupt bytes at the start of `rest` are known to have been synced. The header of each later
@@ -269,37 +272,37 @@ pub(crate) fn next_valid_batch(
 pub(crate) fn is_known_synced(rest: &[u8], mut next: BatchStart) -> bool {
     let mut from = 0;
     while let Some(found) = next_valid_batch(rest, from, next) {
-        if found.at as u64 > u64::from(found.unsynced) {
+        if found.position as u64 > u64::from(found.unsynced) {
             return true;
         }
-        (from, next) = (found.end, found.after);
+        (from, next) = (found.end, found.next_start);
     }
     false
 }
 
 fn valid_batch_at(
     rest: &[u8],
-    at: usize,
-    invalid_at: usize,
+    position: usize,
+    invalid_position: usize,
     next: BatchStart,
 ) -> Option<NextValidBatch> {
-    let header_bytes = rest.get(at..)?.first_chunk::<HEADER_BYTES>()?;
+    let header_bytes = rest.get(position..)?.first_chunk::<HEADER_BYTES>()?;
     let raw = RawHeader::read(header_bytes)?;
-    let end = at + HEADER_BYTES + raw.header.body_len as usize;
+    let end = position + HEADER_BYTES + raw.header.body_len as usize;
     let header = &raw.header;
     let skipped = header.index.0.checked_sub(next.index.0)?;
-    // Each entry takes at least `HEADER_BYTES`, so the size of the corrupt range (`invalid_at..at`) limits how many
+    // Each entry takes at least `HEADER_BYTES`, so the size of the corrupt range limits how many
     // entries can be missing before this batch. One more is allowed, because a log may begin with entry 1 instead of
     // entry 0.
-    let skippable = (at - invalid_at) / HEADER_BYTES + 1;
+    let skippable = (position - invalid_position) / HEADER_BYTES + 1;
     let plausible = skipped <= skippable as u64 && header.base_offset >= next.offset;
     let is_valid =
-        plausible && raw.checksum_matches(header_bytes, rest.get(at + HEADER_BYTES..end)?);
+        plausible && raw.checksum_matches(header_bytes, rest.get(position + HEADER_BYTES..end)?);
     is_valid.then(|| NextValidBatch {
-        at,
+        position,
         end,
-        next: BatchStart::of(header),
-        after: BatchStart::after(header),
+        start: BatchStart::of(header),
+        next_start: BatchStart::after(header),
         unsynced: raw.unsynced,
     })
 }

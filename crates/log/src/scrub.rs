@@ -1,12 +1,12 @@
-//! Checks sealed segments for corruption. Each call of `scrub_next` reads one whole segment. The aim is to find
-//! corruption while other replicas still have the data.
+//! Scrubs sealed segments. Each call of `scrub_next` reads one whole segment. The aim is to find corruption while other
+//! replicas still have the data.
 //!
 //! Each segment is evicted from the page cache before it is read, because cached data does not show whether the disk is
 //! intact. The segment is evicted again afterwards, so that it does not displace data that clients read. Corruption is
-//! handled like corruption that a reader finds: the corrupt bytes are copied to a file, the log remembers the
-//! corruption ([`Log::has_found_corruption`]), and the next opening of the log reports it. If the disk returns no bytes
-//! at all (a lost sector), the error is only reported, because an operator has to replace the disk. The open segment is
-//! not checked here, because it is read every time the log is opened.
+//! handled like corruption that a reader finds: the corrupt bytes are quarantined, the log records the corruption
+//! ([`Log::has_found_corruption`]), and the next opening of the log reports it. If the disk returns no bytes at all (a
+//! lost sector), the error is only reported, because an operator has to replace the disk. The open segment is not
+//! checked here, because it is read every time the log is opened.
 
 use std::sync::atomic::Ordering;
 
@@ -66,7 +66,7 @@ impl Log {
             file.evict_cache();
             report.corruption = match corrupt_index {
                 Ok(None) => None,
-                // A normal read of the corrupt entry reports the corruption and remembers it for all readers. If the
+                // A normal read of the corrupt entry reports the corruption and records it for all readers. If the
                 // segment was truncated in the meantime, this read finds no corruption.
                 Ok(Some(corrupt_index)) => {
                     let read = shared.read_indexes(corrupt_index, corrupt_index.next(), 0);

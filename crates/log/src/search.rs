@@ -1,8 +1,8 @@
-//! Searches the log's indexes. The searches locate a topic, a time or an entry. They also determine what
-//! a purge would remove, and which entries are too old.
+//! Searches the log's indexes. The searches locate a topic, a time or an entry. They also determine what a purge would
+//! remove, and which entries have expired.
 //!
-//! A search that meets corruption does not fail. It returns an offset that may lie before the target record. A later
-//! read reports the corruption.
+//! A search that encounters corruption does not fail. It returns an offset that may lie before the target record. A
+//! later read reports the corruption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub struct TimestampRange {
 
 /// The number of bytes that are read at once to count records. Records must be read if only a part of a
 /// segment is counted, because the index has only the totals for the whole segment.
-const COUNT_BYTES: usize = 1 << 20;
+const COUNT_READ_BYTES: usize = 1 << 20;
 
 /// The number of bytes that a scan reads from a segment before it loads the segment's index, if the scan was begun with
 /// `start_short_scan`. Reading this many bytes takes about as long as loading an index.
@@ -48,7 +48,7 @@ pub struct TopicSearch<'a> {
     is_sparse: bool,
     cached: Option<CachedBlocks>,
     /// Before this offset, the search does not use the index and treats every block as a possible match.
-    skips_from: Offset,
+    indexed_from: Offset,
 }
 
 /// A cached list of one segment's blocks that contain a matching topic. It covers the offsets before `upto`, and is
@@ -79,7 +79,7 @@ impl<'a> TopicSearch<'a> {
             only_topic: None,
             is_sparse: false,
             cached: None,
-            skips_from: Offset(0),
+            indexed_from: Offset(0),
         }
     }
 
@@ -94,21 +94,21 @@ impl<'a> TopicSearch<'a> {
     /// then treat the first blocks of the scan as matches, whatever their topics.
     pub fn start_short_scan(&mut self, from: Offset, time_us: u64) -> Offset {
         let start = self.shared.search_time(from, time_us, |_, _| None);
-        self.skips_from = self.shared.unindexed_scan_end(start).unwrap_or(start);
+        self.indexed_from = self.shared.unindexed_scan_end(start).unwrap_or(start);
         start
     }
 
     /// Returns the first offset in `from..to` that may hold a record with a matching topic, or `to` if there is none.
     /// The log before `to` must not change during the scan.
     pub fn next(&mut self, from: Offset, to: Offset) -> Offset {
-        let Self { shared, filter, only_topic, is_sparse, cached, skips_from } = self;
-        if from < *skips_from {
+        let Self { shared, filter, only_topic, is_sparse, cached, indexed_from } = self;
+        if from < *indexed_from {
             return from;
         }
-        shared.next_by(from, to, &mut |segment, index, at| {
+        shared.find_offset(from, to, &mut |segment, index, offset| {
             if only_topic.is_none() && !*is_sparse {
-                let found = index.next_with_topics(at, *filter);
-                *is_sparse = found != Some(at);
+                let found = index.next_with_topics(offset, *filter);
+                *is_sparse = found != Some(offset);
                 return found;
             }
             let segment = segment.name;
@@ -121,14 +121,14 @@ impl<'a> TopicSearch<'a> {
                 let (corruptions, upto) = (index.corruptions().len(), index.summary().end_offset);
                 CachedBlocks { segment, corruptions, upto, blocks }
             });
-            index.next_in(&cached.blocks, at)
+            index.next_in(&cached.blocks, offset)
         })
     }
 }
 
 impl SharedLog {
     /// Calls `lookup` with the index of each segment in order, until a call returns an offset.
-    pub(crate) fn next_by(
+    pub(crate) fn find_offset(
         &self,
         from: Offset,
         to: Offset,
@@ -139,20 +139,20 @@ impl SharedLog {
             if segment.base_offset >= to {
                 return to.max(from);
             }
-            let at = from.max(segment.base_offset);
+            let offset = from.max(segment.base_offset);
             if let IndexState::Open(index) = &*segment.index_state.read() {
                 // If nothing is found in the open segment, return the offset at which its index ends. The batches after
                 // that offset are not written or indexed yet. They may match, so the search must not skip them.
-                let found = lookup(&segment, index, at).unwrap_or(index.summary().end_offset);
-                return found.max(at).min(to.max(from));
+                let found = lookup(&segment, index, offset).unwrap_or(index.summary().end_offset);
+                return found.max(offset).min(to.max(from));
             }
             let found = match self.indexes.get(&*self.disk, &segment) {
-                Ok(index) => lookup(&segment, &index, at),
-                Err(_) => Some(at),
+                Ok(index) => lookup(&segment, &index, offset),
+                Err(_) => Some(offset),
             };
             let corruptions = segment.corruptions.lock();
-            let ahead = corruptions.iter().filter(|corruption| corruption.resume > at);
-            let corrupt_offset = ahead.map(|corruption| corruption.from.max(at)).min();
+            let upcoming = corruptions.iter().filter(|corruption| corruption.resume > offset);
+            let corrupt_offset = upcoming.map(|corruption| corruption.from.max(offset)).min();
             if let Some(found) = found.into_iter().chain(corrupt_offset).min() {
                 return found.min(to.max(from));
             }
@@ -168,7 +168,7 @@ impl SharedLog {
     }
 
     pub(crate) fn timestamp_ranges(&self) -> Vec<TimestampRange> {
-        let mut all: Vec<TimestampRange> = Vec::new();
+        let mut ranges: Vec<TimestampRange> = Vec::new();
         let mut before_us = 0;
         let state = self.state.read();
         for segment in &state.segments {
@@ -176,18 +176,19 @@ impl SharedLog {
             if summary.first_time_us == 0 {
                 continue;
             }
-            if all.is_empty() || summary.first_time_us < before_us {
+            if ranges.is_empty() || summary.first_time_us < before_us {
                 let (from, begin_us) = (segment.base_offset, summary.first_time_us);
-                all.push(TimestampRange { from: from.max(state.start_offset()), begin_us });
+                ranges.push(TimestampRange { from: from.max(state.start_offset()), begin_us });
             }
             before_us = summary.time_us_max;
         }
-        all
+        ranges
     }
 
     pub(crate) fn offset_at_time(&self, from: Offset, time_us: u64) -> Offset {
         self.search_time(from, time_us, |segment, block| {
-            let batch = self.first_in_block(segment, block, |batch| reaches(batch, time_us));
+            let batch =
+                self.first_in_block(segment, block, |batch| has_record_since(batch, time_us));
             Some(first_record_at(&batch.ok()??, time_us))
         })
     }
@@ -211,8 +212,8 @@ impl SharedLog {
             return within(&segment, block).unwrap_or(block.base_offset).max(start);
         }
         let state = self.state.read();
-        let candidates = state.tail.all().filter(|batch| batch.header.end_offset() > start);
-        let in_tail = candidates.into_iter().find(|batch| reaches(batch, time_us));
+        let candidates = state.tail.iter().filter(|batch| batch.header.end_offset() > start);
+        let in_tail = candidates.into_iter().find(|batch| has_record_since(batch, time_us));
         in_tail.map_or(state.end_offset, |batch| first_record_at(batch, time_us)).max(start)
     }
 
@@ -223,12 +224,12 @@ impl SharedLog {
         self.indexes.sparse_index(&*self.disk, segment).ok()?.block_of_time(time_us)
     }
 
-    /// Returns how far a scan that begins at `at` should read without the segment's index, because loading the index
-    /// would take longer. Returns `None` if the index is already cached, or if the segment's sparse index is not
+    /// Returns how far a scan that begins at `offset` should read without the segment's index, because loading the
+    /// index would take longer. Returns `None` if the index is already cached, or if the segment's sparse index is not
     /// cached.
-    fn unindexed_scan_end(&self, at: Offset) -> Option<Offset> {
-        let sparse = self.indexes.sparse_index_only(self.segments_from(at).first()?)?;
-        let end = sparse.block_of_offset(at)?.position + UNINDEXED_BYTES;
+    fn unindexed_scan_end(&self, offset: Offset) -> Option<Offset> {
+        let sparse = self.indexes.sparse_index_only(self.segments_from(offset).first()?)?;
+        let end = sparse.block_of_offset(offset)?.position + UNINDEXED_BYTES;
         Some(sparse.block_of_position(end)?.base_offset)
     }
 
@@ -281,7 +282,7 @@ impl SharedLog {
                 && segment.summary().next_index <= next;
             if is_whole && let Ok(index) = self.indexes.get(&*self.disk, segment) {
                 for (topic, records) in index.topic_counts() {
-                    add(&mut counts, topic, records);
+                    add_count(&mut counts, topic, records);
                 }
                 continue;
             }
@@ -298,7 +299,7 @@ impl SharedLog {
         counts: &mut TopicCounts,
     ) -> Result<(), ReadError> {
         while from < to {
-            let batches = match self.read_indexes(from, to, COUNT_BYTES) {
+            let batches = match self.read_indexes(from, to, COUNT_READ_BYTES) {
                 Ok(batches) => batches,
                 Err(ReadError::Corrupt { resume_index, .. }) if resume_index > from => {
                     from = resume_index;
@@ -309,7 +310,7 @@ impl SharedLog {
             let Some(last) = batches.last() else { break };
             from = last.header.index.next();
             for record in batches.iter().flat_map(Batch::records).flatten() {
-                add(counts, record.topic, 1);
+                add_count(counts, record.topic, 1);
             }
         }
         Ok(())
@@ -360,7 +361,7 @@ fn ages_us(summaries: &[SegmentSummary]) -> Vec<u64> {
     ages
 }
 
-fn add(counts: &mut TopicCounts, topic: &str, records: u64) {
+fn add_count(counts: &mut TopicCounts, topic: &str, records: u64) {
     match counts.get_mut(topic) {
         Some(count) => *count += records,
         None => {
@@ -370,7 +371,7 @@ fn add(counts: &mut TopicCounts, topic: &str, records: u64) {
 }
 
 /// Whether a batch has a record that is not older than `time_us`.
-fn reaches(batch: &Batch, time_us: u64) -> bool {
+fn has_record_since(batch: &Batch, time_us: u64) -> bool {
     batch.header.kind == BatchKind::Records && batch.header.last_time_us >= time_us
 }
 

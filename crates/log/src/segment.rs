@@ -7,8 +7,9 @@
 //! first entry: `00000000000000000042-00000000000000001337.log`. So no two segments have the same name, and the names
 //! still sort in the order of the log.
 //!
-//! The last segment is *open*: the writer thread appends to it, and its index is in memory. All others are *sealed*:
-//! their content never changes, and only a [`SegmentSummary`] of each is kept in memory. Their files may be compressed.
+//! The last segment is *open* (Kafka's active segment): the writer thread appends to it, and its index is in memory.
+//! All others are *sealed*: their content never changes, and only a [`SegmentSummary`] of each is kept in memory. Their
+//! files may be compressed.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -41,8 +42,8 @@ impl SegmentName {
     /// Returns the name for a segment whose first entry has `offset` and `index`. `before` is the name of the previous
     /// segment.
     pub(crate) fn after(before: Option<Self>, offset: Offset, index: RaftIndex) -> Self {
-        let taken = before.is_some_and(|before| before.offset >= offset);
-        Self { offset, index: taken.then_some(index) }
+        let is_taken = before.is_some_and(|before| before.offset >= offset);
+        Self { offset, index: is_taken.then_some(index) }
     }
 
     pub(crate) fn file_name(self) -> String {
@@ -64,16 +65,16 @@ impl FromStr for SegmentName {
     fn from_str(file: &str) -> Result<Self, ()> {
         let stem = file.strip_suffix(".log").ok_or(())?;
         let (offset, index) = match stem.split_once('-') {
-            Some((offset, index)) => (offset, Some(RaftIndex(digits(index)?))),
+            Some((offset, index)) => (offset, Some(RaftIndex(parse_digits(index)?))),
             None => (stem, None),
         };
-        Ok(Self { offset: Offset(digits(offset)?), index })
+        Ok(Self { offset: Offset(parse_digits(offset)?), index })
     }
 }
 
-fn digits(text: &str) -> Result<u64, ()> {
-    let plain = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
-    if plain { text.parse().map_err(|_| ()) } else { Err(()) }
+fn parse_digits(text: &str) -> Result<u64, ()> {
+    let is_valid = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
+    if is_valid { text.parse().map_err(|_| ()) } else { Err(()) }
 }
 
 /// Returns the path of the file that holds a segment's index.
@@ -109,7 +110,7 @@ pub(crate) struct Segment {
     file: OnceLock<Arc<dyn DiskFile>>,
     /// The number of bytes that the file takes on disk, if it is compressed.
     compressed_bytes: Option<u64>,
-    /// Set when an attempt to compress the segment was given up, so that no further attempt is made.
+    /// Set when compression of the segment was abandoned, so that it is not retried.
     pub skip_compression: AtomicBool,
     pub index_state: RwLock<IndexState>,
     /// The known corruption, including corruption that readers found and that the index does not list.
@@ -210,8 +211,8 @@ mod tests {
         assert!(names.is_sorted() && names.windows(2).all(|pair| pair[0] != pair[1]));
         let mut files: Vec<_> = names.iter().map(|name| name.to_string()).collect();
         files.sort();
-        let expect: Vec<_> = names.iter().map(|name| name.to_string()).collect();
-        assert_eq!(files, expect);
+        let expected: Vec<_> = names.iter().map(|name| name.to_string()).collect();
+        assert_eq!(files, expected);
         assert_eq!(names[0].file_name(), "00000000000000000000.log");
         assert_eq!(names[1].file_name(), "00000000000000000000-00000000000000000005.log");
     }

@@ -76,12 +76,12 @@ pub(crate) struct WriterStatus {
     pub vote: Option<Vec<u8>>,
 }
 
-/// The commit position, as bytes that only the log's caller interprets. The writer saves it in the file `committed`.
+/// The commit position, as bytes that only the log's caller interprets. The writer saves it in the commit hint.
 #[derive(Debug, Default)]
 pub(crate) struct CommitPosition {
     pub bytes: Option<Vec<u8>>,
-    /// Whether `bytes` has changed since it was last saved in the file `committed`.
-    pub is_new: bool,
+    /// Whether `bytes` has changed since it was last saved.
+    pub is_dirty: bool,
 }
 
 /// All data that more than one thread uses.
@@ -173,7 +173,7 @@ pub(crate) struct LogState {
     pub tail: TailCache,
     pub purged: Option<LogPosition>,
     /// Readers get no record before this offset (`Log::hide_before`).
-    pub hidden: Offset,
+    pub hidden_before: Offset,
     pub last: Option<(Term, RaftIndex)>,
     pub end_offset: Offset,
     /// The timestamp of the log's last record, in microseconds since the Unix epoch.
@@ -201,7 +201,7 @@ impl LogState {
             segments: segments.into(),
             tail: TailCache::default(),
             purged,
-            hidden: Offset(0),
+            hidden_before: Offset(0),
             last,
             end_offset,
             last_time_us,
@@ -209,12 +209,12 @@ impl LogState {
             stored_bytes: 0,
             truncations: 0,
         };
-        state.count_stored();
+        state.recount_stored_bytes();
         state
     }
 
-    /// Counts the bytes of all segments again, after the segments have changed.
-    pub(crate) fn count_stored(&mut self) {
+    /// Recomputes `stored_bytes` after the segments have changed.
+    pub(crate) fn recount_stored_bytes(&mut self) {
         self.stored_bytes = self.segments.iter().map(|segment| segment.stored_bytes()).sum();
     }
 
@@ -225,7 +225,7 @@ impl LogState {
 
     /// Returns the first offset that a reader may request.
     pub(crate) fn first_readable(&self) -> Offset {
-        self.start_offset().max(self.hidden)
+        self.start_offset().max(self.hidden_before)
     }
 
     /// Returns the first entry in the log, or the one that is expected next if the log is empty.
@@ -299,9 +299,9 @@ impl LogState {
         // Timestamps must not decrease within a segment, because searches by time rely on their order.
         let time_regresses = batch.header.kind == BatchKind::Records
             && batch.header.first_time_us < self.last_time_us;
-        let full = self.planned_bytes > 0 && (too_long || time_regresses);
+        let must_roll = self.planned_bytes > 0 && (too_long || time_regresses);
         match self.segments.back() {
-            Some(open) if !full => {
+            Some(open) if !must_roll => {
                 if self.planned_bytes == 0 {
                     open.set_first_index(index);
                 }

@@ -1,8 +1,8 @@
 //! The tail cache: the newest batches of a log, kept in memory. It holds the batches that are not yet on disk, and
 //! those that readers at the end of the log need next.
 //!
-//! Invariant: the entries follow one another without a gap, and the tail holds every batch that is not
-//! yet written. So if the tail exceeds its size limit, only written batches are removed, oldest first.
+//! Invariant: the entries are contiguous, and the tail holds every batch that is not yet written. So if the tail
+//! exceeds its size limit, only written batches are removed, oldest first.
 
 use std::collections::VecDeque;
 
@@ -21,7 +21,7 @@ impl TailCache {
     pub(crate) fn push(&mut self, batch: Batch) {
         debug_assert!(
             self.batches.back().is_none_or(|last| last.header.index.next() == batch.header.index),
-            "entries follow one another"
+            "entries are contiguous"
         );
         self.bytes += cached_size(&batch);
         self.batches.push_back(batch);
@@ -67,7 +67,7 @@ impl TailCache {
     }
 
     /// Returns all batches, oldest first.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Batch> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Batch> {
         self.batches.iter()
     }
 }
@@ -103,9 +103,9 @@ mod tests {
     fn unwritten_batches_are_not_evicted() {
         let mut tail = tail(10);
         tail.shrink(Some(RaftIndex(13)), 0);
-        assert_eq!(tail.all().next().map(|batch| batch.header.index), Some(RaftIndex(14)));
+        assert_eq!(tail.iter().next().map(|batch| batch.header.index), Some(RaftIndex(14)));
         tail.shrink(Some(RaftIndex(19)), 250);
-        assert_eq!(tail.all().count(), 2);
+        assert_eq!(tail.iter().count(), 2);
     }
 
     #[test]

@@ -1,17 +1,16 @@
-//! Reads the variable-length integers in the index file of a segment. They were written by
-//! `aklight_common::record::put_varint`.
+//! Reads the varints in the index file of a segment. They were written by `aklight_common::record::put_varint`.
 //!
 //! Every function returns `None` if the bytes end too early or are invalid. The caller then discards the whole file.
 
 use aklight_common::record::put_varint;
 
-/// Appends the length of `sized`, and then its bytes.
-pub(crate) fn put_length_prefixed(bytes: &mut Vec<u8>, sized: &[u8]) {
-    put_varint(bytes, sized.len() as u64);
-    bytes.extend_from_slice(sized);
+/// Appends the length of `value`, and then its bytes.
+pub(crate) fn put_length_prefixed(bytes: &mut Vec<u8>, value: &[u8]) {
+    put_varint(bytes, value.len() as u64);
+    bytes.extend_from_slice(value);
 }
 
-/// A reader for a sequence of variable-length integers and length-prefixed strings.
+/// A reader for a sequence of varints and length-prefixed strings.
 pub(crate) struct VarintReader<'a> {
     bytes: &'a [u8],
 }
@@ -42,7 +41,7 @@ impl<'a> VarintReader<'a> {
         Some(value)
     }
 
-    /// Returns the next text, which is preceded by its length.
+    /// Reads a length-prefixed string.
     pub(crate) fn next_str(&mut self) -> Option<&'a str> {
         std::str::from_utf8(self.next_bytes()?).ok()
     }

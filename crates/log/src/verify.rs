@@ -7,12 +7,11 @@
 //! entry by entry: an [`EntryDigest`] is small and is identical on every broker. (The checksum on disk differs between
 //! brokers, because it also covers how much was synced when the batch was written.)
 //!
-//! A running broker may append, truncate and purge during the check. So the file `committed`, which records how far the
-//! log was acknowledged, is read before the directory is listed. Entries that were acknowledged by then must be intact.
-//! A half-written batch after these entries, at the end of the last segment, is not corruption. Before a problem is
-//! reported, the files `purged` and `committed` are read again, because data that was truncated or purged in the
-//! meantime is not a problem. Concurrent changes can still look like corruption, so [`verify`] repeats the check. Code
-//! that uses [`EntryScanner`] directly must repeat it too.
+//! A running broker may append, truncate and purge during the check. So the commit hint is read before the directory is
+//! listed. Entries that were acknowledged by then must be intact. A torn batch after these entries, at the end of the
+//! last segment, is not corruption. Before a problem is reported, the files `purged` and `committed` are read again,
+//! because data that was truncated or purged in the meantime is not a problem. Concurrent changes can still look like
+//! corruption, so [`verify`] repeats the check. Code that uses [`EntryScanner`] directly must repeat it too.
 //!
 //! Invariant: nothing is opened for writing, created, removed or locked. The index files are not checked,
 //! because opening the log rebuilds them if necessary. The bodies of the batches are not interpreted.
@@ -147,7 +146,7 @@ impl fmt::Display for LogProblem {
         write!(f, ": from entry {} and offset {}", from.0, from.1)?;
         match resume {
             Some((index, offset)) => {
-                write!(f, " up to entry {index} and offset {offset}, the last not included")
+                write!(f, " up to entry {index} and offset {offset} (exclusive)")
             }
             None => write!(f, " on"),
         }
@@ -157,8 +156,7 @@ impl fmt::Display for LogProblem {
 /// The result of checking a log's directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// Where the log begins and ends; `bounds.flushed` is the last acknowledged entry, as recorded in the log's file
-    /// named `committed`.
+    /// Where the log begins and ends; `bounds.flushed` is the last acknowledged entry, as recorded in the commit hint.
     pub bounds: LogBounds,
     /// The committed position that was last passed to `Log::save_committed`. The log does not interpret these bytes.
     pub committed: Option<Vec<u8>>,
@@ -343,29 +341,29 @@ impl<'a> EntryScanner<'a> {
             }
             let position = cursor.position();
             let rest = read_rest(file, position, size)?;
-            let content = rest.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-            let rest = &rest[..content];
+            let data_len = rest.iter().rposition(|byte| *byte != 0).map_or(0, |i| i + 1);
+            let rest = &rest[..data_len];
             let next = cursor.next().unwrap_or(start);
-            if content == 0 || (is_last && self.may_be_unfinished(rest, next)) {
+            if data_len == 0 || (is_last && self.may_be_torn(rest, next)) {
                 break;
             }
             let Some(found) = next_valid_batch(rest, 0, next) else {
-                self.report(LogProblemKind::Corrupt, path, (position, content as u64), next, None);
+                self.report(LogProblemKind::Corrupt, path, (position, data_len as u64), next, None);
                 // No valid batch follows in this segment, so it is not known yet where the corruption ends. The end is
                 // determined later, from the beginning of the next segment or from the last acknowledged entry.
                 break;
             };
-            let range = (position, found.at as u64);
-            self.report(LogProblemKind::Corrupt, path, range, next, Some(found.next));
-            self.next = Some(found.next);
-            cursor.seek(position + found.at as u64, found.next);
+            let range = (position, found.position as u64);
+            self.report(LogProblemKind::Corrupt, path, range, next, Some(found.start));
+            self.next = Some(found.start);
+            cursor.seek(position + found.position as u64, found.start);
         }
         self.end_position = (path.to_owned(), cursor.position());
         Ok(())
     }
 
-    /// Returns whether the bytes at the end of the last segment may be a write that was not acknowledged.
-    fn may_be_unfinished(&self, rest: &[u8], next: BatchStart) -> bool {
+    /// Returns whether the bytes at the end of the last segment may be a torn, unacknowledged write.
+    fn may_be_torn(&self, rest: &[u8], next: BatchStart) -> bool {
         let acknowledged = self.watermarks.hint.acknowledged;
         acknowledged.is_none_or(|pos| pos.index < next.index) && !is_known_synced(rest, next)
     }
@@ -373,7 +371,7 @@ impl<'a> EntryScanner<'a> {
     /// Records an intact batch, and checks that it has the expected index and offset.
     fn check_batch(&mut self, path: &Path, position: u64, batch: &Batch) {
         let entry = EntryDigest::from_batch(batch);
-        let begins = BatchStart::of(&batch.header);
+        let actual = BatchStart::of(&batch.header);
         // Purged entries are not checked, because any of them may already have been deleted.
         let is_purged = self.watermarks.purged.is_some_and(|pos| entry.index <= pos.index);
         if is_purged {
@@ -384,19 +382,19 @@ impl<'a> EntryScanner<'a> {
             // Raft index, so any first index is accepted in that file. In any other file, the first index must be 0.
             (None, None) if self.pending.is_empty() => {
                 let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-                let is_begin = name == Some(SegmentName::FIRST);
-                let index = if is_begin { begins.index } else { RaftIndex(0) };
+                let is_first_segment = name == Some(SegmentName::FIRST);
+                let index = if is_first_segment { actual.index } else { RaftIndex(0) };
                 Some(BatchStart { index, offset: Offset(0) })
             }
             (next, _) => next,
         };
-        if let Some(next) = expected.filter(|next| *next != begins) {
-            let is_ahead = begins.index >= next.index && begins.offset >= next.offset;
+        if let Some(next) = expected.filter(|next| *next != actual) {
+            let is_ahead = actual.index >= next.index && actual.offset >= next.offset;
             let kind = if is_ahead { LogProblemKind::Missing } else { LogProblemKind::OutOfOrder };
-            self.report(kind, path, (position, 0), next, Some(begins));
+            self.report(kind, path, (position, 0), next, Some(actual));
         }
         if self.last.is_some_and(|(term, _)| entry.term < term) {
-            self.report(LogProblemKind::TermRegression, path, (position, 0), begins, None);
+            self.report(LogProblemKind::TermRegression, path, (position, 0), actual, None);
         }
         self.next = Some(BatchStart::after(&batch.header));
         self.last = Some((entry.term, entry.index));
@@ -412,11 +410,13 @@ impl<'a> EntryScanner<'a> {
         from: BatchStart,
         resume: Option<BatchStart>,
     ) {
-        let now = Watermarks::read(self.disk, &self.dir);
+        let current = Watermarks::read(self.disk, &self.dir);
         let upto = resume.map_or(from.index, |resume| RaftIndex(resume.index.0.max(1) - 1));
-        let is_purged = now.purged.is_some_and(|pos| upto <= pos.index);
-        let (then, since) = (self.watermarks.hint.acknowledged, now.hint.acknowledged);
-        let is_truncated = since < then && since.is_none_or(|pos| pos.index < from.index);
+        let is_purged = current.purged.is_some_and(|pos| upto <= pos.index);
+        let (acked_before, acked_now) =
+            (self.watermarks.hint.acknowledged, current.hint.acknowledged);
+        let is_truncated =
+            acked_now < acked_before && acked_now.is_none_or(|pos| pos.index < from.index);
         if is_purged || is_truncated {
             self.is_done |= is_truncated;
             return;

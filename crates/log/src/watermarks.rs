@@ -1,10 +1,10 @@
-//! Two small values that the log keeps outside its segments. The purge mark names the last purged entry. The hint, in
-//! the file `committed`, records how far the log was acknowledged and committed.
+//! Two small values that the log keeps outside its segments. The purge mark names the last purged entry. The commit
+//! hint, in the file `committed`, records how far the log was acknowledged and committed.
 //!
 //! Each value has its own file with two slots (see `double_write`). One byte indicates whether there is a value, and
 //! little-endian numbers follow.
 //!
-//! The *hint* is written often, but rarely synced. It holds two things: the commit position, in a format that the log's
+//! The hint is written often, but rarely synced. It holds two things: the commit position, in a format that the log's
 //! caller chooses, and the last entry that the log had acknowledged. An entry is written to the hint only after the
 //! entry is as durable as the log's options require. So if the hint names a later entry than the segments hold,
 //! acknowledged entries were lost. But the hint does not reveal every loss, because it may be out of date. When
@@ -54,15 +54,16 @@ pub(crate) fn encode_position(position: Option<LogPosition>) -> [u8; POSITION_BY
 /// Decodes a position; `None` if the bytes do not hold one.
 pub(crate) fn decode_position(bytes: &[u8]) -> Option<LogPosition> {
     let bytes: &[u8; POSITION_BYTES] = bytes.first_chunk()?;
-    let number = |at: usize| bytes[at..at + 8].iter().rev().fold(0, |n, b| n << 8 | u64::from(*b));
+    let u64_at =
+        |start: usize| bytes[start..start + 8].iter().rev().fold(0, |n, b| n << 8 | u64::from(*b));
     (bytes[0] == 1).then(|| LogPosition {
-        term: Term(number(1)),
-        index: RaftIndex(number(9)),
-        end_offset: Offset(number(17)),
+        term: Term(u64_at(1)),
+        index: RaftIndex(u64_at(9)),
+        end_offset: Offset(u64_at(17)),
     })
 }
 
-/// The content of the file `committed`: how far the log was acknowledged and committed. It may be out of date.
+/// The content of the file `committed`: how far the log was acknowledged and committed. It may be stale.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CommitHint {
     /// The last entry that was acknowledged.

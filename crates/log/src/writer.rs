@@ -1,7 +1,7 @@
 //! The writer: takes the queued operations, writes them together, syncs once, and completes them in order.
 //!
 //! ```text
-//! callers ──bounded queue──▶ group ──one gathered write per segment──▶ one sync ──▶ hint ──▶ callbacks
+//! callers ──bounded queue──▶ group ──one vectored write per segment──▶ one sync ──▶ hint ──▶ callbacks
 //! ```
 //!
 //! The writer is run by its own thread, or by the log's owner (see `writer_thread`). A group consists of the operations
@@ -14,9 +14,8 @@
 //! does not support preallocation, or has too little space left, the log does not fail: the write itself
 //! then makes the file longer.
 //!
-//! The *hint* is a small file that records how far the log has acknowledged entries, and how far its caller
-//! has committed them. When the log is opened again, the hint is compared with the segments to detect
-//! lost entries (see `watermarks`).
+//! The commit hint records how far the log is acknowledged and committed. When the log is opened again, the hint is
+//! compared with the segments to detect lost entries (see `watermarks`).
 //!
 //! After a failed write or sync nothing more is written, because the kernel may have dropped pages that it could not
 //! write, and a later sync would not report this. Every waiting caller gets the error. Reads continue.
@@ -81,8 +80,7 @@ pub(crate) struct LogWriter {
     /// The time until which callers must leave all writes to the writer thread. It is set after a slow write
     /// in a caller's thread.
     pub slow_until_us: u64,
-    /// Whether the file `committed` is out of date: the field `hint` holds a newer acknowledged entry than the file
-    /// does.
+    /// Whether `hint` holds a newer acknowledged entry than `hint_file`.
     pub is_hint_stale: bool,
     /// The appends that will be written together, and the callbacks of the callers that wait for them.
     pub writes: Vec<PendingWrite>,
@@ -100,7 +98,7 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Does the operations that are queued now, up to a limit in bytes. Returns `false` when the log was closed.
+    /// Runs the operations that are queued now, up to a limit in bytes. Returns `false` when the log was closed.
     pub(crate) fn run_once(&mut self) -> bool {
         let is_running = match self.queue.try_recv() {
             Ok(first) => self.run_group(first),
@@ -113,8 +111,7 @@ impl LogWriter {
         is_running
     }
 
-    /// Does the queued operations as one group, beginning with `first`. Returns `false` if one of them closed
-    /// the log.
+    /// Runs the queued operations as one group, beginning with `first`. Returns `false` if one of them closed the log.
     fn run_group(&mut self, first: WriterOp) -> bool {
         let _on_panic = FailOnPanic(self.shared.clone());
         let mut bytes = 0;
@@ -128,11 +125,11 @@ impl LogWriter {
         }
         self.flush();
         self.flush_hint();
-        self.sync_when_due();
+        self.maybe_sync();
         true
     }
 
-    /// Removes and returns the postponed callbacks, oldest first. The writer postpones them if `deferred` is set.
+    /// Removes and returns the deferred callbacks, oldest first.
     pub(crate) fn take_callbacks(&mut self) -> Vec<PendingCallback> {
         self.deferred.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -247,9 +244,9 @@ impl LogWriter {
         self.complete_all(waiters, &flushed);
     }
 
-    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], `last` is written to the file
-    /// `committed` before the callbacks are called. In the other modes, it is written afterwards: when the queued
-    /// operations are done, or with the next operation.
+    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], the commit hint is written
+    /// before the callbacks are called. In the other modes, it is written afterwards: when the queued operations are
+    /// done, or with the next operation.
     fn acknowledge(&mut self, last: LogPosition) {
         self.hint.acknowledged = Some(last);
         self.is_hint_stale = true;
@@ -260,30 +257,30 @@ impl LogWriter {
         self.shared.status_changed.notify_all();
     }
 
-    /// Saves the log's acknowledged and committed positions in the file `committed`, if either has changed.
+    /// Writes the commit hint if it has changed.
     fn flush_hint(&mut self) {
         if self.take_committed() || self.is_hint_stale {
             self.write_hint();
         }
     }
 
-    /// Copies the latest commit position (from `Log::save_committed`) into `hint`, which is later written to the file
-    /// `committed`. Returns `false` if there is no new position.
+    /// Copies the latest commit position (from `Log::save_committed`) into `hint`. Returns `false` if there is no new
+    /// position.
     fn take_committed(&mut self) -> bool {
         let mut committed = self.shared.committed.lock();
-        if committed.is_new {
+        if committed.is_dirty {
             self.hint.committed.clone_from(&committed.bytes);
         }
-        std::mem::take(&mut committed.is_new)
+        std::mem::take(&mut committed.is_dirty)
     }
 
-    /// Saves the log's acknowledged and committed positions in the file `committed`. If this fails, no data
-    /// is lost, but a loss of acknowledged entries may go undetected when the log is opened again.
+    /// Writes the commit hint. If this fails, no data is lost, but a loss of acknowledged entries may go undetected
+    /// when the log is opened again.
     fn write_hint(&mut self) {
         self.is_hint_stale = false;
         if let Err(error) = self.hint_file.write(&self.hint.encode()) {
             tracing::warn!(dir = %self.shared.dir.display(), %error,
-                "cannot record how far the log is committed");
+                "cannot write the commit hint");
         }
     }
 
@@ -341,20 +338,19 @@ impl LogWriter {
         let steps = (end - self.allocated).div_ceil(step);
         let target =
             (self.allocated + steps * step).min(self.shared.options.segment_bytes.max(end));
-        let more = target - self.allocated;
-        let needed = more + self.shared.options.reserve_bytes;
+        let extra_bytes = target - self.allocated;
+        let needed = extra_bytes + self.shared.options.reserve_bytes;
         if self.shared.disk.free_bytes(&self.shared.dir).is_ok_and(|free| free < needed) {
             return;
         }
         let Some(file) = self.open.file() else { return };
-        match file.preallocate(self.allocated, more) {
+        match file.preallocate(self.allocated, extra_bytes) {
             Ok(()) => self.allocated = target,
-            // The disk is too full to reserve space in advance. The error is ignored, because the batches themselves
-            // may still fit.
+            // The disk is too full to preallocate. The error is ignored, because the batches themselves may still fit.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
             Err(error) => {
                 tracing::info!(dir = %self.shared.dir.display(), %error,
-                    "the file system cannot reserve space in advance: appends are slower");
+                    "the file system cannot preallocate space: appends are slower");
                 self.cannot_preallocate = true;
             }
         }
@@ -434,12 +430,12 @@ impl LogWriter {
         if let Some(slot) = state.segments.iter_mut().find(|other| Arc::ptr_eq(other, segment)) {
             *slot = Arc::new(compressed);
         }
-        state.count_stored();
+        state.recount_stored_bytes();
         drop(state);
         disk.sync_dir(dir)
     }
 
-    /// Makes all data and the file `committed` durable when the log is closed.
+    /// Makes all data and the commit hint durable when the log is closed.
     fn close(&mut self) {
         self.take_committed();
         self.write_hint();

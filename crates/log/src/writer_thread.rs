@@ -98,7 +98,7 @@ impl WriterHandle {
         Ok(Self::Thread { cell, running, id })
     }
 
-    /// Creates the runner of a log that has no thread of its own. The log's owner runs the writer through the
+    /// Creates the writer handle of a log that has no thread of its own. The log's owner runs the writer through the
     /// [`WriterDriver`].
     pub(crate) fn driven(
         mut writer: LogWriter,
@@ -139,8 +139,8 @@ impl WriterHandle {
     }
 
     /// Runs queued operations in the calling thread until at most `queue_ops_max` are left, and calls their callbacks.
-    /// Then wakes the log's owner (the code that opened it) to run the rest. Does nothing if the log has its own
-    /// thread. The caller must hold no lock.
+    /// Then wakes the log's owner to run the rest. Does nothing if the log has its own thread. The caller must hold no
+    /// lock.
     pub(crate) fn drain_excess(&self) {
         let Self::Driven { cell, wake, queue_ops_max, .. } = self else { return };
         cell.drain(*queue_ops_max);
@@ -200,7 +200,7 @@ impl WriterCell {
     fn run(&self, queue: &Receiver<WriterOp>) {
         let _on_panic = StopOnPanic(self);
         loop {
-            let (due, in_flight) = self.sync_state();
+            let (timeout, in_flight) = self.sync_state();
             let mut select = Select::new();
             select.recv(queue);
             if let Some(result) = &in_flight {
@@ -208,7 +208,7 @@ impl WriterCell {
             }
             // `ready` waits until a channel has a message, but does not receive it. The queued operations are received
             // below, by `run_once`, which holds the writer's lock.
-            match due {
+            match timeout {
                 None => drop(select.ready()),
                 Some(wait) => drop(select.ready_timeout(wait)),
             }
@@ -218,13 +218,13 @@ impl WriterCell {
         }
     }
 
-    /// Returns the time until the next sync is due, and the channel for the result of the sync that is in progress, if
-    /// there is one.
+    /// Returns the time until the next sync, and the channel for the result of the sync that is in progress, if there
+    /// is one.
     fn sync_state(&self) -> (Option<Duration>, Option<SyncResultReceiver>) {
         let active = self.active.lock();
         let Some(ActiveWriter { writer, .. }) = &*active else { return (None, None) };
         let result = writer.sync_in_flight.as_ref().map(|in_flight| in_flight.result.clone());
-        (writer.sync_due(), result)
+        (writer.time_until_sync(), result)
     }
 
     fn try_run_inline(&self, op: WriterOp) -> Option<WriterOp> {
@@ -237,7 +237,7 @@ impl WriterCell {
         rest
     }
 
-    /// Runs the writer once: it does the operations that are queued now. Returns `false` if the writer has ended.
+    /// Runs the operations that are queued now. Returns `false` if the writer has ended.
     fn run_once(&self) -> bool {
         let mut active = self.active.lock();
         let Some(ActiveWriter { writer, .. }) = &mut *active else { return false };
@@ -269,7 +269,7 @@ impl WriterCell {
     }
 }
 
-/// Drops the writer when its thread panics, so that no caller waits for ever and the directory is unlocked.
+/// Drops the writer when its thread panics, so that no caller waits forever and the directory is unlocked.
 struct StopOnPanic<'a>(&'a WriterCell);
 
 impl Drop for StopOnPanic<'_> {

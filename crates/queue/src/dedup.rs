@@ -40,12 +40,12 @@ impl DedupWindow {
     }
 
     /// Returns the id of the message that used a deduplication id first.
-    pub fn first_message(&self, queue: u64, dedup: &[u8]) -> Option<u64> {
+    pub fn original_id(&self, queue: u64, dedup: &[u8]) -> Option<u64> {
         self.ids.get(&(queue, hash(dedup))).copied()
     }
 
     /// Returns the number of ids that have not expired at `time_ms`.
-    pub fn recent(&self, time_ms: u64) -> usize {
+    pub fn unexpired_count(&self, time_ms: u64) -> usize {
         self.entries.len() - self.entries.partition_point(|entry| is_expired(entry, time_ms))
     }
 

@@ -1,7 +1,7 @@
 //! Chooses messages for waiting workers from a batch that is not written yet.
 //!
-//! The leader adds the `take` record, which assigns messages to a worker, to the same batch. So a message needs only
-//! one commit on its way from the sender to the worker. This is only an optimization. A message that is not chosen
+//! The leader adds the `AssignNew` record, which assigns messages to a worker, to the same batch. So a message needs
+//! only one commit on its way from the sender to the worker. This is only an optimization. A message that is not chosen
 //! here is delivered after its batch is committed.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -11,7 +11,7 @@ use aklight_common::record::RecordBatch;
 
 use crate::event::IdRange;
 use crate::message::{QueueTopic, SendOptions, group_of, size};
-use crate::select::RESPONSE_BYTES;
+use crate::select::RESPONSE_BYTES_MAX;
 use crate::table::QueueTable;
 
 /// The messages in an unwritten batch that one queue can deliver immediately. Each item holds a message's index in the
@@ -34,24 +34,24 @@ impl EarlyAssigner {
         let delay_ms = queue.map_or(0, |queue| queue.settings().delay_ms);
         let has_messages =
             |group| queue.is_some_and(|q| q.ranges.group_ranges(group).next().is_some());
-        let (mut found, mut groups) = (VecDeque::new(), BTreeSet::new());
+        let (mut candidates, mut groups) = (VecDeque::new(), BTreeSet::new());
         let records = (0..).zip(batch.records().map_while(Result::ok));
-        let own = Some((name.as_str(), QueueTopic::Messages));
+        let queue_topic = Some((name.as_str(), QueueTopic::Messages));
         for (position, record) in
-            records.filter(|(_, record)| QueueTopic::parse(record.topic) == own)
+            records.filter(|(_, record)| QueueTopic::parse(record.topic) == queue_topic)
         {
             let options = SendOptions::from_attributes(record.attributes);
             // The search stops at a message with a deduplication id, which may later turn out to be a duplicate.
-            if found.len() as u64 == max || options.dedup.is_some() {
+            if candidates.len() as u64 == max || options.dedup.is_some() {
                 break;
             }
             let group = group_of(record.key);
             let is_first = group == 0 || groups.insert(group) && !has_messages(group);
             if is_first && options.delay_ms.unwrap_or(delay_ms) == 0 {
-                found.push_back((position, size(&record)));
+                candidates.push_back((position, size(&record)));
             }
         }
-        Self(found)
+        Self(candidates)
     }
 
     /// Returns the positions of up to `max` messages for one worker.
@@ -61,7 +61,7 @@ impl EarlyAssigner {
             let Some((position, size)) = self.0.pop_front() else { break };
             IdRange(position, 1).add_to(&mut picked);
             bytes += u64::from(size);
-            if bytes >= RESPONSE_BYTES {
+            if bytes >= RESPONSE_BYTES_MAX {
                 break;
             }
         }

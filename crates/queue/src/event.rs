@@ -2,7 +2,8 @@
 //! payload is JSON, so that it is human-readable.
 //!
 //! An event identifies messages and delivery attempts by absolute numbers. It affects only messages that are in the
-//! expected state. So a client may repeat a request, and an event that is committed late does no harm.
+//! expected state. So events are idempotent: a client may retry a request, and an event that is committed late does no
+//! harm.
 
 use std::ops::Range;
 
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QueueEvent {
-    /// A worker gets messages.
+    /// Assigns messages to a worker.
     #[serde(rename = "take")]
     Assign {
         /// The messages, with the number of this delivery attempt.
@@ -25,7 +26,8 @@ pub enum QueueEvent {
         #[serde(rename = "by")]
         worker: String,
     },
-    /// A worker gets messages from the same batch as this record. Their ids were not known when the batch was built.
+    /// Assigns messages from the same batch as this record to a worker. Their ids were not known when the batch was
+    /// built.
     #[serde(rename = "take_new")]
     AssignNew {
         /// The messages. Instead of an id, each item holds how many offsets before this record its first message is.

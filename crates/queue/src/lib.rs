@@ -1,5 +1,5 @@
 //! The state of work queues: which messages are ready, which are in flight, and which are moving to another queue. This
-//! crate has no log, no clock and no protocol.
+//! crate does no I/O and reads no clock.
 //!
 //! ```text
 //!             assign                 ack

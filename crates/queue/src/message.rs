@@ -10,10 +10,10 @@ use aklight_common::record::{Record, RecordAttributes, RecordAttributesBuf};
 const OVERHEAD_BYTES: usize = 64;
 
 /// The first header of a record in [`QueueTopic::Carried`]: the id of the message.
-const ID: &str = "$id";
+const ID_HEADER: &str = "$id";
 
 /// The second header of a record in [`QueueTopic::Carried`]: when the message was sent, in Unix microseconds.
-const SENT: &str = "$sent";
+const SENT_HEADER: &str = "$sent";
 
 /// The kinds of topics that a queue has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,17 +85,21 @@ impl<'a> SendOptions<'a> {
     fn set(&mut self, name: &str, value: &'a [u8]) -> Result<(), QueueError> {
         let invalid = |rule: String| Err(QueueError(format!("the header {name} {rule}")));
         match name {
-            header::DELAY => match number(value).and_then(|ms| u32::try_from(ms).ok()) {
+            header::DELAY => match parse_number(value).and_then(|ms| u32::try_from(ms).ok()) {
                 Some(ms @ ..=DELAY_MS_MAX) => self.delay_ms = Some(ms),
-                _ => return invalid(format!("is a number of milliseconds up to {DELAY_MS_MAX}")),
+                _ => {
+                    return invalid(format!(
+                        "must be a number of milliseconds up to {DELAY_MS_MAX}"
+                    ));
+                }
             },
-            header::TTL => match number(value) {
+            header::TTL => match parse_number(value) {
                 Some(ms @ 1..) => self.ttl_ms = Some(ms),
-                _ => return invalid("is a number of milliseconds, at least 1".to_owned()),
+                _ => return invalid("must be a number of milliseconds, at least 1".to_owned()),
             },
             header::DEDUP => match value.len() {
                 1..=DEDUP_BYTES_MAX => self.dedup = Some(value),
-                _ => return invalid(format!("has 1 to {DEDUP_BYTES_MAX} bytes")),
+                _ => return invalid(format!("must have 1 to {DEDUP_BYTES_MAX} bytes")),
             },
             _ if name.starts_with('$') => {
                 return invalid("is reserved: senders set only $delay, $ttl and $dedup".to_owned());
@@ -118,13 +122,13 @@ pub fn size(record: &Record<'_>) -> u32 {
 #[must_use]
 pub fn carried_headers(id: u64, message: &Record<'_>) -> RecordAttributesBuf {
     let (id, sent) = (id.to_string(), message.time_us.to_string());
-    let own = [(ID, id.as_bytes()), (SENT, sent.as_bytes())];
-    rebuild(message.attributes, own.into_iter().chain(message.attributes.headers()))
+    let carried = [(ID_HEADER, id.as_bytes()), (SENT_HEADER, sent.as_bytes())];
+    rebuild_attributes(message.attributes, carried.into_iter().chain(message.attributes.headers()))
 }
 
 /// Returns the id of the message in a record of [`QueueTopic::Carried`].
 pub(crate) fn carried_id(record: &Record<'_>) -> Option<u64> {
-    number(record.attributes.headers().next().filter(|(name, _)| *name == ID)?.1)
+    parse_number(record.attributes.headers().next().filter(|(name, _)| *name == ID_HEADER)?.1)
 }
 
 /// Returns the original time and headers of a message in [`QueueTopic::Carried`]. Returns `None` for other records.
@@ -132,8 +136,8 @@ pub(crate) fn carried_id(record: &Record<'_>) -> Option<u64> {
 pub fn original(record: &Record<'_>) -> Option<(u64, RecordAttributesBuf)> {
     carried_id(record)?;
     let mut headers = record.attributes.headers().skip(1);
-    let sent_us = number(headers.next()?.1)?;
-    Some((sent_us, rebuild(record.attributes, headers)))
+    let sent_us = parse_number(headers.next()?.1)?;
+    Some((sent_us, rebuild_attributes(record.attributes, headers)))
 }
 
 /// Returns the headers for a message that moves to another queue. Headers whose names begin with `$` are dropped, and
@@ -145,20 +149,20 @@ pub fn moved_headers(
 ) -> RecordAttributesBuf {
     let attributes = record_attributes.headers().filter(|(name, _)| !name.starts_with('$'));
     let added = added.iter().map(|(name, value)| (*name, value.as_bytes()));
-    rebuild(record_attributes, attributes.chain(added))
+    rebuild_attributes(record_attributes, attributes.chain(added))
 }
 
-fn rebuild<'a>(
-    nulls: RecordAttributes<'_>,
+fn rebuild_attributes<'a>(
+    source: RecordAttributes<'_>,
     headers: impl Iterator<Item = (&'a str, &'a [u8])>,
 ) -> RecordAttributesBuf {
     let mut record_attributes = RecordAttributesBuf::default();
-    record_attributes.set_nulls(nulls.has_null_key(), nulls.has_null_payload());
+    record_attributes.set_nulls(source.has_null_key(), source.has_null_payload());
     headers.for_each(|(name, value)| record_attributes.push(name, value));
     record_attributes
 }
 
-fn number(text: &[u8]) -> Option<u64> {
+fn parse_number(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
@@ -170,8 +174,8 @@ pub(crate) fn hash(bytes: &[u8]) -> u128 {
     bytes.iter().fold(BASIS, |hash, byte| (hash ^ u128::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// Returns the number of the message group with this key, or 0 for no group. The number is a hash. A collision is
-/// harmless: the two groups are then delivered in order as one group.
+/// Hashes a key to its message group id, or returns 0 for no group. A collision is harmless: the two groups are then
+/// delivered in order as one group.
 pub(crate) fn group_of(key: &[u8]) -> u64 {
     if key.is_empty() {
         return 0;

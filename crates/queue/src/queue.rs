@@ -19,14 +19,14 @@ use crate::range_index::{QueueLimits, RangeIndex};
 /// The maximum number of ranges in one [`QueueEvent`]. Further ranges go into the next event.
 const RANGES_MAX: usize = 4096;
 
-const TIMED_OUT: &str = "the visibility timeout passed";
+const TIMEOUT_REASON: &str = "the visibility timeout passed";
 
 /// A queue and its unacknowledged messages.
 #[derive(Debug)]
 pub struct Queue {
     name: QueueName,
     settings: Arc<QueueSettings>,
-    head: QueueMeta,
+    meta: QueueMeta,
     pub(crate) ranges: RangeIndex,
     pub(crate) failures: FailureLog,
 }
@@ -36,7 +36,7 @@ struct QueueMeta {
     /// The offset of the record that created the queue. It distinguishes the queue from earlier ones of the same name.
     created: u64,
     created_ms: u64,
-    /// The offset of the record that gave the queue its settings.
+    /// The offset of the record that last changed the queue's settings.
     changed: u64,
     changed_ms: u64,
     sent: u64,
@@ -64,9 +64,9 @@ pub struct MessageSlice {
 impl Queue {
     pub(crate) fn new(name: QueueName, offset: u64, time_ms: u64) -> Self {
         let (created, changed, created_ms, changed_ms) = (offset, offset, time_ms, time_ms);
-        let head = QueueMeta { created, created_ms, changed, changed_ms, sent: 0, moves: 0 };
+        let meta = QueueMeta { created, created_ms, changed, changed_ms, sent: 0, moves: 0 };
         let (ranges, failures) = Default::default();
-        let mut queue = Self { name, settings: Arc::default(), head, ranges, failures };
+        let mut queue = Self { name, settings: Arc::default(), meta, ranges, failures };
         queue.ranges.limits = queue.limits();
         queue
     }
@@ -74,17 +74,17 @@ impl Queue {
     pub(crate) fn save(&self) -> QueueCheckpoint<&MessageRange> {
         let settings = serde_json::to_vec(&self.settings).unwrap_or_default();
         let ranges = self.ranges.by_id.iter().map(|(id, range)| (*id, range)).collect();
-        let (name, head) = (self.name.clone(), self.head.clone());
-        QueueCheckpoint(name, settings, head, self.failures.clone(), ranges)
+        let (name, meta) = (self.name.clone(), self.meta.clone());
+        QueueCheckpoint(name, settings, meta, self.failures.clone(), ranges)
     }
 
     pub(crate) fn restore(
         saved: QueueCheckpoint<MessageRange>,
         now: ClockReading,
     ) -> serde_json::Result<Self> {
-        let QueueCheckpoint(name, settings, head, failures, mut ranges) = saved;
+        let QueueCheckpoint(name, settings, meta, failures, mut ranges) = saved;
         let settings = serde_json::from_slice(&settings)?;
-        let mut queue = Self { name, settings, head, ranges: RangeIndex::default(), failures };
+        let mut queue = Self { name, settings, meta, ranges: RangeIndex::default(), failures };
         ranges.iter_mut().for_each(|(_, range)| range.meta.start_timer(now));
         queue.ranges = RangeIndex::new(queue.limits(), ranges);
         Ok(queue)
@@ -111,20 +111,20 @@ impl Queue {
     /// Returns the offset of the record that created the queue.
     #[must_use]
     pub const fn created(&self) -> u64 {
-        self.head.created
+        self.meta.created
     }
 
-    /// Returns the offset of the record that gave the queue its settings.
+    /// Returns the offset of the record that last changed the queue's settings.
     #[must_use]
     pub const fn changed(&self) -> u64 {
-        self.head.changed
+        self.meta.changed
     }
 
     /// Returns a summary of the queue for display to users.
     #[must_use]
     pub fn view(&self, partition: PartitionId) -> QueueView {
         let QueueCounts { ready, delayed, in_flight, moving, .. } = self.ranges.counts;
-        let QueueMeta { sent, created_ms, changed_ms, .. } = self.head;
+        let QueueMeta { sent, created_ms, changed_ms, .. } = self.meta;
         let done = sent - (ready + delayed + in_flight + moving);
         QueueView {
             name: self.name.clone(),
@@ -153,9 +153,9 @@ impl Queue {
             expires_ms: options.ttl_ms.map_or(0, |ttl_ms| time_ms.saturating_add(ttl_ms)),
             ..MessageMeta::default()
         };
-        meta.delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
+        meta.set_delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
         meta.start_timer(now);
-        self.head.sent += 1;
+        self.meta.sent += 1;
         self.ranges.insert(id, MessageRange { offset: id, count: 1, bytes, meta });
     }
 
@@ -168,7 +168,7 @@ impl Queue {
 
     pub(crate) fn configure(&mut self, settings: QueueSettings, offset: u64, time_ms: u64) {
         self.settings = Arc::new(settings);
-        (self.head.changed, self.head.changed_ms) = (offset, time_ms);
+        (self.meta.changed, self.meta.changed_ms) = (offset, time_ms);
         if self.limits() != self.ranges.limits {
             self.ranges = RangeIndex::new(self.limits(), std::mem::take(&mut self.ranges.by_id));
         }
@@ -204,10 +204,10 @@ impl Queue {
                 let reason = if reason.is_empty() { "returned" } else { &reason };
                 for receipt in messages {
                     let predicate = is_in_flight_for(receipt);
-                    self.change(receipt.ids(), predicate, now, |this, ids, meta| {
+                    self.update(receipt.ids(), predicate, now, |this, ids, meta| {
                         this.failures.add(ids, receipt.attempt, time_ms, reason);
                         meta.state = MessageState::Waiting;
-                        meta.delay(time_ms, delay_ms);
+                        meta.set_delay(time_ms, delay_ms);
                     });
                 }
             }
@@ -215,7 +215,7 @@ impl Queue {
                 for receipt in messages {
                     let predicate =
                         can_change_visibility(receipt, visibility_timeout_ms, any_attempt);
-                    self.change(receipt.ids(), predicate, now, |_, _, meta| {
+                    self.update(receipt.ids(), predicate, now, |_, _, meta| {
                         meta.state = MessageState::InFlight { visibility_timeout_ms };
                     });
                 }
@@ -244,22 +244,22 @@ impl Queue {
         time_ms: u64,
         now: ClockReading,
     ) {
-        // Two `Assign` events can have the same attempt number. This happens if the leader gave up waiting for the
+        // Two `Assign` events can have the same attempt number. This happens if the leader timed out waiting for the
         // commit of the first one. Only the second record then delivers the messages to a worker, so its timeout
         // applies.
         let predicate = |e: &MessageMeta| {
             e.attempts < receipt.attempt && !e.is_moving() || is_in_flight_for(receipt)(e)
         };
-        self.change(receipt.ids(), predicate, now, |this, ids, meta| {
+        self.update(receipt.ids(), predicate, now, |this, ids, meta| {
             if meta.is_in_flight() && meta.attempts < receipt.attempt {
-                this.failures.add(ids, meta.attempts, time_ms, TIMED_OUT);
+                this.failures.add(ids, meta.attempts, time_ms, TIMEOUT_REASON);
             }
             if meta.attempts == 0 {
                 meta.first_delivered_ms = time_ms;
             }
             (meta.state, meta.attempts) =
                 (MessageState::InFlight { visibility_timeout_ms }, receipt.attempt);
-            meta.delay(time_ms, 0);
+            meta.set_delay(time_ms, 0);
         });
     }
 
@@ -272,18 +272,18 @@ impl Queue {
         now: ClockReading,
     ) {
         let predicate = |meta: &MessageMeta| !meta.is_moving();
-        self.change(ids.range(), predicate, now, |this, ids, meta| {
-            let (first_id, first_sequence) = (ids.start, this.head.moves + 1);
-            this.head.moves += ids.end - ids.start;
+        self.update(ids.range(), predicate, now, |this, ids, meta| {
+            let (first_id, first_sequence) = (ids.start, this.meta.moves + 1);
+            this.meta.moves += ids.end - ids.start;
             if meta.is_in_flight() {
-                this.failures.add(ids, meta.attempts, ms, TIMED_OUT);
+                this.failures.add(ids, meta.attempts, ms, TIMEOUT_REASON);
             }
             let moving = MessageMove { first_id, first_sequence, to: to.cloned(), is_dead_letter };
             meta.state = MessageState::Moving(Arc::new(moving));
         });
     }
 
-    fn change(
+    fn update(
         &mut self,
         ids: Range<u64>,
         predicate: impl Fn(&MessageMeta) -> bool,
@@ -380,8 +380,8 @@ impl Queue {
         let mut slices = Vec::new();
         for id in ranges {
             let range = &self.ranges.by_id[&id];
-            let fit = bytes_left.div_ceil(range.bytes_of(1).max(1).into());
-            let count = fit.min(range.count.into()) as u32;
+            let fitting = bytes_left.div_ceil(range.bytes_of(1).max(1).into());
+            let count = fitting.min(range.count.into()) as u32;
             if count == 0 {
                 break;
             }
@@ -407,15 +407,16 @@ impl Queue {
         now: ClockReading,
     ) -> impl Iterator<Item = QueueEvent> + use<> {
         let expired = self.ranges.expiries.range(..=(now.log_ms, u64::MAX)).map(|(_, id)| *id);
-        let expired = self.ids(expired);
+        let expired = self.id_ranges(expired);
         let remove =
             expired.map(|messages| QueueEvent::Remove { messages, reason: RemovalReason::Expired });
-        let exhausted =
-            self.ids(self.ranges.exhausted.iter().copied()).map(|messages| QueueEvent::Move {
+        let exhausted = self.id_ranges(self.ranges.exhausted.iter().copied()).map(|messages| {
+            QueueEvent::Move {
                 messages,
                 to: self.settings.dead_letter_queue_for(&self.name),
                 is_dead_letter: true,
-            });
+            }
+        });
         remove.into_iter().chain(exhausted)
     }
 
@@ -424,10 +425,10 @@ impl Queue {
     #[must_use]
     pub fn redrivable(&self, below: u64) -> Option<Vec<IdRange>> {
         let waiting = self.ranges.by_id.range(..below).filter(|(_, range)| range.meta.is_waiting());
-        self.ids(waiting.map(|(id, _)| *id))
+        self.id_ranges(waiting.map(|(id, _)| *id))
     }
 
-    fn ids(&self, ranges: impl Iterator<Item = u64>) -> Option<Vec<IdRange>> {
+    fn id_ranges(&self, ranges: impl Iterator<Item = u64>) -> Option<Vec<IdRange>> {
         let mut list = Vec::new();
         ranges
             .take(RANGES_MAX)
@@ -437,7 +438,7 @@ impl Queue {
 
     /// Returns the milliseconds until the next delay, timeout or time to live ends.
     #[must_use]
-    pub fn next_change_ms(&self, now: ClockReading) -> Option<u64> {
+    pub fn next_deadline_ms(&self, now: ClockReading) -> Option<u64> {
         let RangeIndex { timers, expiries, .. } = &self.ranges;
         let timer = timers.first().map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
         let expiry = expiries.first().map(|(deadline, _)| deadline.saturating_sub(now.log_ms));

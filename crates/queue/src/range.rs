@@ -32,7 +32,7 @@ pub struct ClockReading {
 impl ClockReading {
     /// Returns the monotonic time by which `ms` milliseconds have surely passed. The clock is rounded down, so a timer
     /// needs one millisecond more.
-    fn after(self, ms: u64) -> u64 {
+    fn deadline_after(self, ms: u64) -> u64 {
         self.monotonic_ms + ms + u64::from(ms > 0)
     }
 }
@@ -55,7 +55,7 @@ pub(crate) struct MessageRange {
 pub(crate) struct MessageMeta {
     /// The time at which the messages were sent, in seconds since the Unix epoch.
     pub sent_s: u64,
-    /// The number of the messages' group, or 0 if they have no group.
+    /// The message group id, or 0 if they have no group.
     pub group: u64,
     /// The log time (`ClockReading::log_ms`) before which the messages are not delivered, or 0 if they have no delay.
     pub due_ms: u64,
@@ -148,7 +148,7 @@ impl MessageRange {
 
 impl MessageMeta {
     /// Sets a delay that begins at the log time `time_ms`. A delay of 0 removes it.
-    pub fn delay(&mut self, time_ms: u64, delay_ms: u32) {
+    pub fn set_delay(&mut self, time_ms: u64, delay_ms: u32) {
         self.due_ms = if delay_ms == 0 { 0 } else { time_ms + u64::from(delay_ms) };
         self.delay_ms = delay_ms;
     }
@@ -158,12 +158,12 @@ impl MessageMeta {
         self.visibility = match self.state {
             MessageState::Moving(_) => Visibility::Moving,
             MessageState::InFlight { visibility_timeout_ms } => {
-                Visibility::InFlightUntil(now.after(visibility_timeout_ms.into()))
+                Visibility::InFlightUntil(now.deadline_after(visibility_timeout_ms.into()))
             }
             // The wait is limited to `delay_ms`, because `due_ms` may come from a clock that is ahead of this one.
             MessageState::Waiting => match self.due_ms.saturating_sub(now.log_ms) {
                 0 => Visibility::Ready,
-                ms => Visibility::DelayedUntil(now.after(ms.min(self.delay_ms.into()))),
+                ms => Visibility::DelayedUntil(now.deadline_after(ms.min(self.delay_ms.into()))),
             },
         };
     }

@@ -34,10 +34,10 @@ impl QueueLimits {
 
     /// Returns the log time at which the messages expire, or `None` if they have no time to live.
     pub fn expiry(self, meta: &MessageMeta) -> Option<u64> {
-        let own = (meta.expires_ms > 0).then_some(meta.expires_ms);
+        let message_expiry = (meta.expires_ms > 0).then_some(meta.expires_ms);
         let queue_expiry =
             self.ttl_ms.map(|ttl_ms| ttl_ms.saturating_add((meta.sent_s + 1) * 1000));
-        own.into_iter().chain(queue_expiry).min()
+        message_expiry.into_iter().chain(queue_expiry).min()
     }
 }
 
@@ -72,9 +72,9 @@ impl RangeIndex {
 
     /// Returns the ranges that contain a message with an id in `ids`.
     pub fn overlapping(&self, ids: Range<u64>) -> impl Iterator<Item = (u64, &MessageRange)> {
-        let before = self.by_id.range(..ids.start).next_back();
-        let before = before.filter(|(id, range)| **id + u64::from(range.count) > ids.start);
-        before.into_iter().chain(self.by_id.range(ids)).map(|(id, range)| (*id, range))
+        let previous = self.by_id.range(..ids.start).next_back();
+        let previous = previous.filter(|(id, range)| **id + u64::from(range.count) > ids.start);
+        previous.into_iter().chain(self.by_id.range(ids)).map(|(id, range)| (*id, range))
     }
 
     /// Returns the ranges of a message group, oldest first.
@@ -82,7 +82,7 @@ impl RangeIndex {
         self.groups.range((group, 0)..=(group, u64::MAX)).map(|(_, id)| (*id, &self.by_id[id]))
     }
 
-    /// Removes and returns the messages that have one of these ids and pass the test.
+    /// Removes and returns the messages that have one of these ids and match `predicate`.
     pub fn extract(
         &mut self,
         ids: Range<u64>,
@@ -111,15 +111,15 @@ impl RangeIndex {
     pub fn insert(&mut self, id: u64, range: MessageRange) {
         *self.counter_mut(range.meta.visibility) += u64::from(range.count);
         self.bytes += u64::from(range.bytes);
-        if let Some((first, before)) = self.by_id.range_mut(..id).next_back()
-            && first + u64::from(before.count) == id
-            && before.is_continued_by(&range)
+        if let Some((first, previous)) = self.by_id.range_mut(..id).next_back()
+            && first + u64::from(previous.count) == id
+            && previous.is_continued_by(&range)
         {
-            before.count += range.count;
-            before.bytes = before.bytes.saturating_add(range.bytes);
+            previous.count += range.count;
+            previous.bytes = previous.bytes.saturating_add(range.bytes);
             return;
         }
-        self.index(id, &range.meta, true);
+        self.update_indexes(id, &range.meta, true);
         let group = range.meta.group;
         let mut is_first = true;
         if group != 0 {
@@ -140,7 +140,7 @@ impl RangeIndex {
         let range = self.by_id.remove(&id)?;
         *self.counter_mut(range.meta.visibility) -= u64::from(range.count);
         self.bytes -= u64::from(range.bytes);
-        self.index(id, &range.meta, false);
+        self.update_indexes(id, &range.meta, false);
         self.ready.remove(&id);
         if self.groups.remove(&(range.meta.group, id)) {
             let first = self.group_ranges(range.meta.group).next();
@@ -153,7 +153,7 @@ impl RangeIndex {
 
     /// Adds a range to the indexes `timers`, `moving`, `exhausted` and `expiries` as needed, or removes it from them.
     /// The caller updates `ready` and `groups`.
-    fn index(&mut self, id: u64, meta: &MessageMeta, is_added: bool) {
+    fn update_indexes(&mut self, id: u64, meta: &MessageMeta, is_added: bool) {
         fn set<T: Ord>(index: &mut BTreeSet<T>, key: T, is_added: bool) {
             let _ = if is_added { index.insert(key) } else { index.remove(&key) };
         }

@@ -11,7 +11,7 @@ use crate::range::{ClockReading, MessageMeta, MessageRange, Visibility};
 use crate::range_index::RangeIndex;
 
 /// The approximate maximum size, in bytes, of the messages in one response to a worker.
-pub(crate) const RESPONSE_BYTES: u64 = 4 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
 /// From this attempt on, a message is delivered on its own. The message may be crashing its workers, and any messages
 /// delivered together with it would then use up their attempts too.
@@ -41,8 +41,8 @@ impl MessageSelection {
     /// Adds up to `count` messages of a range, starting with the message `id`. Returns how many were added.
     fn add(&mut self, id: u64, range: &MessageRange, count: u32) -> u32 {
         let attempt = range.meta.attempts.saturating_add(1);
-        let fit = self.bytes_left.div_ceil(range.bytes_of(1).max(1).into());
-        let mut count = fit.min(self.count_left).min(count.into()) as u32;
+        let fitting = self.bytes_left.div_ceil(range.bytes_of(1).max(1).into());
+        let mut count = fitting.min(self.count_left).min(count.into()) as u32;
         if attempt >= ISOLATE_FROM_ATTEMPT {
             count = count.min(self.receipts.is_empty().into());
             self.count_left = count.into();
@@ -69,11 +69,14 @@ impl<'a> MessageSelector<'a> {
     /// several messages of one group.
     pub fn pick(&mut self, max: u32, whole_groups: bool) -> Vec<Receipt> {
         let count = self.capacity.min(max.into());
-        let mut selection =
-            MessageSelection { receipts: vec![], count_left: count, bytes_left: RESPONSE_BYTES };
+        let mut selection = MessageSelection {
+            receipts: vec![],
+            count_left: count,
+            bytes_left: RESPONSE_BYTES_MAX,
+        };
         while let Some((id, used)) = self.next.take().or_else(|| self.next_range()) {
             let range = &self.ranges.by_id[&id];
-            let (added, is_used_up) = if range.meta.group == 0 {
+            let (added, is_consumed) = if range.meta.group == 0 {
                 let added = selection.add(id + u64::from(used), range, range.count - used);
                 (added, used + added == range.count)
             } else {
@@ -83,7 +86,7 @@ impl<'a> MessageSelector<'a> {
                 }
                 (added, added > 0)
             };
-            if !is_used_up {
+            if !is_consumed {
                 self.next = Some((id, used + added));
                 break;
             }
@@ -116,7 +119,8 @@ impl<'a> MessageSelector<'a> {
 
     fn is_deliverable(&self, meta: &MessageMeta) -> bool {
         let limits = self.ranges.limits;
-        limits.is_ready(meta) && limits.expiry(meta).is_none_or(|at| at > self.now.log_ms)
+        limits.is_ready(meta)
+            && limits.expiry(meta).is_none_or(|expiry_ms| expiry_ms > self.now.log_ms)
     }
 
     /// Whether any message of the group is in flight. Checking the first message is not enough, because a worker may

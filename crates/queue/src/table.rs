@@ -51,7 +51,7 @@ impl QueueTable {
             QueueTopic::Messages => {
                 let queue = match self.queues.get_mut(name) {
                     Some(queue) => Some(queue),
-                    None => create(&mut self.queues, name, offset, time_ms),
+                    None => create_queue(&mut self.queues, name, offset, time_ms),
                 };
                 let options = SendOptions::from_attributes(record.attributes);
                 let mut is_new = |queue, id| self.dedup.try_insert(queue, id, time_ms, offset);
@@ -69,7 +69,7 @@ impl QueueTable {
             QueueTopic::State => {
                 match (serde_json::from_slice(record.payload), self.queues.get_mut(name)) {
                     (Ok(QueueEvent::Settings { settings, expected_offset: None }), None) => {
-                        if let Some(queue) = create(&mut self.queues, name, offset, time_ms) {
+                        if let Some(queue) = create_queue(&mut self.queues, name, offset, time_ms) {
                             queue.configure(settings, offset, time_ms);
                         }
                     }
@@ -111,8 +111,8 @@ impl QueueTable {
 
     /// Returns the id of the message that used a deduplication id first.
     #[must_use]
-    pub fn first_message_with(&self, name: &QueueName, dedup: &[u8]) -> Option<u64> {
-        self.dedup.first_message(self.queues.get(name)?.created(), dedup)
+    pub fn dedup_original_id(&self, name: &QueueName, dedup: &[u8]) -> Option<u64> {
+        self.dedup.original_id(self.queues.get(name)?.created(), dedup)
     }
 
     /// Marks messages as ready if their delay or visibility timeout has passed.
@@ -147,36 +147,37 @@ impl QueueTable {
         now: ClockReading,
     ) -> Result<u64, String> {
         let queue = self.queues.get(name);
-        let (own, all) = (queue.map_or(0, |queue| queue.ranges.bytes), self.bytes());
+        let (queue_bytes, total_bytes) =
+            (queue.map_or(0, |queue| queue.ranges.bytes), self.bytes());
         let remedy =
             "let workers finish messages, or give the broker more space (--retention-size)";
         Err(if queue.is_none() && self.queues.len() >= QUEUES_MAX {
             format!("the partition of {name} has {QUEUES_MAX} queues: delete some")
-        } else if own >= retention_bytes / 4 {
+        } else if queue_bytes >= retention_bytes / 4 {
             format!(
-                "queue {name} holds {own} bytes, a quarter of what its partition keeps: {remedy}"
+                "queue {name} holds {queue_bytes} bytes, a quarter of what its partition keeps: {remedy}"
             )
-        } else if all >= retention_bytes / 2 {
+        } else if total_bytes >= retention_bytes / 2 {
             format!("the queues in the partition of {name} hold half of what it keeps: {remedy}")
         } else if self.checkpoint_bytes(now) >= CHECKPOINT_BYTES_MAX {
             format!(
                 "the partition of {name} tracks about a million single messages and deduplication ids, which is its limit: let workers finish messages"
             )
         } else {
-            return Ok((retention_bytes / 4 - own).min(retention_bytes / 2 - all));
+            return Ok((retention_bytes / 4 - queue_bytes).min(retention_bytes / 2 - total_bytes));
         })
     }
 
     fn checkpoint_bytes(&self, now: ClockReading) -> usize {
-        let queue_bytes = |queue: &Queue| {
+        let estimate = |queue: &Queue| {
             queue.ranges.by_id.len() * RANGE_BYTES
                 + queue.failures.bytes
                 + queue.settings().labels_bytes()
         };
         // Expired deduplication ids are not counted. Only a new record removes them, so counting them could block
-        // sending for ever.
-        let ids = self.dedup.recent(now.log_ms);
-        self.iter().map(queue_bytes).sum::<usize>() + ids * DEDUP_BYTES
+        // sending forever.
+        let ids = self.dedup.unexpired_count(now.log_ms);
+        self.iter().map(estimate).sum::<usize>() + ids * DEDUP_BYTES
     }
 
     /// Encodes the table for a checkpoint. The result is empty if the partition has never had a queue.
@@ -188,7 +189,7 @@ impl QueueTable {
             return Ok(Vec::new());
         }
         let queues: Vec<_> = self.iter().map(Queue::save).collect();
-        postcard::to_allocvec(&(self.end, &self.dedup.entries, queues)).map_err(invalid)
+        postcard::to_allocvec(&(self.end, &self.dedup.entries, queues)).map_err(invalid_data_error)
     }
 
     /// Decodes a table that [`Self::save`] encoded. All timers start at `now`.
@@ -200,16 +201,18 @@ impl QueueTable {
             return Ok(Self::default());
         }
         let (end, dedup_entries, queues): (u64, _, Vec<QueueCheckpoint<_>>) =
-            postcard::from_bytes(saved).map_err(invalid)?;
+            postcard::from_bytes(saved).map_err(invalid_data_error)?;
         let queues = queues.into_iter().map(|saved| {
-            Queue::restore(saved, now).map(|queue| (queue.name().clone(), queue)).map_err(invalid)
+            Queue::restore(saved, now)
+                .map(|queue| (queue.name().clone(), queue))
+                .map_err(invalid_data_error)
         });
         let queues = queues.collect::<io::Result<_>>()?;
         Ok(Self { queues, dedup: DedupWindow::new(dedup_entries), end })
     }
 }
 
-fn create<'a>(
+fn create_queue<'a>(
     queues: &'a mut BTreeMap<QueueName, Queue>,
     name: &str,
     offset: u64,
@@ -219,6 +222,6 @@ fn create<'a>(
     Some(queues.entry(name.clone()).or_insert_with(|| Queue::new(name, offset, time_ms)))
 }
 
-fn invalid(error: impl std::fmt::Display) -> io::Error {
+fn invalid_data_error(error: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the state of the queues: {error}"))
 }

@@ -129,7 +129,7 @@ fn with_messages(groups: &[&str]) -> TestPartition {
 }
 
 #[test]
-fn a_clock_that_was_ahead_does_not_make_a_delay_longer() {
+fn a_clock_set_back_does_not_extend_a_delay() {
     let mut partition = TestPartition { ms: 3_600_000, ..TestPartition::default() };
     partition.send("", &[("$delay", "50")]);
     let saved = partition.table.save().expect("saved");
@@ -152,7 +152,7 @@ fn a_batch_is_one_range_and_a_nacked_message_keeps_its_position() {
 }
 
 #[test]
-fn a_timeout_is_never_early_and_starts_again_with_a_new_leader() {
+fn a_visibility_timeout_never_expires_early_and_restarts_with_a_new_leader() {
     let mut partition = with_messages(&[""]);
     assert_eq!(partition.receive(1), "0.1");
     partition.advance(100);
@@ -170,7 +170,7 @@ fn a_timeout_is_never_early_and_starts_again_with_a_new_leader() {
 }
 
 #[test]
-fn an_outdated_receipt_can_lengthen_a_timeout_but_not_shorten_it() {
+fn a_stale_receipt_can_extend_a_timeout_but_not_shorten_it() {
     let mut partition = with_messages(&[""]);
     let change_visibility = |text, visibility_timeout_ms| QueueEvent::ChangeVisibility {
         messages: receipts(text),
@@ -191,7 +191,7 @@ fn an_outdated_receipt_can_lengthen_a_timeout_but_not_shorten_it() {
 }
 
 #[test]
-fn a_group_waits_for_its_first_message_and_hides_no_other_group() {
+fn a_group_is_delivered_in_order_and_blocks_no_other_group() {
     let mut partition = with_messages(&["a", "a", "b", "a", "", "b"]);
     assert_eq!(partition.receive(9), "0.1 2.1 4.1");
     partition.nack("0.1", 50, "");
@@ -234,7 +234,7 @@ fn delay_expiry_and_deduplication_follow_the_headers() {
         partition.send("", &[pair]);
     }
     assert_eq!(partition.counts(), [2, 1, 0, 0, 0]);
-    assert_eq!(partition.table.first_message_with(&jobs(), b"k"), Some(2));
+    assert_eq!(partition.table.dedup_original_id(&jobs(), b"k"), Some(2));
     partition.advance(51);
     assert_eq!(partition.counts(), [2, 0, 0, 0, 1]);
     partition.advance(300_000);
@@ -266,7 +266,7 @@ fn a_large_message_keeps_its_size_when_adjacent_small_ones_are_acked() {
 }
 
 #[test]
-fn settings_replace_only_those_that_their_writer_has_seen() {
+fn settings_change_only_at_the_expected_offset() {
     let mut partition = TestPartition::default();
     let mut set = |visibility_timeout_ms, expected_offset| {
         partition.write(&QueueEvent::Settings {
@@ -281,12 +281,12 @@ fn settings_replace_only_those_that_their_writer_has_seen() {
 #[test]
 fn new_messages_are_assigned_in_their_batch_unless_older_ones_are_ready() {
     let mut partition = with_messages(&["busy"]);
-    let (mut batch, topic, late) =
+    let (mut batch, topic, delayed) =
         (RecordBatchBuilder::new(), jobs().topic(), headers(&[("$delay", "9")]));
     for (topic, key) in [("other", ""), (&topic, "busy"), (&topic, "a"), (&topic, "a")] {
         batch.push(&Record::new(topic, key.as_bytes(), b""));
     }
-    batch.push(&Record { attributes: late.get(), ..Record::new(&topic, b"", b"") });
+    batch.push(&Record { attributes: delayed.get(), ..Record::new(&topic, b"", b"") });
     batch.push(&Record::new(&topic, b"", b""));
     let batch = batch.finish();
     assert!(EarlyAssigner::new(&partition.table, &jobs(), &batch, 9).is_empty());
@@ -299,7 +299,7 @@ fn new_messages_are_assigned_in_their_batch_unless_older_ones_are_ready() {
 
 /// Runs a random sequence of steps. The first number of a step selects the action. The second selects its arguments,
 /// such as one of the receipts that were issued so far.
-fn run_steps(steps: &[(u8, u8)], repeats: bool) -> TestPartition {
+fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
     let (mut partition, mut receipts_issued) = (TestPartition::default(), vec![Receipt::new(0, 1)]);
     for &(action, n) in steps {
         let receipt = receipts_issued[usize::from(n) % receipts_issued.len()];
@@ -340,7 +340,7 @@ fn run_steps(steps: &[(u8, u8)], repeats: bool) -> TestPartition {
                 partition.write(&QueueEvent::Settings { settings, expected_offset });
             }
         }
-        let written = if repeats { partition.log[before..].to_vec() } else { Vec::new() };
+        let written = if apply_twice { partition.log[before..].to_vec() } else { Vec::new() };
         for (_, _, payload, ..) in written {
             if let Ok(event) = serde_json::from_slice(&payload) {
                 let state = describe(&partition.table);
@@ -381,7 +381,7 @@ fn step_sequences() -> impl Strategy<Value = Vec<(u8, u8)>> {
 
 proptest! {
     #[test]
-    fn a_snapshot_and_any_records_up_to_the_end_give_the_same_state(
+    fn a_snapshot_plus_an_overlapping_replay_equals_a_full_replay(
         steps in step_sequences(), cut: prop::sample::Index, from: prop::sample::Index,
     ) {
         let partition = run_steps(&steps, false);

@@ -23,8 +23,8 @@ impl BlockingExecutor {
     }
 }
 
-/// Runs `work`, which may take long, while another thread takes over the runtime's other tasks. The caller must limit
-/// how many calls run at once.
+/// Runs blocking `work` while another thread takes over the runtime's other tasks. The caller must limit how many calls
+/// run at once.
 pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         // A simulation has only one thread, so the work runs on that thread.

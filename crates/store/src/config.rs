@@ -1,5 +1,4 @@
-//! The settings with which a broker starts its store (the log of records and all that belongs to it). The command-line
-//! flags are read in `broker/src/config.rs`.
+//! The settings with which a broker starts its store. The command-line flags are read in `broker/src/config.rs`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,14 +24,13 @@ pub struct StoreConfig {
     pub partitions: Option<u32>,
     /// How logs are written.
     pub log: LogOptions,
-    /// Whether closed segments (log files that get no more records) are compressed. Segments that are already
-    /// compressed can be read in any case.
-    pub compresses: bool,
+    /// Whether closed segments are compressed. Segments that are already compressed can be read in any case.
+    pub compression_enabled: bool,
     /// The limits on the age and the total size of each partition's records. Records beyond these limits are
     /// deleted.
     pub retention: Retention,
-    /// How long a persistent consumer may stay disconnected before its positions are deleted; `None` if they
-    /// are kept for ever.
+    /// How long a persistent consumer may stay disconnected before its positions are deleted; `None` if they are kept
+    /// forever.
     pub consumer_expiry: Option<Duration>,
     /// The size of the disk in bytes, which retention uses to keep the disk from filling up. `None` if records may fill
     /// the disk.

@@ -156,13 +156,13 @@ pub(crate) struct DataDir {
 /// The content of `broker.json`.
 struct IdentityState {
     identity: BrokerIdentity,
-    /// Whether the data directory's random id (its incarnation) has been written to disk.
+    /// Whether the incarnation has been written to disk.
     is_persisted: bool,
 }
 
 impl DataDir {
     /// Creates the directory if it does not exist, locks it, and checks that it belongs to this broker. A new directory
-    /// gets `incarnation` as its random id. The id is written to disk with the first change to `broker.json`.
+    /// gets `incarnation`, which is written to disk with the first change to `broker.json`.
     ///
     /// # Errors
     /// When the directory cannot be used. The message says what to do.
@@ -198,8 +198,8 @@ impl DataDir {
                     let cluster = stored.cluster;
                     return Err(DataDirError::Removed { file: path, broker, cluster });
                 }
-                // Version 1 of `broker.json` had no incarnation (a random id for the directory). A directory with such
-                // a file is given an incarnation now.
+                // Version 1 of `broker.json` had no incarnation. A directory with such a file is given an incarnation
+                // now.
                 let is_new = stored.incarnation.is_empty();
                 if is_new {
                     stored.incarnation = incarnation;
@@ -217,8 +217,7 @@ impl DataDir {
         self.state.lock().identity.clone()
     }
 
-    /// Writes the random id of a new directory (its incarnation) to disk. This must happen before another broker learns
-    /// the id.
+    /// Writes the incarnation of a new directory to disk. This must happen before another broker learns it.
     pub fn persist_identity(&self) -> Result<(), DataDirError> {
         self.update_identity(|_| ())
     }
@@ -358,13 +357,13 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let file = disk.open(path)?;
     let length = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; length];
-    let mut at = 0;
-    while at < length {
-        match file.read_at(&mut bytes[at..], at as u64)? {
+    let mut position = 0;
+    while position < length {
+        match file.read_at(&mut bytes[position..], position as u64)? {
             0 => break,
-            read => at += read,
+            read => position += read,
         }
     }
-    bytes.truncate(at);
+    bytes.truncate(position);
     Ok(bytes)
 }

@@ -31,7 +31,7 @@ pub enum StoreError {
     /// This broker refuses the request for every principal.
     #[error("{0}")]
     Forbidden(String),
-    /// The request is not allowed in the present state of the cluster.
+    /// The request is not allowed in the current state of the cluster.
     #[error("{0}")]
     Refused(String),
     /// The broker has no capacity for the records or for the consumer now.

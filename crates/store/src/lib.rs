@@ -52,7 +52,7 @@ pub use handle::{
     QueueHandle, RegisteredConsumer, StartPosition, StateOwnerGuard, StoreHandle, TimeRangeReader,
 };
 pub use metadata::{ClientState, StateOwner, Will, read_accounts};
-pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLog};
+pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
 pub use partition::queues::ReceiveRequest;
 pub use partition::retained::RETAIN_HEADER;
 pub use partition::sequences::GAPLESS_SUFFIX;
@@ -68,11 +68,11 @@ pub mod reading {
 
     pub use crate::read::barrier::READ_TIMEOUT;
     pub use crate::read::latest::{LatestRecord, LatestRecords};
+    pub use crate::read::pattern_watch::PatternWatch;
     pub use crate::read::scan::{ScanChunk, TopicFilter, TopicScan};
     pub use crate::read::subscription::{
         MATCH_NODES_MAX, PendingRecords, PushResult, SUBSCRIPTIONS_MAX, SubscriptionSet,
     };
-    pub use crate::read::watch::PatternWatch;
 }
 
 /// The messages between brokers, and their transport.

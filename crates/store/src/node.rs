@@ -40,7 +40,7 @@ use crate::metadata::{
 };
 use crate::partition::scrub::Scrubber;
 use crate::partition::{Partition, PartitionStateMachine, Partitions, compression};
-use crate::read::watch::WatchRegistry;
+use crate::read::pattern_watch::WatchRegistry;
 use crate::replication::{
     BootstrapMode, GroupConfig, GroupError, GroupId, PeerTransport, Peers, RaftGroup,
     ReplicatedStateMachine, committed_hint,
@@ -51,12 +51,11 @@ use crate::store::{PERMIT_BYTES, Store};
 use crate::telemetry::Telemetry;
 use crate::timestamp::TimestampGenerator;
 
-/// How long a shutdown waits for the tasks that store new records (the partitions' actors), and then for a segment that
-/// is being compressed. The waits are short, because Docker kills a container that does not stop in time
-/// (`stop_grace_period` in the Compose file).
+/// How long a shutdown waits for the partition actors, and then for a segment that is being compressed. The waits are
+/// short, because Docker kills a container that does not stop in time (`stop_grace_period` in the Compose file).
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause between two checks whether the cluster has been created.
+/// The interval between checks whether the cluster has been created.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The interval at which a starting broker checks with the other brokers whether it was removed from the cluster. It
@@ -67,8 +66,8 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// cluster.
 const POLLS_PER_WARNING: u32 = 50;
 
-/// At most this many workers of queues may wait for messages at a leader on another broker. Each keeps a request open,
-/// and a connection between brokers carries only 1,024 requests at a time. Further workers wait at this broker.
+/// At most this many queue workers may long-poll a leader on another broker. Each keeps a request open, and a
+/// connection between brokers carries only 1,024 requests at a time. Further workers wait at this broker.
 const REMOTE_POLLS_MAX: usize = 1000;
 
 /// Why a broker does not start.
@@ -81,7 +80,7 @@ pub enum NodeError {
     #[error(transparent)]
     Join(#[from] JoinError),
     /// A log cannot be opened.
-    #[error("{name}: {cause}{}", reason(cause))]
+    #[error("{name}: {cause}{}", format_source(cause))]
     Log {
         /// The name of the log.
         name: String,
@@ -131,13 +130,13 @@ impl From<MetadataError> for NodeError {
     }
 }
 
-fn reason(error: &OpenError) -> String {
+fn format_source(error: &OpenError) -> String {
     std::error::Error::source(error).map_or_else(String::new, |source| format!(" ({source})"))
 }
 
 /// The function that opens the log in a directory. It also starts the thread that writes the log, unless a simulation
 /// runs the log without one.
-pub type OpenLog =
+pub type OpenLogFn =
     Arc<dyn Fn(&Path, LogOptions) -> Result<(Log, OpenReport), OpenError> + Send + Sync>;
 
 /// The dependencies of a node: the clock, the disk, the network, and the authenticator.
@@ -148,7 +147,7 @@ pub struct NodeEnvironment {
     /// The disk that holds all data.
     pub disk: Arc<dyn Disk>,
     /// The function that opens logs on that disk.
-    pub open_log: OpenLog,
+    pub open_log: OpenLogFn,
     /// The transport of messages to other brokers.
     pub transport: Arc<dyn PeerTransport>,
     /// Checks the credentials of clients. The node supplies it with the accounts, and stores its audit log.
@@ -279,7 +278,7 @@ impl Node {
         control::save_disk_error(&self.store, self.data_dir.clone()).await;
     }
 
-    /// Shuts the node down in order, after the last client was served.
+    /// Shuts the node down gracefully, after the last client was served.
     pub async fn shutdown(self) {
         self.store.stopping.cancel();
         self.stop_commit_task.cancel();
@@ -341,13 +340,13 @@ impl StartupContext<'_> {
         let count = self.unless_removed(count).await?;
         // All partitions start in parallel, so that a partition that waits for a repair does not delay the others.
         let mut opened_logs = opened_logs.into_iter();
-        let all = (0..count).map(PartitionId).map(|id| {
+        let partitions = (0..count).map(PartitionId).map(|id| {
             let bootstrap = partition_bootstrap_mode(id, &bootstrap, &metadata.group().voters());
             self.start_partition(id, opened_logs.next(), bootstrap, shared)
         });
-        let all = futures_util::future::try_join_all(all).await?;
+        let partitions = futures_util::future::try_join_all(partitions).await?;
         logs::mark_complete(data_dir, !peers.others().is_empty())?;
-        let partitions = Arc::new(Partitions::new(all, shared.commits.subscribe()));
+        let partitions = Arc::new(Partitions::new(partitions, shared.commits.subscribe()));
         Ok((metadata, partitions, own_info))
     }
 
@@ -471,7 +470,7 @@ impl StartupContext<'_> {
         own_info: &BrokerInfo,
         existing_partitions: u32,
     ) -> Result<u32, NodeError> {
-        let mut waited = 0;
+        let mut polls = 0;
         let stored = loop {
             if let Some(stored) = metadata.state().partitions() {
                 break stored;
@@ -480,8 +479,8 @@ impl StartupContext<'_> {
                 self.create_cluster(metadata, own_info, existing_partitions).await?;
                 continue;
             }
-            waited += 1;
-            if waited % POLLS_PER_WARNING == 0 {
+            polls += 1;
+            if polls % POLLS_PER_WARNING == 0 {
                 let text =
                     "waiting for the cluster's metadata: is a majority of the brokers running?";
                 self.events.warn("join", text);
@@ -612,13 +611,13 @@ impl StartupContext<'_> {
         store.spawn_until_stopped(store.failure_detector.clone().run());
     }
 
-    /// Starts the tasks that compress, check and delete segments (the files of the logs) until the broker stops.
-    /// Returns the task that compresses, which must finish before the logs are closed.
+    /// Starts the tasks that compress, scrub and delete segments until the broker stops. Returns the task that
+    /// compresses, which must finish before the logs are closed.
     fn spawn_log_maintenance(&self, store: &Store, stats: Stats) -> Option<JoinHandle<()>> {
         let Store { partitions, stopping, .. } = store;
         let (clock, events) = (&self.environment.clock, self.events);
-        let compresses = self.config.compresses;
-        let compression_task = compresses.then(|| {
+        let compression_enabled = self.config.compression_enabled;
+        let compression_task = compression_enabled.then(|| {
             let (partitions, clock) = (partitions.clone(), clock.clone());
             tokio::spawn(compression::run(partitions, clock, events.clone(), stopping.clone()))
         });
@@ -632,7 +631,7 @@ impl StartupContext<'_> {
             retention: self.config.retention,
             disk_bytes: self.config.disk_bytes,
             reserve_bytes: self.config.log.reserve_bytes,
-            compresses,
+            compression_enabled,
             events,
             stats,
         };

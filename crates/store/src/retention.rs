@@ -11,8 +11,8 @@
 //! records are down to a tenth of the disk, so that an endlessly growing file cannot displace all of them at once.
 //! Before the broker deletes records for lack of space, it compresses segments and gives a warning.
 //!
-//! Unfinished messages of queues are never deleted. The leader writes them again at the end of the log before a broker
-//! deletes the segment that holds them. Retained records are copied there too (`retained_rewrite`).
+//! Unacknowledged messages of queues are never deleted. The leader writes them again at the end of the log before a
+//! broker deletes the segment that holds them. Retained records are copied there too (`retained_rewrite`).
 //!
 //! A deletion has three steps: the records are subtracted from the topic counts, a checkpoint with the counts
 //! is written, and the Raft group purges the entries. This order makes a crash harmless. A crash between the
@@ -68,7 +68,7 @@ pub struct RetentionTask {
     /// The number of bytes of the disk that records never use.
     pub reserve_bytes: u64,
     /// Whether closed segments are compressed.
-    pub compresses: bool,
+    pub compression_enabled: bool,
     pub events: Arc<EventLog>,
     pub stats: Stats,
 }
@@ -158,8 +158,8 @@ impl RetentionTask {
             // To delete exactly one segment, the size limit (`bytes`) is set to one byte less than the size of the
             // log's segments. That size, `stored_bytes`, excludes records that still wait to be written.
             let bytes = largest.log.bounds().stored_bytes.checked_sub(1);
-            let one = Retention { bytes, age_us: None };
-            self.apply_to_partition(largest, &one).await;
+            let one_segment = Retention { bytes, age_us: None };
+            self.apply_to_partition(largest, &one_segment).await;
             if largest.start() == start {
                 return true;
             }
@@ -176,11 +176,12 @@ impl RetentionTask {
 
     /// Whether a segment can be compressed, so that its partition will soon use less space.
     async fn can_compress(&self) -> bool {
-        for partition in self.partitions.iter().filter(|_| self.compresses) {
+        for partition in self.partitions.iter().filter(|_| self.compression_enabled) {
             let Some(applied) = partition.group.applied() else { continue };
             let log = partition.log.clone();
-            let can = spawn_blocking_io(move || io::Result::Ok(log.can_compress(applied))).await;
-            if can.unwrap_or(false) {
+            let can_compress =
+                spawn_blocking_io(move || io::Result::Ok(log.can_compress(applied))).await;
+            if can_compress.unwrap_or(false) {
                 return true;
             }
         }
@@ -253,18 +254,18 @@ async fn apply(
     }
     let below = partition.log.offset_of(upto.next()).unwrap_or_else(|| partition.end());
     let rewrite_error = |error| io::Error::other(format!("they contain retained records: {error}"));
-    if !rewrite_unfinished_messages(partition, below).await?
+    if !rewrite_unacked_messages(partition, below).await?
         || !retained_rewrite::rewrite_retained(partitions, partition, below)
             .await
             .map_err(rewrite_error)?
     {
         return Ok(());
     }
-    let mut dropped = counts(partition, upto)?;
+    let mut dropped = topic_counts_before(partition, upto)?;
     if let Some(subtracted) = interrupted {
         // A crash interrupted an earlier purge. That purge had already subtracted the records up to index `subtracted`
         // from the topics' record counts, so these records must not be subtracted again.
-        for (topic, records) in counts(partition, subtracted)? {
+        for (topic, records) in topic_counts_before(partition, subtracted)? {
             dropped.entry(topic).and_modify(|count| *count = count.saturating_sub(records));
         }
     }
@@ -275,14 +276,14 @@ async fn apply(
     Ok(())
 }
 
-/// Makes the leader copy the queues' unfinished messages before the offset `below` to the end of the log. Returns true
-/// if no such message remains before `below`.
-async fn rewrite_unfinished_messages(partition: &Partition, below: Offset) -> io::Result<bool> {
+/// Makes the leader copy the queues' unacknowledged messages before the offset `below` to the end of the log. Returns
+/// true if no such message remains before `below`.
+async fn rewrite_unacked_messages(partition: &Partition, below: Offset) -> io::Result<bool> {
     let is_clear = || partition.queues.table().iter().all(|q| q.older_than(below.0, 1).is_empty());
     if is_clear() {
         return Ok(true);
     }
-    // If the log holds little besides unfinished messages, copying them would free no space and would never end.
+    // If the log holds little besides unacknowledged messages, copying them would free no space and would never end.
     if partition.log.bounds().bytes < partition.queues.table().bytes() / 4 * 5 {
         return Ok(false);
     }
@@ -292,7 +293,7 @@ async fn rewrite_unfinished_messages(partition: &Partition, below: Offset) -> io
     Ok(is_clear())
 }
 
-fn counts(partition: &Partition, upto: RaftIndex) -> io::Result<TopicCounts> {
+fn topic_counts_before(partition: &Partition, upto: RaftIndex) -> io::Result<TopicCounts> {
     partition.log.topic_counts_before(upto).map_err(io::Error::other)
 }
 

@@ -25,10 +25,10 @@ pub struct Stats {
     pub slow_clients_disconnected: Counter,
     /// The number of bytes that records may take on the disk, or 0 if there is no limit.
     pub disk_bytes_max: Gauge,
-    /// The time at which the last complete check of all closed segments ended, in seconds since the Unix epoch.
-    /// It is 0 until the first check has ended.
+    /// The time at which the last scrub pass ended, in seconds since the Unix epoch. It is 0 until the first pass has
+    /// ended.
     pub scrub_finished: Gauge,
-    /// Bytes of closed segments that were read to check them.
+    /// Bytes of closed segments read by the scrubber.
     pub scrub_read: Counter,
     /// Closed segments that were found corrupt.
     pub scrub_corrupt: Counter,

@@ -16,7 +16,7 @@ use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault
 use crate::events::EventLog;
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::{Partition, Partitions};
-use crate::read::watch::WatchRegistry;
+use crate::read::pattern_watch::WatchRegistry;
 use crate::replication::{GroupId, Peers, RaftGroup};
 use crate::stats::{Stats, WritePathCounts};
 use crate::timestamp::TimestampGenerator;
@@ -35,7 +35,7 @@ pub struct Store {
     pub(crate) inflight: Arc<Semaphore>,
     /// The total memory budget for records that are being written, in bytes.
     pub(crate) inflight_bytes_max: usize,
-    /// Limits how many queue workers of this broker wait for messages at a leader on another broker.
+    /// Limits how many queue workers of this broker long-poll a leader on another broker.
     pub(crate) remote_polls: Semaphore,
     pub(crate) watches: Arc<WatchRegistry>,
     /// The `StateOwner::token` of each open connection that may use a client's saved state. If a state names a

@@ -3,8 +3,8 @@
 //!
 //! The clocks of several brokers differ. So a timestamp is also later than every record that is committed on this
 //! broker, whichever broker accepted that record. If a client reads a record and then writes another, the written
-//! record therefore has the later timestamp, whichever brokers the client uses (a hybrid clock: Kulkarni and others,
-//! 2014).
+//! record therefore has the later timestamp, whichever brokers the client uses (a hybrid logical clock: Kulkarni and
+//! others, 2014).
 //!
 //! A clock can also be wrong by days. Three rules keep such an error from spreading:
 //!
@@ -61,8 +61,8 @@ impl TimestampGenerator {
         if last_us > now_us.saturating_add(CLOCK_SKEW_US_MAX) {
             // The exchange fails if another thread has changed `last_us` in the meantime. That thread's value is newer,
             // so it is kept.
-            let (set, read) = (Ordering::Relaxed, Ordering::Relaxed);
-            let _ = self.last_us.compare_exchange(last_us, now_us, set, read);
+            let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);
+            let _ = self.last_us.compare_exchange(last_us, now_us, success, failure);
         }
         now_us
     }
@@ -111,16 +111,16 @@ impl TimestampGenerator {
             i64::try_from(wall_us).unwrap_or(i64::MAX)
                 - i64::try_from(monotonic_us).unwrap_or(i64::MAX)
         };
-        let own = offset(self.local_clocks_us());
-        let mut all: Vec<_> = peers.iter().copied().map(offset).chain([own]).collect();
-        all.sort_unstable();
+        let local = offset(self.local_clocks_us());
+        let mut offsets: Vec<_> = peers.iter().copied().map(offset).chain([local]).collect();
+        offsets.sort_unstable();
         // An even number of clocks has two middle values, and any time between them counts as the median. Of these
         // times, the one closest to this broker's clock is used. So in a cluster of two brokers, each broker keeps its
         // own time.
-        let median = own.clamp(all[(all.len() - 1) / 2], all[all.len() / 2]);
+        let median = local.clamp(offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
         self.cluster_offset_us
             .store(if peers.is_empty() { NO_CORRECTION } else { median }, Ordering::Relaxed);
-        own - median
+        local - median
     }
 }
 
@@ -165,11 +165,11 @@ mod tests {
             (0, [8 * DAY_US + 5, 10 * DAY_US]),
             (0, [9 * DAY_US + 5, 9 * DAY_US - 5]),
         ] {
-            // `own` serves as both the wall clock time and the monotonic time, because a `ManualClock` returns the same
+            // `local` serves as both the wall clock time and the monotonic time, because a `ManualClock` returns the same
             // value for both.
-            let own = 9 * DAY_US + offset;
-            let timestamps = TimestampGenerator::new(ManualClock::at(own));
-            let peers = peers.map(|wall_us| (wall_us, own));
+            let local = 9 * DAY_US + offset;
+            let timestamps = TimestampGenerator::new(ManualClock::at(local));
+            let peers = peers.map(|wall_us| (wall_us, local));
             let skew = timestamps.sync_with_peers(&peers);
             assert!(skew.abs_diff(offset as i64) <= 5, "{skew}");
             assert!(timestamps.now_us().abs_diff(9 * DAY_US) <= 5);

@@ -102,8 +102,8 @@ struct OpenBatch {
     body: RecordBatchBuilder,
     sequenced: u32,
     has_messages: bool,
-    // Whether the partition has as many topics as it may have. This is checked once for each batch.
-    topics_are_full: bool,
+    // Checked once for each batch.
+    topic_limit_reached: bool,
 }
 
 impl BatchWriter {
@@ -224,7 +224,7 @@ impl BatchWriter {
     /// Adds a message that a user moves to another queue (a redrive), even if that queue is full. Otherwise two full
     /// queues that move messages to each other would wait forever. The old queue frees as much space as the new queue
     /// takes.
-    pub(crate) fn add_beyond_limit(
+    pub(crate) fn add_ignoring_limit(
         &mut self,
         to: &QueueName,
         record: &Record<'_>,
@@ -296,10 +296,10 @@ impl BatchWriter {
             let size_hint =
                 self.size_hints[partition.0 as usize].min(self.expected_bytes).max(share);
             batch.body.reserve(size_hint + size_hint / 8);
-            batch.topics_are_full =
+            batch.topic_limit_reached =
                 topics_of(&self.store, partition).is_some_and(TopicIndex::is_full);
         }
-        if batch.topics_are_full
+        if batch.topic_limit_reached
             && let Some(topics) =
                 topics_of(&self.store, partition).filter(|topics| !topics.contains(record.topic))
         {
@@ -364,7 +364,8 @@ impl BatchWriter {
             let OpenBatch { body, sequenced, has_messages, .. } = std::mem::take(batch);
             self.size_hints[partition.id.0 as usize] = body.len();
             let body = body.finish();
-            let Ok(permit) = timeout_at(deadline, acquire(store, body.bytes.len())).await else {
+            let Ok(permit) = timeout_at(deadline, acquire_memory(store, body.bytes.len())).await
+            else {
                 let (sender, receiver) = oneshot::channel();
                 let reason = "earlier records use all memory that is reserved for records";
                 let _ = sender.send(Err(ProduceError::NotStored(reason.to_owned())));
@@ -397,7 +398,7 @@ pub fn authorize_topic(principal: &Principal, topic: &str) -> Result<(), StoreEr
     Ok(())
 }
 
-/// Whether `acl` allow writing to `topic`. Does not check whether the topic is reserved for brokers.
+/// Whether `acl` allows writing to `topic`. Does not check whether the topic is reserved for brokers.
 pub fn may_write(acl: &Acl, topic: &str) -> bool {
     // A worker reports its state in a topic that contains its queue's name. The permission to work on that queue
     // suffices.
@@ -434,7 +435,7 @@ fn check_names(record: &Record<'_>) -> Result<(), StoreError> {
     #[cold]
     fn too_long() -> StoreError {
         StoreError::Invalid(format!(
-            "a topic has at most {TOPIC_BYTES_MAX} bytes, and the id of a producer at most {CLIENT_ID_BYTES_MAX}"
+            "a topic must have at most {TOPIC_BYTES_MAX} bytes, and a producer id at most {CLIENT_ID_BYTES_MAX}"
         ))
     }
     let producer = record.sequence.map_or("", |sequence| sequence.producer);
@@ -447,7 +448,9 @@ fn check_names(record: &Record<'_>) -> Result<(), StoreError> {
 #[cold]
 fn check_size_and_headers(store: &Store, record: &Record<'_>) -> Result<(), StoreError> {
     if size(record) as usize > RECORD_BYTES_MAX {
-        return Err(StoreError::Invalid(format!("a record has at most {RECORD_BYTES_MAX} bytes")));
+        return Err(StoreError::Invalid(format!(
+            "a record must have at most {RECORD_BYTES_MAX} bytes"
+        )));
     }
     if record.attributes.is_none() || store.metadata.state().format_version() >= FORMAT_HEADERS {
         return Ok(());
@@ -459,11 +462,11 @@ fn topics_of(store: &Store, partition: PartitionId) -> Option<&TopicIndex> {
     store.partitions.get(partition).map(|partition| &*partition.topics)
 }
 
-async fn acquire(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
-    // The semaphore `inflight` is the memory budget for batches. A request for more than the whole budget (`all`) would
-    // wait forever, so the request is capped at `all`. A batch can be that large only if the budget is small.
-    let all = permits(store.inflight_bytes_max);
-    let permit = store.inflight.clone().acquire_many_owned(permits(bytes).min(all)).await;
+async fn acquire_memory(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
+    // A request for more than the whole memory budget would wait forever, so it is capped. A batch can be that large
+    // only if the budget is small.
+    let total_permits = permits(store.inflight_bytes_max);
+    let permit = store.inflight.clone().acquire_many_owned(permits(bytes).min(total_permits)).await;
     permit.expect("the budget is never closed")
 }
 

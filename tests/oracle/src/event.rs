@@ -45,14 +45,13 @@ impl fmt::Display for RecordId {
     }
 }
 
-/// The producer id and the sequence number that the command PRODUCE_ONCE sends with a record. The broker uses them to
-/// store the record only once, even if it is sent again. The oracle does not keep them, because it recognizes a
-/// repeated record by its [`RecordId`].
+/// The producer id and the sequence number with which PRODUCE_ONCE deduplicates a record. The oracle does not keep
+/// them, because it recognizes a retry by its [`RecordId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerSequence {
     /// The id of the producer.
     pub producer: u32,
-    /// The producer's own number for the record.
+    /// The sequence number of the record.
     pub sequence: u64,
 }
 
@@ -86,7 +85,7 @@ pub struct ObservedRecord {
 /// An event in a test. Times are in microseconds of the test harness's own monotonic clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A producer sends a record. If the producer repeats the record with PRODUCE_ONCE, the record keeps its id.
+    /// A producer sends a record. If the producer retries the record with PRODUCE_ONCE, the record keeps its id.
     Sent {
         /// The record.
         record: RecordId,
@@ -125,7 +124,7 @@ pub enum Event {
         /// The consumer.
         consumer: u32,
         /// The record.
-        seen: ObservedRecord,
+        observed: ObservedRecord,
     },
     /// A persistent consumer acknowledges all records of a partition up to and including an offset.
     Acking {
@@ -155,15 +154,14 @@ pub enum Event {
     EndOffsetObserved {
         /// The broker.
         broker: BrokerId,
-        /// How many times the broker was started. The end offset that a broker reports never decreases until its next
-        /// start.
+        /// The broker's incarnation, within which the reported end offset never decreases.
         incarnation: u32,
         /// The partition.
         partition: PartitionId,
         /// The end offset of the partition.
         end: Offset,
-        /// The id of the client request for the end offset. `None` if the offset may be out of date, for
-        /// example because it was read from a metric.
+        /// The id of the client request for the end offset. `None` if the offset may be stale, for example because it
+        /// was read from a metric.
         request_id: Option<u64>,
     },
     /// A broker lists the newest record of each topic in reply to a LAST command for all topics.
@@ -173,7 +171,7 @@ pub enum Event {
         /// The records.
         latest: Vec<ObservedRecord>,
     },
-    /// A broker was seen as the leader of a group (a partition or the metadata).
+    /// A broker was observed as the leader of a group (a partition or the metadata).
     LeaderObserved {
         /// The id of the Raft group: 0 for the metadata, 1 for partition 0, and so on.
         group: u32,
@@ -182,9 +180,9 @@ pub enum Event {
         /// The leader.
         broker: BrokerId,
     },
-    /// A sender or a worker of a queue does or sees something.
+    /// An event of a queue's sender or worker.
     Queue(QueueClientEvent),
-    /// All faults are repaired, and the clients continue.
+    /// All faults are healed, and the clients continue.
     Healed {
         /// The time of the event.
         at_us: u64,
@@ -210,7 +208,7 @@ pub enum Event {
         /// The broker that holds the replica.
         broker: BrokerId,
         /// The record and its position.
-        seen: ObservedRecord,
+        observed: ObservedRecord,
     },
     /// Marks the end of a replica's contents, which are reported at the end of the run.
     ReplicaEnd {
@@ -237,11 +235,11 @@ impl Event {
     }
 
     /// Returns the record that was read, delivered or stored, if the event has one.
-    pub(crate) const fn seen(&self) -> Option<&ObservedRecord> {
+    pub(crate) const fn observed(&self) -> Option<&ObservedRecord> {
         match self {
-            Self::Read(seen) | Self::Delivered { seen, .. } | Self::Stored { seen, .. } => {
-                Some(seen)
-            }
+            Self::Read(observed)
+            | Self::Delivered { observed, .. }
+            | Self::Stored { observed, .. } => Some(observed),
             _ => None,
         }
     }

@@ -1,6 +1,6 @@
-//! The data that all checks (invariants) use: the records that were sent, and the record that was seen at each offset.
+//! The data that all invariants use: the records that were sent, and the record that was observed at each offset.
 //!
-//! An acknowledgement names the record's offset, so an acknowledged record counts as seen at that offset.
+//! An acknowledgement names the record's offset, so an acknowledged record counts as observed at that offset.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use crate::{Event, ProduceOutcome, RecordId};
 /// A record that was sent. It takes only 24 bytes, because there are millions of them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentRecord {
-    acked_at: u64,
+    acked_offset: u64,
     pub connection: u32,
     pub key: u32,
-    acked_in: u16,
+    acked_partition: u16,
     pub topic: u16,
     /// Whether the record was sent more than once, maybe on several connections.
     pub resent: bool,
@@ -31,8 +31,8 @@ const NOT_ACKED: u64 = u64::MAX;
 impl SentRecord {
     /// Returns the partition and the offset with which the record was acknowledged, if it was.
     pub fn acked(&self) -> Option<(PartitionId, Offset)> {
-        (self.acked_at != NOT_ACKED)
-            .then(|| (PartitionId(u32::from(self.acked_in)), Offset(self.acked_at)))
+        (self.acked_offset != NOT_ACKED)
+            .then(|| (PartitionId(u32::from(self.acked_partition)), Offset(self.acked_offset)))
     }
 }
 
@@ -53,7 +53,7 @@ pub struct RecordCounts {
     pub read: u64,
 }
 
-/// The records that were sent so far, and what was seen in each partition.
+/// The records that were sent so far, and what was observed in each partition.
 #[derive(Debug, Default)]
 pub(crate) struct EventHistory {
     records: Vec<SentRecord>,
@@ -78,12 +78,12 @@ impl EventHistory {
         self.record(id).is_some_and(|record| record.acked() == Some((partition, offset)))
     }
 
-    /// Returns the record that was seen at an offset.
-    pub(crate) fn at(&self, partition: PartitionId, offset: Offset) -> Option<RecordId> {
+    /// Returns the record that was observed at an offset.
+    pub(crate) fn record_at(&self, partition: PartitionId, offset: Offset) -> Option<RecordId> {
         self.partitions.get(&partition)?.get(offset)
     }
 
-    /// Returns all partitions, with the records that were seen in them.
+    /// Returns all partitions, with the records that were observed in them.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = (PartitionId, &RecordsByOffset)> {
         self.partitions.iter().map(|(partition, records)| (*partition, records))
     }
@@ -110,10 +110,10 @@ impl EventHistory {
                 debug_assert_eq!(position, self.records.len(), "records are numbered without gaps");
                 self.counts.sent += 1;
                 self.records.push(SentRecord {
-                    acked_at: NOT_ACKED,
+                    acked_offset: NOT_ACKED,
                     connection: *connection,
                     key: *key,
-                    acked_in: 0,
+                    acked_partition: 0,
                     topic: *topic,
                     resent: false,
                     refused: false,
@@ -136,8 +136,11 @@ impl EventHistory {
             }
             _ => {}
         }
-        if let Some(seen) = event.seen() {
-            self.partitions.entry(seen.partition).or_default().insert(seen.offset, seen.record);
+        if let Some(observed) = event.observed() {
+            self.partitions
+                .entry(observed.partition)
+                .or_default()
+                .insert(observed.offset, observed.record);
         }
     }
 
@@ -147,16 +150,15 @@ impl EventHistory {
             ProduceOutcome::Refused => self.counts.refused += 1,
             ProduceOutcome::Unknown => self.counts.unknown += 1,
         }
-        let Some(record) = usize::try_from(id.0).ok().and_then(|at| self.records.get_mut(at))
-        else {
+        let Some(record) = usize::try_from(id.0).ok().and_then(|i| self.records.get_mut(i)) else {
             return;
         };
         record.refused = outcome == ProduceOutcome::Refused;
         let ProduceOutcome::Acked(partition, offset) = outcome else { return };
-        if record.acked_at == NOT_ACKED {
+        if record.acked_offset == NOT_ACKED {
             self.counts.acked += 1;
-            record.acked_at = offset.0;
-            record.acked_in = u16::try_from(partition.0).unwrap_or(u16::MAX);
+            record.acked_offset = offset.0;
+            record.acked_partition = u16::try_from(partition.0).unwrap_or(u16::MAX);
         }
         self.partitions.entry(partition).or_default().insert(offset, id);
     }

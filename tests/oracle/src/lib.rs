@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! Event ──▶ Oracle ──▶ each invariant (one file each in `invariants`) ──▶ Violation
-//!                └──▶ EventHistory: what was sent, and what was seen at each offset
+//!                └──▶ EventHistory: what was sent, and what was observed at each offset
 //! ```
 //!
 //! The oracle uses no clock, disk or network, so a test can make up a history. A record takes about 32 bytes of memory,

@@ -28,7 +28,7 @@ pub struct QueueCounts {
 /// One delivery of a message to a worker.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Delivery {
-    pub task: ReceivedMessage,
+    pub received: ReceivedMessage,
     connection: u32,
     visibility_timeout_us: u64,
     /// When the worker sent its RECEIVE.
@@ -50,14 +50,14 @@ impl Delivery {
     /// comes after a lower one, and a dead letter comes after all attempts in the original queue. The result is `false`
     /// for two copies of the message that have different ids in one queue.
     pub fn follows(&self, other: &Self) -> bool {
-        let (this, other) = (self.task, other.task);
-        (this.is_dead && !other.is_dead)
+        let (this, other) = (self.received, other.received);
+        (this.is_dead_letter && !other.is_dead_letter)
             || (self.is_same_message(other) && this.attempt > other.attempt)
     }
 
-    /// Whether this is a delivery of the same stored message as `task`. The attempt numbers may differ.
-    pub fn is_same_message(&self, task: ReceivedMessage) -> bool {
-        (self.task.is_dead, self.task.id) == (task.is_dead, task.id)
+    /// Whether this is a delivery of the same stored message as `received`. The attempt numbers may differ.
+    pub fn is_same_message(&self, received: ReceivedMessage) -> bool {
+        (self.received.is_dead_letter, self.received.id) == (received.is_dead_letter, received.id)
     }
 }
 
@@ -79,26 +79,26 @@ impl SentMessage {
     }
 
     /// Whether the message was received as a dead letter.
-    pub fn is_dead(&self) -> bool {
-        self.deliveries.iter().any(|delivery| delivery.task.is_dead)
+    pub fn is_dead_letter(&self) -> bool {
+        self.deliveries.iter().any(|delivery| delivery.received.is_dead_letter)
     }
 
     /// Returns the deliveries from the message's original queue, leaving out those from the dead-letter queue.
     pub fn source_deliveries(&self) -> impl Iterator<Item = &Delivery> {
-        self.deliveries.iter().filter(|delivery| !delivery.task.is_dead)
+        self.deliveries.iter().filter(|delivery| !delivery.received.is_dead_letter)
     }
 
     /// Returns all pairs of deliveries, in both orders.
     pub fn pairs(&self) -> impl Iterator<Item = (&Delivery, &Delivery)> {
-        let all = &self.deliveries;
-        all.iter().flat_map(move |one| all.iter().map(move |other| (one, other)))
+        let list = &self.deliveries;
+        list.iter().flat_map(move |one| list.iter().map(move |other| (one, other)))
     }
 }
 
 /// All messages that were sent so far.
 #[derive(Debug, Default)]
 pub(crate) struct MessageHistory {
-    all: Vec<SentMessage>,
+    messages: Vec<SentMessage>,
     /// For each connection, the latest time at which it is known to have been open.
     open_us: BTreeMap<u32, u64>,
     pub counts: QueueCounts,
@@ -106,11 +106,11 @@ pub(crate) struct MessageHistory {
 
 impl MessageHistory {
     pub fn get(&self, message: u64) -> Option<&SentMessage> {
-        self.all.get(usize::try_from(message).ok()?)
+        self.messages.get(usize::try_from(message).ok()?)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (u64, &SentMessage)> {
-        (0..).zip(&self.all)
+        (0..).zip(&self.messages)
     }
 
     /// Returns the time until which the message was certainly in flight: its timeout had not passed, the worker had not
@@ -127,7 +127,7 @@ impl MessageHistory {
             QueueClientEvent::Sent { message, queue, group, attempts_max } => {
                 debug_assert_eq!(message, self.counts.sent, "messages are numbered without gaps");
                 self.counts.sent += 1;
-                self.all.push(SentMessage {
+                self.messages.push(SentMessage {
                     queue,
                     group,
                     attempts_max,
@@ -141,14 +141,14 @@ impl MessageHistory {
                 }
             }
             QueueClientEvent::Received {
-                task,
+                received,
                 connection,
                 requested_us,
                 visibility_timeout_us,
                 at_us,
             } => {
                 self.record_delivery(Delivery {
-                    task,
+                    received,
                     connection,
                     visibility_timeout_us,
                     requested_us,
@@ -162,37 +162,39 @@ impl MessageHistory {
             QueueClientEvent::ConnectionAlive { connection, requested_us } => {
                 self.open_us.insert(connection, requested_us);
             }
-            QueueClientEvent::Extended { task, requested_us } => {
-                self.update(task, |delivery| delivery.extended_us = requested_us);
+            QueueClientEvent::Extended { received, requested_us } => {
+                self.update(received, |delivery| delivery.extended_us = requested_us);
             }
-            QueueClientEvent::NackSent { task, at_us } => {
-                self.update(task, |delivery| _ = delivery.nack_sent_us.get_or_insert(at_us));
+            QueueClientEvent::NackSent { received, at_us } => {
+                self.update(received, |delivery| _ = delivery.nack_sent_us.get_or_insert(at_us));
             }
-            QueueClientEvent::AckSent { task, at_us } => {
-                self.update(task, |delivery| _ = delivery.ack_sent_us.get_or_insert(at_us));
+            QueueClientEvent::AckSent { received, at_us } => {
+                self.update(received, |delivery| _ = delivery.ack_sent_us.get_or_insert(at_us));
             }
-            QueueClientEvent::AckConfirmed { task, at_us } => {
-                let is_first = self.get(task.message).is_some_and(|message| !message.is_finished());
+            QueueClientEvent::AckConfirmed { received, at_us } => {
+                let is_first =
+                    self.get(received.message).is_some_and(|message| !message.is_finished());
                 self.counts.finished += u64::from(is_first);
-                self.update(task, |delivery| _ = delivery.acked_us.get_or_insert(at_us));
+                self.update(received, |delivery| _ = delivery.acked_us.get_or_insert(at_us));
             }
         }
     }
 
     fn record_delivery(&mut self, delivery: Delivery) {
         self.counts.received += 1;
-        let Some(message) = self.get_mut(delivery.task.message) else { return };
-        let is_new_dead_letter = delivery.task.is_dead && !message.is_dead();
+        let Some(message) = self.get_mut(delivery.received.message) else { return };
+        let is_new_dead_letter = delivery.received.is_dead_letter && !message.is_dead_letter();
         message.deliveries.push(delivery);
         self.counts.dead += u64::from(is_new_dead_letter);
     }
 
     fn get_mut(&mut self, message: u64) -> Option<&mut SentMessage> {
-        self.all.get_mut(usize::try_from(message).ok()?)
+        self.messages.get_mut(usize::try_from(message).ok()?)
     }
 
-    fn update(&mut self, task: ReceivedMessage, update_fn: impl FnMut(&mut Delivery)) {
-        let all = self.get_mut(task.message).into_iter().flat_map(|sent| &mut sent.deliveries);
-        all.filter(|delivery| delivery.task == task).for_each(update_fn);
+    fn update(&mut self, received: ReceivedMessage, update_fn: impl FnMut(&mut Delivery)) {
+        let deliveries =
+            self.get_mut(received.message).into_iter().flat_map(|sent| &mut sent.deliveries);
+        deliveries.filter(|delivery| delivery.received == received).for_each(update_fn);
     }
 }

@@ -1,7 +1,7 @@
-//! The records that were seen at each offset of one partition.
+//! The records that were observed at each offset of one partition.
 //!
-//! Offsets are dense but may begin at any number, because of retention or because the cluster is older than the test.
-//! They are therefore stored in pages of [`PAGE_LEN`] offsets, and only pages that are used are allocated.
+//! Offsets are contiguous but may begin at any number, because of retention or because the cluster is older than the
+//! test. They are therefore stored in pages of [`PAGE_LEN`] offsets, and only pages that are used are allocated.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const PAGE_LEN: u64 = 4096;
 
 const EMPTY: RecordId = RecordId(u64::MAX);
 
-/// The record that was seen at each offset of one partition.
+/// The record that was observed at each offset of one partition.
 #[derive(Debug, Default)]
 pub(crate) struct RecordsByOffset {
     pages: BTreeMap<u64, Box<[RecordId]>>,
@@ -28,7 +28,7 @@ impl RecordsByOffset {
         page.get(position).copied().filter(|record| *record != EMPTY)
     }
 
-    /// Stores the first record that was seen at an offset. Later calls for the same offset change nothing.
+    /// Stores the first record that was observed at an offset. Later calls for the same offset change nothing.
     pub fn insert(&mut self, offset: Offset, record: RecordId) {
         let page = self.pages.entry(offset.0 / PAGE_LEN).or_insert_with(new_page);
         let position = usize::try_from(offset.0 % PAGE_LEN).ok();
@@ -39,7 +39,7 @@ impl RecordsByOffset {
         }
     }
 
-    /// Returns all records that were seen, in the order of their offsets.
+    /// Returns all records that were observed, in the order of their offsets.
     pub fn iter(&self) -> impl Iterator<Item = (Offset, RecordId)> + '_ {
         self.pages.iter().flat_map(|(page_number, page)| {
             (page_number * PAGE_LEN..)
@@ -85,9 +85,9 @@ mod tests {
             records.insert(Offset(offset), RecordId(offset));
             records.insert(Offset(offset), RecordId(7));
         }
-        let all: Vec<_> = records.iter().map(|(offset, record)| (offset.0, record.0)).collect();
-        let expect = [0, PAGE_LEN - 1, PAGE_LEN, 9_000_000_000].map(|offset| (offset, offset));
-        assert_eq!(all, expect);
+        let actual: Vec<_> = records.iter().map(|(offset, record)| (offset.0, record.0)).collect();
+        let expected = [0, PAGE_LEN - 1, PAGE_LEN, 9_000_000_000].map(|offset| (offset, offset));
+        assert_eq!(actual, expected);
         assert_eq!(records.get(Offset(1)), None);
     }
 
@@ -95,6 +95,9 @@ mod tests {
     fn a_set_contains_its_offsets() {
         let mut offsets = OffsetSet::default();
         assert!(offsets.insert(Offset(64)) && !offsets.insert(Offset(64)));
-        assert_eq!([64, 0, 128].map(|at| offsets.contains(Offset(at))), [true, false, false]);
+        assert_eq!(
+            [64, 0, 128].map(|offset| offsets.contains(Offset(offset))),
+            [true, false, false]
+        );
     }
 }

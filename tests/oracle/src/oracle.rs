@@ -1,5 +1,5 @@
-//! The oracle, which checks a history of events. It passes each event to every check (invariant) and then adds the
-//! event to the history.
+//! The oracle, which checks a history of events. It passes each event to every invariant and then adds the event to the
+//! history.
 //!
 //! An invariant sees an event before the history contains it, so that it can compare the event with what was known
 //! before.

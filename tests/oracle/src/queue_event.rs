@@ -3,8 +3,8 @@
 //! A message is identified by the number that its sender wrote into its payload. Messages are numbered from 0 without
 //! gaps, separately from records. Times are in microseconds of the test harness's own monotonic clock.
 //!
-//! The harness must follow three rules. A sender repeats a message with PRODUCE_ONCE until it is acknowledged. A worker
-//! repeats a DONE until it gets a response. A HOLD requests the same timeout as the RECEIVE did, because the broker may
+//! The harness must follow three rules. A sender retries a message with PRODUCE_ONCE until it is acknowledged. A worker
+//! retries a DONE until it gets a response. A HOLD requests the same timeout as the RECEIVE did, because the broker may
 //! execute a request late, and a shorter timeout could then replace a longer one.
 
 use std::fmt;
@@ -16,8 +16,8 @@ pub struct ReceivedMessage {
     pub message: u64,
     /// The number that the test harness gave to the queue. A dead-letter queue has the number of its source queue.
     pub queue: u16,
-    /// Whether the message came from the dead-letter queue.
-    pub is_dead: bool,
+    /// Whether the message was received from the dead-letter queue.
+    pub is_dead_letter: bool,
     /// The number of the message's group, or 0 if it has none.
     pub group: u32,
     /// The broker's id of the message. It is the first part of the receipt (`id.attempt`) that the worker got.
@@ -29,7 +29,7 @@ pub struct ReceivedMessage {
 impl fmt::Display for ReceivedMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { message, queue, id, attempt, .. } = self;
-        let kind = if self.is_dead { "dead letter" } else { "message" };
+        let kind = if self.is_dead_letter { "dead letter" } else { "message" };
         write!(f, "{kind} {message} of queue {queue} (receipt {id}.{attempt})")
     }
 }
@@ -45,7 +45,7 @@ pub enum QueueClientEvent {
         queue: u16,
         /// The number of the message's group, or 0 if it has none. The messages of a group are delivered in order.
         group: u32,
-        /// The number of attempts after which the queue makes a message a dead letter.
+        /// The number of attempts after which the queue dead-letters a message.
         attempts_max: u32,
     },
     /// A sender got the acknowledgement for a message.
@@ -58,7 +58,7 @@ pub enum QueueClientEvent {
     /// A worker received a message.
     Received {
         /// The message.
-        task: ReceivedMessage,
+        received: ReceivedMessage,
         /// The id of the worker's connection.
         connection: u32,
         /// When the worker sent its RECEIVE. The visibility timeout began after this time.
@@ -79,28 +79,28 @@ pub enum QueueClientEvent {
     /// The broker confirmed a worker's HOLD, which restarts the visibility timeout of a message.
     Extended {
         /// The message.
-        task: ReceivedMessage,
+        received: ReceivedMessage,
         /// When the worker sent the HOLD.
         requested_us: u64,
     },
     /// A worker is about to send a RETURN, which returns a message to the queue.
     NackSent {
         /// The message.
-        task: ReceivedMessage,
+        received: ReceivedMessage,
         /// The time of the event.
         at_us: u64,
     },
     /// A worker is about to send a DONE, which reports that it has finished a message.
     AckSent {
         /// The message.
-        task: ReceivedMessage,
+        received: ReceivedMessage,
         /// The time of the event.
         at_us: u64,
     },
     /// The broker confirmed a worker's DONE, so the message is finished.
     AckConfirmed {
         /// The message.
-        task: ReceivedMessage,
+        received: ReceivedMessage,
         /// The time of the event.
         at_us: u64,
     },

@@ -13,7 +13,7 @@ pub enum Rule {
     HighWatermarks,
     ReadFreshness,
     KeyOrder,
-    StoredOnce,
+    NoDuplicates,
     NoPhantomRecords,
     ConsumerPositions,
     AtLeastOnce,
@@ -38,16 +38,16 @@ impl Rule {
             Self::Immutability => "committed records never change",
             Self::ContiguousOffsets => "offsets have no gaps",
             Self::OneLeaderPerTerm => "a term has one leader",
-            Self::HighWatermarks => "a high watermark never goes back and is never wrong",
-            Self::ReadFreshness => "a read shows all records that were known before it",
+            Self::HighWatermarks => "a high watermark is monotonic, current and within the log",
+            Self::ReadFreshness => "reads are not stale",
             Self::KeyOrder => "records of one connection with one key keep their order",
-            Self::StoredOnce => "a record is stored once",
+            Self::NoDuplicates => "no record is duplicated",
             Self::NoPhantomRecords => {
                 "refused records are not stored, and stored records were sent"
             }
-            Self::ConsumerPositions => "an acknowledged offset never goes back",
+            Self::ConsumerPositions => "a consumer resumes at its acknowledged offset",
             Self::AtLeastOnce => "every record is delivered at least once",
-            Self::Liveness => "the cluster recovers when all faults are repaired",
+            Self::Liveness => "the cluster recovers when all faults are healed",
             Self::ReplicaAgreement => "replicas end at the same offset",
             Self::Retention => "no record is deleted before its retention time",
             Self::NoMessageLoss => {
@@ -68,7 +68,7 @@ impl Rule {
 pub struct Violation {
     /// The guarantee that was violated.
     pub rule: Rule,
-    /// A description of what was seen.
+    /// A description of what was observed.
     pub text: String,
 }
 

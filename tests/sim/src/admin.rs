@@ -69,8 +69,8 @@ impl ClusterAdmin {
         if new_broker.is_some_and(|id| id > BROKERS_MAX) {
             return;
         }
-        let all: Vec<_> = hosts.iter().map(|host| host.id).collect();
-        let Some(mut subject) = self.rng.pick(&all).copied() else { return };
+        let ids: Vec<_> = hosts.iter().map(|host| host.id).collect();
+        let Some(mut target) = self.rng.pick(&ids).copied() else { return };
         if let Some(corruptible) = corruptible {
             let views = hosts.iter().filter_map(SimHost::cluster);
             let members = views.map(|view| view.brokers.len()).min();
@@ -78,11 +78,11 @@ impl ClusterAdmin {
                 return;
             }
             if change == AdminOp::Replace {
-                subject = corruptible;
+                target = corruptible;
             }
         }
         if change == AdminOp::Replace
-            && let Some(host) = hosts.iter_mut().find(|host| host.id == subject)
+            && let Some(host) = hosts.iter_mut().find(|host| host.id == target)
         {
             host.crash(CrashKind::PowerLoss);
             host.is_decommissioned = true;
@@ -90,23 +90,23 @@ impl ClusterAdmin {
         let group = ["metadata", "partition 0", "partition 1"];
         let group = self.rng.pick(&group).copied().unwrap_or("metadata");
         let is_single = hosts.len() == 1;
-        let may_serve = |host: &&SimHost| (is_single || host.id != subject) && !host.is_paused;
+        let may_serve = |host: &&SimHost| (is_single || host.id != target) && !host.is_paused;
         let serving: Vec<_> = hosts.iter().filter(may_serve).collect();
         let Some(target_host) = self.rng.pick(&serving).copied() else { return };
         let outcome = OutcomeSlot::default();
         let slot = outcome.clone();
         let spawned = target_host.spawn(move |store| async move {
-            let subject = BrokerId(subject);
+            let target = BrokerId(target);
             let new = BrokerId(new_broker.unwrap_or_default());
             let address = peer(new.0).address;
             let command = match change {
                 AdminOp::TransferLeader => {
-                    ClusterChange::TransferLeader { group: group.to_owned(), to: subject }
+                    ClusterChange::TransferLeader { group: group.to_owned(), to: target }
                 }
                 AdminOp::Add => ClusterChange::AddBroker { broker: new, peer: address },
-                AdminOp::Remove => ClusterChange::RemoveBroker(subject),
+                AdminOp::Remove => ClusterChange::RemoveBroker(target),
                 AdminOp::Replace => {
-                    ClusterChange::ReplaceBroker { dead: subject, broker: new, peer: address }
+                    ClusterChange::ReplaceBroker { dead: target, broker: new, peer: address }
                 }
             };
             *slot.lock() = Some(store.change_cluster(command).await.is_ok());
@@ -117,11 +117,10 @@ impl ClusterAdmin {
         }
     }
 
-    /// Processes the brokers' responses to requests to change the cluster. If a broker was added, its simulated host
-    /// is switched on.
+    /// Processes the brokers' responses to requests to change the cluster. If a broker was added, its host is started.
     ///
     /// # Errors
-    /// When a host cannot be switched on.
+    /// When a host cannot be started.
     pub fn step(&mut self, sim: &SimContext, hosts: &mut Vec<SimHost>) -> std::io::Result<()> {
         for (outcome, new_broker) in std::mem::take(&mut self.pending) {
             let done = *outcome.lock();
@@ -149,15 +148,15 @@ impl ClusterAdmin {
     }
 
     /// Cleans up after membership changes. Drops the host of a removed broker, once the broker has stopped and is no
-    /// longer a voter. Restarts any host that was switched off for a replacement that did not happen. Returns a
-    /// description of the work that is still pending, if there is any.
+    /// longer a voter. Restarts any host that was stopped for a replacement that did not happen. Returns a description
+    /// of the work that is still pending, if there is any.
     ///
     /// # Errors
-    /// When a host cannot be switched on.
+    /// When a host cannot be started.
     pub fn clean_up(&self, hosts: &mut Vec<SimHost>) -> std::io::Result<Option<String>> {
-        let retired = |subject: &SimHost, hosts: &[SimHost]| {
+        let retired = |target: &SimHost, hosts: &[SimHost]| {
             let is_retired =
-                |host: &SimHost| host.with_node(|n| n.store().is_removed(BrokerId(subject.id)));
+                |host: &SimHost| host.with_node(|n| n.store().is_removed(BrokerId(target.id)));
             hosts.iter().any(|host| is_retired(host) == Some(true))
         };
         let removed: Vec<_> =
@@ -179,12 +178,12 @@ impl ClusterAdmin {
         }
         let remaining = hosts.iter().find(|host| is_removed(host));
         Ok(remaining
-            .map(|host| format!("broker {}, which was removed, to be needed no more", host.id)))
+            .map(|host| format!("broker {}, which was removed, to stop being a voter", host.id)))
     }
 }
 
-/// Whether the broker `id` may still be a voter in any Raft group (a partition or the metadata). Returns false only if
-/// one of the `views` knows the leader of every group, and lists `id` as a voter in no group.
+/// Whether the broker `id` may still be a voter in any Raft group. Returns false only if one of the `views` knows the
+/// leader of every group, and lists `id` as a voter in no group.
 fn is_needed(id: u64, views: &[ClusterView]) -> bool {
     let runs_without_it = |view: &ClusterView| {
         view.groups.iter().all(|group| !group.replicas.is_empty() && !group.voters.contains(&id))

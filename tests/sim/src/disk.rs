@@ -1,4 +1,4 @@
-//! A broker's simulated disk: a disk in memory that records its operations in the trace, has a variable speed, and
+//! A broker's simulated disk: an in-memory disk that records its operations in the trace, has a variable speed, and
 //! reports false results if the run includes an injected bug (see `injected_bugs`).
 //!
 //! Data that was not synced may be lost in a crash: see [`MemoryDisk`]. The disk itself does not delay syncs, because
@@ -192,7 +192,7 @@ impl SimFile {
 
     /// Whether syncs of this file are reported as done before they happen. This is an injected bug
     /// (`ack-before-sync` or `delivery-before-sync`).
-    fn is_early(&self) -> bool {
+    fn defers_syncs(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
         let ack_before_sync = self.disk.bug == Some(InjectedBug::AckBeforeSync);
         let delivery_before_sync = self.disk.bug == Some(InjectedBug::DeliveryBeforeSync);
@@ -228,10 +228,10 @@ impl DiskFile for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         self.disk.record("sync", &self.path, [0; 2]);
-        if self.is_early() {
+        if self.defers_syncs() {
             self.is_sync_deferred.store(true, Ordering::Relaxed);
         }
-        if self.is_early() || self.drops_syncs() { Ok(()) } else { self.inner.sync() }
+        if self.defers_syncs() || self.drops_syncs() { Ok(()) } else { self.inner.sync() }
     }
 
     fn set_size(&self, bytes: u64) -> io::Result<()> {

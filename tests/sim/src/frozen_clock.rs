@@ -11,7 +11,7 @@ use std::ffi::c_int;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The time that stopped clocks show, in seconds since the Unix epoch. Every simulation begins at this time.
-pub const BEGIN_S: u32 = 1_767_225_600;
+pub const START_S: u32 = 1_767_225_600;
 
 static FROZEN: AtomicBool = AtomicBool::new(false);
 
@@ -29,7 +29,7 @@ pub fn freeze() {
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
     if FROZEN.load(Ordering::Relaxed) && !time.is_null() {
         // SAFETY: the caller guarantees a writable `timespec`.
-        unsafe { time.write(libc::timespec { tv_sec: BEGIN_S.into(), tv_nsec: 0 }) };
+        unsafe { time.write(libc::timespec { tv_sec: START_S.into(), tv_nsec: 0 }) };
         return 0;
     }
     // SAFETY: the system call needs a writable `timespec`, which the caller of this function guarantees.

@@ -1,5 +1,4 @@
-//! A host with one broker: its disk, its clock and its runtime. It can lose power, be killed, be stopped, and be
-//! switched on again.
+//! A host with one broker: its disk, its clock and its runtime. It can lose power, be killed, paused or restarted.
 //!
 //! A broker's runtime is a separate tokio runtime with paused time, on the only thread of the simulation. Dropping the
 //! runtime has the effect of `kill -9`: every task ends at the point where it waits. The contents of the disk after the
@@ -79,7 +78,7 @@ pub const RETENTION_US: u64 = 24 * 3600 * 1_000_000;
 pub const SHORT_RETENTION_US: u64 = 1_000_000;
 
 /// How long a broker that failed to start waits before the next attempt, in microseconds.
-const RETRY_US: u64 = 2_000_000;
+const START_RETRY_US: u64 = 2_000_000;
 
 /// The parts that all hosts of a simulation share.
 #[derive(Clone)]
@@ -96,7 +95,7 @@ pub struct SimContext {
     pub retention_us: u64,
 }
 
-/// The state of the broker on a host that is on.
+/// The state of the broker on a running host.
 enum BrokerState {
     Starting,
     Serving(Box<Node>),
@@ -105,11 +104,11 @@ enum BrokerState {
     Stopped,
 }
 
-/// A host that is on.
+/// The broker process of a running host.
 struct BrokerProcess {
     runtime: Runtime,
-    began: Instant,
-    began_us: u64,
+    started: Instant,
+    started_us: u64,
     incarnation: u32,
     node: Arc<Mutex<BrokerState>>,
     accepts_clients: bool,
@@ -126,15 +125,15 @@ pub struct SimHost {
     pub clock: Arc<SimClock>,
     pub latency: DiskLatency,
     running: Option<BrokerProcess>,
-    /// Whether the broker is stopped, as by SIGSTOP.
+    /// Whether the broker is paused, as by SIGSTOP.
     pub is_paused: bool,
-    /// Whether the host was taken out of service, so that it is not switched on again.
+    /// Whether the host was taken out of service, so that it is not restarted.
     pub is_decommissioned: bool,
     /// The last reason why the broker failed to start, if it ever did.
     pub start_error: Option<String>,
     /// Whether the host lost power and its broker has not served clients since. In this state, the broker may not
-    /// notice if a log loses its last entries. The reason is that the broker relies on the file `committed` to detect
-    /// such a loss, and that file may be out of date after a power loss.
+    /// notice if a log loses its last entries. The broker relies on the commit hint to detect such a loss, and the hint
+    /// may be stale after a power loss.
     pub has_stale_hint: bool,
     /// The number of crashes so far. It makes the random effects of each crash different.
     crashes: u64,
@@ -163,7 +162,7 @@ pub enum CrashKind {
 }
 
 impl SimHost {
-    /// Returns a host with an empty disk, switched off.
+    /// Returns a stopped host with an empty disk.
     pub fn new(sim: SimContext, id: u64, peers: Vec<Peer>) -> Self {
         let clock = SimClock::new(sim.trace.clone());
         let latency = DiskLatency::new(sim.seed, id);
@@ -186,12 +185,12 @@ impl SimHost {
         }
     }
 
-    /// Whether the host is on.
+    /// Whether the host is running.
     pub const fn is_up(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Switches the host on.
+    /// Starts the host.
     ///
     /// # Errors
     /// When there is no memory for a runtime.
@@ -203,7 +202,7 @@ impl SimHost {
         let sim = &self.sim;
         sim.trace.record("start", &[self.id]);
         let runtime = crate::paused_runtime()?;
-        let began = runtime.block_on(async { Instant::now() });
+        let started = runtime.block_on(async { Instant::now() });
         let clock: SharedClock = self.clock.clone();
         let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bug);
         let (logs, latency, log_clock) = (disk.clone(), self.latency.clone(), clock.clone());
@@ -239,11 +238,11 @@ impl SimHost {
         });
         self.is_paused = false;
         self.write_paths.push(WritePathCounts::default());
-        let began_us = sim.trace.now_us();
+        let started_us = sim.trace.now_us();
         self.running = Some(BrokerProcess {
             runtime,
-            began,
-            began_us,
+            started,
+            started_us,
             incarnation,
             node,
             accepts_clients: false,
@@ -260,7 +259,7 @@ impl SimHost {
             peers: self.peers.clone(),
             partitions: Some(PARTITIONS),
             log: log_options(&self.sim),
-            compresses: true,
+            compression_enabled: true,
             retention: Retention { bytes: None, age_us: Some(age_us) },
             consumer_expiry: None,
             disk_bytes: None,
@@ -273,7 +272,8 @@ impl SimHost {
     /// # Errors
     /// Fails in the same cases as [`Self::start`].
     pub fn step(&mut self) -> std::io::Result<()> {
-        if !self.is_up() && self.restart_at_us.is_some_and(|at| at <= self.sim.trace.now_us()) {
+        if !self.is_up() && self.restart_at_us.is_some_and(|at_us| at_us <= self.sim.trace.now_us())
+        {
             self.start()?;
         }
         self.advance();
@@ -286,7 +286,7 @@ impl SimHost {
             return;
         }
         let now_us = self.sim.trace.now_us();
-        let until = running.began + Duration::from_micros(now_us - running.began_us);
+        let until = running.started + Duration::from_micros(now_us - running.started_us);
         running.runtime.block_on(async { tokio::time::sleep_until(until).await });
         let state = running.node.lock();
         if let (BrokerState::Serving(node), Some(counts)) = (&*state, self.write_paths.last_mut()) {
@@ -316,12 +316,12 @@ impl SimHost {
                     (reason == Some(ShutdownReason::RestartForRepair)).then_some(now_us);
             }
             BrokerState::Failed(reason) => {
-                self.sim.trace.log(format_args!("broker {} does not start: {reason}", self.id));
+                self.sim.trace.log(format_args!("broker {} failed to start: {reason}", self.id));
                 self.start_error = Some(reason.clone());
                 drop(state);
                 self.crash(CrashKind::Kill);
                 // Start the broker again after a delay, as a service manager would.
-                self.restart_at_us = Some(now_us + RETRY_US);
+                self.restart_at_us = Some(now_us + START_RETRY_US);
             }
             BrokerState::Stopped => {
                 let restart_at_us = self.restart_at_us;
@@ -339,14 +339,14 @@ impl SimHost {
         self.sim.net.set_paused(self.id, false);
         let Some(running) = &mut self.running else { return };
         let now_us = self.sim.trace.now_us();
-        let until = running.began + Duration::from_micros(now_us - running.began_us);
+        let until = running.started + Duration::from_micros(now_us - running.started_us);
         running.runtime.block_on(async {
-            let behind = until.saturating_duration_since(Instant::now());
-            tokio::time::advance(behind).await;
+            let lag = until.saturating_duration_since(Instant::now());
+            tokio::time::advance(lag).await;
         });
     }
 
-    /// Stops the host's broker, as SIGSTOP does.
+    /// Pauses the host's broker, as SIGSTOP does.
     pub fn pause(&mut self) {
         self.is_paused = true;
         self.sim.net.set_paused(self.id, true);
@@ -376,8 +376,8 @@ impl SimHost {
         self.is_paused = false;
     }
 
-    /// Makes a backup of the disk. If the run includes the injected bug `restored_backup`, the backup replaces the
-    /// disk at the next crash.
+    /// Makes a backup of the disk. If the run includes the injected bug `restored-backup`, the backup replaces the disk
+    /// at the next crash.
     pub fn back_up(&mut self) {
         self.backup = Some(self.disk.kill());
     }
@@ -398,7 +398,7 @@ impl SimHost {
         self.with_node(|node| anonymous_handle(node).cluster())
     }
 
-    /// Whether the host is still on although its broker is shutting down.
+    /// Whether the host is still running although its broker is shutting down.
     pub fn is_stopping(&self) -> bool {
         self.running.as_ref().is_some_and(|running| {
             matches!(*running.node.lock(), BrokerState::Stopping | BrokerState::Stopped)
@@ -435,7 +435,7 @@ impl SimHost {
         true
     }
 
-    /// Corrupts the host's disk: flips one bit of a log segment, or truncates one. The host must be off.
+    /// Corrupts the host's disk: flips one bit of a log segment, or truncates one. The host must be stopped.
     pub fn corrupt_disk(&self, rng: &mut SimRng) {
         let files = self.disk.files();
         let segments: Vec<_> = files

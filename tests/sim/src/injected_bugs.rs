@@ -1,8 +1,8 @@
 //! Bugs that are injected on purpose, to check that the simulation finds bugs.
 //!
-//! The broker's own code has no injected bugs. Each bug is in something that the simulation provides to the
-//! broker: a disk that reports false results, a network that repeats responses, a wrong setting. To the broker's
-//! clients, such a bug looks like a bug in the broker itself.
+//! The broker's own code has no injected bugs. Each bug is in something that the simulation provides to the broker: a
+//! disk that reports false results, a network that replays responses, a wrong setting. To the broker's clients, such a
+//! bug looks like a bug in the broker itself.
 
 use std::fmt;
 
@@ -16,12 +16,12 @@ use clap::ValueEnum;
 const MOVE_PRODUCER_PREFIX: &[u8] = b"$queue.";
 
 /// The beginning of the state records `take` and `take_new` (`crates/queue/src/event.rs`).
-const TAKE: &[u8] = b"{\"take";
+const TAKE_PREFIX: &[u8] = b"{\"take";
 
 /// Whether these bytes of a log contain a `take` record, which assigns messages of a queue to a worker.
 #[must_use]
 pub fn has_take(bytes: &[u8]) -> bool {
-    bytes.windows(TAKE.len()).any(|window| window == TAKE)
+    bytes.windows(TAKE_PREFIX.len()).any(|window| window == TAKE_PREFIX)
 }
 
 /// Copies a batch that one broker forwards to another, and changes the producer id of the messages that move between
@@ -31,9 +31,9 @@ pub fn has_take(bytes: &[u8]) -> bool {
 pub fn with_changed_producer(batch: &Bytes, mark: u8) -> Bytes {
     let mut bytes = batch.to_vec();
     let Some((checksum, rest)) = bytes.split_first_chunk_mut::<4>() else { return batch.clone() };
-    for at in MOVE_PRODUCER_PREFIX.len()..rest.len() {
-        if rest[..at].ends_with(MOVE_PRODUCER_PREFIX) {
-            rest[at] = mark;
+    for i in MOVE_PRODUCER_PREFIX.len()..rest.len() {
+        if rest[..i].ends_with(MOVE_PRODUCER_PREFIX) {
+            rest[i] = mark;
         }
     }
     *checksum = crc32c::crc32c(rest).to_le_bytes();
@@ -44,9 +44,8 @@ pub fn with_changed_producer(batch: &Bytes, mark: u8) -> Bytes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum InjectedBug {
     /// The disk reports a sync as done, but postpones it until just before the next write. So records are acknowledged
-    /// before they are synced. The bug deliberately also affects the file `committed`, which names the last
-    /// acknowledged entry. If that file were up to date after a crash, the broker would notice that records are lost,
-    /// and would not continue.
+    /// before they are synced. The bug deliberately also affects the commit hint. If the hint were up to date after a
+    /// crash, the broker would notice that records are lost, and would not continue.
     AckBeforeSync,
     /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
     LostVote,
@@ -65,7 +64,7 @@ pub enum InjectedBug {
     /// The disk postpones the sync of a write that holds a queue's `take` record, as with `ack-before-sync`. So a
     /// worker gets a message before the record of this delivery is durable.
     DeliveryBeforeSync,
-    /// The monotonic clock of a broker leaps ahead when the broker begins to lead a partition. So the visibility
+    /// The monotonic clock of a broker jumps ahead when the broker begins to lead a partition. So the visibility
     /// timeouts of the previous leader end at once instead of starting again.
     EarlyVisibilityTimeout,
     /// The network changes the producer id of dead letters each time that one broker forwards them to another. So the
@@ -77,7 +76,7 @@ pub enum InjectedBug {
 }
 
 impl InjectedBug {
-    /// Whether the network repeats earlier responses to messages of this kind.
+    /// Whether the network replays earlier responses to messages of this kind.
     #[must_use]
     pub const fn replays(self, kind: u32) -> bool {
         match self {

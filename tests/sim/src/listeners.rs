@@ -57,7 +57,7 @@ impl SimListeners {
         self.inner.lock().insert(broker, listener);
     }
 
-    /// Lets no more clients connect to a broker.
+    /// Stops accepting clients for a broker.
     pub fn close(&self, broker: u64) {
         let removed = self.inner.lock().remove(&broker);
         drop(removed);
@@ -68,7 +68,7 @@ impl SimListeners {
         self.inner.lock().keys().copied().collect()
     }
 
-    /// Connects to a broker. Returns the connection, and how many times the broker has been started so far.
+    /// Connects to a broker. Returns the connection, and the broker's incarnation.
     pub fn connect(&self, broker: u64, protocol: Protocol) -> Option<(DuplexStream, u32)> {
         let mut inner = self.inner.lock();
         let listener = inner.get_mut(&broker)?;
@@ -79,7 +79,7 @@ impl SimListeners {
         listener.runtime.spawn(async move {
             // The result of serving the connection is ignored, because a client may disconnect at any time.
             let permit = Arc::new(ConnectionPermit::unlimited());
-            let link = ClientConnection {
+            let connection = ClientConnection {
                 reader: Box::new(reading),
                 writer: Box::new(writing),
                 permit,
@@ -87,11 +87,18 @@ impl SimListeners {
             };
             let _ = match protocol {
                 Protocol::Line => {
-                    line::serve_connection(link.reader, link.writer, servers.line, link.permit)
-                        .await
+                    line::serve_connection(
+                        connection.reader,
+                        connection.writer,
+                        servers.line,
+                        connection.permit,
+                    )
+                    .await
                 }
-                Protocol::Kafka => Box::pin(kafka::serve_connection(link, servers.kafka, 0)).await,
-                Protocol::Mqtt => Box::pin(mqtt::serve_connection(link, servers.mqtt)).await,
+                Protocol::Kafka => {
+                    Box::pin(kafka::serve_connection(connection, servers.kafka, 0)).await
+                }
+                Protocol::Mqtt => Box::pin(mqtt::serve_connection(connection, servers.mqtt)).await,
             };
         });
         listener.connections.retain(ConnectionBreaker::is_used);

@@ -1,4 +1,4 @@
-//! The fault injector: uses the seed to decide what fails, when, and for how long.
+//! The nemesis: uses the seed to decide what fails, when, and for how long.
 //!
 //! Each seed selects a few kinds of faults and how often they occur. So some seeds cause only network
 //! partitions, and others crash brokers while disks are slow. A fault ends by itself after a while. All
@@ -38,7 +38,7 @@ enum FaultKind {
     ReplaceBroker,
 }
 
-const KINDS: [FaultKind; 21] = [
+const FAULT_KINDS: [FaultKind; 21] = [
     FaultKind::Isolate,
     FaultKind::OneWay,
     FaultKind::Split,
@@ -62,10 +62,9 @@ const KINDS: [FaultKind; 21] = [
     FaultKind::ReplaceBroker,
 ];
 
-/// A clock fault picks one of these limits, and sets a clock wrong by at most that many microseconds. The limits are
-/// five minutes, two hours, ten days and thirty years.
-const CLOCK_ERRORS_US: [u64; 4] =
-    [300_000_000, 7_200_000_000, 864_000_000_000, 946_080_000_000_000];
+/// The limits of clock skew in microseconds, of which a clock fault picks one: five minutes, two hours, ten days and
+/// thirty years.
+const SKEW_LIMITS_US: [u64; 4] = [300_000_000, 7_200_000_000, 864_000_000_000, 946_080_000_000_000];
 
 /// How a fault ends.
 #[derive(Debug, Clone, Copy)]
@@ -89,23 +88,23 @@ enum HostRecovery {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FaultCounts {
     pub crashes: u64,
-    /// The number of times that the network was cut in some way.
+    /// The number of network partitions.
     pub partitions: u64,
     pub pauses: u64,
     /// The number of times that a disk became slow or full, or failed.
     pub disks: u64,
     pub corruptions: u64,
-    /// The number of times that a clock was set wrong.
+    /// The number of clock skews.
     pub clocks: u64,
     pub total: u64,
 }
 
-/// Causes the faults of a run.
+/// Injects the faults of a run.
 pub struct Nemesis {
     rng: SimRng,
     enabled: Vec<FaultKind>,
     next_us: u64,
-    pause_us_max: u64,
+    interval_us_max: u64,
     recoveries: Vec<(u64, FaultRecovery)>,
     /// The only broker whose disk may be corrupted. The other brokers still have replicas of the data that this broker
     /// loses.
@@ -115,11 +114,11 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Creates the fault injector for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run
-    /// includes an injected bug, the faults that reveal it are always included.
+    /// Creates the nemesis for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run includes
+    /// an injected bug, the faults that reveal it are always included.
     pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>) -> Self {
         let mut rng = SimRng::for_component(seed, "nemesis");
-        let mut enabled = KINDS.to_vec();
+        let mut enabled = FAULT_KINDS.to_vec();
         rng.shuffle(&mut enabled);
         enabled.truncate(usize::try_from(rng.between(2, 7)).unwrap_or(2));
         if bug.is_some() {
@@ -136,25 +135,25 @@ impl Nemesis {
                 .retain(|kind| !matches!(kind, FaultKind::Corruption | FaultKind::ReplaceBroker));
             enabled.push(if rng.one_in(2) { FaultKind::AddBroker } else { FaultKind::CrashOne });
         }
-        let pause_us_max = rng.between(1_000_000, 6_000_000);
+        let interval_us_max = rng.between(1_000_000, 6_000_000);
         let corruptible = rng.between(1, brokers);
         let faults = FaultCounts::default();
         let (recoveries, admin) = (Vec::new(), ClusterAdmin::new(seed, brokers));
-        Self { rng, enabled, next_us: 0, pause_us_max, recoveries, corruptible, faults, admin }
+        Self { rng, enabled, next_us: 0, interval_us_max, recoveries, corruptible, faults, admin }
     }
 
-    /// Causes the fault that is due now, and ends the faults whose time is over.
+    /// Ends the expired faults, and injects the next fault if its time has come.
     ///
     /// # Errors
-    /// When a host cannot be switched on.
+    /// When a host cannot be started.
     pub fn step(&mut self, hosts: &mut Vec<SimHost>, sim: &SimContext) -> std::io::Result<()> {
         let (now_us, net) = (sim.trace.now_us(), &sim.net);
         self.admin.step(sim, hosts)?;
-        self.recover_due(now_us, hosts, net)?;
+        self.end_expired_faults(now_us, hosts, net)?;
         if now_us < self.next_us {
             return Ok(());
         }
-        self.next_us = now_us + self.rng.between(50_000, self.pause_us_max);
+        self.next_us = now_us + self.rng.between(50_000, self.interval_us_max);
         let Some(kind) = self.rng.pick(&self.enabled).copied() else { return Ok(()) };
         sim.trace.log(format_args!("FAULT {kind:?}"));
         self.faults.total += 1;
@@ -163,7 +162,7 @@ impl Nemesis {
         match kind {
             FaultKind::Isolate | FaultKind::OneWay | FaultKind::Split | FaultKind::CutLink => {
                 self.faults.partitions += 1;
-                self.cut(kind, hosts, net);
+                self.partition_network(kind, hosts, net);
                 self.recoveries.push((until_us, FaultRecovery::Links));
             }
             FaultKind::BadLinks => {
@@ -182,7 +181,7 @@ impl Nemesis {
             }
             FaultKind::Corruption if sim.fsync != Fsync::Always => {}
             FaultKind::Corruption => self.corrupt_disk(hosts, now_us),
-            FaultKind::ClockJump => self.set_clock(hosts, now_us),
+            FaultKind::ClockJump => self.skew_clock(hosts, now_us),
             FaultKind::ResetClients => {
                 if let Some(host) = self.random_running_host(hosts) {
                     host.reset_clients();
@@ -201,9 +200,9 @@ impl Nemesis {
     /// Ends all faults.
     ///
     /// # Errors
-    /// When a host cannot be switched on.
+    /// When a host cannot be started.
     pub fn heal(&mut self, hosts: &mut [SimHost], sim: &SimContext) -> std::io::Result<()> {
-        self.recover_due(u64::MAX, hosts, &sim.net)?;
+        self.end_expired_faults(u64::MAX, hosts, &sim.net)?;
         sim.net.set_links(&Link::default());
         for host in hosts {
             host.clock.set_skew_us(0);
@@ -215,17 +214,17 @@ impl Nemesis {
         Ok(())
     }
 
-    fn recover_due(
+    fn end_expired_faults(
         &mut self,
         now_us: u64,
         hosts: &mut [SimHost],
         net: &SimNetwork,
     ) -> std::io::Result<()> {
         let recoveries = std::mem::take(&mut self.recoveries);
-        let (due, active): (Vec<_>, Vec<_>) =
-            recoveries.into_iter().partition(|(at, _)| *at <= now_us);
+        let (expired, active): (Vec<_>, Vec<_>) =
+            recoveries.into_iter().partition(|(at_us, _)| *at_us <= now_us);
         self.recoveries = active;
-        for (_, recovery) in due {
+        for (_, recovery) in expired {
             let FaultRecovery::Host(id, recovery) = recovery else {
                 net.set_links(&Link::default());
                 continue;
@@ -253,7 +252,7 @@ impl Nemesis {
         hosts: &'a mut [SimHost],
         is_eligible: impl Fn(&SimHost) -> bool,
     ) -> Option<&'a mut SimHost> {
-        let eligible: Vec<_> = (0..hosts.len()).filter(|at| is_eligible(&hosts[*at])).collect();
+        let eligible: Vec<_> = (0..hosts.len()).filter(|i| is_eligible(&hosts[*i])).collect();
         hosts.get_mut(*self.rng.pick(&eligible)?)
     }
 
@@ -267,27 +266,27 @@ impl Nemesis {
         self.recoveries.push((at_us, FaultRecovery::Host(id, HostRecovery::Start)));
     }
 
-    fn cut(&mut self, kind: FaultKind, hosts: &[SimHost], net: &SimNetwork) {
+    fn partition_network(&mut self, kind: FaultKind, hosts: &[SimHost], net: &SimNetwork) {
         let mut ids: Vec<_> = hosts.iter().map(|host| host.id).collect();
         self.rng.shuffle(&mut ids);
         let size = match kind {
             FaultKind::Split => self.rng.between(1, ids.len() as u64 / 2),
             _ => 1,
         };
-        let (some, others) = ids.split_at(usize::try_from(size).unwrap_or(1));
-        let (out, inward) = match kind {
+        let (minority, rest) = ids.split_at(usize::try_from(size).unwrap_or(1));
+        let (outbound, inbound) = match kind {
             FaultKind::OneWay if self.rng.one_in(2) => (true, false),
             FaultKind::OneWay => (false, true),
             _ => (true, true),
         };
-        let others =
-            if kind == FaultKind::CutLink { others.get(..1).unwrap_or_default() } else { others };
-        for one in some {
-            for other in others {
-                if out {
+        let rest =
+            if kind == FaultKind::CutLink { rest.get(..1).unwrap_or_default() } else { rest };
+        for one in minority {
+            for other in rest {
+                if outbound {
                     net.set_link(*one, *other, Link { is_cut: true, ..net.link(*one, *other) });
                 }
-                if inward {
+                if inbound {
                     net.set_link(*other, *one, Link { is_cut: true, ..net.link(*other, *one) });
                 }
             }
@@ -335,12 +334,11 @@ impl Nemesis {
         }
     }
 
-    /// Sets the clock of a random host to a wrong time. The error may be minutes, hours, days or years, in
-    /// either direction. In half of the cases the host also loses power and restarts with the wrong time, as
-    /// if the battery of its clock were dead.
-    fn set_clock(&mut self, hosts: &mut [SimHost], now_us: u64) {
+    /// Skews the clock of a random host. The skew may be minutes, hours, days or years, in either direction. In half of
+    /// the cases the host also loses power and restarts with the wrong time, as if the battery of its clock were dead.
+    fn skew_clock(&mut self, hosts: &mut [SimHost], now_us: u64) {
         let Some(host) = self.random_host(hosts, |host| !host.is_decommissioned) else { return };
-        let skew_us_max = self.rng.pick(&CLOCK_ERRORS_US).copied().unwrap_or_default();
+        let skew_us_max = self.rng.pick(&SKEW_LIMITS_US).copied().unwrap_or_default();
         let skew_us = self.rng.below(2 * skew_us_max).cast_signed() - skew_us_max.cast_signed();
         host.clock.set_skew_us(skew_us);
         self.faults.clocks += 1;
@@ -367,8 +365,8 @@ impl Nemesis {
 
     fn corrupt_disk(&mut self, hosts: &mut [SimHost], now_us: u64) {
         let Some(host) = hosts.iter_mut().find(|host| host.id == self.corruptible) else { return };
-        // Do not corrupt the disk of a host that has just lost power (`has_stale_hint`). Its file `committed` may be
-        // out of date, and the broker needs that file to notice that its log has lost its last entries.
+        // Do not corrupt the disk of a host that has just lost power (`has_stale_hint`). Its commit hint may be stale,
+        // and the broker needs the hint to notice that its log has lost its last entries.
         if host.is_decommissioned || host.has_stale_hint {
             return;
         }

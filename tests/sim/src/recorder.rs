@@ -1,5 +1,5 @@
-//! Reports events to the test oracle, which checks the guarantees of AKLight. Also assigns the numbers that identify
-//! records, connections and requests in these reports.
+//! Reports events to the oracle. Also assigns the numbers that identify records, connections and requests in these
+//! reports.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 
 use crate::trace::Trace;
 
-/// The maximum time from the end of all faults until the cluster is healthy, in simulated microseconds. The
-/// limit allows for three delays. Elections take 2 s each, and some have no result. Clients wait 8 s for an
-/// response, and pause before their next attempt. A replica may have to catch up.
+/// The maximum time from the end of all faults until the cluster is healthy, in simulated microseconds. The limit
+/// allows for three delays. Elections take 2 s each, and some have no result. Clients wait 8 s for a response, and
+/// pause before their next attempt. A replica may have to catch up.
 pub const CONVERGE_US_MAX: u64 = 90_000_000;
 
 /// Reports the events of a run to the oracle. Clones share the history.
@@ -120,8 +120,8 @@ impl HistoryRecorder {
         self.inner.lock().oracle.counts()
     }
 
-    /// Ends the recording of events. Returns the violations that the test oracle found, and the number of further
-    /// violations that were left out of the list.
+    /// Ends the recording of events. Returns the violations that the oracle found, and the number of further violations
+    /// that were left out of the list.
     pub fn finish(&self) -> (Vec<Violation>, u64) {
         let unused = Oracle::new(self.limits);
         std::mem::replace(&mut self.inner.lock().oracle, unused).finish()

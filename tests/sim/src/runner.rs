@@ -39,7 +39,7 @@ pub struct BatchSummary {
     pub failed: Vec<u64>,
     /// The simulated time of all seeds together.
     pub simulated_us: u64,
-    /// The real (not simulated) time that it took to run all seeds.
+    /// The wall-clock time that it took to run all seeds.
     pub real_us: u64,
     /// The name of each counter that the runs report, and its sum over all seeds.
     pub counts: Vec<(String, u64)>,
@@ -76,7 +76,7 @@ pub fn print(report: &RunReport) {
 /// Runs a batch of seeds. Whenever a seed ends, prints the violations that the seed found.
 #[must_use]
 pub fn run(batch: &SeedBatch) -> BatchSummary {
-    let began_us = batch.clock.monotonic_us();
+    let started_us = batch.clock.monotonic_us();
     let next = AtomicUsize::new(0);
     let stop = AtomicBool::new(false);
     let summary = Mutex::new(BatchSummary::default());
@@ -84,13 +84,13 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
         for _ in 0..batch.jobs.max(1) {
             scope.spawn(|| {
                 loop {
-                    let real = Duration::from_micros(batch.clock.monotonic_us() - began_us);
-                    let is_late = batch.time_max.is_some_and(|max| real > max);
-                    if is_late || stop.load(Ordering::Relaxed) {
+                    let elapsed = Duration::from_micros(batch.clock.monotonic_us() - started_us);
+                    let is_timed_out = batch.time_max.is_some_and(|max| elapsed > max);
+                    if is_timed_out || stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    let at = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(spec) = batch.runs.get(at).copied() else { return };
+                    let i = next.fetch_add(1, Ordering::Relaxed);
+                    let Some(spec) = batch.runs.get(i).copied() else { return };
                     let has_failed = run_seed(batch, spec, &summary);
                     if has_failed && spec.bug.is_some() {
                         stop.store(true, Ordering::Relaxed);
@@ -100,12 +100,12 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
         }
     });
     let mut summary = summary.into_inner();
-    summary.real_us = batch.clock.monotonic_us() - began_us;
+    summary.real_us = batch.clock.monotonic_us() - started_us;
     summary
 }
 
 /// Returns the command-line arguments that make this program run a single seed.
-fn command(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
+fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
     let RunMode { fsync_interval, single_replica, queues, kafka_mqtt } = mode;
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
     args.extend(bug.into_iter().flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]));
@@ -117,7 +117,7 @@ fn command(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
 }
 
 fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> bool {
-    let args = command(spec);
+    let args = run_args(spec);
     let output = Command::new(&batch.program).args(&args).stdin(Stdio::null()).output();
     let (stdout, mut errors) = match output {
         Ok(output) => (

@@ -1,9 +1,8 @@
-//! Runs the simulation of one seed: hosts, a network, clients, and a fault injector (the nemesis), one tick after
-//! another.
+//! Runs the simulation of one seed: hosts, a network, clients, and the nemesis, one tick after another.
 //!
-//! A tick is a millisecond. In each tick the nemesis acts, the network delivers the messages that are due, every broker
-//! runs for one millisecond (in a new random order, so that no broker is always first), and then the clients run.
-//! Nothing runs in the background: there is one thread, and no real time.
+//! A tick is a millisecond. In each tick the nemesis acts, the network delivers the messages that have arrived, every
+//! broker runs for one millisecond (in a new random order, so that no broker is always first), and then the clients
+//! run. Nothing runs in the background: there is one thread, and no real time.
 //!
 //! ```text
 //! form the cluster ─▶ faults under load ─▶ heal ─▶ drain ─▶ audit ─▶ the oracle's report
@@ -40,30 +39,30 @@ use crate::trace::Trace;
 const TICK_US: u64 = 1000;
 
 /// The maximum time until all brokers of a new cluster accept clients, in microseconds.
-const FORM_US_MAX: u64 = 30_000_000;
+const BOOTSTRAP_US_MAX: u64 = 30_000_000;
 
-/// How long clients continue to send and read records after all faults are repaired, in microseconds. If the faults
-/// have left a broker in a wrong state, this load can reveal it.
-const AFTERMATH_US: u64 = 3_000_000;
+/// How long clients continue to send and read records after all faults are healed, in microseconds. If the faults have
+/// left a broker in a wrong state, this load can reveal it.
+const POST_HEAL_US: u64 = 3_000_000;
 
-/// The interval at which the current leaders are reported to the oracle (the checker of invariants), in microseconds.
+/// The interval at which the current leaders are reported to the oracle, in microseconds.
 const LEADER_POLL_US: u64 = 50_000;
 
 /// The interval between backups of the disks, in microseconds. Backups are made only if the run includes the
 /// injected bug that restores an old backup.
-const BACKUP_US: u64 = 3_000_000;
+const BACKUP_INTERVAL_US: u64 = 3_000_000;
 
 /// How far the monotonic clock of a new leader jumps ahead, in microseconds, if the run includes the injected bug
-/// `early_visibility_timeout`. The jump is longer than any visibility timeout of a simulated worker.
-const LEAP_US: u64 = 10_000_000;
+/// `early-visibility-timeout`. The jump is longer than any visibility timeout of a simulated worker.
+const CLOCK_JUMP_US: u64 = 10_000_000;
 
 /// How long the workers may take to empty the queues after the load, in microseconds. The limit allows for the longest
 /// delay, several visibility timeouts in a row, and a client's request that times out. It is short enough to leave time
 /// for the final audit.
-const EMPTY_US_MAX: u64 = 60_000_000;
+const DRAIN_US_MAX: u64 = 60_000_000;
 
 /// The interval between two requests for the queues' counts, in microseconds.
-const COUNT_US: u64 = 250_000;
+const QUEUE_POLL_US: u64 = 250_000;
 
 /// How long the simulation waits for the response to its own request, in microseconds. A broker takes at most 5 s.
 const REQUEST_US_MAX: u64 = 8_000_000;
@@ -117,10 +116,10 @@ struct Simulation {
     hosts: Vec<SimHost>,
     nemesis: Nemesis,
     clients: Runtime,
-    clients_began: Instant,
+    clients_started: Instant,
     recorder: HistoryRecorder,
     rng: SimRng,
-    stage: watch::Sender<RunPhase>,
+    phase: watch::Sender<RunPhase>,
     progress: Arc<ClientProgress>,
     has_queues: bool,
     has_kafka_mqtt: bool,
@@ -140,10 +139,10 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let listeners = SimListeners::default();
     let sim = SimContext { seed, trace: trace.clone(), net, listeners, bug, fsync, retention_us };
     let mut rng = SimRng::for_component(seed, "world");
-    let several = if rng.one_in(3) { 5 } else { 3 };
-    let brokers = if mode.single_replica { 1 } else { several };
+    let cluster_size = if rng.one_in(3) { 5 } else { 3 };
+    let brokers = if mode.single_replica { 1 } else { cluster_size };
     let clients = crate::paused_runtime()?;
-    let clients_began = clients.block_on(async { Instant::now() });
+    let clients_started = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
     let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
     let mut simulation = Simulation {
@@ -152,9 +151,9 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         sim,
         hosts,
         clients,
-        clients_began,
+        clients_started,
         rng,
-        stage: watch::Sender::new(RunPhase::Load),
+        phase: watch::Sender::new(RunPhase::Load),
         progress: Arc::default(),
         has_queues,
         has_kafka_mqtt: mode.kafka_mqtt,
@@ -174,7 +173,7 @@ impl Simulation {
             host.start()?;
         }
         while self.sim.listeners.brokers().len() < self.hosts.len() {
-            if self.now_us() > FORM_US_MAX {
+            if self.now_us() > BOOTSTRAP_US_MAX {
                 return Ok(self.report(vec!["the cluster did not form in time".to_owned()]));
             }
             self.tick()?;
@@ -187,8 +186,10 @@ impl Simulation {
         while self.has_kafka_mqtt
             && self.request(async |store| store.enable_client_states().await)?.is_none()
         {
-            if self.now_us() > FORM_US_MAX {
-                return Ok(self.report(vec!["the format version did not rise in time".to_owned()]));
+            if self.now_us() > BOOTSTRAP_US_MAX {
+                return Ok(
+                    self.report(vec!["the format version was not upgraded in time".to_owned()])
+                );
             }
         }
         self.start_clients();
@@ -202,18 +203,18 @@ impl Simulation {
         self.recorder.observe(&Event::Healed { at_us: self.now_us() });
         let healed_us = self.now_us();
         let mut pending_cleanup = None;
-        while self.now_us() < healed_us + AFTERMATH_US
+        while self.now_us() < healed_us + POST_HEAL_US
             || (pending_cleanup.is_some() && self.now_us() < healed_us + CONVERGE_US_MAX)
         {
             self.nemesis.admin.step(&self.sim, &mut self.hosts)?;
             pending_cleanup = self.nemesis.admin.clean_up(&mut self.hosts)?;
             self.tick()?;
         }
-        self.stage.send_replace(RunPhase::Drain);
+        self.phase.send_replace(RunPhase::Drain);
         let mut extra = Vec::new();
         if self.has_queues {
-            extra.extend(self.empty_queues()?);
-            self.stage.send_replace(RunPhase::Audit);
+            extra.extend(self.drain_queues()?);
+            self.phase.send_replace(RunPhase::Audit);
         }
         let audit = AuditStatus::default();
         let ctx = self.client_context("auditor");
@@ -224,7 +225,7 @@ impl Simulation {
         }
         if !auditing.is_finished() {
             extra.push(format!(
-                "the cluster did not settle; the simulation still waits for: {}",
+                "the cluster did not converge; the simulation still waits for: {}",
                 pending_cleanup.unwrap_or_else(|| audit.lock().clone())
             ));
         }
@@ -242,17 +243,19 @@ impl Simulation {
         self.sim.net.step();
         let mut order: Vec<_> = (0..self.hosts.len()).collect();
         self.rng.shuffle(&mut order);
-        for at in order {
-            if let Some(host) = self.hosts.get_mut(at) {
+        for i in order {
+            if let Some(host) = self.hosts.get_mut(i) {
                 host.step()?;
             }
         }
-        let until = self.clients_began + Duration::from_micros(now_us);
+        let until = self.clients_started + Duration::from_micros(now_us);
         self.clients.block_on(async { tokio::time::sleep_until(until).await });
         if now_us.is_multiple_of(LEADER_POLL_US) {
             self.report_leaders();
         }
-        if self.sim.bug == Some(InjectedBug::RestoredBackup) && now_us.is_multiple_of(BACKUP_US) {
+        if self.sim.bug == Some(InjectedBug::RestoredBackup)
+            && now_us.is_multiple_of(BACKUP_INTERVAL_US)
+        {
             self.hosts.iter_mut().for_each(SimHost::back_up);
         }
         Ok(())
@@ -262,8 +265,8 @@ impl Simulation {
     fn report_leaders(&mut self) {
         for host in self.hosts.iter().filter(|host| !host.is_paused) {
             let leads = host.with_node(|node| {
-                let own = node.store().status();
-                own.groups.into_iter().filter(|group| group.is_leader).collect::<Vec<_>>()
+                let status = node.store().status();
+                status.groups.into_iter().filter(|group| group.is_leader).collect::<Vec<_>>()
             });
             for group in leads.into_iter().flatten() {
                 if self.observed_terms.insert((group.group, group.term)) {
@@ -273,7 +276,7 @@ impl Simulation {
                     ));
                     if self.sim.bug == Some(InjectedBug::EarlyVisibilityTimeout) && group.group > 0
                     {
-                        host.clock.leap(LEAP_US);
+                        host.clock.jump(CLOCK_JUMP_US);
                     }
                 }
                 let (term, broker) = (Term(group.term), BrokerId(host.id));
@@ -287,7 +290,7 @@ impl Simulation {
             rng: SimRng::for_component(self.sim.seed, name),
             listeners: self.sim.listeners.clone(),
             recorder: self.recorder.clone(),
-            stage: self.stage.subscribe(),
+            phase: self.phase.subscribe(),
             progress: self.progress.clone(),
             has_queues: self.has_queues,
         }
@@ -332,7 +335,7 @@ impl Simulation {
         texts.extend(extra);
         for host in &self.hosts {
             if let Some(reason) = host.start_error.as_ref().filter(|_| !texts.is_empty()) {
-                texts.push(format!("broker {} once refused to start: {reason}", host.id));
+                texts.push(format!("broker {} once failed to start: {reason}", host.id));
             }
         }
         let faults = self.nemesis.faults;
@@ -374,7 +377,7 @@ impl Simulation {
     /// Creates the queues, and starts their senders and workers. Returns false if the queues cannot be created.
     fn start_queues(&mut self) -> std::io::Result<bool> {
         while self.request(|store| async move { client::create(&store).await })?.is_none() {
-            if self.now_us() > FORM_US_MAX {
+            if self.now_us() > BOOTSTRAP_US_MAX {
                 return Ok(false);
             }
         }
@@ -384,9 +387,9 @@ impl Simulation {
                 self.client_context(&format!("{name} of {}", queue.name))
             };
             self.clients.spawn(client::send(queue, ctx("sender")));
-            for (number, is_dead) in [false, false, false, true].into_iter().enumerate() {
+            for (number, is_dead_letter) in [false, false, false, true].into_iter().enumerate() {
                 let ctx = ctx(&format!("worker {number}"));
-                self.clients.spawn(client::work(WorkerSpec { queue, is_dead }, ctx));
+                self.clients.spawn(client::work(WorkerSpec { queue, is_dead_letter }, ctx));
             }
         }
         Ok(true)
@@ -394,8 +397,8 @@ impl Simulation {
 
     /// Waits until both clients and brokers count all messages as finished. On a timeout, returns a text with the
     /// counts.
-    fn empty_queues(&mut self) -> std::io::Result<Option<String>> {
-        let until_us = self.now_us() + EMPTY_US_MAX;
+    fn drain_queues(&mut self) -> std::io::Result<Option<String>> {
+        let until_us = self.now_us() + DRAIN_US_MAX;
         let (mut before, mut views) = (None, None);
         while self.now_us() < until_us {
             views = self.request(|store| async move { store.queues().await })?;
@@ -405,22 +408,22 @@ impl Simulation {
                 return Ok(None);
             }
             before.clone_from(&views);
-            (0..COUNT_US / TICK_US).try_for_each(|_| self.tick())?;
+            (0..QUEUE_POLL_US / TICK_US).try_for_each(|_| self.tick())?;
         }
         let counts: Vec<_> =
             views.iter().flatten().map(|view| (view.name.as_str(), view.counts)).collect();
-        let seen = self.recorder.queue_counts();
+        let observed = self.recorder.queue_counts();
         Ok(Some(format!(
-            "the queues did not become empty: clients count {seen:?}, brokers {counts:?}"
+            "the queues did not become empty: clients count {observed:?}, brokers {counts:?}"
         )))
     }
 
     /// Whether every message has left its queue, and brokers and clients agree about the number of messages.
     fn are_empty(&self, views: &[QueueView]) -> bool {
-        let seen = self.recorder.queue_counts();
+        let observed = self.recorder.queue_counts();
         let sent: u64 = views.iter().map(|view| view.counts.sent).sum();
         views.iter().all(|view| view.counts.done == view.counts.sent)
-            && (seen.finished, sent) == (seen.sent, seen.sent + seen.dead)
+            && (observed.finished, sent) == (observed.sent, observed.sent + observed.dead)
     }
 
     /// Makes a request at a random broker, and runs the simulation until it completes. Returns `None` if it fails.

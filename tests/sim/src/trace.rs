@@ -1,4 +1,4 @@
-//! The trace of a run: a digest (hash) of all events, and a human-readable log of the events.
+//! The trace of a run: a digest of all events, and a human-readable log of the events.
 //!
 //! Two runs of one seed must have the same digest. The digest covers each delivered message, each change to a
 //! disk, and everything that a client received.
@@ -38,7 +38,7 @@ impl Trace {
         self.shared.now_us.load(Ordering::Relaxed)
     }
 
-    /// Adds an event to the digest (the hash of all events). `numbers` distinguishes the event from similar events.
+    /// Adds an event to the digest. `numbers` distinguishes the event from similar events.
     pub fn record(&self, event: &str, numbers: &[u64]) {
         let mut digest = self.shared.digest.load(Ordering::Relaxed);
         digest = mix(digest ^ u64::from(crc32c::crc32c(event.as_bytes())) ^ self.now_us());
@@ -49,7 +49,7 @@ impl Trace {
         self.log(format_args!("{event} {numbers:?}"));
     }
 
-    /// Prints a text if events are printed. The text is not added to the digest (the hash of all events).
+    /// Prints a text if events are printed. The text is not added to the digest.
     pub fn log(&self, text: fmt::Arguments<'_>) {
         if self.verbose {
             eprintln!("{:>10.3} {text}", self.now_us() as f64 / 1_000_000.0);

@@ -1,18 +1,17 @@
-//! Ends this process if the simulation of its seed hangs. The watchdog assumes a hang in two cases: the process
-//! has used more processor time than any seed needs, or it has stopped using processor time.
+//! Ends this process if the simulation of its seed hangs. The watchdog assumes a hang in two cases: the process has
+//! used more CPU time than any seed needs, or it has stopped using CPU time.
 //!
-//! The watchdog measures processor time instead of elapsed time, because a healthy seed can take long on a busy
-//! host.
+//! The watchdog measures CPU time instead of elapsed time, because a healthy seed can take long on a busy host.
 
 use std::time::Duration;
 
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
-/// The maximum processor time of a process that simulates one seed. Most seeds take seconds.
+/// The maximum CPU time of a process that simulates one seed. Most seeds take seconds.
 const CPU_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// The minimum processor time that a working process uses between two checks. A process that uses less is idle.
+/// The minimum CPU time that a working process uses between two checks. A process that uses less is idle.
 const CPU_TIME_MIN: Duration = Duration::from_millis(1);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,16 +29,13 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    /// Checks the processor time that was used so far. Returns a description of the problem, if there is one.
+    /// Checks the CPU time that was used so far. Returns a description of the problem, if there is one.
     fn check(&mut self, used: Duration) -> Option<String> {
         let is_busy = used.saturating_sub(self.used) >= CPU_TIME_MIN;
         self.idle_checks = if is_busy { 0 } else { self.idle_checks + 1 };
         self.used = used;
         if used > CPU_TIME_MAX {
-            return Some(format!(
-                "it took more than {} s of processor time",
-                CPU_TIME_MAX.as_secs()
-            ));
+            return Some(format!("it took more than {} s of CPU time", CPU_TIME_MAX.as_secs()));
         }
         let idle = u64::from(self.idle_checks) * CHECK_INTERVAL.as_secs();
         (self.idle_checks >= IDLE_CHECKS_MAX).then(|| format!("it did nothing for {idle} s"))
@@ -60,7 +56,7 @@ pub fn start() {
     });
 }
 
-/// Returns the processor time of this process, or 0 if the system does not report it.
+/// Returns the CPU time of this process, or 0 if the system does not report it.
 fn cpu_time() -> Duration {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return Duration::ZERO };
     let us = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
@@ -83,8 +79,8 @@ mod tests {
     fn an_idle_process_is_hung() {
         let mut watchdog = Watchdog::default();
         let used = Duration::from_secs(2);
-        // Each check adds 5 µs, which stands for the watchdog's own processor time. The watchdog must
-        // still consider the process idle.
+        // Each check adds 5 µs, which stands for the watchdog's own CPU time. The watchdog must still consider the
+        // process idle.
         let results: Vec<_> =
             (0..121).map(|n| watchdog.check(used + Duration::from_micros(5 * n))).collect();
         assert!(results[..120].iter().all(Option::is_none));

@@ -11,7 +11,7 @@ fn frozen_clocks_do_not_advance() {
     let before = (Instant::now(), SystemTime::now());
     std::thread::sleep(Duration::from_millis(2));
     assert!(before.0.elapsed() >= Duration::from_millis(2));
-    assert!(before.1.elapsed().expect("goes on") >= Duration::from_millis(2));
+    assert!(before.1.elapsed().expect("advances") >= Duration::from_millis(2));
 
     frozen_clock::freeze();
     let (instant, time) = (Instant::now(), SystemTime::now());
@@ -19,17 +19,17 @@ fn frozen_clocks_do_not_advance() {
     assert_eq!(instant.elapsed(), Duration::ZERO);
     assert_eq!(SystemTime::now(), time);
     let since = time.duration_since(UNIX_EPOCH).expect("after 1970");
-    assert_eq!(since, Duration::from_secs(frozen_clock::BEGIN_S.into()));
+    assert_eq!(since, Duration::from_secs(frozen_clock::START_S.into()));
     // The simulation still needs time to pass inside a paused tokio runtime. The runtime's own clock must start at the
     // time of the stopped system clock, and then advance. Outside the runtime, the clock must stay stopped.
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
-    let began = runtime.block_on(async {
-        let began = tokio::time::Instant::now();
+    let started = runtime.block_on(async {
+        let started = tokio::time::Instant::now();
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(began.elapsed(), Duration::from_secs(60));
-        began
+        assert_eq!(started.elapsed(), Duration::from_secs(60));
+        started
     });
-    assert_eq!(began.into_std(), instant);
-    assert_eq!(tokio::time::Instant::now(), began);
+    assert_eq!(started.into_std(), instant);
+    assert_eq!(tokio::time::Instant::now(), started);
 }

@@ -1,4 +1,4 @@
-//! Compresses a segment, and turns a compressed segment back into one that can be written to.
+//! Compresses a segment, and decompresses one that must become writable again.
 //!
 //! Both operations write the new file next to the old one, sync it and then rename it. The rename is the only change to
 //! the log. So a crash leaves either the old file or the new one, and both hold the same batches.
@@ -17,7 +17,7 @@ const COMPRESSED_PERCENT_MAX: u64 = 80;
 
 /// About this many blocks, spread over the whole segment, are compressed first to estimate how much compression would
 /// save.
-const SAMPLES: u64 = 16;
+const SAMPLE_BLOCKS: u64 = 16;
 
 /// About how many bytes are written at once.
 const WRITE_BYTES: usize = 1 << 20;
@@ -99,13 +99,14 @@ fn copy(
     bytes: u64,
 ) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(temp_path)?;
-    let mut at = 0;
-    while at < bytes {
-        let len = usize::try_from(bytes - at).map_or(WRITE_BYTES, |left| left.min(WRITE_BYTES));
+    let mut pos = 0;
+    while pos < bytes {
+        let len = usize::try_from(bytes - pos)
+            .map_or(WRITE_BYTES, |remaining| remaining.min(WRITE_BYTES));
         let mut chunk = vec![0; len];
-        read_exact_at(source, &mut chunk, at)?;
-        write_all_at(&*file, &mut [IoSlice::new(&chunk)], at)?;
-        at += len as u64;
+        read_exact_at(source, &mut chunk, pos)?;
+        write_all_at(&*file, &mut [IoSlice::new(&chunk)], pos)?;
+        pos += len as u64;
     }
     file.sync()?;
     Ok(file)
@@ -117,18 +118,19 @@ fn saves_enough(compressed: u64, bytes: u64) -> bool {
 
 /// Estimates the compressed size of a segment from a few blocks spread over it. Returns `None` if compression saves too
 /// little.
-pub(crate) fn estimate(source: &dyn DiskFile, bytes: u64) -> io::Result<Option<u64>> {
+pub(crate) fn estimate_size(source: &dyn DiskFile, bytes: u64) -> io::Result<Option<u64>> {
     let Some(header) = CompressedHeader::for_len(bytes) else { return Ok(None) };
-    let step = (u64::from(header.blocks) / SAMPLES).max(1);
+    let step = (u64::from(header.blocks) / SAMPLE_BLOCKS).max(1);
     let mut block = BlockEncoder::default();
-    let (mut before, mut after) = (0_u64, 0_u64);
+    let (mut raw_bytes, mut stored_bytes) = (0_u64, 0_u64);
     for number in (0..u64::from(header.blocks)).step_by(usize::try_from(step).unwrap_or(usize::MAX))
     {
         let stored = block.encode(source, header, number)?.len() - BLOCK_HEADER_BYTES;
-        (before, after) = (before + block.raw.len() as u64, after + stored as u64);
+        (raw_bytes, stored_bytes) =
+            (raw_bytes + block.raw.len() as u64, stored_bytes + stored as u64);
     }
-    let saves_enough = saves_enough(after, before);
-    Ok(saves_enough.then(|| bytes.saturating_mul(after) / before.max(1)))
+    let saves_enough = saves_enough(stored_bytes, raw_bytes);
+    Ok(saves_enough.then(|| bytes.saturating_mul(stored_bytes) / raw_bytes.max(1)))
 }
 
 fn write(
@@ -138,12 +140,12 @@ fn write(
     header: CompressedHeader,
 ) -> io::Result<SegmentFile> {
     let file = disk.create(temp_path)?;
-    let (mut out, mut at) = (header.encode().to_vec(), 0);
+    let (mut out, mut pos) = (header.encode().to_vec(), 0);
     let mut table = Vec::new();
     let mut block = BlockEncoder::default();
     let mut flush = |out: &mut Vec<u8>| {
-        write_all_at(&*file, &mut [IoSlice::new(out)], at)?;
-        at += out.len() as u64;
+        write_all_at(&*file, &mut [IoSlice::new(out)], pos)?;
+        pos += out.len() as u64;
         out.clear();
         io::Result::Ok(())
     };
@@ -180,11 +182,11 @@ impl BlockEncoder {
         header: CompressedHeader,
         number: u64,
     ) -> io::Result<&[u8]> {
-        let at = number * BLOCK_BYTES as u64;
-        let len =
-            usize::try_from(header.bytes - at).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES));
+        let pos = number * BLOCK_BYTES as u64;
+        let len = usize::try_from(header.bytes - pos)
+            .map_or(BLOCK_BYTES, |remaining| remaining.min(BLOCK_BYTES));
         self.raw.resize(len, 0);
-        read_exact_at(source, &mut self.raw, at)?;
+        read_exact_at(source, &mut self.raw, pos)?;
         self.stored.resize(BLOCK_HEADER_BYTES + lz4_flex::block::get_maximum_output_size(len), 0);
         let (block_header, body) = self.stored.split_at_mut(BLOCK_HEADER_BYTES);
         let compressed_len = lz4_flex::block::compress_into(&self.raw, body).unwrap_or(len);

@@ -1,4 +1,4 @@
-//! A disk in memory for tests and simulation. It remembers what was synced, and it can fail.
+//! An in-memory disk for tests and simulation. It tracks what was synced, and supports fault injection.
 //!
 //! Each file has two versions: the one that a process sees, and the durable one on the simulated disk. The unsynced
 //! changes between the two versions are kept too. File names are kept in the same way. [`MemoryDisk::crash`] returns
@@ -30,7 +30,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Disk, DiskFile, DiskLock};
 
-/// A disk in memory. Clones share it.
+/// An in-memory disk. Clones share it.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
     shared: Arc<SharedDisk>,
@@ -48,7 +48,7 @@ struct SharedDisk {
 const TRACE_OPS_MAX: usize = 100_000;
 
 /// The longest time that a sync is blocked. Otherwise a failed test, which never releases the sync, would hang.
-const BLOCK_MAX: Duration = Duration::from_secs(60);
+const BLOCKED_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 struct DiskState {
@@ -143,7 +143,7 @@ impl MemoryDisk {
     pub fn wait_for_blocked_sync(&self) {
         let mut inner = self.shared.inner.lock();
         while inner.syncs_waiting == 0 {
-            let waited = self.shared.sync_condvar.wait_for(&mut inner, BLOCK_MAX);
+            let waited = self.shared.sync_condvar.wait_for(&mut inner, BLOCKED_SYNC_TIMEOUT);
             assert!(!waited.timed_out(), "no sync has begun");
         }
     }
@@ -192,7 +192,7 @@ impl MemoryDisk {
     /// When there is no such file.
     pub fn lose_sector(&self, path: &Path) {
         let mut inner = self.shared.inner.lock();
-        let id = *inner.names.get(path).expect("the file is there");
+        let id = *inner.names.get(path).expect("the file exists");
         inner.unreadable.insert(id);
     }
 
@@ -282,7 +282,7 @@ impl SharedDisk {
         inner.syncs_waiting += 1;
         while inner.syncs_blocked {
             self.sync_condvar.notify_all();
-            if self.sync_condvar.wait_for(inner, BLOCK_MAX).timed_out() {
+            if self.sync_condvar.wait_for(inner, BLOCKED_SYNC_TIMEOUT).timed_out() {
                 inner.syncs_blocked = false;
             }
         }
@@ -312,14 +312,14 @@ impl DiskState {
         self.pending_names.entry(dir).or_default().push(change);
     }
 
-    fn used(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         let files = self.names.values().filter_map(|id| self.files.get(id));
         files.map(|file| file.visible.len() as u64).sum()
     }
 
     fn check_capacity(&self, grows_by: usize) -> io::Result<()> {
         match self.capacity {
-            Some(capacity) if self.used() + grows_by as u64 > capacity => {
+            Some(capacity) if self.used_bytes() + grows_by as u64 > capacity => {
                 Err(io::ErrorKind::StorageFull.into())
             }
             _ => Ok(()),
@@ -338,10 +338,10 @@ impl Disk for MemoryDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let inner = self.shared.inner.lock();
-        let below = inner.names.keys().filter_map(|path| path.strip_prefix(dir).ok());
-        let firsts = below.filter_map(|path| path.components().next());
+        let descendants = inner.names.keys().filter_map(|path| path.strip_prefix(dir).ok());
+        let children = descendants.filter_map(|path| path.components().next());
         let mut names: Vec<_> =
-            firsts.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect();
+            children.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect();
         // Paths are sorted by their components, so equal names are next to one another.
         names.dedup();
         Ok(names)
@@ -395,7 +395,7 @@ impl Disk for MemoryDisk {
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
         let inner = self.shared.inner.lock();
-        Ok(inner.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(inner.used())))
+        Ok(inner.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(inner.used_bytes())))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
@@ -435,7 +435,7 @@ impl MemoryFile {
         let (path, size) = (file.path.clone(), file.visible.len());
         inner.check_and_trace(op(name_of(&path)), &path)?;
         let size_after = match &change {
-            FileChange::Write(at, bytes) => at + bytes.len(),
+            FileChange::Write(position, bytes) => position + bytes.len(),
             FileChange::Size(size) => *size,
         };
         inner.check_capacity(size_after.saturating_sub(size))?;
@@ -451,26 +451,29 @@ impl DiskFile for MemoryFile {
         Ok(self.shared.inner.lock().file(self.id)?.visible.len() as u64)
     }
 
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let mut inner = self.shared.inner.lock();
         if inner.unreadable.contains(&self.id) {
             return Err(io::Error::other("Input/output error"));
         }
         let bytes = &inner.file(self.id)?.visible;
-        let at = index(at)?.min(bytes.len());
-        let read = buffer.len().min(bytes.len() - at);
-        buffer[..read].copy_from_slice(&bytes[at..at + read]);
+        let position = to_usize(position)?.min(bytes.len());
+        let read = buffer.len().min(bytes.len() - position);
+        buffer[..read].copy_from_slice(&bytes[position..position + read]);
         Ok(read)
     }
 
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+    fn write_at(&self, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         let mut bytes = Vec::with_capacity(parts.iter().map(|part| part.len()).sum());
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
         if let Some(max) = self.shared.inner.lock().write_bytes_max {
             bytes.truncate(max);
         }
         let written = bytes.len();
-        self.change(|name| DiskOp::Write(name, at, written), FileChange::Write(index(at)?, bytes))?;
+        self.change(
+            |name| DiskOp::Write(name, position, written),
+            FileChange::Write(to_usize(position)?, bytes),
+        )?;
         Ok(written)
     }
 
@@ -502,16 +505,16 @@ impl DiskFile for MemoryFile {
     }
 
     fn set_size(&self, bytes: u64) -> io::Result<()> {
-        self.change(|name| DiskOp::SetSize(name, bytes), FileChange::Size(index(bytes)?))
+        self.change(|name| DiskOp::SetSize(name, bytes), FileChange::Size(to_usize(bytes)?))
     }
 
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
-        let size = index(from + bytes)?.max(index(self.size()?)?);
+        let size = to_usize(from + bytes)?.max(to_usize(self.size()?)?);
         self.change(|name| DiskOp::Preallocate(name, from, bytes), FileChange::Size(size))
     }
 }
 
-fn index(position: u64) -> io::Result<usize> {
+fn to_usize(position: u64) -> io::Result<usize> {
     usize::try_from(position).map_err(|_| io::ErrorKind::FileTooLarge.into())
 }
 
@@ -522,7 +525,7 @@ pub enum DiskOp {
     Create(String),
     /// A file was removed.
     Remove(String),
-    /// A file got another name.
+    /// A file was renamed.
     Rename(String, String),
     /// A directory was synced, so that the creations, removals and renames in it became durable.
     SyncDir,
@@ -543,10 +546,12 @@ impl fmt::Display for DiskOp {
             Self::Remove(name) => write!(f, "remove {name}"),
             Self::Rename(from, to) => write!(f, "rename {from} {to}"),
             Self::SyncDir => write!(f, "sync names"),
-            Self::Write(name, at, bytes) => write!(f, "write {name} {at}+{bytes}"),
+            Self::Write(name, position, bytes) => write!(f, "write {name} {position}+{bytes}"),
             Self::Sync(name) => write!(f, "sync {name}"),
             Self::SetSize(name, bytes) => write!(f, "size {name} {bytes}"),
-            Self::Preallocate(name, at, bytes) => write!(f, "reserve {name} {at}+{bytes}"),
+            Self::Preallocate(name, position, bytes) => {
+                write!(f, "reserve {name} {position}+{bytes}")
+            }
         }
     }
 }
@@ -567,7 +572,7 @@ impl DiskOp {
     }
 }
 
-/// The faults that a test has set, each of which makes disk operations fail.
+/// The faults that a test has injected.
 #[derive(Default)]
 struct InjectedFaults {
     one_shot: Vec<OneShotFault>,
@@ -602,25 +607,27 @@ impl InjectedFaults {
     /// Returns an error if a fault applies to this operation on this path.
     fn check(&mut self, op: &DiskOp, path: &Path) -> io::Result<()> {
         if let Some(left) = &mut self.operations_left {
-            *left = left.checked_sub(1).ok_or_else(|| io::Error::other("the power is off"))?;
+            *left = left
+                .checked_sub(1)
+                .ok_or_else(|| io::Error::other("injected fault: power loss"))?;
         }
         if self.one_shot.is_empty() && self.permanent.is_empty() {
             return Ok(());
         }
         let text = op.to_string();
         let failed = |error| Err(io::Error::new(error, format!("injected fault: {text}")));
-        let mut due = None;
+        let mut triggered = None;
         for (position, fault) in self.one_shot.iter_mut().enumerate() {
             if fault.kind != op.kind() || !text.contains(&fault.name_contains) {
                 continue;
             }
             if fault.operations_before == 0 {
-                due = Some(position);
+                triggered = Some(position);
                 break;
             }
             fault.operations_before -= 1;
         }
-        if let Some(position) = due {
+        if let Some(position) = triggered {
             return failed(self.one_shot.remove(position).error);
         }
         let path = path.to_string_lossy();
@@ -636,7 +643,7 @@ impl InjectedFaults {
 mod tests {
     use super::*;
 
-    fn written(disk: &MemoryDisk, bytes: &[u8]) -> Arc<dyn DiskFile> {
+    fn create_file(disk: &MemoryDisk, bytes: &[u8]) -> Arc<dyn DiskFile> {
         let file = disk.create(Path::new("/d/a")).expect("created");
         file.write_at(&[IoSlice::new(bytes)], 0).expect("written");
         file
@@ -645,7 +652,7 @@ mod tests {
     #[test]
     fn a_crash_keeps_what_was_synced_and_may_lose_the_rest() {
         let disk = MemoryDisk::new();
-        let file = written(&disk, b"synced");
+        let file = create_file(&disk, b"synced");
         file.sync().expect("synced");
         disk.sync_dir(Path::new("/d")).expect("synced");
         file.write_at(&[IoSlice::new(b"!")], 6).expect("written");
@@ -658,9 +665,9 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_was_not_synced_may_be_lost() {
+    fn an_unsynced_directory_entry_may_be_lost() {
         let disk = MemoryDisk::new();
-        written(&disk, b"x").sync().expect("synced");
+        create_file(&disk, b"x").sync().expect("synced");
         let survives = |seed| disk.crash(seed).contents(Path::new("/d/a")).is_some();
         assert!((0..64).any(survives) && !(0..64).all(survives));
     }
@@ -668,7 +675,7 @@ mod tests {
     #[test]
     fn data_of_a_failed_sync_is_not_saved_by_a_later_sync() {
         let disk = MemoryDisk::new();
-        let file = written(&disk, b"x");
+        let file = create_file(&disk, b"x");
         disk.sync_dir(Path::new("/d")).expect("synced");
         disk.fail("sync", "a", 0, io::ErrorKind::Other);
         assert!(file.sync().is_err());
@@ -677,7 +684,7 @@ mod tests {
         assert_eq!(disk.crash(1).contents(Path::new("/d/a")), Some(Vec::new()));
     }
 
-    fn put(disk: &MemoryDisk, path: &str, bytes: &[u8]) -> io::Result<()> {
+    fn write_and_sync(disk: &MemoryDisk, path: &str, bytes: &[u8]) -> io::Result<()> {
         let file = disk.create(Path::new(path))?;
         file.write_at(&[IoSlice::new(bytes)], 0)?;
         file.sync()
@@ -686,8 +693,8 @@ mod tests {
     #[test]
     fn syncing_one_directory_does_not_sync_another() {
         let disk = MemoryDisk::new();
-        put(&disk, "/a/x", b"x").expect("written");
-        put(&disk, "/b/x", b"x").expect("written");
+        write_and_sync(&disk, "/a/x", b"x").expect("written");
+        write_and_sync(&disk, "/b/x", b"x").expect("written");
         disk.sync_dir(Path::new("/a")).expect("synced");
         let has = |seed, path| disk.crash(seed).contents(Path::new(path)).is_some();
         assert!((0..64).all(|seed| has(seed, "/a/x")));
@@ -707,22 +714,22 @@ mod tests {
             }
             disk
         };
-        let whole = |disk: &MemoryDisk| -> Vec<_> {
+        let snapshot = |disk: &MemoryDisk| -> Vec<_> {
             let files = disk.files().into_iter();
             files.map(|(path, _)| (disk.contents(&path), path)).collect()
         };
         let (one, two) = (history(), history());
         for seed in 0..50 {
-            assert_eq!(whole(&one.crash(seed)), whole(&two.crash(seed)), "seed {seed}");
+            assert_eq!(snapshot(&one.crash(seed)), snapshot(&two.crash(seed)), "seed {seed}");
         }
-        assert!((0..50).any(|seed| whole(&one.crash(seed)) != whole(&one.crash(seed + 1))));
+        assert!((0..50).any(|seed| snapshot(&one.crash(seed)) != snapshot(&one.crash(seed + 1))));
     }
 
     #[test]
     fn files_and_directories_are_listed_in_order() {
         let disk = MemoryDisk::new();
         for (path, bytes) in [("/d/b", 3), ("/d/p_0/x", 1), ("/d/p_0/y", 2), ("/d/a", 0)] {
-            put(&disk, path, &vec![0; bytes]).expect("written");
+            write_and_sync(&disk, path, &vec![0; bytes]).expect("written");
         }
         assert_eq!(disk.list(Path::new("/d")).expect("listed"), ["a", "b", "p_0"]);
         assert_eq!(disk.list(Path::new("/d/p_0")).expect("listed"), ["x", "y"]);
@@ -737,30 +744,30 @@ mod tests {
         disk.fail_always(&["write", "sync"], "/p_0/", io::ErrorKind::Other);
         for disk in [disk.clone(), disk.crash(1), disk.kill()] {
             for _ in 0..3 {
-                assert!(put(&disk, "/d/p_0/x", b"x").is_err());
+                assert!(write_and_sync(&disk, "/d/p_0/x", b"x").is_err());
             }
-            put(&disk, "/d/p_1/x", b"x").expect("another directory");
+            write_and_sync(&disk, "/d/p_1/x", b"x").expect("another directory");
             disk.clear_faults();
-            put(&disk, "/d/p_0/x", b"x").expect("fault cleared");
+            write_and_sync(&disk, "/d/p_0/x", b"x").expect("fault cleared");
         }
         disk.fail_always(&[], "", io::ErrorKind::Other);
         assert!(disk.create(Path::new("/d/z")).is_err() && disk.sync_dir(Path::new("/d")).is_err());
-        assert_eq!(disk.contents(Path::new("/d/p_1/x")), Some(b"x".to_vec()), "reads go on");
+        assert_eq!(disk.contents(Path::new("/d/p_1/x")), Some(b"x".to_vec()), "reads still work");
     }
 
     #[test]
     fn a_full_disk_stays_full_after_a_crash_until_it_grows() {
         let disk = MemoryDisk::new();
-        put(&disk, "/d/a", &[1; 100]).expect("written");
+        write_and_sync(&disk, "/d/a", &[1; 100]).expect("written");
         disk.sync_dir(Path::new("/d")).expect("synced");
         disk.set_capacity(120);
         let disk = disk.crash(1);
-        let full = put(&disk, "/d/b", &[1; 21]).expect_err("full");
+        let full = write_and_sync(&disk, "/d/b", &[1; 21]).expect_err("full");
         assert_eq!(full.kind(), io::ErrorKind::StorageFull);
-        put(&disk, "/d/b", &[1; 20]).expect("what fits");
+        write_and_sync(&disk, "/d/b", &[1; 20]).expect("what fits");
         disk.set_capacity(200);
-        put(&disk, "/d/c", &[1; 80]).expect("space again");
+        write_and_sync(&disk, "/d/c", &[1; 80]).expect("space again");
         disk.clear_capacity();
-        put(&disk, "/d/e", &[1; 8000]).expect("unlimited space");
+        write_and_sync(&disk, "/d/e", &[1; 8000]).expect("unlimited space");
     }
 }

@@ -104,17 +104,17 @@ impl DiskFile for RealFile {
         Ok(self.0.metadata()?.len())
     }
 
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        self.0.read_at(buffer, at)
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.0.read_at(buffer, position)
     }
 
-    fn seek_data(&self, at: u64) -> io::Result<Option<u64>> {
-        let from = i64::try_from(at).map_err(|_| io::ErrorKind::FileTooLarge)?;
+    fn seek_data(&self, position: u64) -> io::Result<Option<u64>> {
+        let from = i64::try_from(position).map_err(|_| io::ErrorKind::FileTooLarge)?;
         match lseek(&self.0, from, Whence::SeekData) {
-            Ok(data) => Ok(Some(u64::try_from(data).unwrap_or(at))),
+            Ok(data) => Ok(Some(u64::try_from(data).unwrap_or(position))),
             Err(Errno::ENXIO) => Ok(None),
-            // The file system cannot report where data begins, so the caller must read from `at`.
-            Err(_) => Ok(Some(at)),
+            // The file system cannot report where data begins, so the caller must read from `position`.
+            Err(_) => Ok(Some(position)),
         }
     }
 
@@ -123,9 +123,9 @@ impl DiskFile for RealFile {
         let _ = posix_fadvise(&self.0, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     }
 
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
-        let at = i64::try_from(at).map_err(|_| io::ErrorKind::FileTooLarge)?;
-        Ok(nix::sys::uio::pwritev(&self.0, parts, at)?)
+    fn write_at(&self, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        let position = i64::try_from(position).map_err(|_| io::ErrorKind::FileTooLarge)?;
+        Ok(nix::sys::uio::pwritev(&self.0, parts, position)?)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -157,11 +157,11 @@ mod tests {
         if file.preallocate(5, 4 * MIB).is_err() {
             file.set_size(4 * MIB + 5).expect("longer");
         }
-        let page = |at: Option<u64>| at.map(|at| at / 4096);
+        let page = |position: Option<u64>| position.map(|position| position / 4096);
         assert_eq!(page(file.seek_data(0).expect("seek")), Some(0));
         // On a file system without sparse files, `seek_data` returns the position that was passed in.
         let next_data = file.seek_data(MIB).expect("seek");
-        assert!(next_data.is_none_or(|at| at == MIB), "{next_data:?}");
+        assert!(next_data.is_none_or(|position| position == MIB), "{next_data:?}");
         file.write_at(&[IoSlice::new(b"x")], 3 * MIB).expect("written");
         let found = file.seek_data(MIB).expect("seek").expect("there is something");
         assert!((MIB..=3 * MIB).contains(&found), "{found}");

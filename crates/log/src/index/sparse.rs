@@ -11,7 +11,7 @@ pub(crate) struct SparseIndex {
     starts: Box<[BlockStart]>,
 }
 
-/// A [`IndexBlock`] without its field `chunk`, which would double the size of this struct.
+/// An [`IndexBlock`] without its field `chunk`, which would double the size of this struct.
 #[derive(Clone, Copy)]
 struct BlockStart {
     position: u64,

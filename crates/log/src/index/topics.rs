@@ -70,12 +70,12 @@ impl TopicIndex {
     ///
     /// A topic's name is checked for valid UTF-8 only when it first occurs. Records with an invalid name are counted
     /// under the placeholder `UNKNOWN_TOPIC`.
-    pub(super) fn count(&mut self, topic: &[u8], block: usize, records: u64) {
+    pub(super) fn add(&mut self, topic: &[u8], block: usize, records: u64) {
         match self {
-            Self::Table(table) => table.count(topic, block, records),
+            Self::Table(table) => table.add(topic, block, records),
             Self::Stored(stored) => {
                 let mut table = TopicTable::from(&*stored);
-                table.count(topic, block, records);
+                table.add(topic, block, records);
                 *self = Self::Table(table);
             }
         }
@@ -120,22 +120,21 @@ impl TopicIndex {
         }
     }
 
-    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file. `numbers` must be a
-    /// reader over a suffix of `bytes`, because the position of each topic is calculated from the number of
-    /// bytes that remain in `numbers`.
-    pub(super) fn decode(bytes: &Bytes, numbers: &mut VarintReader<'_>) -> Option<Self> {
-        let last_range = |numbers: &VarintReader<'_>, len: usize| {
-            let end = bytes.len() - numbers.remaining();
+    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file. `reader` must be a reader over a suffix of
+    /// `bytes`, because the position of each topic is calculated from the number of bytes that remain in `reader`.
+    pub(super) fn decode(bytes: &Bytes, reader: &mut VarintReader<'_>) -> Option<Self> {
+        let last_range = |reader: &VarintReader<'_>, len: usize| {
+            let end = bytes.len() - reader.remaining();
             end - len..end
         };
         let mut entries = Vec::new();
-        for _ in 0..numbers.next()? {
-            let len = numbers.next_str()?.len();
-            let name = last_range(numbers, len);
-            let records = numbers.next()?;
-            let last_block = usize::try_from(numbers.next()?).ok()?;
-            let len = numbers.next_bytes()?.len();
-            let deltas = last_range(numbers, len);
+        for _ in 0..reader.next()? {
+            let len = reader.next_str()?.len();
+            let name = last_range(reader, len);
+            let records = reader.next()?;
+            let last_block = usize::try_from(reader.next()?).ok()?;
+            let len = reader.next_bytes()?.len();
+            let deltas = last_range(reader, len);
             entries.push(TopicEntry { name, records, last_block, deltas });
         }
         Some(Self::Stored(EncodedTopics { bytes: bytes.clone(), entries }))
@@ -143,7 +142,7 @@ impl TopicIndex {
 }
 
 /// Returns a topic's name as text. A name that is not valid UTF-8 is replaced by the placeholder `UNKNOWN_TOPIC`.
-fn text(name: &[u8]) -> &str {
+fn topic_str(name: &[u8]) -> &str {
     std::str::from_utf8(name).unwrap_or(UNKNOWN_TOPIC)
 }
 
@@ -155,10 +154,10 @@ impl PostingsBuf {
 }
 
 impl TopicTable {
-    fn count(&mut self, topic: &[u8], block: usize, records: u64) {
+    fn add(&mut self, topic: &[u8], block: usize, records: u64) {
         let postings = match self.0.get_mut(topic) {
             Some(postings) => postings,
-            None => self.0.entry(text(topic).as_bytes().into()).or_default(),
+            None => self.0.entry(topic_str(topic).as_bytes().into()).or_default(),
         };
         postings.records += records;
         if postings.deltas.is_empty() || postings.last_block != block {
@@ -168,7 +167,7 @@ impl TopicTable {
     }
 
     fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
-        self.0.iter().map(|(topic, postings_buf)| (text(topic), postings_buf.postings()))
+        self.0.iter().map(|(topic, postings_buf)| (topic_str(topic), postings_buf.postings()))
     }
 }
 
@@ -185,7 +184,7 @@ impl From<&EncodedTopics> for TopicTable {
 impl EncodedTopics {
     fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
         self.entries.iter().map(|TopicEntry { name, records, last_block, deltas }| {
-            let name = text(&self.bytes[name.clone()]);
+            let name = topic_str(&self.bytes[name.clone()]);
             let deltas = &self.bytes[deltas.clone()];
             (name, Postings { records: *records, last_block: *last_block, deltas })
         })
@@ -198,16 +197,16 @@ impl<'a> Postings<'a> {
         if self.last_block < block {
             return None;
         }
-        self.blocks().find(|at| *at >= block)
+        self.blocks().find(|ordinal| *ordinal >= block)
     }
 
     /// Returns the positions, in the segment's list of blocks, of the blocks that hold records of the topic.
     pub(super) fn blocks(self) -> impl Iterator<Item = usize> + use<'a> {
         let mut deltas = VarintReader::new(self.deltas);
         let deltas = std::iter::from_fn(move || deltas.next());
-        deltas.scan(0_usize, |at, step| {
-            *at += usize::try_from(step).unwrap_or(usize::MAX);
-            Some(*at)
+        deltas.scan(0_usize, |ordinal, delta| {
+            *ordinal += usize::try_from(delta).unwrap_or(usize::MAX);
+            Some(*ordinal)
         })
     }
 }

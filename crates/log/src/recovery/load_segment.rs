@@ -51,7 +51,7 @@ impl LogRecovery<'_> {
         &mut self,
         name: SegmentName,
         start: BatchStart,
-        last: bool,
+        is_last: bool,
     ) -> Result<LoadedSegment, OpenError> {
         let path = self.dir.join(name.file_name());
         let opened =
@@ -59,12 +59,12 @@ impl LogRecovery<'_> {
         let SegmentFile { file, compressed_bytes } = match opened.compressed_bytes {
             // This compressed segment is now the last one, because the later segments no longer exist. New batches
             // will be appended to it, so it must be decompressed.
-            Some(_) if last => {
+            Some(_) if is_last => {
                 self.decompress(&path, &*opened.file).map_err(io_error("rewrite", &path))?
             }
             _ => opened,
         };
-        if !last
+        if !is_last
             && self.trusts_index_files
             && let Some(index) =
                 self.read_valid_index(&path, &*file).map_err(io_error("read", &path))?
@@ -86,9 +86,9 @@ impl LogRecovery<'_> {
             });
         }
         let mut loaded =
-            self.scan(name, &path, file, start, last).map_err(io_error("read", &path))?;
+            self.scan(name, &path, file, start, is_last).map_err(io_error("read", &path))?;
         loaded.compressed_bytes = compressed_bytes;
-        if !last {
+        if !is_last {
             self.report.indexes_rebuilt.push(path);
             self.write_index_file(&loaded);
         }
@@ -111,13 +111,13 @@ impl LogRecovery<'_> {
         if summary.size != file.size()? {
             return Ok(None);
         }
-        let mut begin = BatchCursor::new(file, 0, summary.size, Some(summary.start()), 0);
+        let mut first_cursor = BatchCursor::new(file, 0, summary.size, Some(summary.start()), 0);
         let mut end = BatchCursor::new(file, summary.last_position, summary.size, None, 0);
-        let fits = matches!(begin.step()?, ScanStep::Batch(..))
+        let is_consistent = matches!(first_cursor.step()?, ScanStep::Batch(..))
             && matches!(end.step()?, ScanStep::Batch(..))
             && end.next() == Some(summary.end())
             && end.position() == summary.size;
-        Ok(fits.then_some(index))
+        Ok(is_consistent.then_some(index))
     }
 
     /// Reads a segment from start to end, and builds its index.
@@ -127,7 +127,7 @@ impl LogRecovery<'_> {
         path: &Path,
         file: Arc<dyn DiskFile>,
         start: BatchStart,
-        last: bool,
+        is_last: bool,
     ) -> io::Result<LoadedSegment> {
         let size = file.size()?;
         let mut index = SegmentIndex::new(start.index, start.offset);
@@ -147,11 +147,12 @@ impl LogRecovery<'_> {
                 break;
             }
             let rest = read_rest(&*file, position, size)?;
-            let content = rest.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+            let data_len = rest.iter().rposition(|byte| *byte != 0).map_or(0, |i| i + 1);
             let next = cursor.next().unwrap_or(start);
-            let found = next_valid_batch(&rest[..content], 0, next);
-            let was_durable =
-                || !last || self.is_acknowledged(next) || is_known_synced(&rest[..content], next);
+            let found = next_valid_batch(&rest[..data_len], 0, next);
+            let was_durable = || {
+                !is_last || self.is_acknowledged(next) || is_known_synced(&rest[..data_len], next)
+            };
             match found {
                 Some(found) if was_durable() => {
                     let range = CorruptRange {
@@ -161,13 +162,13 @@ impl LogRecovery<'_> {
                         position,
                         end: size,
                         from: next,
-                        segment_end: found.next,
+                        segment_end: found.start,
                     };
-                    index.add_corruption(range.report(found.at as u64, found.next));
-                    cursor.seek(position + found.at as u64, found.next);
+                    index.add_corruption(range.report(found.position as u64, found.start));
+                    cursor.seek(position + found.position as u64, found.start);
                 }
                 _ => {
-                    leftover = content as u64;
+                    leftover = data_len as u64;
                     leftover_holds_batches = found.is_some();
                     break;
                 }
@@ -191,7 +192,7 @@ impl LogRecovery<'_> {
     }
 
     fn is_acknowledged(&self, next: BatchStart) -> bool {
-        self.acknowledged.is_some_and(|point| point.index >= next.index)
+        self.acknowledged.is_some_and(|pos| pos.index >= next.index)
     }
 
     pub(super) fn write_index_file(&self, loaded: &LoadedSegment) {

@@ -6,7 +6,7 @@ use crate::recovery::RecoveredLog;
 use crate::report::{Corruption, MissingTail};
 
 /// A range of entries that the log lacks. The field `missing_tail` is set if the range is at the end of the log.
-pub(super) struct LogGap {
+pub(super) struct MissingEntries {
     /// All missing entries of this gap, as one corrupt range. Its `segment` and `position` say where the gap begins.
     pub corruption: Corruption,
     pub missing_tail: Option<MissingTail>,
@@ -17,7 +17,7 @@ pub(super) struct LogGap {
 
 /// Returns the gaps in a log, in order. Corrupt entries that have been purged in the
 /// meantime are left out.
-pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<LogGap> {
+pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
     let mut corruptions = recovered.report.corruptions.clone();
     if let Some(purged) = recovered.purged {
         corruptions
@@ -26,11 +26,11 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<LogGap> {
     corruptions.sort_by_key(|corruption| {
         (corruption.from_index, corruption.from, corruption.resume_index)
     });
-    let mut gaps: Vec<LogGap> = Vec::new();
+    let mut gaps: Vec<MissingEntries> = Vec::new();
     for corruption in corruptions {
         match gaps.last_mut() {
             Some(gap) if gap.is_continued_by(&corruption) => gap.add(corruption),
-            _ => gaps.push(LogGap {
+            _ => gaps.push(MissingEntries {
                 corruption: corruption.clone(),
                 missing_tail: None,
                 ranges: vec![corruption],
@@ -51,7 +51,7 @@ pub(super) fn first_index(recovered: &RecoveredLog) -> RaftIndex {
     recovered.purged.map_or(RaftIndex(0), |pos| pos.index.next())
 }
 
-impl LogGap {
+impl MissingEntries {
     /// Whether the gap is only a range of corrupt bytes, with no entry lost.
     pub(super) fn has_no_missing_entries(&self) -> bool {
         let Corruption { from, resume, from_index, resume_index, bytes, .. } = self.corruption;

@@ -1,17 +1,17 @@
 //! Checks whether entries from another broker fit into a gap of this log, and finds where
 //! they go.
 //!
-//! This uses Raft's log matching rule: if two logs hold an entry of the same index and term, they are the same up to
-//! that entry. The given entries are committed, so the log must hold them. They begin with the entry before the gap.
-//! Comparing that entry shows whether both logs are the same up to the gap. They may also include the entry after
-//! the gap. Comparing that entry shows whether this log's own entry after the gap is the committed one.
+//! This relies on Raft's Log Matching Property. The given entries are committed, so the log must hold them. They begin
+//! with the entry before the gap. Comparing that entry shows whether both logs are the same up to the gap. They may
+//! also include the entry after the gap. Comparing that entry shows whether this log's own entry after the gap is the
+//! committed one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aklight_common::{Offset, RaftIndex, Term};
 
-use super::gaps::{LogGap, first_index};
+use super::gaps::{MissingEntries, first_index};
 use super::{RepairError, io_error};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind};
 use crate::recovery::RecoveredLog;
@@ -52,14 +52,14 @@ fn mismatch<T>(header: &BatchHeader, reason: impl Into<String>) -> Result<T, Rep
 /// below `committed` are committed. The call fails if `run` and this log differ in such an entry.
 pub(super) fn match_entries<'a>(
     recovered: &RecoveredLog,
-    gap: &LogGap,
+    gap: &MissingEntries,
     run: &'a [Batch],
     committed: RaftIndex,
 ) -> Result<Vec<MatchedEntries<'a>>, RepairError> {
     check_run(run)?;
     let Corruption { from, from_index, resume, resume_index, .. } = gap.corruption;
     let local_from = run[0].header.index.min(RaftIndex(from_index.0.saturating_sub(1)));
-    let local_entries = entries(recovered, local_from, resume_index)?;
+    let local_entries = read_entries(recovered, local_from, resume_index)?;
     let overlap = run.partition_point(|batch| batch.header.index < from_index);
     for (position, Batch { header, .. }) in run[..overlap].iter().enumerate() {
         let Some(local) = local_entries.get(&header.index) else { continue };
@@ -67,7 +67,7 @@ pub(super) fn match_entries<'a>(
             continue;
         }
         if header.index < committed {
-            return mismatch(header, "the log has another entry there, which is committed");
+            return mismatch(header, "it conflicts with a committed entry");
         }
         // This log differs from the other broker's log here. The difference may begin earlier if this is the first
         // supplied entry (`position == 0`) and this log has uncommitted entries before it. In that case, `Diverged`
@@ -90,7 +90,7 @@ pub(super) fn match_entries<'a>(
         && from_index > committed.max(first_index(recovered))
         && local_entries.contains_key(&RaftIndex(from_index.0 - 1))
     {
-        return mismatch(&first, "the entry before it must be given too");
+        return mismatch(&first, "the preceding entry must be supplied too");
     }
     if let Some(purged) = recovered.purged.filter(|purged| purged.index.next() == first.index) {
         check_term(&first, purged.term)?;
@@ -117,36 +117,36 @@ pub(super) fn match_entries<'a>(
         None => end != resume,
     };
     if !differs {
-        return Ok(by_segment(recovered, gap, fills));
+        return Ok(split_by_segment(recovered, gap, fills));
     }
     if resume_index < committed {
-        return mismatch(&last, "the next entry here is committed, and does not follow it");
+        return mismatch(&last, "it conflicts with the next entry, which is committed");
     }
     Ok(vec![MatchedEntries::ending(gap.ranges[0].clone(), fills, Some(resume_index))])
 }
 
 /// Splits the entries for a gap that spans several segments, so that each segment gets its own entries.
-fn by_segment<'a>(
+fn split_by_segment<'a>(
     recovered: &RecoveredLog,
-    gap: &LogGap,
+    gap: &MissingEntries,
     run: &'a [Batch],
 ) -> Vec<MatchedEntries<'a>> {
-    let begin = |range: &Corruption| {
+    let base_offset = |range: &Corruption| {
         let segment = recovered.segments.iter().find(|segment| segment.path == range.segment);
         segment.map_or(range.from, |segment| segment.name.offset)
     };
-    let ends = gap.ranges[1..].iter().map(begin).chain([Offset(u64::MAX)]);
+    let ends = gap.ranges[1..].iter().map(base_offset).chain([Offset(u64::MAX)]);
     let mut rest = run;
     let mut matches = Vec::new();
     for (range, end) in gap.ranges.iter().zip(ends) {
-        let (run, more) = rest.split_at(rest.partition_point(|b| b.header.base_offset < end));
-        rest = more;
+        let (run, remaining) = rest.split_at(rest.partition_point(|b| b.header.base_offset < end));
+        rest = remaining;
         matches.push(MatchedEntries::filling(range.clone(), run));
     }
     matches
 }
 
-/// Checks that the entries are valid and follow one another.
+/// Checks that the entries are valid and contiguous.
 fn check_run(run: &[Batch]) -> Result<(), RepairError> {
     let mut before: Option<BatchHeader> = None;
     for Batch { header, body } in run {
@@ -175,14 +175,17 @@ fn check_run(run: &[Batch]) -> Result<(), RepairError> {
 /// Checks that the term of an entry is not below `before`, the term of the previous entry.
 fn check_term(header: &BatchHeader, before: Term) -> Result<(), RepairError> {
     if header.term < before {
-        return mismatch(header, format!("its term is {}, but {before} came before", header.term));
+        return mismatch(
+            header,
+            format!("its term {} is below the previous, {before}", header.term),
+        );
     }
     Ok(())
 }
 
 /// Checks entries that replace the lost entries at the end of the log. The last given entry must be at
 /// least as up to date, in Raft's sense, as the last entry that the log had acknowledged.
-fn check_end(gap: &LogGap, run: &[Batch]) -> Result<(), RepairError> {
+fn check_end(gap: &MissingEntries, run: &[Batch]) -> Result<(), RepairError> {
     let (Some(lost), Some(last)) = (gap.missing_tail, run.last().map(|batch| batch.header)) else {
         return Ok(());
     };
@@ -224,18 +227,18 @@ impl LocalEntry<'_> {
     }
 }
 
-/// Whether this log has a readable entry with the index and the term of `position`. If so, by Raft's log matching rule,
-/// this log equals the other replica's log up to that entry.
+/// Whether this log has a readable entry with the index and the term of `position`. If so, by the Log Matching
+/// Property, this log equals the other replica's log up to that entry.
 pub(super) fn contains_entry(
     recovered: &RecoveredLog,
     position: LogPosition,
 ) -> Result<bool, RepairError> {
-    let local = entries(recovered, position.index, position.index)?;
+    let local = read_entries(recovered, position.index, position.index)?;
     Ok(local.get(&position.index).is_some_and(|local| local.header.term == position.term))
 }
 
 /// Returns the readable entries from `from` up to and including `upto`.
-fn entries(
+fn read_entries(
     recovered: &RecoveredLog,
     from: RaftIndex,
     upto: RaftIndex,

@@ -70,28 +70,28 @@ pub(super) struct StagedFile {
     pub temp_path: PathBuf,
 }
 
-/// Writes and syncs a repaired copy of the segment file `path`, with the entries of `inserts` added. `inserts` is
+/// Writes and syncs a repaired copy of the segment file `path`, with the entries of `patches` added. `patches` is
 /// sorted by position.
 pub(super) fn write_staged(
     disk: &dyn Disk,
     path: &Path,
-    inserts: &[&SegmentPatch<'_>],
+    patches: &[&SegmentPatch<'_>],
 ) -> io::Result<StagedFile> {
     let temp_path = temp_path(path);
     let file = disk.create(&temp_path)?;
-    let mut copy = FileCopier { file: &*file, end: 0 };
-    let source = inserts.first().and_then(|insert| insert.source.clone());
+    let mut copier = FileCopier { file: &*file, end: 0 };
+    let source = patches.first().and_then(|patch| patch.source.clone());
     let mut read = 0;
-    for insert in inserts {
+    for patch in patches {
         if let Some((source, _)) = &source {
-            copy.range(&**source, read, insert.position)?;
+            copier.copy_range(&**source, read, patch.position)?;
         }
-        copy.batches(insert.run)?;
-        read = insert.position + insert.bytes;
+        copier.write_batches(patch.run)?;
+        read = patch.position + patch.bytes;
     }
-    let truncates_after = inserts.iter().any(|insert| insert.truncates_after);
+    let truncates_after = patches.iter().any(|patch| patch.truncates_after);
     if let Some((source, size)) = source.as_ref().filter(|_| !truncates_after) {
-        copy.range(&**source, read, *size)?;
+        copier.copy_range(&**source, read, *size)?;
     }
     file.sync()?;
     Ok(StagedFile { path: path.to_owned(), temp_path })
@@ -104,25 +104,25 @@ struct FileCopier<'a> {
 
 impl FileCopier<'_> {
     /// Copies a range of `source` unchanged, even if the range contains corrupt bytes.
-    fn range(&mut self, source: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
-        let mut at = from;
-        while at < to {
-            let len = usize::try_from(to - at).unwrap_or(usize::MAX).min(READ_CHUNK_BYTES);
+    fn copy_range(&mut self, source: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
+        let mut position = from;
+        while position < to {
+            let len = usize::try_from(to - position).unwrap_or(usize::MAX).min(READ_CHUNK_BYTES);
             let mut bytes = vec![0; len];
-            read_exact_at(source, &mut bytes, at)?;
+            read_exact_at(source, &mut bytes, position)?;
             self.append(&mut [IoSlice::new(&bytes)], len)?;
-            at += len as u64;
+            position += len as u64;
         }
         Ok(())
     }
 
-    fn batches(&mut self, run: &[Batch]) -> io::Result<()> {
+    fn write_batches(&mut self, run: &[Batch]) -> io::Result<()> {
         for Batch { header, body } in run {
             // A header records how many bytes before its batch were not yet synced. Here that is 0, because the whole
             // file is synced before it becomes part of the log.
-            let head = encode_header(header, 0, body);
-            let len = head.len() + body.len();
-            self.append(&mut [IoSlice::new(&head), IoSlice::new(body)], len)?;
+            let header_bytes = encode_header(header, 0, body);
+            let len = header_bytes.len() + body.len();
+            self.append(&mut [IoSlice::new(&header_bytes), IoSlice::new(body)], len)?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! [`Log::append_inline`](crate::Log::append_inline) takes the fast path if the writer is idle, the write is short and
 //! the disk has been fast. Otherwise it queues them too. Saving the committed position also takes the fast path.
 //!
-//! The fast path saves two switches between threads, which take some 50 to 100 µs on a host with two cores. A test in
+//! The fast path saves two context switches, which take about 50 to 100 µs on a host with two cores. A test in
 //! `tests/it/inline_append.rs` checks that both ways write the same segments.
 
 use std::sync::Arc;
@@ -20,11 +20,10 @@ use crate::options::Fsync;
 const INLINE_WRITE_BYTES_MAX: u64 = 1 << 20;
 const INLINE_SYNC_BYTES_MAX: u64 = 16 << 10;
 
-/// If a write in the caller's thread takes longer than `SLOW_US`, callers leave all writes to the writer
-/// thread for the next `SLOW_PAUSE_US`. A write into the page cache normally takes about ten
-/// microseconds.
-const SLOW_US: u64 = 2_000;
-const SLOW_PAUSE_US: u64 = 1_000_000;
+/// If a write in the caller's thread takes longer than `SLOW_WRITE_US`, callers leave all writes to the writer thread
+/// for the next `INLINE_BACKOFF_US`. A write into the page cache normally takes about ten microseconds.
+const SLOW_WRITE_US: u64 = 2_000;
+const INLINE_BACKOFF_US: u64 = 1_000_000;
 
 /// Locked while a caller writes to a disk in its own thread, so that only one caller in the process does this at a
 /// time. If the disk hangs, only that thread hangs with it. Other callers leave their writes to the writer threads, and
@@ -32,7 +31,7 @@ const SLOW_PAUSE_US: u64 = 1_000_000;
 static INLINE_WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// A sync is made in the caller's thread only if earlier syncs took at most this many microseconds on average.
-const QUICK_SYNC_US: u64 = 500;
+const FAST_SYNC_US: u64 = 500;
 
 /// An append that comes within this many microseconds after a sync is left to the writer thread. Callers that were
 /// waiting for that sync tend to append again all at once, and the writer thread can serve them with a single sync.
@@ -40,40 +39,39 @@ const BACK_TO_BACK_US: u64 = 30;
 
 impl LogWriter {
     /// Runs `op` at once if it needs no waiting and no earlier operation is queued. The caller must queue any operation
-    /// that this function returns. That is `op` itself if `op` was not run. If `op` was run, it may be an
+    /// that this function returns. That is `op` itself if `op` was not run. If `op` was run, it may be a
     /// `WriterOp::Wake`, which makes the writer thread schedule a sync.
     pub(crate) fn try_run_inline(&mut self, op: WriterOp) -> Option<WriterOp> {
         let now = self.shared.clock.monotonic_us();
         let must_wait = now < self.slow_until_us || self.is_sync_stalled();
-        if !self.queue.is_empty() || must_wait || !self.is_quick(&op) {
+        if !self.queue.is_empty() || must_wait || !self.can_run_inline(&op) {
             return Some(op);
         }
         let Some(_guard) = INLINE_WRITE_LOCK.try_lock() else { return Some(op) };
         let _on_panic = FailOnPanic(self.shared.clone());
         let was_dirty = self.is_dirty;
-        // `flush_hint` saves the log's acknowledged and committed positions in the file `committed`. `is_hint_stale`
-        // means that the previous append postponed this write. By now that append is often committed too, so one write
-        // stores both positions instead of two writes.
+        // `is_hint_stale` means that the previous append deferred the write of the commit hint. By now that append is
+        // often committed too, so one write stores both positions instead of two writes.
         if self.is_hint_stale || matches!(op, WriterOp::Wake) {
             self.flush_hint();
         }
         self.handle_op(op);
         self.flush();
-        let took = self.shared.clock.monotonic_us().saturating_sub(now);
-        if took > SLOW_US {
-            self.slow_until_us = now + SLOW_PAUSE_US;
+        let elapsed_us = self.shared.clock.monotonic_us().saturating_sub(now);
+        if elapsed_us > SLOW_WRITE_US {
+            self.slow_until_us = now + INLINE_BACKOFF_US;
         }
-        let needs_sync_timer = self.is_dirty && !was_dirty && self.sync_due().is_some();
+        let needs_sync_timer = self.is_dirty && !was_dirty && self.time_until_sync().is_some();
         needs_sync_timer.then_some(WriterOp::Wake)
     }
 
-    /// Returns whether an operation is quick enough to run in the caller's thread. A small append is quick enough if it
-    /// needs no sync or if syncs are fast.
-    fn is_quick(&self, op: &WriterOp) -> bool {
+    /// Returns whether an operation may run in the caller's thread. A small append may if it needs no sync or if syncs
+    /// are fast.
+    fn can_run_inline(&self, op: &WriterOp) -> bool {
         let WriterOp::Append { writes, .. } = op else { return matches!(op, WriterOp::Wake) };
         let bytes_max = if self.shared.options.fsync != Fsync::Always {
             INLINE_WRITE_BYTES_MAX
-        } else if self.is_sync_quick() {
+        } else if self.is_sync_fast() {
             INLINE_SYNC_BYTES_MAX
         } else {
             0
@@ -82,9 +80,9 @@ impl LogWriter {
             && writes.iter().all(|write| Arc::ptr_eq(&write.segment, &self.open))
     }
 
-    fn is_sync_quick(&self) -> bool {
+    fn is_sync_fast(&self) -> bool {
         let since_us = self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
-        since_us >= BACK_TO_BACK_US && self.avg_sync_us.is_some_and(|us| us <= QUICK_SYNC_US)
+        since_us >= BACK_TO_BACK_US && self.avg_sync_us.is_some_and(|us| us <= FAST_SYNC_US)
     }
 }
 

@@ -1,10 +1,10 @@
 //! Makes written data durable: before it is acknowledged, at intervals, or when the log is closed.
 //!
-//! If acknowledgements do not wait for a sync, appends do not wait for a slow disk either. Syncs are
-//! then made in the background, by a thread that does nothing else. While a sync is running, the writer
-//! continues to write for up to [`SYNC_STALL_US`]. At most one sync runs at a time, because if two threads
-//! sync a file, the system reports a failure to only one of them. So an operation that needs its own
-//! sync (a truncation, a purge, the end of a segment) first waits for the running one.
+//! If acknowledgements do not wait for a sync, appends do not wait for a slow disk either. Syncs are then made in the
+//! background, by a thread that does nothing else. While a sync is running, the writer continues to write for up to
+//! [`SYNC_STALL_US`]. At most one sync runs at a time, because if two threads sync a file, the system reports a failure
+//! to only one of them. So an operation that needs its own sync (a truncation, a purge, a segment roll) first waits for
+//! the running one.
 //!
 //! If acknowledgements do not wait for a sync, opening a log does not wait for a sync either. The log may then open
 //! with unsynced data. This is acceptable, because the data was not synced when it was acknowledged either. Before the
@@ -77,7 +77,7 @@ pub(crate) struct InFlightSync {
 impl LogWriter {
     /// Returns the time until the written batches must be synced. Returns `None` if there is nothing to
     /// sync, or if a sync is already running.
-    pub(crate) fn sync_due(&self) -> Option<Duration> {
+    pub(crate) fn time_until_sync(&self) -> Option<Duration> {
         if self.sync_in_flight.is_some() {
             return None;
         }
@@ -107,29 +107,30 @@ impl LogWriter {
         }
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
         rewrite_range(&*file, self.synced, std::mem::take(&mut self.recovered_bytes))?;
-        let began_us = self.shared.clock.monotonic_us();
+        let start_us = self.shared.clock.monotonic_us();
         file.sync()?;
         self.is_dirty = false;
         self.synced = self.open.summary().size;
         self.last_sync_us = self.shared.clock.monotonic_us();
-        let took_us = self.last_sync_us.saturating_sub(began_us);
-        self.avg_sync_us = Some(self.avg_sync_us.map_or(took_us, |us| (7 * us + took_us) / 8));
+        let elapsed_us = self.last_sync_us.saturating_sub(start_us);
+        self.avg_sync_us =
+            Some(self.avg_sync_us.map_or(elapsed_us, |us| (7 * us + elapsed_us) / 8));
         Ok(())
     }
 
-    /// Handles the result of a background sync, and begins the next one if it is due.
-    pub(super) fn sync_when_due(&mut self) {
+    /// Handles the result of a background sync, and starts the next one if it is requested or the interval has elapsed.
+    pub(super) fn maybe_sync(&mut self) {
         // The error can be ignored here. Callers that waited for the sync have received it, and other callers
         // see it in the log's health status.
         let _ = self.finish_sync(false);
-        if !self.sync_due().is_some_and(|wait| wait.is_zero()) {
+        if !self.time_until_sync().is_some_and(|wait| wait.is_zero()) {
             return;
         }
-        let begun = self.try_or_fail("sync", Self::begin_sync);
+        let started = self.try_or_fail("sync", Self::begin_sync);
         let waiters = std::mem::take(&mut self.sync_waiters);
         match &mut self.sync_in_flight {
             Some(in_flight) => in_flight.waiters = waiters,
-            None => self.complete_all(waiters, &begun),
+            None => self.complete_all(waiters, &started),
         }
     }
 
@@ -145,12 +146,12 @@ impl LogWriter {
         rewrite_range(&*file, self.synced, std::mem::take(&mut self.recovered_bytes))?;
         // The start time is taken before the sync is requested, because this thread may be scheduled again only after
         // the sync has run for a long time.
-        let began_us = self.shared.clock.monotonic_us();
+        let start_us = self.shared.clock.monotonic_us();
         let result = syncer.sync(file)?;
         let size = self.open.summary().size;
         self.sync_in_flight = Some(InFlightSync { size, result, waiters: Vec::new() });
         self.is_dirty = false;
-        self.last_sync_us = began_us;
+        self.last_sync_us = start_us;
         Ok(())
     }
 

@@ -3,14 +3,13 @@
 //! Both operations order their steps so that a crash leaves the log in either its old state or its new
 //! state:
 //!
-//! * **Truncation** first lowers the last acknowledged entry in the file `committed` and syncs that
-//!   file, because the file must never claim that a removed entry is acknowledged. Then the segments
-//!   after the truncation point are removed, the last one first. The segment that contains that point is shortened and
-//!   synced, and becomes the open segment again. Its index is built again from the remaining batches. A
-//!   compressed segment is first replaced by an uncompressed one, which can be shortened.
-//! * **Purge** first writes the last purged entry to the file `purged` and syncs that file. Then whole
-//!   segments are removed, the oldest first. If some are left after a crash, the next opening removes
-//!   them.
+//! * **Truncation** first lowers the last acknowledged entry in the commit hint and syncs it, because the hint must
+//!   never claim that a removed entry is acknowledged. Then the segments after the truncation point are removed, the
+//!   last one first. The segment that contains that point is shortened and synced, and becomes the open segment again.
+//!   Its index is built again from the remaining batches. A compressed segment is first replaced by an uncompressed
+//!   one, which can be shortened.
+//! * **Purge** first writes and syncs the purge mark. Then whole segments are removed, the oldest first. If some are
+//!   left after a crash, the next opening removes them.
 //!
 //! Readers see the new state before the files change. A reader that has already begun keeps its file open and detects
 //! the change (see `read`).
@@ -42,7 +41,7 @@ impl LogWriter {
             return Ok(());
         }
         if last < purged {
-            return Err(invalid(format!(
+            return Err(invalid_input(format!(
                 "cannot truncate after {last:?}: entries up to {purged:?} are purged"
             )));
         }
@@ -129,7 +128,7 @@ impl LogWriter {
         state.last_time_us = summary.time_us_max;
         state.written = last.map(|last| last.1);
         state.truncations += 1;
-        state.count_stored();
+        state.recount_stored_bytes();
         drop(state);
         self.shared.last_read.lock().clear();
         let mut status = self.shared.status.lock();
@@ -159,14 +158,14 @@ impl LogWriter {
             let end_offset = self.prepare_purge_past_end(requested)?;
             LogPosition { term: term.unwrap_or_default(), index: upto, end_offset }
         } else {
-            let (own_term, end_offset) = self.end_of(upto)?;
+            let (local_term, end_offset) = self.end_of(upto)?;
             if let Some(requested) = requested.filter(|requested| *requested != end_offset) {
-                return Err(invalid(format!(
+                return Err(invalid_input(format!(
                     "cannot purge up to entry {upto}: the log has offset {end_offset} after it, \
                      not {requested}"
                 )));
             }
-            LogPosition { term: term.or(own_term).unwrap_or_default(), index: upto, end_offset }
+            LogPosition { term: term.or(local_term).unwrap_or_default(), index: upto, end_offset }
         };
         self.try_or_fail("purge", |writer| {
             writer.sync()?;
@@ -189,7 +188,7 @@ impl LogWriter {
         };
         let requested = requested.unwrap_or(end);
         if requested < start {
-            return Err(invalid(format!(
+            return Err(invalid_input(format!(
                 "cannot purge up to offset {requested}: the log was already purged up to {start}"
             )));
         }
@@ -254,7 +253,7 @@ impl LogWriter {
             {
                 obsolete.extend(state.segments.pop_front());
             }
-            state.count_stored();
+            state.recount_stored_bytes();
         }
         // The log is correct even if a removal fails, because the next start removes the remaining segments.
         for segment in &obsolete {
@@ -265,6 +264,6 @@ impl LogWriter {
     }
 }
 
-fn invalid(text: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, text)
+fn invalid_input(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }

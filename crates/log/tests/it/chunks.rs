@@ -9,7 +9,7 @@ use crate::support::*;
 const TOPICS: u64 = 300;
 
 /// Returns a batch that is long enough to have several chunks. Its records cycle through many topics.
-fn large(index: u64, records: u32) -> Batch {
+fn large_batch(index: u64, records: u32) -> Batch {
     let mut builder = RecordBatchBuilder::new();
     for n in 0..u64::from(records) {
         // Every tenth record has the topic `t/0`, so this topic occurs in every chunk of the batch.
@@ -24,15 +24,15 @@ fn large(index: u64, records: u32) -> Batch {
 }
 
 fn options() -> LogOptions {
-    LogOptions { segment_bytes: 300_000, ..small() }
+    LogOptions { segment_bytes: 300_000, ..small_opts() }
 }
 
 /// Returns a log with large batches, and with small ones before, between and after them.
-fn filled(options: &LogOptions) -> (MemoryDisk, Log) {
+fn filled_log(options: &LogOptions) -> (MemoryDisk, Log) {
     let (disk, log) = new_log(options.clone());
     for index in 0..9 {
         let batch = match index {
-            1 | 2 | 5 | 7 => large(index, 1200),
+            1 | 2 | 5 | 7 => large_batch(index, 1200),
             _ => records(index, 1, 3, 50),
         };
         append(&log, vec![batch]).expect("appended");
@@ -42,24 +42,24 @@ fn filled(options: &LogOptions) -> (MemoryDisk, Log) {
 
 type DecodedRecord = (Offset, String, Vec<u8>);
 
-fn chunk_lines(chunk: &BatchChunk) -> Vec<DecodedRecord> {
+fn chunk_records(chunk: &BatchChunk) -> Vec<DecodedRecord> {
     let mut records = chunk.stored_records();
     let read = std::iter::from_fn(|| records.next(Some));
-    let lines = read.zip(chunk.base_offset.0..).map(|(record, offset)| {
+    let decoded = read.zip(chunk.base_offset.0..).map(|(record, offset)| {
         let record = record.expect("it decodes");
         let topic = String::from_utf8(record.topic.to_vec()).expect("a topic");
         (Offset(offset), topic, record.payload.to_vec())
     });
-    lines.collect()
+    decoded.collect()
 }
 
-fn batch_lines(batch: &Batch) -> Vec<DecodedRecord> {
+fn batch_records(batch: &Batch) -> Vec<DecodedRecord> {
     let records = batch.records().zip(batch.header.base_offset.0..);
-    let lines = records.map(|(record, offset)| {
+    let decoded = records.map(|(record, offset)| {
         let record = record.expect("it decodes");
         (Offset(offset), record.topic.to_owned(), record.payload.to_vec())
     });
-    lines.collect()
+    decoded.collect()
 }
 
 /// Reads each large batch one chunk at a time, and checks the records. Returns the number of chunks, and the length of
@@ -70,26 +70,26 @@ fn check(log: &Log) -> (usize, usize) {
         log.read_offsets(bounds.start_offset, bounds.end_offset, usize::MAX).expect("read");
     let (mut chunks, mut longest) = (0, 0);
     for batch in &batches {
-        let lines = batch_lines(batch);
-        let (mut at, end) = (batch.header.base_offset, batch.header.end_offset());
-        while at < end {
-            let Some(chunk) = log.read_chunk(at, end) else {
-                assert!(lines.len() < 100, "a large batch has chunks, at {at} too");
+        let decoded = batch_records(batch);
+        let (mut pos, end) = (batch.header.base_offset, batch.header.end_offset());
+        while pos < end {
+            let Some(chunk) = log.read_chunk(pos, end) else {
+                assert!(decoded.len() < 100, "a large batch has chunks, at {pos} too");
                 break;
             };
-            let lines: Vec<_> = lines
+            let decoded: Vec<_> = decoded
                 .iter()
                 .filter(|(offset, ..)| (chunk.base_offset..chunk.end_offset).contains(offset))
                 .cloned()
                 .collect();
-            assert_eq!(chunk.base_offset, at);
-            assert_eq!(chunk_lines(&chunk), lines);
+            assert_eq!(chunk.base_offset, pos);
+            assert_eq!(chunk_records(&chunk), decoded);
             let last = Offset(chunk.end_offset.0 - 1);
             let again = log.read_chunk(last, end).expect("any offset of the chunk finds it");
-            assert_eq!((again.base_offset, again.bytes), (at, chunk.bytes.clone()));
-            assert!(log.read_chunk(at, last).is_none(), "the chunk ends after the limit");
+            assert_eq!((again.base_offset, again.bytes), (pos, chunk.bytes.clone()));
+            assert!(log.read_chunk(pos, last).is_none(), "the chunk ends after the limit");
             (chunks, longest) = (chunks + 1, longest.max(chunk.bytes.len()));
-            at = chunk.end_offset;
+            pos = chunk.end_offset;
         }
     }
     assert!(log.read_chunk(bounds.end_offset, Offset(u64::MAX)).is_none());
@@ -98,7 +98,7 @@ fn check(log: &Log) -> (usize, usize) {
 
 #[test]
 fn a_chunk_matches_its_range_of_the_batch() {
-    let (disk, log) = filled(&options());
+    let (disk, log) = filled_log(&options());
     let (chunks, longest) = check(&log);
     assert!((20..40).contains(&chunks) && longest < 17 << 10, "{chunks} {longest}");
     log.close();
@@ -118,10 +118,10 @@ fn a_chunk_matches_its_range_of_the_batch() {
     truncate(&log, Some(5)).expect("truncated");
     let (fewer, _) = check(&log);
     assert!((1..chunks).contains(&fewer));
-    append(&log, vec![large(6, 1200)]).expect("appended");
+    append(&log, vec![large_batch(6, 1200)]).expect("appended");
     assert_eq!(check(&log).0, chunks);
     purge(&log, 2).expect("purged");
-    assert!(log.read_chunk(Offset(5), Offset(u64::MAX)).is_none(), "what is purged is gone");
+    assert!(log.read_chunk(Offset(5), Offset(u64::MAX)).is_none(), "purged chunks are unreadable");
     let (retained, _) = check(&log);
     assert!((1..chunks).contains(&retained));
 }
@@ -129,13 +129,13 @@ fn a_chunk_matches_its_range_of_the_batch() {
 #[test]
 fn cached_batches_are_not_read_in_chunks() {
     let in_memory = LogOptions { tail_cache_bytes: 1 << 20, ..options() };
-    let (_disk, log) = filled(&in_memory);
+    let (_disk, log) = filled_log(&in_memory);
     assert!(log.read_chunk(Offset(5), Offset(u64::MAX)).is_none());
 }
 
 #[test]
 fn a_topic_search_skips_chunks() {
-    let (_disk, log) = filled(&options());
+    let (_disk, log) = filled_log(&options());
     let end = log.bounds().end_offset;
     let filter = |topic: &str| topic == "t/123";
     let mut search = log.topic_search(&filter).with_topic("t/123");
@@ -143,30 +143,30 @@ fn a_topic_search_skips_chunks() {
     while next < end {
         let chunk = log.read_chunk(next, end).expect("it is in a large batch");
         read += 1;
-        found.extend(chunk_lines(&chunk).into_iter().filter(|(_, topic, _)| filter(topic)));
+        found.extend(chunk_records(&chunk).into_iter().filter(|(_, topic, _)| filter(topic)));
         next = search.next(chunk.end_offset, end);
     }
     let batches = log.read_offsets(Offset(0), end, usize::MAX).expect("read");
-    let all: Vec<_> =
-        batches.iter().flat_map(batch_lines).filter(|(_, topic, _)| filter(topic)).collect();
-    assert_eq!((found.len(), &found), (16, &all));
+    let expected: Vec<_> =
+        batches.iter().flat_map(batch_records).filter(|(_, topic, _)| filter(topic)).collect();
+    assert_eq!((found.len(), &found), (16, &expected));
     let (chunks, _) = check(&log);
     assert!(read < chunks, "{read} of {chunks}: not every chunk has it");
 }
 
 #[test]
 fn a_filter_that_matches_every_topic_skips_nothing() {
-    let (_disk, log) = filled(&options());
+    let (_disk, log) = filled_log(&options());
     let end = log.bounds().end_offset;
-    let all = |_: &str| true;
-    for at in (0..end.0).map(Offset) {
-        assert_eq!(log.next_with_topics(at, end, &all), at);
+    let match_all = |_: &str| true;
+    for pos in (0..end.0).map(Offset) {
+        assert_eq!(log.next_with_topics(pos, end, &match_all), pos);
     }
 }
 
 #[test]
 fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
-    let (disk, log) = filled(&options());
+    let (disk, log) = filled_log(&options());
     log.close();
     let path = dir().join(SEGMENT);
     // The segment begins with a small batch (`first` bytes), followed by a large one. The test corrupts only one chunk
@@ -175,17 +175,17 @@ fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
     disk.flip_bit(&path, (first + HEADER_BYTES + 40_000) * 8);
     let (log, _) = open(&disk, options());
     let end = log.bounds().end_offset;
-    let (mut good, mut bad, mut at) = (0, 0, 3);
-    while at < 1203 {
-        match log.read_chunk(Offset(at), end) {
-            Some(chunk) => (good, at) = (good + 1, chunk.end_offset.0),
-            None => (bad, at) = (bad + 1, at + 1),
+    let (mut good, mut bad, mut pos) = (0, 0, 3);
+    while pos < 1203 {
+        match log.read_chunk(Offset(pos), end) {
+            Some(chunk) => (good, pos) = (good + 1, chunk.end_offset.0),
+            None => (bad, pos) = (bad + 1, pos + 1),
         }
     }
     assert!(good >= 5 && (50..300).contains(&bad), "{good} {bad}");
     // When the whole batch is read, the log notices that the batch is corrupt. From then on, the log must refuse to
     // read even the intact chunks of this batch.
     assert!(log.read_offsets(Offset(3), end, 1).is_err());
-    assert!((3..1203).all(|at| log.read_chunk(Offset(at), end).is_none()));
+    assert!((3..1203).all(|pos| log.read_chunk(Offset(pos), end).is_none()));
     assert!(log.read_chunk(Offset(1203), end).is_some());
 }

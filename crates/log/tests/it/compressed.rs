@@ -13,8 +13,8 @@ use crate::support::*;
 
 /// Returns options with a segment size at which the test data fills three segments and part of a fourth,
 /// which stays open. Each full segment has several blocks.
-fn several_blocks() -> LogOptions {
-    LogOptions { segment_bytes: 60_000, ..small() }
+fn multi_block_opts() -> LogOptions {
+    LogOptions { segment_bytes: 60_000, ..small_opts() }
 }
 
 /// Returns records as a producer sends them: similar to each other, but all different.
@@ -26,16 +26,16 @@ fn samples(count: u64) -> Vec<Batch> {
     (0..count).map(batch).collect()
 }
 
-fn uncompressed() -> (MemoryDisk, Log) {
-    let (disk, log) = new_log(several_blocks());
+fn uncompressed_log() -> (MemoryDisk, Log) {
+    let (disk, log) = new_log(multi_block_opts());
     append(&log, samples(900)).expect("appended");
     (disk, log)
 }
 
 /// Returns a simulated disk with a compressed log, and the batches that the log held before it was
 /// compressed.
-fn compressed() -> (MemoryDisk, Vec<Batch>) {
-    let (disk, log) = new_log(several_blocks());
+fn compressed_log() -> (MemoryDisk, Vec<Batch>) {
+    let (disk, log) = new_log(multi_block_opts());
     for batches in samples(900).chunks(30) {
         append(&log, batches.to_vec()).expect("appended");
     }
@@ -48,10 +48,10 @@ fn compressed() -> (MemoryDisk, Vec<Batch>) {
 }
 
 #[test]
-fn compressed_data_reads_the_same_by_index_offset_topic_and_time() {
-    let (disk, stored) = compressed();
+fn compressed_data_reads_the_same_by_index_offset_and_topic() {
+    let (disk, stored) = compressed_log();
     for round in 0..2 {
-        let (log, report) = open(&disk, several_blocks());
+        let (log, report) = open(&disk, multi_block_opts());
         assert!(report.is_clean() && report.indexes_rebuilt.is_empty(), "{round}: {report:?}");
         assert_eq!(read_intact(&log), stored);
         let end = log.bounds().end_offset;
@@ -63,13 +63,14 @@ fn compressed_data_reads_the_same_by_index_offset_topic_and_time() {
             assert_eq!(one, std::slice::from_ref(batch));
             assert_eq!(log.offset_of(index), Some(offset));
         }
-        let is_three = |topic: &str| topic.ends_with("web3/cpu");
-        let mut at = Offset(0);
+        let is_web3 = |topic: &str| topic.ends_with("web3/cpu");
+        let mut next_offset = Offset(0);
         let mut found = 0;
-        while at < end {
-            at = log.next_with_topics(at, end, &is_three);
-            if at < end {
-                at = log.read_offsets(at, end, 0).expect("read")[0].header.end_offset();
+        while next_offset < end {
+            next_offset = log.next_with_topics(next_offset, end, &is_web3);
+            if next_offset < end {
+                next_offset =
+                    log.read_offsets(next_offset, end, 0).expect("read")[0].header.end_offset();
                 found += 1;
             }
         }
@@ -84,7 +85,7 @@ fn compressed_data_reads_the_same_by_index_offset_topic_and_time() {
                 remove_file(&disk, &path);
                 assert!(verify(&*disk.shared(), dir()).expect("verified").problems.is_empty());
             }
-            let (log, report) = open(&disk, several_blocks());
+            let (log, report) = open(&disk, multi_block_opts());
             assert!(report.is_clean() && report.indexes_rebuilt.len() >= 3, "{report:?}");
             log.close();
         }
@@ -93,7 +94,7 @@ fn compressed_data_reads_the_same_by_index_offset_topic_and_time() {
 
 #[test]
 fn an_incompressible_segment_is_skipped_and_not_retried() {
-    let (disk, log) = new_log(several_blocks());
+    let (disk, log) = new_log(multi_block_opts());
     let mut state = 1_u64;
     let mut noise = |len: usize| -> Vec<u8> {
         let mut next = || {
@@ -115,8 +116,8 @@ fn an_incompressible_segment_is_skipped_and_not_retried() {
 }
 
 #[test]
-fn only_what_is_safe_from_truncation_is_compressed() {
-    let (_disk, log) = uncompressed();
+fn only_segments_that_cannot_be_truncated_are_compressed() {
+    let (_disk, log) = uncompressed_log();
     assert_eq!(log.compress_next(RaftIndex(10)).expect("checked"), None);
     let first = log.compress_next(RaftIndex(600)).expect("compressed");
     assert!(first.is_some());
@@ -126,15 +127,15 @@ fn only_what_is_safe_from_truncation_is_compressed() {
 fn a_compressed_segment_can_be_truncated_and_appended_to_again() {
     for last in [0, 1, 100, 299, 300, 301, 640] {
         for crash in [None, Some(1), Some(2)] {
-            let (disk, mut stored) = compressed();
-            let (log, _) = open(&disk, several_blocks());
+            let (disk, mut stored) = compressed_log();
+            let (log, _) = open(&disk, multi_block_opts());
             truncate(&log, Some(last)).expect("truncated");
             stored.truncate(last as usize + 1);
             assert_eq!(read_intact(&log), stored, "{last}");
             append(&log, vec![records(last + 1, 9, 3, 40)]).expect("appended");
             log.close();
             let disk = crash.map_or(disk.kill(), |seed| disk.crash(seed));
-            let (log, report) = open(&disk, several_blocks());
+            let (log, report) = open(&disk, multi_block_opts());
             assert!(report.is_clean(), "{last}: {report:?}");
             let read = read_intact(&log);
             assert_eq!(read[..stored.len()], stored, "{last}");
@@ -145,46 +146,46 @@ fn a_compressed_segment_can_be_truncated_and_appended_to_again() {
 
 #[test]
 fn retention_counts_compressed_sizes() {
-    let (disk, _) = compressed();
-    let (log, _) = open(&disk, several_blocks());
+    let (disk, _) = compressed_log();
+    let (log, _) = open(&disk, multi_block_opts());
     let bytes = log.bounds().bytes;
-    let on_disk: u64 = segment_paths(&disk).iter().map(|path| size(&disk, path)).sum();
+    let on_disk: u64 = segment_paths(&disk).iter().map(|path| file_size(&disk, path)).sum();
     assert!(bytes <= on_disk && on_disk <= bytes + 1024, "{bytes} of {on_disk}");
-    let keep = |bytes| log.expired(&Retention { bytes: Some(bytes), age_us: None });
-    assert_eq!(keep(bytes), None);
+    let expired_at = |bytes| log.expired(&Retention { bytes: Some(bytes), age_us: None });
+    assert_eq!(expired_at(bytes), None);
     // Retention selects the smallest number of segments whose deletion brings the log within the size limit.
     let paths = segment_paths(&disk);
     let mut retained_bytes = bytes;
     for (removed, path) in (1..).zip(&paths[..paths.len() - 1]) {
-        let last = keep(retained_bytes - 1).expect("one is too much");
+        let last = expired_at(retained_bytes - 1).expect("over the limit");
         let next_offset = log.offset_of(last.next()).expect("there are others");
         let next = paths[removed].file_stem().expect("a name").to_string_lossy();
         assert_eq!(next.parse(), Ok(next_offset.0), "{removed}");
-        retained_bytes -= size(&disk, path);
+        retained_bytes -= file_size(&disk, path);
     }
-    let first = keep(bytes - 1).expect("one is too much");
+    let first = expired_at(bytes - 1).expect("over the limit");
     purge(&log, first.0).expect("purged");
     assert!(log.bounds().bytes < bytes);
-    assert_eq!(keep(bytes - 1), None);
+    assert_eq!(expired_at(bytes - 1), None);
     assert_eq!(log.bounds().first, first.next());
 }
 
-fn size(disk: &MemoryDisk, path: &std::path::Path) -> u64 {
+fn file_size(disk: &MemoryDisk, path: &std::path::Path) -> u64 {
     disk.contents(path).map_or(0, |bytes| bytes.len() as u64)
 }
 
 /// A flipped bit destroys at most the batches in one compressed block. A read never returns a changed batch.
 #[test]
 fn corruption_loses_at_most_its_block_and_is_reported() {
-    let (healthy, stored) = compressed();
+    let (healthy, stored) = compressed_log();
     let path = segment_paths(&healthy).remove(0);
-    let bits = size(&healthy, &path) as usize * 8;
-    let mut lost_most = 0;
+    let bits = file_size(&healthy, &path) as usize * 8;
+    let mut lost_max = 0;
     let (begin, end) = (0..32, bits - 60 * 8..bits);
     for bit in begin.chain((32..bits).step_by(2003)).chain(end.step_by(7)) {
         let disk = healthy.kill();
         disk.flip_bit(&path, bit);
-        let (log, _) = open(&disk, several_blocks());
+        let (log, _) = open(&disk, multi_block_opts());
         let (read, corruptions) = read_all(&log);
         assert!(read.iter().all(|batch| stored[batch.header.index.0 as usize] == *batch), "{bit}");
         let lost = stored.len() - read.len();
@@ -192,17 +193,17 @@ fn corruption_loses_at_most_its_block_and_is_reported() {
         assert_eq!(reported, lost as u64 * 4, "{bit}");
         let is_outside_blocks = bit < 24 * 8 || bit >= bits - 24 * 8 - 4 * 8 * 8;
         assert!(!is_outside_blocks || lost == 0, "{bit}: header and table are redundant");
-        lost_most = lost_most.max(lost);
+        lost_max = lost_max.max(lost);
         log.close();
     }
     // If a block of 16 KiB is corrupt, only the batches that overlap the block may be lost. A batch takes about 250
     // bytes, and the block's first batch may begin in the previous block.
-    assert!(lost_most > 0 && lost_most <= 16_384 / 250 + 2, "{lost_most}");
+    assert!(lost_max > 0 && lost_max <= 16_384 / 250 + 2, "{lost_max}");
 }
 
 #[test]
 fn a_corrupt_segment_is_skipped_and_its_corruption_reported() {
-    let (disk, log) = uncompressed();
+    let (disk, log) = uncompressed_log();
     let path = segment_paths(&disk).remove(0);
     disk.flip_bit(&path, 300_000);
     let before = disk.contents(&path);
@@ -215,12 +216,12 @@ fn a_corrupt_segment_is_skipped_and_its_corruption_reported() {
 
 #[test]
 fn the_segment_before_a_gap_is_not_compressed() {
-    let (disk, log) = uncompressed();
+    let (disk, log) = uncompressed_log();
     log.close();
     let paths = segment_paths(&disk);
     remove_file(&disk, &paths[1]);
     let before = disk.contents(&paths[0]);
-    let (log, report) = open(&disk, several_blocks());
+    let (log, report) = open(&disk, multi_block_opts());
     assert!(!report.is_clean());
     // The first segment must stay uncompressed, because entries are missing after it. The log must try that segment
     // only once, and then go on to compress the others.
@@ -230,14 +231,14 @@ fn the_segment_before_a_gap_is_not_compressed() {
 
 #[test]
 fn a_corrupt_compressed_segment_is_repaired_from_a_replica() {
-    let (disk, stored) = compressed();
+    let (disk, stored) = compressed_log();
     let path = segment_paths(&disk).remove(1);
-    disk.flip_bit(&path, size(&disk, &path) as usize * 4);
-    let gaps_report = repair(&*disk.shared(), dir(), &[], RaftIndex(0)).expect("read through");
+    disk.flip_bit(&path, file_size(&disk, &path) as usize * 4);
+    let gaps_report = repair(&*disk.shared(), dir(), &[], RaftIndex(0)).expect("scanned");
     assert!(!gaps_report.remaining.is_empty());
     let runs = runs_for(&gaps_report, &stored);
     repair(&*disk.shared(), dir(), &runs, RaftIndex(0)).expect("repaired");
-    let log = open_clean(&disk, several_blocks());
+    let log = open_clean(&disk, multi_block_opts());
     assert_eq!(read_intact(&log), stored);
     assert_eq!(compress(&log).expect("compressed"), 1, "the segment that was written again");
     assert_eq!(read_intact(&log), stored);
@@ -245,30 +246,30 @@ fn a_corrupt_compressed_segment_is_repaired_from_a_replica() {
 
 #[test]
 fn a_log_continues_after_a_compressed_segment_whose_successors_are_lost() {
-    let (disk, stored) = compressed();
+    let (disk, stored) = compressed_log();
     let mut paths = segment_paths(&disk);
     let removed = paths.split_off(1);
     removed.iter().for_each(|path| remove_file(&disk, path));
-    let (log, report) = open(&disk, several_blocks());
+    let (log, report) = open(&disk, multi_block_opts());
     assert!(!report.is_clean(), "acknowledged entries are missing");
     let (read, _) = read_all(&log);
     assert!(read.len() > 100 && stored.starts_with(&read), "{}", read.len());
     let next = next_index(&log);
     append(&log, vec![records(next, 9, 3, 40)]).expect("appended");
     log.close();
-    let (log, _) = open(&disk, several_blocks());
+    let (log, _) = open(&disk, multi_block_opts());
     assert_eq!(read_all(&log).0.len(), read.len() + 1);
 }
 
 #[test]
 fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
-    let (disk, log) = uncompressed();
+    let (disk, log) = uncompressed_log();
     let stored = read_intact(&log);
     log.close();
     for kind in ["create", "write", "sync", "rename", "sync names"] {
         for crash in [false, true] {
             let disk = disk.kill();
-            let (log, _) = open(&disk, several_blocks());
+            let (log, _) = open(&disk, multi_block_opts());
             disk.fail(kind, "", 0, io::ErrorKind::Other);
             compress(&log).expect_err(kind);
             assert!(paths_with(&disk, "new").is_empty(), "{kind}");
@@ -278,7 +279,7 @@ fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
             append(&log, vec![records(900, 9, 3, 40)]).expect("the log still accepts records");
             let disk = if crash { disk.crash(7) } else { disk.clone() };
             log.close();
-            let (log, report) = open(&disk, several_blocks());
+            let (log, report) = open(&disk, multi_block_opts());
             assert!(report.is_clean(), "{kind}: {report:?}");
             assert_eq!(read_intact(&log)[..900], stored, "{kind}");
             let again = compress(&log).expect("nothing fails now");
@@ -291,7 +292,7 @@ fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
 /// A closed log must not create files, because another process may have opened its directory.
 #[test]
 fn a_closed_log_compresses_nothing() {
-    let (disk, log) = uncompressed();
+    let (disk, log) = uncompressed_log();
     log.close();
     disk.take_trace();
     assert_eq!(compress(&log).expect("nothing to do"), 0);
@@ -302,12 +303,12 @@ fn a_closed_log_compresses_nothing() {
 /// is opened. So the two must use different temporary files.
 #[test]
 fn two_logs_of_one_directory_use_different_temporary_files() {
-    let (disk, log) = uncompressed();
+    let (disk, log) = uncompressed_log();
     log.close();
     let names = |now_us: u64| {
         let disk = disk.kill();
         let clock = ManualClock::at(now_us);
-        let (log, _) = Log::open(disk.shared(), dir(), several_blocks(), clock).expect("opens");
+        let (log, _) = Log::open(disk.shared(), dir(), multi_block_opts(), clock).expect("opens");
         disk.take_trace();
         compress(&log).expect("compressed");
         let created = disk.take_trace().into_iter().filter_map(|op| match op {
@@ -322,7 +323,7 @@ fn two_logs_of_one_directory_use_different_temporary_files() {
 
 #[test]
 fn compression_is_skipped_on_a_full_disk() {
-    let (disk, log) = new_log(LogOptions { reserve_bytes: 1000, ..several_blocks() });
+    let (disk, log) = new_log(LogOptions { reserve_bytes: 1000, ..multi_block_opts() });
     append(&log, samples(900)).expect("appended");
     disk.set_capacity(20_000);
     assert_eq!(compress(&log).expect("no failure"), 0);
@@ -333,7 +334,7 @@ fn compression_is_skipped_on_a_full_disk() {
 /// Compression frees space, so it must also work when there is little space left.
 #[test]
 fn compression_frees_space_on_a_nearly_full_disk() {
-    let options = LogOptions { reserve_bytes: 26_000, ..several_blocks() };
+    let options = LogOptions { reserve_bytes: 26_000, ..multi_block_opts() };
     let (disk, log) = new_log(options.clone());
     append(&log, samples(900)).expect("appended");
     // The limit is chosen so that another uncompressed segment does not fit on the disk, but a compressed segment does.

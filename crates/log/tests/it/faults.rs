@@ -10,17 +10,16 @@ use crate::support::*;
 
 /// The name of a segment that begins at offset 0 and at entry 6. A log has such a segment if entries 0 to 5 were purged
 /// and none of them held a record.
-const FIRST_AFTER_5: &str = "00000000000000000000-00000000000000000006.log";
+const SEGMENT_AT_ENTRY_6: &str = "00000000000000000000-00000000000000000006.log";
 
-/// Returns `count` batches. Each has 2 records, except for one blank entry. About six batches fit into a
-/// segment.
+/// Returns `count` batches. Each has two records, except for one blank entry. About six batches fit into a segment.
 fn batches(count: u64) -> Vec<Batch> {
     (0..count).map(|n| if n == 4 { blank(n, 1) } else { records(n, 1, 2, 20) }).collect()
 }
 
 /// Returns a disk that holds a log of twenty batches, and also returns those batches. Each batch was
 /// acknowledged separately, and the log was closed properly.
-fn filled() -> (MemoryDisk, Vec<Batch>) {
+fn filled_log() -> (MemoryDisk, Vec<Batch>) {
     (build_log(&small_segments(), &batches(20)).0, batches(20))
 }
 
@@ -33,7 +32,7 @@ fn files_containing(disk: &MemoryDisk, fragment: &str) -> Vec<String> {
 #[test]
 fn after_a_failed_write_or_sync_the_log_is_read_only() {
     for kind in ["write", "sync"] {
-        let (disk, log) = new_log(small());
+        let (disk, log) = new_log(small_opts());
         append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
         disk.fail(kind, SEGMENT, 0, io::ErrorKind::Other);
         assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err(), "{kind}");
@@ -42,11 +41,11 @@ fn after_a_failed_write_or_sync_the_log_is_read_only() {
         assert!(matches!(log.health(), LogHealth::Failed(reason) if reason.contains("append")));
         assert!(wait(|done| log.save_vote(vec![1], done)).is_err());
         assert!(truncate(&log, Some(0)).is_err());
-        assert!(log.wait_flushed(RaftIndex(1), TIMEOUT).is_err(), "it does not wait for ever");
+        assert!(log.wait_flushed(RaftIndex(1), TIMEOUT).is_err(), "it does not wait forever");
         assert_eq!(log.bounds().flushed, Some(RaftIndex(0)));
         assert_eq!(log.read_offsets(Offset(0), Offset(1), 1).expect("readable").len(), 1);
         log.close();
-        let (log, _) = open(&disk.crash(3), small());
+        let (log, _) = open(&disk.crash(3), small_opts());
         assert_eq!(log.health(), LogHealth::Writable);
         assert!(is_same(&read_intact(&log)[0], &records(0, 1, 1, 10)));
     }
@@ -55,15 +54,15 @@ fn after_a_failed_write_or_sync_the_log_is_read_only() {
 /// After a failed sync, the page cache still shows a batch that the disk does not have.
 #[test]
 fn a_log_that_is_reopened_after_a_failed_sync_leaves_no_gap_before_later_batches() {
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err());
     log.close();
-    let (log, _) = open(&disk, small());
+    let (log, _) = open(&disk, small_opts());
     append(&log, vec![records(2, 1, 1, 10)]).expect("appended");
     for seed in 0..16 {
-        let (log, report) = open(&disk.crash(seed), small());
+        let (log, report) = open(&disk.crash(seed), small_opts());
         assert!(report.corruptions.is_empty(), "seed {seed}: {report:?}");
         assert_eq!(read_intact(&log).len(), 3, "seed {seed}");
     }
@@ -71,7 +70,7 @@ fn a_log_that_is_reopened_after_a_failed_sync_leaves_no_gap_before_later_batches
 
 #[test]
 fn every_queued_append_gets_the_error() {
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     disk.block_syncs();
     let (sender, results) = crossbeam_channel::unbounded();
     for index in 0..10 {
@@ -109,31 +108,31 @@ fn short_writes_are_continued() {
 #[test]
 fn a_failed_preallocation_is_not_fatal() {
     for error in [io::ErrorKind::Unsupported, io::ErrorKind::StorageFull] {
-        let (disk, log) = new_log(small());
+        let (disk, log) = new_log(small_opts());
         disk.fail("reserve", SEGMENT, 0, error);
         append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
         append(&log, vec![records(1, 1, 1, 10)]).expect("appended");
         log.close();
-        assert_eq!(read_intact(&open(&disk, small()).0).len(), 2);
+        assert_eq!(read_intact(&open(&disk, small_opts()).0).len(), 2);
     }
 }
 
 #[test]
 fn a_full_disk_refuses_appends_until_there_is_space_again() {
-    let (disk, log) = new_log(LogOptions { reserve_bytes: 100, ..small() });
-    // The log is empty, but its small files (such as the vote) take about 12 KiB. The disk gets
-    // 1500 bytes more than that, which is enough for a few batches.
+    let (disk, log) = new_log(LogOptions { reserve_bytes: 100, ..small_opts() });
+    // The log is empty, but its metadata files (such as the vote) take about 12 KiB. The disk gets 1500 bytes more than
+    // that, which is enough for a few batches.
     let used = used_bytes(&disk);
     disk.set_capacity(used + 1500);
     let mut index = 0;
     while append(&log, vec![records(index, 1, 1, 200)]).is_ok() {
         index += 1;
     }
-    assert!(index >= 3, "what fits is taken: {index}");
+    assert!(index >= 3, "appends succeed while they fit: {index}");
     assert!(log.check_space(1000).is_err());
     drop(log);
     disk.set_capacity(used + 100_000);
-    let log = open_clean(&disk, small());
+    let log = open_clean(&disk, small_opts());
     let retained = read_intact(&log).len() as u64;
     assert!(retained >= index);
     append(&log, vec![records(retained, 1, 1, 200)]).expect("appended");
@@ -150,13 +149,13 @@ fn batch_at_byte(
     let mut position = 0;
     for (number, path) in segment_paths(disk).iter().enumerate() {
         let content = disk.contents(path).expect("exists");
-        let mut at = 0;
-        while at < content.len() && content[at] != 0 {
-            let end = at + aklight_log::HEADER_BYTES + batches[position].body.len();
-            if number == segment && (at..end).contains(&byte) {
+        let mut start = 0;
+        while start < content.len() && content[start] != 0 {
+            let end = start + aklight_log::HEADER_BYTES + batches[position].body.len();
+            if number == segment && (start..end).contains(&byte) {
                 return Some(position);
             }
-            (position, at) = (position + 1, end);
+            (position, start) = (position + 1, end);
         }
     }
     None
@@ -173,17 +172,17 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
     for round in 0..2 {
         let (log, report) = open(disk, small_segments());
         let (read, corruptions) = read_all(&log);
-        let expect: Vec<_> =
+        let expected: Vec<_> =
             batches.iter().enumerate().filter(|(position, _)| Some(*position) != lost).collect();
         let details = format!("{context}, round {round}: {report:?} {corruptions:?}");
-        assert_eq!(read.len(), expect.len(), "{details}");
-        for (read, (position, new)) in read.iter().zip(expect) {
+        assert_eq!(read.len(), expected.len(), "{details}");
+        for (read, (position, new)) in read.iter().zip(expected) {
             assert!(is_same(read, new), "{context}");
             assert_eq!(read.header.base_offset, offsets_of(batches, position).0, "{context}");
         }
-        let expect: Vec<_> =
+        let expected: Vec<_> =
             lost.map(|position| offsets_of(batches, position)).into_iter().collect();
-        assert_eq!(corruptions, expect, "{context}, round {round}");
+        assert_eq!(corruptions, expected, "{context}, round {round}");
         let bounds = log.bounds();
         let end = offsets_of(batches, batches.len() - 1).1;
         assert_eq!(bounds.end_offset, end, "{context}: no offset is assigned twice");
@@ -191,8 +190,8 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
         if let Some(position) = lost {
             let (from, resume) = offsets_of(batches, position);
             if from < resume {
-                let all = log.next_with_topics(from, end, &|_| false);
-                assert_eq!(all, from, "{context}: corruption is never skipped");
+                let next_offset = log.next_with_topics(from, end, &|_| false);
+                assert_eq!(next_offset, from, "{context}: corruption is never skipped");
             }
             assert!(!files_containing(disk, ".damaged-").is_empty(), "{context}: quarantined");
         }
@@ -207,7 +206,7 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
 
 #[test]
 fn a_flipped_bit_anywhere_loses_only_its_batch_and_is_reported() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     let paths = segment_paths(&disk);
     assert!(paths.len() >= 3);
     for (number, path) in paths.iter().enumerate() {
@@ -223,7 +222,7 @@ fn a_flipped_bit_anywhere_loses_only_its_batch_and_is_reported() {
 
 #[test]
 fn without_an_index_file_corruption_is_found_on_open() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     let paths = segment_paths(&disk);
     for (number, path) in paths.iter().enumerate() {
         for byte in (0..disk.contents(path).expect("exists").len()).step_by(13) {
@@ -244,7 +243,7 @@ fn without_an_index_file_corruption_is_found_on_open() {
 
 #[test]
 fn a_corrupt_index_file_is_rebuilt() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     for index_file in files_containing(&disk, ".index") {
         let path = dir().join(&index_file);
         for bit in (0..disk.contents(&path).expect("exists").len() * 8).step_by(37) {
@@ -259,31 +258,31 @@ fn a_corrupt_index_file_is_rebuilt() {
 
 #[test]
 fn a_lost_acknowledged_tail_is_reported_and_its_offsets_are_not_reused() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     let paths = segment_paths(&disk);
     let last = paths.last().expect("some");
     let size = disk.contents(last).expect("exists").len();
-    for left in 0..size {
+    for len in 0..size {
         let corrupted = disk.kill();
-        corrupted.truncate(last, left);
+        corrupted.truncate(last, len);
         let (log, report) = open(&corrupted, small_segments());
         let (read, corruptions) = read_all(&log);
         let lost = read.len() < batches.len();
-        assert_eq!(report.corruptions.len(), usize::from(lost), "cut at {left}: {report:?}");
-        assert_eq!(corruptions.len(), usize::from(lost), "cut at {left}");
-        assert_eq!(log.bounds().end_offset, Offset(38), "cut at {left}");
+        assert_eq!(report.corruptions.len(), usize::from(lost), "cut at {len}: {report:?}");
+        assert_eq!(corruptions.len(), usize::from(lost), "cut at {len}");
+        assert_eq!(log.bounds().end_offset, Offset(38), "cut at {len}");
         assert!(report.torn.is_none());
         append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
         log.close();
         let (log, _) = open(&corrupted, small_segments());
-        assert_eq!(log.bounds().end_offset, Offset(40), "cut at {left}");
-        assert_eq!(read_all(&log).0.len(), read.len() + 1, "cut at {left}");
+        assert_eq!(log.bounds().end_offset, Offset(40), "cut at {len}");
+        assert_eq!(read_all(&log).0.len(), read.len() + 1, "cut at {len}");
     }
 }
 
 #[test]
 fn a_missing_segment_is_reported_and_skipped() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     let paths = segment_paths(&disk);
     for (removed, path) in paths.iter().enumerate() {
         let corrupted = disk.kill();
@@ -317,11 +316,11 @@ fn a_missing_segment_is_reported_and_skipped() {
 
 #[test]
 fn a_log_that_lost_all_segments_continues_after_them() {
-    let (disk, _) = filled();
+    let (disk, _) = filled_log();
     for path in segment_paths(&disk) {
         disk.shared().remove(&path).expect("removed");
     }
-    let (log, report) = open(&disk, small());
+    let (log, report) = open(&disk, small_opts());
     assert_eq!((report.corruptions[0].from, report.corruptions[0].resume), (Offset(0), Offset(38)));
     append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
     assert_eq!(log.read_offsets(Offset(38), Offset(40), 1).expect("read").len(), 1);
@@ -332,25 +331,25 @@ fn a_torn_write_is_truncated_and_not_reported_as_corruption() {
     let mut torn = 0;
     for seed in 0..200 {
         let after = with_torn_write(seed);
-        let (log, report) = open(&after, small());
+        let (log, report) = open(&after, small_opts());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
         torn += usize::from(report.torn.is_some());
         let read = read_intact(&log);
         assert!((2..=5).contains(&read.len()), "seed {seed}");
         append(&log, vec![records(read.len() as u64, 1, 1, 10)]).expect("appended");
         log.close();
-        assert_eq!(read_intact(&open(&after, small()).0).len(), read.len() + 1, "seed {seed}");
+        assert_eq!(read_intact(&open(&after, small_opts()).0).len(), read.len() + 1, "seed {seed}");
     }
     assert!(torn > 20, "too few torn writes: {torn}");
 }
 
 #[test]
 fn invalid_bytes_that_were_synced_are_corruption_even_without_the_hint() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     let path = segment_paths(&disk).pop().expect("some");
-    // The test corrupts the first batch of the open segment. It also corrupts both slots of the file `committed`, so
-    // that only the batch headers can reveal the loss. The header of each batch records how much of the log was synced
-    // when the batch was written. So the later headers prove that the first batch had been durable, and that this is
+    // The test corrupts the first batch of the open segment. It also corrupts both slots of the commit hint, so that
+    // only the batch headers can reveal the loss. The header of each batch records how much of the log was synced when
+    // the batch was written. So the later headers prove that the first batch had been durable, and that this is
     // corruption and not a write torn by a crash.
     disk.flip_bit(&path, 300);
     corrupt_both_slots(&disk, "committed");
@@ -363,9 +362,9 @@ fn invalid_bytes_that_were_synced_are_corruption_even_without_the_hint() {
 #[test]
 fn an_unreadable_vote_fails_the_open_with_a_reason() {
     for name in ["vote", "purged"] {
-        let (disk, _) = filled();
+        let (disk, _) = filled_log();
         corrupt_both_slots(&disk, name);
-        let refused = try_open(&disk, small()).expect_err("refused");
+        let refused = try_open(&disk, small_opts()).expect_err("refused");
         assert!(matches!(&refused, OpenError::MetadataCorrupt { path } if path.ends_with(name)));
         assert!(refused.to_string().contains("restore the file from a backup"), "{refused}");
     }
@@ -376,10 +375,10 @@ fn a_failed_open_names_the_operation_and_path_and_can_be_retried() {
     for kind in ["create", "write", "sync", "rename", "sync names"] {
         let disk = MemoryDisk::new();
         disk.fail(kind, "", 0, io::ErrorKind::PermissionDenied);
-        let refused = try_open(&disk, small()).expect_err("refused");
+        let refused = try_open(&disk, small_opts()).expect_err("refused");
         let OpenError::Io { path, .. } = &refused else { panic!("{refused}") };
         assert!(path.starts_with(dir()), "{refused}");
-        let (log, report) = open(&disk, small());
+        let (log, report) = open(&disk, small_opts());
         assert!(report.is_clean(), "{kind}: {report:?}");
         append(&log, vec![blank(0, 1)]).expect("appended");
     }
@@ -387,7 +386,7 @@ fn a_failed_open_names_the_operation_and_path_and_can_be_retried() {
 
 #[test]
 fn a_misplaced_batch_is_corruption_despite_a_valid_checksum() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     let path = &segment_paths(&disk)[0];
     // The test copies batch 1 over batch 2, to get a valid batch at the wrong position. Batches 1 to 3 have the same
     // length, so the copy fits exactly.
@@ -402,7 +401,7 @@ fn a_misplaced_batch_is_corruption_despite_a_valid_checksum() {
 
 #[test]
 fn the_index_file_of_another_segment_is_ignored() {
-    let (disk, batches) = filled();
+    let (disk, batches) = filled_log();
     let (log, _) = open(&disk, small_segments());
     let index_files = files_containing(&disk, ".index");
     let other = disk.contents(&dir().join(&index_files[1])).expect("exists");
@@ -421,19 +420,19 @@ fn the_index_file_of_another_segment_is_ignored() {
 fn an_empty_log_after_a_purge_survives_a_torn_first_write() {
     let mut torn = 0;
     for seed in 0..100 {
-        let (disk, log) = new_log(small());
+        let (disk, log) = new_log(small_opts());
         wait(|done| log.purge_to(Term(1), RaftIndex(5), Some(Offset(0)), done)).expect("purged");
         // The test makes the next purge fail halfway. The purge records the last purged entry in the file `purged`, but
         // does not create the segment that follows this entry. The log is then reopened, and must survive a crash in
         // the middle of a write.
-        disk.fail("sync", FIRST_AFTER_5, 0, io::ErrorKind::Other);
+        disk.fail("sync", SEGMENT_AT_ENTRY_6, 0, io::ErrorKind::Other);
         assert!(wait(|done| log.purge_to(Term(1), RaftIndex(6), Some(Offset(0)), done)).is_err());
         let killed = disk.kill();
         log.close();
-        let (log, _) = open(&killed, small());
+        let (log, _) = open(&killed, small_opts());
         let batches = vec![records(7, 1, 1, 700), records(8, 1, 1, 700)];
         let crashed = crash_during_append(&killed, &log, batches, seed);
-        let (log, report) = open(&crashed, small());
+        let (log, report) = open(&crashed, small_opts());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
         let bounds = log.bounds();
         assert_eq!(bounds.purged, Some((Term(1), RaftIndex(6))), "seed {seed}");
@@ -472,7 +471,7 @@ fn log_of_twelve(options: &LogOptions, synced: u64) -> (MemoryDisk, Log) {
 
 #[test]
 fn an_unsynced_truncation_persists_with_deferred_syncs() {
-    let options = LogOptions { fsync: Fsync::Never, segment_bytes: 1 << 20, ..small() };
+    let options = LogOptions { fsync: Fsync::Never, segment_bytes: 1 << 20, ..small_opts() };
     for seed in 0..100 {
         let (disk, log) = log_of_twelve(&options, 12);
         disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
@@ -493,8 +492,8 @@ fn an_unsynced_truncation_persists_with_deferred_syncs() {
 
 #[test]
 fn a_truncated_torn_tail_stays_truncated_with_deferred_syncs() {
-    let options = LogOptions { fsync: Fsync::Never, segment_bytes: 1 << 20, ..small() };
-    let (mut truncated_twice, mut waits) = (0, 0);
+    let options = LogOptions { fsync: Fsync::Never, segment_bytes: 1 << 20, ..small_opts() };
+    let (mut truncated, mut deferred) = (0, 0);
     for seed in 0..300 {
         let (disk, _log) = log_of_twelve(&options, 1);
         let disk = disk.crash(seed);
@@ -502,18 +501,18 @@ fn a_truncated_torn_tail_stays_truncated_with_deferred_syncs() {
         let opened = Log::open(disk.shared(), dir(), options.clone(), ManualClock::at(1_000_000));
         let is_truncated = disk.take_trace().iter().any(|op| op.to_string().starts_with("size"));
         assert!(opened.is_err() || !is_truncated, "seed {seed}: the truncation is synced");
-        waits += usize::from(opened.is_ok());
-        truncated_twice += usize::from(is_truncated);
+        deferred += usize::from(opened.is_ok());
+        truncated += usize::from(is_truncated);
         disk.clear_faults();
         check_truncation_persists(&disk.kill(), &options, seed);
     }
-    assert!(truncated_twice > 20 && waits > 20, "{truncated_twice} {waits}");
+    assert!(truncated > 20 && deferred > 20, "{truncated} {deferred}");
 }
 
 #[test]
 fn segments_that_a_purge_failed_to_remove_do_not_reappear() {
     for end_offset in [4, 40, 400] {
-        let (disk, _) = filled();
+        let (disk, _) = filled_log();
         let (log, _) = open(&disk, small_segments());
         disk.fail("remove", ".log", 0, io::ErrorKind::Other);
         let purge_to = |done| log.purge_to(Term(1), RaftIndex(30), Some(Offset(end_offset)), done);
@@ -536,13 +535,13 @@ fn segments_that_a_purge_failed_to_remove_do_not_reappear() {
 
 #[test]
 fn a_truncation_after_a_purge_past_the_end_stops_at_the_purge_mark() {
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     // Make a sync fail halfway through the purge: after the purge is recorded in the file `purged`, but before the next
     // segment is created.
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(0), Some(Offset(7)), done)).is_err());
     log.close();
-    let log = open_clean(&disk, small());
+    let log = open_clean(&disk, small_opts());
     append(&log, vec![records(1, 1, 1, 10)]).expect("appended");
     truncate(&log, Some(0)).expect("truncated");
     let bounds = log.bounds();
@@ -552,14 +551,14 @@ fn a_truncation_after_a_purge_past_the_end_stops_at_the_purge_mark() {
 
 #[test]
 fn a_corrupt_tail_before_the_purge_mark_does_not_define_the_log_end() {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small() });
+    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small_opts() });
     append(&log, (0..4).map(|index| records(index, 1, 2, 50)).collect()).expect("appended");
     disk.fail("create", "30.log", 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(9), Some(Offset(30)), done)).is_err());
     log.close();
     let path = dir().join(SEGMENT);
     disk.truncate(&path, disk.contents(&path).expect("exists").len() - 10);
-    let (log, report) = open(&disk, small());
+    let (log, report) = open(&disk, small_opts());
     assert!(report.torn.is_some(), "{report:?}");
     append(&log, vec![records(10, 1, 1, 10)]).expect("appended");
     truncate(&log, Some(9)).expect("truncated");
@@ -570,7 +569,7 @@ fn a_corrupt_tail_before_the_purge_mark_does_not_define_the_log_end() {
 
 #[test]
 fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small() });
+    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small_opts() });
     append(&log, (0..10).map(|index| records(index, 1, 2, 50)).collect()).expect("appended");
     purge(&log, 7).expect("purged");
     log.close();
@@ -579,7 +578,7 @@ fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
     // Truncate the file so that it holds the entries 0 to 3, and a part of entry 4.
     disk.truncate(&path, size * 4 / 10 + 100);
     for round in 0..2 {
-        let (log, report) = open(&disk, small());
+        let (log, report) = open(&disk, small_opts());
         assert_eq!(report.corruptions.len(), 1, "round {round}: {report:?}");
         assert_eq!(read_all(&log).1, [(Offset(16), Offset(20))], "round {round}");
         let bounds = log.bounds();
@@ -588,7 +587,7 @@ fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
         assert_eq!(files_containing(&disk, ".damaged-").len(), 1, "quarantined");
         log.close();
     }
-    let (log, _) = open(&disk, small());
+    let (log, _) = open(&disk, small_opts());
     append(&log, vec![records(10, 1, 2, 50)]).expect("the log continues");
     let read = log.read_offsets(Offset(20), Offset(22), 1).expect("read");
     assert!(is_same(&read[0], &records(10, 1, 2, 50)));

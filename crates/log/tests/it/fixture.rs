@@ -93,7 +93,7 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
 
 #[test]
 fn version_1_index_files_match_rebuilt_ones() {
-    let without = copy_fixture();
+    let rebuilt_dir = copy_fixture();
     let index_files = |dir: &Path| -> Vec<(PathBuf, Vec<u8>)> {
         let files = std::fs::read_dir(dir).expect("exists").map(|f| f.expect("readable").path());
         let mut found: Vec<_> = files
@@ -108,9 +108,9 @@ fn version_1_index_files_match_rebuilt_ones() {
     let before = index_files(&fixture_dir());
     assert!(before.len() >= 2);
     for (name, _) in &before {
-        std::fs::remove_file(without.path().join(name)).expect("removed");
+        std::fs::remove_file(rebuilt_dir.path().join(name)).expect("removed");
     }
-    let (_, report) = open_real(without.path(), options());
+    let (_, report) = open_real(rebuilt_dir.path(), options());
     assert_eq!(report.indexes_rebuilt.len(), before.len());
-    assert_eq!(index_files(without.path()), before);
+    assert_eq!(index_files(rebuilt_dir.path()), before);
 }

@@ -38,18 +38,23 @@ impl ScriptRunner {
     }
 
     /// Returns a batch of one record, whose body is `bytes` filler bytes. Its index is the log's next index plus
-    /// `ahead`.
-    fn batch(&self, ahead: u64, bytes: usize) -> Batch {
+    /// `index_delta`.
+    fn batch(&self, index_delta: u64, bytes: usize) -> Batch {
         let bytes = vec![b'x'; bytes].into();
         let body = RecordBatch { records: 1, first_time_us: 1, last_time_us: 1, bytes };
-        Batch::new(RaftIndex(next_index(self.log()) + ahead), Term(1), BatchKind::Records, body)
+        Batch::new(
+            RaftIndex(next_index(self.log()) + index_delta),
+            Term(1),
+            BatchKind::Records,
+            body,
+        )
     }
 
     fn set(&mut self, option: &str) {
         let (name, value) = option.split_once('=').expect("name=value");
         match name {
-            "segment" => self.options.segment_bytes = number(value),
-            "reserve" => self.options.preallocate_bytes = number(value),
+            "segment" => self.options.segment_bytes = parse_number(value),
+            "reserve" => self.options.preallocate_bytes = parse_number(value),
             "fsync" if value == "never" => self.options.fsync = Fsync::Never,
             "fsync" => self.options.fsync = Fsync::Always,
             _ => panic!("no option {name}"),
@@ -74,7 +79,8 @@ impl ScriptRunner {
 
     fn run(&mut self, command: &str) {
         let words: Vec<_> = command.split_whitespace().collect();
-        let sizes = || words[1..].iter().map(|word| number(word) as usize).collect::<Vec<_>>();
+        let sizes =
+            || words[1..].iter().map(|word| parse_number(word) as usize).collect::<Vec<_>>();
         let mut result = Ok(());
         match words[0] {
             "options" => words[1..].iter().for_each(|option| self.set(option)),
@@ -90,14 +96,15 @@ impl ScriptRunner {
                 self.disk = killed;
             }
             "append" => {
-                let batches = (0..).zip(sizes()).map(|(ahead, bytes)| self.batch(ahead, bytes));
+                let batches =
+                    (0..).zip(sizes()).map(|(index_delta, bytes)| self.batch(index_delta, bytes));
                 let batches = batches.collect();
                 result = wait(|done| self.log().append_inline(batches, done).expect("accepted"));
             }
             "blank" => result = append(self.log(), vec![blank(next_index(self.log()), 1)]),
             "group" => self.group(&sizes()),
             "truncate" => result = truncate(self.log(), words[1].parse().ok()),
-            "purge" => result = purge(self.log(), number(words[1])),
+            "purge" => result = purge(self.log(), parse_number(words[1])),
             "vote" => result = wait(|done| self.log().save_vote(words[1].into(), done)),
             "committed" => {
                 self.log().save_committed(words[1].into());
@@ -107,7 +114,7 @@ impl ScriptRunner {
                 let is_written = |bytes: Vec<u8>| {
                     bytes.windows(words[1].len()).any(|part| part == words[1].as_bytes())
                 };
-                until("it is written", || self.disk.contents(&path).is_some_and(is_written));
+                wait_until("it is written", || self.disk.contents(&path).is_some_and(is_written));
             }
             "checkpoint" => result = self.log().save_checkpoint(RaftIndex(0), words[1].into()),
             "fail" => {
@@ -118,12 +125,12 @@ impl ScriptRunner {
             other => panic!("no command {other}"),
         }
         if result.is_err() {
-            assert_ne!(self.log().health(), LogHealth::Writable, "refused for good");
+            assert_ne!(self.log().health(), LogHealth::Writable, "the log has failed");
         }
     }
 }
 
-fn number(text: &str) -> u64 {
+fn parse_number(text: &str) -> u64 {
     text.parse().expect("a number")
 }
 
@@ -174,5 +181,5 @@ fn every_script_causes_its_expected_disk_operations() {
             write!(changed, "\n=== {}\n{output}", path.display()).expect("a string");
         }
     }
-    assert!(changed.is_empty(), "these scripts have other results now:{changed}");
+    assert!(changed.is_empty(), "these scripts have changed results:{changed}");
 }

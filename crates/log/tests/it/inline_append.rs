@@ -14,7 +14,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use crate::support::*;
 
 /// How long a test waits to see that nothing happens.
-const QUIET_TIME: Duration = Duration::from_millis(20);
+const IDLE_WAIT: Duration = Duration::from_millis(20);
 
 /// The completions in order: the index of the append, the thread that ran the callback, and whether the append
 /// succeeded.
@@ -72,15 +72,15 @@ impl FileHooks for DiskLatency {
 
 fn on_slow_disk(fsync: Fsync) -> (Log, Arc<DiskLatency>) {
     let clock = ManualClock::at(1_000_000);
-    let slow = Arc::new(DiskLatency {
+    let latency = Arc::new(DiskLatency {
         clock: clock.clone(),
         write_us: AtomicU64::new(0),
         sync_us: AtomicU64::new(0),
     });
     let options = LogOptions { fsync, ..LogOptions::default() };
-    let disk = HookedDisk::shared(&MemoryDisk::new(), slow.clone());
+    let disk = HookedDisk::shared(&MemoryDisk::new(), latency.clone());
     let (log, _) = Log::open(disk, dir(), options, clock).expect("opens");
-    (log, slow)
+    (log, latency)
 }
 
 fn record(index: u64) -> Vec<Batch> {
@@ -91,7 +91,7 @@ fn record(index: u64) -> Vec<Batch> {
 /// idle. Returns the index for the next entry.
 fn warm_up(log: &Log, completions: &Completions) -> u64 {
     let mut next = 0;
-    until("an append runs inline", || completions.append_next(log, &mut next));
+    wait_until("an append runs inline", || completions.append_next(log, &mut next));
     next
 }
 
@@ -100,7 +100,7 @@ fn an_append_without_a_sync_completes_inline() {
     let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..LogOptions::default() });
     let completions = Completions::new();
     let mut next = warm_up(&log, &completions);
-    until("the next one too", || {
+    wait_until("the next one too", || {
         disk.take_trace();
         log.append_inline(record(next), completions.done(next)).expect("accepted");
         let is_written = disk.take_trace().iter().any(|op| op.to_string().contains(SEGMENT));
@@ -130,7 +130,7 @@ fn appends_queue_in_order_while_the_writer_thread_is_busy() {
     // The writer thread is still busy briefly after its last callback. So the test keeps appending until the log
     // again writes directly in the calling thread.
     let mut next = first + 3;
-    until("the thread is done, and writes are inline again", || {
+    wait_until("the thread is done, and writes are inline again", || {
         completions.append_next(&log, &mut next)
     });
 }
@@ -141,11 +141,11 @@ fn inline_and_queued_appends_write_the_same_segments() {
         let (clock, completions) = (ManualClock::at(1_000_000), Completions::new());
         let disks = [MemoryDisk::new(), MemoryDisk::new()];
         let [queued, inline] = disks.each_ref().map(|disk| {
-            let options = LogOptions { fsync, ..small() };
+            let options = LogOptions { fsync, ..small_opts() };
             Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens").0
         });
         let (mut next, mut inline_count) = (0, 0);
-        until("a hundred appends have run inline", || {
+        wait_until("a hundred appends have run inline", || {
             clock.advance_us(PAUSE_US);
             queued.append(record(next), completions.done(next)).expect("accepted");
             assert!(!completions.is_inline(next), "a plain append is left to the writer thread");
@@ -162,11 +162,11 @@ fn inline_and_queued_appends_write_the_same_segments() {
 }
 
 fn deferred_sync_options() -> LogOptions {
-    LogOptions { fsync: Fsync::Interval(Duration::from_millis(5)), ..small() }
+    LogOptions { fsync: Fsync::Interval(Duration::from_millis(5)), ..small_opts() }
 }
 
 #[test]
-fn an_inline_write_is_synced_by_the_thread_after_the_interval() {
+fn the_writer_thread_syncs_an_inline_write_after_the_interval() {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
     let (log, _) =
@@ -175,12 +175,12 @@ fn an_inline_write_is_synced_by_the_thread_after_the_interval() {
     for index in 0..3 {
         disk.take_trace();
         log.append_inline(record(index), completions.done(index)).expect("accepted");
-        let mut seen = disk.take_trace();
+        let mut trace = disk.take_trace();
         let _ = completions.is_inline(index);
         clock.advance_us(5_000);
-        until("synced when the interval is over", || {
-            seen.extend(disk.take_trace());
-            seen.iter().any(|op| op.to_string() == format!("sync {SEGMENT}"))
+        wait_until("synced when the interval is over", || {
+            trace.extend(disk.take_trace());
+            trace.iter().any(|op| op.to_string() == format!("sync {SEGMENT}"))
         });
     }
 }
@@ -223,7 +223,7 @@ fn appends_do_not_wait_for_a_background_sync() {
 
 #[test]
 fn each_waiter_gets_the_result_of_its_own_sync() {
-    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..small() });
+    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..small_opts() });
     let save = |log: &Log| {
         let log = log.clone();
         std::thread::spawn(move || log.save_checkpoint(RaftIndex(0), Vec::new()))
@@ -258,7 +258,7 @@ fn a_stalled_sync_blocks_further_writes() {
         .expect("accepted");
     let written = || disk.contents(&dir().join(SEGMENT)).expect("exists").len();
     let before = written();
-    std::thread::sleep(QUIET_TIME);
+    std::thread::sleep(IDLE_WAIT);
     assert!(receiver.is_empty() && written() == before, "nothing more is written");
     disk.unblock_syncs();
     receiver.recv_timeout(TIMEOUT).expect("completed").expect("written");
@@ -266,12 +266,12 @@ fn a_stalled_sync_blocks_further_writes() {
 
 /// Returns the position up to which the segment was known to be durable when a batch was written.
 /// The position is computed from the header of that batch.
-fn synced_upto(disk: &MemoryDisk, log: &Log, at: usize) -> u64 {
+fn synced_upto(disk: &MemoryDisk, log: &Log, nth: usize) -> u64 {
     let batches = read_intact(log);
-    let position: u64 = batches[..at].iter().map(|batch| batch.header.stored_len()).sum();
+    let position: u64 = batches[..nth].iter().map(|batch| batch.header.stored_len()).sum();
     // The log can return a batch from memory before the batch is on the disk, so wait for the write.
     let mut bytes = Vec::new();
-    until("the batch is written", || {
+    wait_until("the batch is written", || {
         bytes = disk.contents(&dir().join(SEGMENT)).expect("exists");
         bytes.len() >= position as usize + 48
     });
@@ -286,7 +286,7 @@ fn data_written_during_a_sync_is_not_marked_as_synced() {
     disk.unblock_syncs();
     let first = read_intact(&log)[0].header.stored_len();
     let mut next = 2;
-    until("the sync is known to have ended", || {
+    wait_until("the sync is known to have ended", || {
         append(&log, record(next)).expect("written");
         next += 1;
         synced_upto(&disk, &log, next as usize - 1) > 0
@@ -300,23 +300,23 @@ const PAUSE_US: u64 = 100;
 
 #[test]
 fn a_fast_sync_runs_inline() {
-    let (log, slow) = on_slow_disk(Fsync::Always);
+    let (log, latency) = on_slow_disk(Fsync::Always);
     let completions = Completions::new();
-    slow.sync_us.store(300, Ordering::SeqCst);
+    latency.sync_us.store(300, Ordering::SeqCst);
     log.append_inline(record(0), completions.done(0)).expect("accepted");
     assert!(!completions.is_inline(0), "it is not known yet how long a sync takes");
     let mut next = 1;
-    until("syncs are known to be quick", || {
-        slow.clock.advance_us(PAUSE_US);
+    wait_until("syncs are known to be quick", || {
+        latency.clock.advance_us(PAUSE_US);
         completions.append_next(&log, &mut next)
     });
     let is_inline = completions.append_next(&log, &mut next);
     assert!(!is_inline, "after a sync, others may want to share the next one");
-    slow.clock.advance_us(PAUSE_US);
+    latency.clock.advance_us(PAUSE_US);
     log.append(record(next), completions.done(next)).expect("accepted");
     assert!(!completions.is_inline(next), "a plain append is never inline");
     next += 1;
-    slow.clock.advance_us(PAUSE_US);
+    latency.clock.advance_us(PAUSE_US);
     let long = vec![records(next, 1, 1, 100_000)];
     log.append_inline(long, completions.done(next)).expect("accepted");
     assert!(!completions.is_inline(next), "a long write is left to the thread");
@@ -325,21 +325,21 @@ fn a_fast_sync_runs_inline() {
 #[test]
 fn inline_writes_pause_when_the_disk_becomes_slow() {
     for fsync in [Fsync::Always, Fsync::Never] {
-        let (log, slow) = on_slow_disk(fsync);
+        let (log, latency) = on_slow_disk(fsync);
         let completions = Completions::new();
         let mut next = 0;
         let mut append = || {
-            slow.clock.advance_us(PAUSE_US);
+            latency.clock.advance_us(PAUSE_US);
             completions.append_next(&log, &mut next)
         };
-        until("quick at first", &mut append);
-        slow.write_us.store(3_000, Ordering::SeqCst);
-        until("one of them was slow", &mut append);
+        wait_until("quick at first", &mut append);
+        latency.write_us.store(3_000, Ordering::SeqCst);
+        wait_until("one of them was slow", &mut append);
         assert!(!append(), "{fsync:?}: the next is left to the thread");
-        slow.write_us.store(0, Ordering::SeqCst);
+        latency.write_us.store(0, Ordering::SeqCst);
         assert!(!append(), "{fsync:?}: and so are others for a while");
-        slow.clock.advance_us(1_000_000);
-        until("then it is tried again", &mut append);
+        latency.clock.advance_us(1_000_000);
+        wait_until("then it is tried again", &mut append);
     }
 }
 
@@ -349,7 +349,7 @@ fn the_hint_records_an_inline_write_once_it_is_committed() {
     let (disk, log) = new_log(options.clone());
     let completions = Completions::new();
     let mut next = warm_up(&log, &completions);
-    until("one write records both positions", || {
+    wait_until("one write records both positions", || {
         let is_inline = completions.append_next(&log, &mut next);
         disk.take_trace();
         log.save_committed(b"all".to_vec());
@@ -377,7 +377,7 @@ impl Clock for CountingClock {
 }
 
 #[test]
-fn after_a_failed_sync_the_thread_is_idle() {
+fn after_a_failed_sync_the_writer_thread_is_idle() {
     let disk = MemoryDisk::new();
     let manual = ManualClock::at(1_000_000);
     let clock = Arc::new(CountingClock(manual.clone(), AtomicU64::new(0)));
@@ -388,10 +388,10 @@ fn after_a_failed_sync_the_thread_is_idle() {
     log.append(record(0), completions.done(0)).expect("accepted");
     assert!(completions.received.recv_timeout(TIMEOUT).expect("completed").2, "it is written");
     manual.advance_us(5_000);
-    until("the sync has failed", || log.health() != LogHealth::Writable);
-    until("the clock is no longer read", || {
+    wait_until("the sync has failed", || log.health() != LogHealth::Writable);
+    wait_until("the clock is no longer read", || {
         let before = clock.1.load(Ordering::SeqCst);
-        std::thread::sleep(QUIET_TIME);
+        std::thread::sleep(IDLE_WAIT);
         clock.1.load(Ordering::SeqCst) == before
     });
 }

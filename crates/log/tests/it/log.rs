@@ -1,4 +1,4 @@
-//! Tests a log when nothing fails.
+//! Tests a log without disk faults.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::support::*;
 
 /// Appends 40 batches of 3 records, which fill several segments, with a blank entry before every
 /// tenth batch.
-fn filled(log: &Log) -> Vec<aklight_log::Batch> {
+fn fill(log: &Log) -> Vec<aklight_log::Batch> {
     let mut batches = Vec::new();
     for n in 0..40 {
         let index = batches.len() as u64;
@@ -26,8 +26,8 @@ fn filled(log: &Log) -> Vec<aklight_log::Batch> {
         let index = batches.len() as u64;
         batches.push(records(index, 1 + n / 10, 3, 100));
     }
-    for few in batches.chunks(3) {
-        append(log, few.to_vec()).expect("appended");
+    for group in batches.chunks(3) {
+        append(log, group.to_vec()).expect("appended");
     }
     batches
 }
@@ -36,22 +36,22 @@ fn filled(log: &Log) -> Vec<aklight_log::Batch> {
 #[track_caller]
 fn reopen(log: &Log, disk: &MemoryDisk) -> Log {
     log.close();
-    open_clean(disk, small())
+    open_clean(disk, small_opts())
 }
 
 #[test]
-fn what_was_appended_is_read_back_before_and_after_opening_again() {
+fn appended_batches_are_readable_before_and_after_a_reopen() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("partition_0.log");
     for tail_cache_bytes in [0, 1 << 20] {
-        let options = LogOptions { tail_cache_bytes, ..small() };
+        let options = LogOptions { tail_cache_bytes, ..small_opts() };
         let _ = std::fs::remove_dir_all(&path);
         let (log, report) = open_real(&path, options.clone());
         assert!(report.is_clean());
-        let batches = filled(&log);
-        log.check_space(1 << 20).expect("a disk has a mebibyte");
+        let batches = fill(&log);
+        log.check_space(1 << 20).expect("a mebibyte is free");
         let refused = log.check_space(1 << 60);
-        assert!(matches!(refused, Err(DiskSpaceError::Full { .. })), "but no exbibyte");
+        assert!(matches!(refused, Err(DiskSpaceError::Full { .. })), "no disk has an exbibyte");
         for round in 0..3 {
             let (log, report) = match round {
                 0 => (log.clone(), None),
@@ -86,9 +86,9 @@ fn what_was_appended_is_read_back_before_and_after_opening_again() {
 }
 
 #[test]
-fn a_read_by_offset_begins_with_the_batch_that_holds_it_and_ends_at_the_high_watermark() {
-    let (_, log) = new_log(small());
-    filled(&log);
+fn a_read_by_offset_returns_whole_batches_up_to_the_limit() {
+    let (_, log) = new_log(small_opts());
+    fill(&log);
     for from in 0..120 {
         let read = log.read_offsets(Offset(from), Offset(120), 1).expect("read");
         assert_eq!(read.len(), 1);
@@ -98,8 +98,8 @@ fn a_read_by_offset_begins_with_the_batch_that_holds_it_and_ends_at_the_high_wat
         assert_eq!(bounded.is_empty(), from >= 60);
         assert!(bounded.iter().all(|batch| batch.header.end_offset() <= Offset(60)));
     }
-    let all = log.read_offsets(Offset(0), Offset(120), usize::MAX).expect("read");
-    assert_eq!(all.len(), 40);
+    let batches = log.read_offsets(Offset(0), Offset(120), usize::MAX).expect("read");
+    assert_eq!(batches.len(), 40);
     // If the range to read ends within a batch, the batch is not returned.
     assert_eq!(log.read_offsets(Offset(57), Offset(59), 1 << 20).expect("read"), []);
     assert_eq!(log.read_offsets(Offset(120), Offset(120), 1).expect("read"), []);
@@ -109,7 +109,7 @@ fn a_read_by_offset_begins_with_the_batch_that_holds_it_and_ends_at_the_high_wat
 
 #[test]
 fn appends_must_be_contiguous() {
-    let (log, _) = open(&MemoryDisk::new(), small());
+    let (log, _) = open(&MemoryDisk::new(), small_opts());
     append(&log, vec![blank(5, 2), blank(6, 2)]).expect("an empty log takes any first entry");
     let refused = |batch| log.append(vec![batch], Box::new(|_| panic!("not called")));
     assert!(matches!(
@@ -120,9 +120,9 @@ fn appends_must_be_contiguous() {
         refused(blank(7, 1)),
         Err(LogError::TermRegression { last: Term(2), got: Term(1) })
     ));
-    let mut odd = blank(7, 2);
-    odd.header.records = 1;
-    assert!(matches!(refused(odd), Err(LogError::NoRecordsInKind(RaftIndex(7)))));
+    let mut with_records = blank(7, 2);
+    with_records.header.records = 1;
+    assert!(matches!(refused(with_records), Err(LogError::NoRecordsInKind(RaftIndex(7)))));
     let mut long = blank(7, 2);
     long.body = vec![0; aklight_log::BODY_BYTES_MAX + 1].into();
     assert!(matches!(refused(long), Err(LogError::TooLarge { .. })));
@@ -162,8 +162,8 @@ fn many_appends_share_a_sync_and_complete_in_order() {
 #[test]
 fn a_truncation_reuses_offsets_and_is_durable() {
     for last in [None, Some(0), Some(7), Some(12), Some(20), Some(42), Some(43), Some(99)] {
-        let (disk, log) = new_log(small());
-        let batches = filled(&log);
+        let (disk, log) = new_log(small_opts());
+        let batches = fill(&log);
         truncate(&log, last).expect("truncated");
         let retained = last.map_or(0, |last| (last as usize + 1).min(batches.len()));
         let check = |log: &Log, retained: usize| {
@@ -185,8 +185,8 @@ fn a_truncation_reuses_offsets_and_is_durable() {
 
 #[test]
 fn an_append_may_be_queued_right_after_a_truncation() {
-    let (log, _) = open(&MemoryDisk::new(), small());
-    filled(&log);
+    let (log, _) = open(&MemoryDisk::new(), small_opts());
+    fill(&log);
     log.truncate_after(Some(RaftIndex(4)), Box::new(|result| result.expect("truncated")));
     append(&log, vec![records(5, 9, 2, 10)]).expect("appended");
     let read = read_intact(&log);
@@ -196,8 +196,8 @@ fn an_append_may_be_queued_right_after_a_truncation() {
 #[test]
 fn a_purge_drops_entries_and_removes_whole_segments() {
     for upto in [0, 1, 12, 13, 30, 43] {
-        let (disk, log) = new_log(small());
-        let batches = filled(&log);
+        let (disk, log) = new_log(small_opts());
+        let batches = fill(&log);
         let before = log.bounds();
         let start = read_intact(&log)[upto as usize].header.end_offset();
         purge(&log, upto).expect("purged");
@@ -220,7 +220,7 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
         check(&log);
         append(&log, vec![records(44, 9, 1, 10)]).expect("appended");
         assert!(purge(&log, 3).is_ok(), "an older purge changes nothing");
-        assert!(purge(&log, 45).is_err(), "what is not there cannot be purged");
+        assert!(purge(&log, 45).is_err(), "a purge past the end needs an offset");
     }
 }
 
@@ -230,8 +230,8 @@ fn a_purge_past_the_end_leaves_an_empty_log_at_the_given_offset() {
     // offset. A lower offset is possible, because entries that were never committed may have held more
     // records than the entries that replaced them.
     for end_offset in [120, 500, 50, 0] {
-        let (disk, log) = new_log(small());
-        filled(&log);
+        let (disk, log) = new_log(small_opts());
+        fill(&log);
         let end = Offset(end_offset);
         wait(|done| log.purge_to(Term(7), RaftIndex(60), Some(end), done)).expect("purged");
         for round in 0..2 {
@@ -250,9 +250,9 @@ fn a_purge_past_the_end_leaves_an_empty_log_at_the_given_offset() {
 }
 
 #[test]
-fn a_purge_that_disagrees_about_offsets_is_refused_and_changes_nothing() {
-    let (log, _) = open(&MemoryDisk::new(), small());
-    filled(&log);
+fn a_purge_with_a_wrong_end_offset_is_refused_and_changes_nothing() {
+    let (log, _) = open(&MemoryDisk::new(), small_opts());
+    fill(&log);
     let purge_to = |upto, end: Option<u64>| {
         wait(|done| log.purge_to(Term(1), RaftIndex(upto), end.map(Offset), done))
     };
@@ -264,29 +264,29 @@ fn a_purge_that_disagrees_about_offsets_is_refused_and_changes_nothing() {
         assert_eq!(refused.kind(), io::ErrorKind::InvalidInput, "{upto}");
         assert_eq!(log.bounds(), before, "{upto}");
     }
-    purge_to(5, Some(15)).expect("agreed");
+    purge_to(5, Some(15)).expect("the offset matches");
     purge_to(60, Some(14)).expect_err("before what is purged already");
-    purge_to(43, Some(120)).expect("agreed");
+    purge_to(43, Some(120)).expect("the offset matches");
     assert_eq!(log.bounds().start_offset, Offset(120));
     assert_eq!(log.health(), LogHealth::Writable);
 }
 
 #[test]
-fn segments_without_records_get_names_of_their_own() {
-    let (disk, log) = new_log(LogOptions { segment_bytes: 256, ..small() });
+fn segments_without_records_get_unique_names() {
+    let (disk, log) = new_log(LogOptions { segment_bytes: 256, ..small_opts() });
     for index in 0..20 {
         append(&log, vec![blank(index, 1)]).expect("appended");
     }
     log.close();
     let names = segment_paths(&disk);
     assert_eq!(names.len(), 5, "{names:?}");
-    let log = open_clean(&disk, LogOptions { segment_bytes: 256, ..small() });
+    let log = open_clean(&disk, LogOptions { segment_bytes: 256, ..small_opts() });
     assert_eq!(read_intact(&log).len(), 20);
 }
 
 #[test]
 fn a_vote_is_durable_and_a_checkpoint_syncs_earlier_entries() {
-    let options = LogOptions { fsync: Fsync::Never, ..small() };
+    let options = LogOptions { fsync: Fsync::Never, ..small_opts() };
     let (disk, log) = new_log(options.clone());
     assert_eq!(log.read_vote(), None);
     append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
@@ -303,7 +303,7 @@ fn a_vote_is_durable_and_a_checkpoint_syncs_earlier_entries() {
 
 #[test]
 fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     assert_eq!((log.read_committed(), log.read_checkpoint().expect("readable")), (None, None));
     append(&log, vec![blank(0, 1)]).expect("appended");
     log.save_committed(b"up to 0".to_vec());
@@ -317,7 +317,7 @@ fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
 
 #[test]
 fn a_reused_search_finds_newly_appended_records() {
-    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small() });
+    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small_opts() });
     let rare = |topic: &str| topic == "rare/a";
     // A search caches what it knows about one segment. The test reuses two searches while the log grows: `from_start`
     // always begins at the start of the log, and `from_end` begins close to the end. Both must give the same results as
@@ -337,7 +337,7 @@ fn a_reused_search_finds_newly_appended_records() {
 
 #[test]
 fn topics_and_times_are_found_by_the_indexes() {
-    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small() });
+    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small_opts() });
     for index in 0..300 {
         let topic = if index == 200 { "rare/a" } else { "usual/b" };
         append(&log, vec![records_on(topic, index, 1, 2, 400)]).expect("appended");
@@ -367,8 +367,8 @@ fn topics_and_times_are_found_by_the_indexes() {
 }
 
 #[test]
-fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_index() {
-    let (_, log) = new_log(LogOptions { segment_bytes: 400_000, ..small() });
+fn a_scan_by_time_works_when_segments_outnumber_cached_indexes() {
+    let (_, log) = new_log(LogOptions { segment_bytes: 400_000, ..small_opts() });
     let rare = |topic: &str| topic == "rare/a";
     // In term 2, the test replaces the batches with batches of different sizes. The segment names stay the same.
     for (term, sizes) in [(1, [3_000, 20_000]), (2, [20_000, 3_000])] {
@@ -401,16 +401,16 @@ fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_inde
 }
 
 #[test]
-fn retention_names_the_last_entry_of_a_sealed_segment() {
-    let (_, log) = new_log(small());
-    filled(&log);
+fn retention_expires_whole_sealed_segments() {
+    let (_, log) = new_log(small_opts());
+    fill(&log);
     let none = Retention::default();
     assert_eq!(log.expired(&none), None);
-    let all = log.expired(&Retention { bytes: Some(0), ..none }).expect("all sealed ones");
-    assert!(all < RaftIndex(43), "never the open segment");
+    let last_sealed = log.expired(&Retention { bytes: Some(0), ..none }).expect("all sealed ones");
+    assert!(last_sealed < RaftIndex(43), "never the open segment");
     let half = Retention { bytes: Some(log.bounds().bytes / 2), ..none };
     let upto = log.expired(&half).expect("some");
-    assert!(upto < all);
+    assert!(upto < last_sealed);
     let counts = log.topic_counts_before(upto).expect("counted");
     let before = log.bounds().start_offset.0;
     purge(&log, upto.0).expect("purged");
@@ -420,9 +420,9 @@ fn retention_names_the_last_entry_of_a_sealed_segment() {
     assert_eq!(log.expired(&half), None);
     let last = log.bounds().last.expect("there are some").1;
     let older_than = |entries| Retention { age_us: Some(entries * 1000), ..none };
-    let age = last.0 - all.0;
-    assert_eq!(log.expired(&older_than(age - 1)), Some(all));
-    assert!(log.expired(&older_than(age)) < Some(all), "that one is not older");
+    let age = last.0 - last_sealed.0;
+    assert_eq!(log.expired(&older_than(age - 1)), Some(last_sealed));
+    assert!(log.expired(&older_than(age)) < Some(last_sealed), "that one is not older");
     assert_eq!(log.expired(&older_than(last.0)), None);
 }
 
@@ -442,7 +442,7 @@ fn append_burst(log: &Log, at_us: u64) {
 fn clock_jumps_do_not_expire_records() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
     const NOW_US: u64 = 20_000 * DAY_US;
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     let week = Retention { age_us: Some(7 * DAY_US), ..Retention::default() };
     let hour = Retention { age_us: Some(DAY_US / 24), ..Retention::default() };
     // Jumps of the clock must not make any record expire. The clock is first correct, then days ahead, correct again,
@@ -464,17 +464,17 @@ fn clock_jumps_do_not_expire_records() {
 }
 
 #[test]
-fn timestamps_rise_within_a_range_and_each_range_is_searched_separately() {
+fn each_range_of_ascending_timestamps_is_searched_separately() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     for at_us in [10 * DAY_US, 20 * DAY_US, 11 * DAY_US] {
         append_burst(&log, at_us);
     }
     for reopened in [false, true] {
         let log = if reopened { reopen(&log, &disk) } else { log.clone() };
         let times = log.timestamp_ranges();
-        let begins: Vec<_> = times.iter().map(|t| (t.from.0, t.begin_us / DAY_US)).collect();
-        assert_eq!(begins, [(0, 10), (120, 11)]);
+        let starts: Vec<_> = times.iter().map(|t| (t.from.0, t.begin_us / DAY_US)).collect();
+        assert_eq!(starts, [(0, 10), (120, 11)]);
         assert_eq!(log.offset_at_time(Offset(0), 11 * DAY_US), Offset(60), "it is ahead");
         assert_eq!(log.offset_at_time(times[1].from, 11 * DAY_US), Offset(120));
         assert_eq!(log.offset_at_time(times[1].from, 12 * DAY_US), Offset(180));
@@ -485,19 +485,19 @@ fn timestamps_rise_within_a_range_and_each_range_is_searched_separately() {
 fn interval_mode_acknowledges_first_and_syncs_after_the_interval() {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
-    let options = LogOptions { fsync: Fsync::Interval(Duration::from_millis(5)), ..small() };
+    let options = LogOptions { fsync: Fsync::Interval(Duration::from_millis(5)), ..small_opts() };
     let (log, _) = Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens");
     disk.take_trace();
     append(&log, vec![blank(0, 1)]).expect("appended");
     assert!(!was_synced(&disk), "acknowledged once written");
     clock.advance_us(5_000);
-    until("synced when the interval is over", || was_synced(&disk));
+    wait_until("synced when the interval is over", || was_synced(&disk));
 }
 
 #[test]
 fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     let interval = Duration::from_millis(5);
-    let options = LogOptions { fsync: Fsync::Interval(interval), ..small() };
+    let options = LogOptions { fsync: Fsync::Interval(interval), ..small_opts() };
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
     let (log, _) = Log::open(disk.shared(), dir(), options.clone(), clock).expect("opens");
@@ -520,7 +520,7 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     );
     append(&log, vec![records(2, 1, 2, 10)]).expect("written");
     clock.advance_us(5_000);
-    until("synced when the interval is over", || was_synced(&disk));
+    wait_until("synced when the interval is over", || was_synced(&disk));
     for seed in 0..20 {
         let (log, report) = open(&disk.crash(seed), options.clone());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
@@ -530,12 +530,12 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
 
 #[test]
 fn available_space_is_preallocated_or_free_space() {
-    let options = LogOptions { reserve_bytes: 1000, preallocate_bytes: 4096, ..small() };
+    let options = LogOptions { reserve_bytes: 1000, preallocate_bytes: 4096, ..small_opts() };
     let (disk, log) = new_log(options);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
     disk.set_capacity(0);
-    log.check_space(3000).expect("the file has it already");
-    let refused = log.check_space(4096).expect_err("the disk has no more");
+    log.check_space(3000).expect("the space is preallocated");
+    let refused = log.check_space(4096).expect_err("the disk is full");
     let DiskSpaceError::Full { free: 0, needed, .. } = refused else { panic!("{refused}") };
     assert!(needed >= 1000, "the reserve is not for records: {needed}");
     assert!(refused.to_string().contains("free some space"), "{refused}");
@@ -545,7 +545,7 @@ fn available_space_is_preallocated_or_free_space() {
 
 #[test]
 fn the_reserve_is_not_preallocated() {
-    let options = LogOptions { reserve_bytes: 5000, preallocate_bytes: 4096, ..small() };
+    let options = LogOptions { reserve_bytes: 5000, preallocate_bytes: 4096, ..small_opts() };
     let (disk, log) = new_log(options);
     disk.set_capacity(used_bytes(&disk) + 8000);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
@@ -553,12 +553,12 @@ fn the_reserve_is_not_preallocated() {
 }
 
 #[test]
-fn only_one_process_can_open_the_directory() {
+fn an_open_log_locks_its_directory() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (log, _) = open_real(dir.path(), small());
+    let (log, _) = open_real(dir.path(), small_opts());
     let again = || {
         let clock = ManualClock::at(1);
-        Log::open(aklight_log::RealDisk::shared(), dir.path(), small(), clock)
+        Log::open(aklight_log::RealDisk::shared(), dir.path(), small_opts(), clock)
     };
     let refused = again().expect_err("in use");
     assert!(matches!(refused, OpenError::InUse { .. }));
@@ -568,7 +568,7 @@ fn only_one_process_can_open_the_directory() {
 
 #[test]
 fn a_closed_log_refuses_writes_and_can_still_be_read() {
-    let (log, _) = open(&MemoryDisk::new(), small());
+    let (log, _) = open(&MemoryDisk::new(), small_opts());
     append(&log, vec![blank(0, 1)]).expect("appended");
     log.close();
     log.close();
@@ -582,7 +582,7 @@ fn a_closed_log_refuses_writes_and_can_still_be_read() {
 
 #[test]
 fn a_callback_may_drop_the_last_handle() {
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     let handle = Arc::new(std::sync::Mutex::new(Some(log.clone())));
     let dropped = Arc::new(AtomicBool::new(false));
     let (holder, flag) = (handle.clone(), dropped.clone());
@@ -594,12 +594,12 @@ fn a_callback_may_drop_the_last_handle() {
     log.append(vec![blank(0, 1)], done).expect("accepted");
     drop(log);
     disk.unblock_syncs();
-    until("the writer thread must not wait for itself", || dropped.load(Ordering::SeqCst));
+    wait_until("the writer thread must not wait for itself", || dropped.load(Ordering::SeqCst));
 }
 
 #[test]
 fn a_writer_panic_releases_waiters_and_the_directory_lock() {
-    let (disk, log) = new_log(small());
+    let (disk, log) = new_log(small_opts());
     log.append(vec![blank(0, 1)], Box::new(|_| panic!("injected"))).expect("accepted");
     let (sender, receiver) = crossbeam_channel::bounded(1);
     log.save_vote(vec![1], Box::new(move |result| sender.send(result).expect("the test waits")));
@@ -608,22 +608,22 @@ fn a_writer_panic_releases_waiters_and_the_directory_lock() {
         Err(error) => assert!(error.is_disconnected(), "the callback is dropped"),
     }
     log.close();
-    let (log, _) = open(&disk, small());
+    let (log, _) = open(&disk, small_opts());
     assert_eq!(read_intact(&log).len(), 1);
 }
 
 #[test]
-fn readers_see_a_dense_log_while_it_is_written() {
+fn readers_see_contiguous_offsets_during_appends() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (log, _) = open_real(dir.path(), LogOptions { tail_cache_bytes: 2000, ..small() });
-    let is_over = Arc::new(AtomicBool::new(false));
+    let (log, _) = open_real(dir.path(), LogOptions { tail_cache_bytes: 2000, ..small_opts() });
+    let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (log, is_over) = (log.clone(), is_over.clone());
+            let (log, stop) = (log.clone(), stop.clone());
             std::thread::spawn(move || {
                 let mut next = Offset(0);
                 loop {
-                    let was_over = is_over.load(Ordering::SeqCst);
+                    let was_stopped = stop.load(Ordering::SeqCst);
                     let end = log.bounds().end_offset;
                     let read = log.read_offsets(next, end, 700).expect("read");
                     for batch in &read {
@@ -631,7 +631,7 @@ fn readers_see_a_dense_log_while_it_is_written() {
                         assert!(is_same(batch, &records(batch.header.index.0, 1, 2, 50)));
                         next = batch.header.end_offset();
                     }
-                    if was_over && read.is_empty() {
+                    if was_stopped && read.is_empty() {
                         return next;
                     }
                 }
@@ -643,7 +643,7 @@ fn readers_see_a_dense_log_while_it_is_written() {
             .expect("accepted");
     }
     assert!(log.wait_flushed(RaftIndex(999), TIMEOUT).expect("no failure"));
-    is_over.store(true, Ordering::SeqCst);
+    stop.store(true, Ordering::SeqCst);
     for reader in readers {
         assert_eq!(reader.join().expect("no panic"), Offset(2000));
     }
@@ -652,15 +652,15 @@ fn readers_see_a_dense_log_while_it_is_written() {
 #[test]
 fn readers_see_either_version_and_no_corruption_during_a_truncation() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (log, _) = open_real(dir.path(), small());
+    let (log, _) = open_real(dir.path(), small_opts());
     append(&log, (0..20).map(|index| records(index, 1, 2, 100)).collect()).expect("appended");
-    let is_over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (log, is_over) = (log.clone(), is_over.clone());
+            let (log, stop) = (log.clone(), stop.clone());
             std::thread::spawn(move || {
                 let mut read = 0;
-                while !is_over.load(Ordering::SeqCst) {
+                while !stop.load(Ordering::SeqCst) {
                     for from in 0..60 {
                         let batches = match log.read_indexes(RaftIndex(from), RaftIndex(60), 1500) {
                             Ok(batches) => batches,
@@ -684,7 +684,7 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
         append(&log, (from..60).map(|index| records(index, term, 2, 100)).collect())
             .expect("appended");
     }
-    is_over.store(true, Ordering::SeqCst);
+    stop.store(true, Ordering::SeqCst);
     for reader in readers {
         assert!(reader.join().expect("no panic") > 0);
     }
@@ -696,8 +696,8 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
 }
 
 #[test]
-fn what_is_not_written_yet_is_not_skipped_by_topic() {
-    let (disk, log) = new_log(small());
+fn a_topic_search_does_not_skip_unwritten_batches() {
+    let (disk, log) = new_log(small_opts());
     append(&log, vec![records_on("usual/b", 0, 1, 2, 10)]).expect("appended");
     disk.block_syncs();
     for index in 1..4 {
@@ -748,7 +748,7 @@ fn a_read_that_races_with_a_truncation_is_retried() {
     let pause = Arc::new(ReadPause::default());
     let disk = MemoryDisk::new();
     let pausable = HookedDisk::shared(&disk, pause.clone());
-    let (log, _) = Log::open(pausable, dir(), small(), ManualClock::at(1)).expect("opens");
+    let (log, _) = Log::open(pausable, dir(), small_opts(), ManualClock::at(1)).expect("opens");
     append(&log, (0..5).map(|index| records(index, 1, 1, 100)).collect()).expect("appended");
     pause.set(1);
     let reader = log.clone();

@@ -3,13 +3,13 @@
 
 mod chunks;
 mod compressed;
-mod driven;
 mod faults;
 mod fixture;
 mod golden;
 mod inline_append;
 mod log;
 mod model;
+mod no_writer_thread;
 mod repair;
 mod repair_model;
 mod support;

@@ -49,13 +49,13 @@ enum Step {
     },
 }
 
-fn appended() -> impl Strategy<Value = Vec<(u32, usize)>> {
+fn batch_shapes() -> impl Strategy<Value = Vec<(u32, usize)>> {
     prop::collection::vec((0_u32..4, 0_usize..300), 1..6)
 }
 
 fn mutating_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        4 => appended().prop_map(Step::Append),
+        4 => batch_shapes().prop_map(Step::Append),
         1 => any::<u8>().prop_map(Step::Truncate),
         1 => any::<u8>().prop_map(Step::Purge),
         1 => any::<u8>().prop_map(Step::PurgePast),
@@ -76,7 +76,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Kill),
         2 => any::<u64>().prop_map(Step::Crash),
         3 => any::<u64>().prop_map(Step::PowerLoss),
-        3 => (appended(), any::<u64>()).prop_map(|(batches, seed)| Step::AppendAndCrash(batches, seed)),
+        3 => (batch_shapes(), any::<u64>()).prop_map(|(batches, seed)| Step::AppendAndCrash(batches, seed)),
         3 => fault,
     ]
 }
@@ -108,9 +108,9 @@ impl Model {
 
     /// Returns the entries that are not purged, as batches with their offsets filled in.
     fn batches(&self) -> Vec<Batch> {
-        let batch = |at: usize| {
-            let mut batch = self.entries[at].clone();
-            batch.header.base_offset = self.offset_before(at);
+        let batch = |nth: usize| {
+            let mut batch = self.entries[nth].clone();
+            batch.header.base_offset = self.offset_before(nth);
             batch
         };
         (self.purged..self.entries.len()).map(batch).collect()
@@ -182,7 +182,7 @@ impl TestedLog {
         found.clone()
     }
 
-    /// Does a step. Returns the model after it, and whether the step was acknowledged.
+    /// Applies a step. Returns the model after it, and whether the step was acknowledged.
     fn apply(&self, step: &Step, model: &Model) -> (Model, io::Result<()>) {
         let mut after = model.clone();
         let done = match step {
@@ -201,16 +201,16 @@ impl TestedLog {
                 after.purged = model.position_at(*fraction);
                 purge(&self.log, after.purged as u64 - 1)
             }
-            Step::PurgePast(more) => {
-                let upto = model.entries.len() + usize::from(*more % 8);
+            Step::PurgePast(excess) => {
+                let upto = model.entries.len() + usize::from(*excess % 8);
                 // The entries that a snapshot replaces are never appended to the log, but their records still use up
                 // offsets. So the model gets a placeholder batch for each of these entries.
                 let placeholder = |n: usize| {
                     let body =
-                        RecordBatch { records: u32::from(*more / 8), ..RecordBatch::default() };
+                        RecordBatch { records: u32::from(*excess / 8), ..RecordBatch::default() };
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
-                if *more % 2 == 0 {
+                if *excess % 2 == 0 {
                     // Half of the cases simulate a follower whose remaining entries are uncommitted and conflict with
                     // the leader's snapshot. Raft discards such entries, so they are removed from the expected state
                     // (`after`).
@@ -244,7 +244,7 @@ impl TestedLog {
         assert!((self.durable..=model.entries.len()).contains(&end), "{end} of {}", self.durable);
         model.entries.truncate(end);
         if !report.corruptions.is_empty() {
-            let gaps_report = repair(&disk, dir(), &[], RaftIndex(0)).expect("read through");
+            let gaps_report = repair(&disk, dir(), &[], RaftIndex(0)).expect("scanned");
             let runs = runs_for(&gaps_report, &model.batches());
             let repaired = repair(&disk, dir(), &runs, RaftIndex(0)).expect("repaired");
             let missing = (repaired.remaining, repaired.missing_tail);
@@ -375,7 +375,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_acknowledged_survives_and_nothing_else_appears(
+    fn acknowledged_entries_survive_and_no_others_appear(
         steps in prop::collection::vec(step(), 1..25),
         segment_bytes in 300_u64..3000,
         preallocate_bytes in prop::sample::select(vec![0_u64, 256, 1024]),

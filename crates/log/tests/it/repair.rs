@@ -1,5 +1,5 @@
-//! Tests how lost entries are restored from a replica. Entries that do not fit are refused with a
-//! reason. After a crash, each gap is either unchanged or filled.
+//! Tests how lost entries are restored from a replica. Entries that do not match are refused with a reason. After a
+//! crash, each gap is either unchanged or filled.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ fn batches(count: u64) -> Vec<Batch> {
 
 /// Returns a disk that holds a log of twenty batches, and also returns those batches. Each batch was
 /// acknowledged separately, and the log was closed properly.
-fn filled() -> (MemoryDisk, Vec<Batch>) {
+fn filled_log() -> (MemoryDisk, Vec<Batch>) {
     build_log(&small_segments(), &batches(20))
 }
 
@@ -42,7 +42,7 @@ fn repair_with(disk: &MemoryDisk, runs: &[Vec<Batch>]) -> Result<RepairReport, R
 
 /// Reads the whole log, and returns a report of its missing entries.
 fn scan_gaps(disk: &MemoryDisk) -> RepairReport {
-    repair_with(disk, &[]).expect("read through")
+    repair_with(disk, &[]).expect("scanned")
 }
 
 /// Opens a log that must not lack any entry.
@@ -99,21 +99,20 @@ fn repair_and_check(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
 #[test]
 fn a_loss_is_reported_even_if_a_power_loss_left_the_hint_stale() {
     for seed in 0..40 {
-        let (disk, log) = new_log(small());
+        let (disk, log) = new_log(small_opts());
         for batch in batches(4) {
             append(&log, vec![batch]).expect("appended");
         }
-        // The file `committed` records the last acknowledged entry. It is not synced at each acknowledgement, so the
-        // crash may leave an older version of it. The log must still notice the loss of its last entry, which the test
-        // truncates below.
+        // The commit hint is not synced at each acknowledgement, so the crash may leave an older version of it. The log
+        // must still notice the loss of its last entry, which the test truncates below.
         let disk = disk.crash(seed);
-        let (log, _) = open(&disk, small());
+        let (log, _) = open(&disk, small_opts());
         let retained = read_intact(&log);
         assert_eq!(retained.len(), 4, "seed {seed}: all was acknowledged");
         let disk = disk.kill();
         let upto = retained[..3].iter().map(|b| HEADER_BYTES + b.header.body_len as usize).sum();
         disk.truncate(&segment_paths(&disk)[0], upto);
-        let (_, report) = open(&disk, small());
+        let (_, report) = open(&disk, small_opts());
         let lost = report.missing_tail.map(|lost| lost.upto_index);
         assert_eq!(lost, Some(retained[3].header.index), "seed {seed}: {report:?}");
     }
@@ -121,7 +120,7 @@ fn a_loss_is_reported_even_if_a_power_loss_left_the_hint_stale() {
 
 #[test]
 fn garbage_between_two_entries_is_removed() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let path = segment_paths(&disk)[0].clone();
     let first = HEADER_BYTES + healthy[0].header.body_len as usize;
     let mut bytes = disk.contents(&path).expect("exists");
@@ -141,7 +140,7 @@ fn garbage_between_two_entries_is_removed() {
 
 #[test]
 fn flipped_bits_anywhere_are_repaired() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let mut repaired = 0;
     for (number, path) in segment_paths(&disk).iter().enumerate() {
         for byte in (0..disk.contents(path).expect("exists").len()).step_by(19) {
@@ -158,7 +157,7 @@ fn flipped_bits_anywhere_are_repaired() {
 
 #[test]
 fn many_gaps_are_repaired_at_once_or_one_by_one() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let paths = segment_paths(&disk);
     for path in &paths {
         disk.flip_bit(path, 8 * 180);
@@ -178,7 +177,7 @@ fn many_gaps_are_repaired_at_once_or_one_by_one() {
 
 #[test]
 fn missing_and_truncated_segments_are_repaired_at_any_position() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let paths = segment_paths(&disk);
     assert!(paths.len() >= 4);
     for first in 0..paths.len() {
@@ -190,11 +189,15 @@ fn missing_and_truncated_segments_are_repaired_at_any_position() {
             repair_and_check(&corrupted, &healthy, &format!("without segments {first} to {last}"));
         }
         let size = disk.contents(&paths[first]).expect("exists").len();
-        for left in (0..size).step_by(61) {
+        for kept_bytes in (0..size).step_by(61) {
             let corrupted = disk.kill();
-            corrupted.truncate(&paths[first], left);
+            corrupted.truncate(&paths[first], kept_bytes);
             if !scan_gaps(&corrupted).remaining.is_empty() {
-                repair_and_check(&corrupted, &healthy, &format!("segment {first} cut at {left}"));
+                repair_and_check(
+                    &corrupted,
+                    &healthy,
+                    &format!("segment {first} cut at {kept_bytes}"),
+                );
             }
         }
     }
@@ -202,7 +205,7 @@ fn missing_and_truncated_segments_are_repaired_at_any_position() {
 
 #[test]
 fn a_purged_log_is_repaired_after_the_purge_mark() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let (log, _) = open(&disk, small_segments());
     purge(&log, 7).expect("purged");
     log.close();
@@ -224,29 +227,29 @@ fn a_purged_log_is_repaired_after_the_purge_mark() {
 
 #[test]
 fn a_lost_acknowledged_tail_is_reported_and_repaired() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let path = segment_paths(&disk).pop().expect("some");
     let size = disk.contents(&path).expect("exists").len();
     let mut missing_tails = 0;
-    for left in 0..size {
+    for kept_bytes in 0..size {
         let corrupted = disk.kill();
-        corrupted.truncate(&path, left);
+        corrupted.truncate(&path, kept_bytes);
         for round in 0..2 {
             let (log, report) = open(&corrupted, small_segments());
             let (read, _) = read_all(&log);
-            let expect = (read.len() < healthy.len()).then_some(MissingTail {
+            let expected = (read.len() < healthy.len()).then_some(MissingTail {
                 from_index: RaftIndex(read.len() as u64),
                 upto_index: RaftIndex(19),
                 term: Term(4),
             });
-            assert_eq!(report.missing_tail, expect, "cut at {left}, round {round}");
+            assert_eq!(report.missing_tail, expected, "cut at {kept_bytes}, round {round}");
             // The log's bounds still end at the last acknowledged entry, although that entry may be lost. This matters
             // because Raft compares the last entries of logs when it votes.
             assert_eq!(log.bounds().last, Some((Term(4), RaftIndex(19))));
-            missing_tails += usize::from(expect.is_some());
+            missing_tails += usize::from(expected.is_some());
         }
         if !scan_gaps(&corrupted).remaining.is_empty() {
-            repair_and_check(&corrupted, &healthy, &format!("cut at {left}"));
+            repair_and_check(&corrupted, &healthy, &format!("cut at {kept_bytes}"));
         }
     }
     assert!(missing_tails > 100, "{missing_tails}");
@@ -261,13 +264,12 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
     let healthy = read_intact(&log);
     let paths = segment_paths(&disk);
     let [.., before, last] = &paths[..] else { panic!("too few: {paths:?}") };
-    let (mut old_states, mut all) = (0, 0);
-    for (path, left) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
-        // Kill the process and truncate the end of the log. The only proof of this loss is the file `committed`, which
-        // names the last acknowledged entry and is not synced yet. `Log::open` must sync it, so that the proof survives
-        // a power loss.
+    let (mut old_states, mut total) = (0, 0);
+    for (path, kept_bytes) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
+        // Kill the process and truncate the end of the log. The only proof of this loss is the commit hint, which is
+        // not synced yet. `Log::open` must sync it, so that the proof survives a power loss.
         let start = disk.kill();
-        start.truncate(path, left);
+        start.truncate(path, kept_bytes);
         if path == before {
             remove_file(&start, last);
         }
@@ -278,33 +280,33 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
             trial.stop_after(step);
             let opened = try_open(&trial, small_segments());
             for seed in 0..12 {
-                let context = format!("{left} bytes left, step {step}, seed {seed}");
+                let context = format!("{kept_bytes} bytes left, step {step}, seed {seed}");
                 let after = trial.crash(seed);
                 let found = scan_gaps(&after).missing_tail;
                 if opened.is_ok() {
                     assert_eq!(found, lost, "{context}");
                 }
-                // The file `committed` names the last acknowledged entry. After a crash during `Log::open`, the file
-                // may be out of date and name an earlier entry. The log can still be repaired up to that entry.
+                // After a crash during `Log::open`, the commit hint may be stale and name an earlier entry. The log can
+                // still be repaired up to that entry.
                 let Some(found) = found else { continue };
                 repair_and_check(&after, &healthy[..=found.upto_index.0 as usize], &context);
                 old_states += usize::from(Some(found) != lost);
-                all += 1;
+                total += 1;
             }
             if opened.is_ok() {
                 break;
             }
         }
     }
-    assert!(old_states > 5 && all > 400, "{old_states} of {all}");
+    assert!(old_states > 5 && total > 400, "{old_states} of {total}");
 }
 
 #[test]
 fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small() });
+    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small_opts() });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
     // Normally the header of a later batch proves that an earlier batch was synced. These five batches are deliberately
-    // written together, so that no header proves it for any of them. Corruption to one of them must still be reported,
+    // written together, so that no header proves it for any of them. Corruption of one of them must still be reported,
     // even after a power loss.
     append(&log, (1..6).map(|n| records(n, 1, 1, 50)).collect()).expect("appended");
     let healthy = read_intact(&log);
@@ -312,11 +314,11 @@ fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
     let path = &segment_paths(&start)[0];
     let bytes: u64 = healthy[..2].iter().map(|batch| batch.header.stored_len()).sum();
     start.flip_bit(path, (bytes as usize + HEADER_BYTES) * 8);
-    let (_log, report) = open(&start, small());
+    let (_log, report) = open(&start, small_opts());
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
     for seed in 0..64 {
         let after = start.crash(seed);
-        let (log, report) = open(&after, small());
+        let (log, report) = open(&after, small_opts());
         assert_eq!(report.corruptions.len(), 1, "seed {seed}");
         assert_eq!(log.bounds().last, Some((Term(1), RaftIndex(5))), "seed {seed}");
         log.close();
@@ -342,14 +344,14 @@ fn lost_blank_entries_are_reported_even_if_the_log_is_empty() {
     // The first entries must still be reported as missing after a later entry is appended.
     let (log, _) = open(&appended_to, small_segments());
     append(&log, vec![blank(3, 1)]).expect("appended");
-    let all: Vec<_> = healthy.iter().cloned().chain(read_all(&log).0).collect();
+    let entries: Vec<_> = healthy.iter().cloned().chain(read_all(&log).0).collect();
     log.close();
     let (log, report) = open(&appended_to, small_segments());
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
     log.close();
     let problems = verify(&appended_to, dir()).expect("read").problems;
     assert!(!problems.is_empty());
-    repair_and_check(&appended_to, &all, "the first are missing");
+    repair_and_check(&appended_to, &entries, "the first are missing");
 }
 
 #[test]
@@ -381,7 +383,7 @@ fn replaced_from(healthy: &[Batch], from: u64, count: u64, term: u64) -> Vec<Bat
 
 #[test]
 fn a_lost_tail_is_repaired_with_the_entries_of_a_later_leader() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let paths = segment_paths(&disk);
     remove_file(&disk, &paths[paths.len() - 1]);
     disk.truncate(&paths[paths.len() - 2], 280);
@@ -390,8 +392,8 @@ fn a_lost_tail_is_repaired_with_the_entries_of_a_later_leader() {
     // The repair is given all lost entries except the last. It must fail, because the repaired log would end before the
     // last acknowledged entry. That is allowed only if an entry of a later term shows that a new leader replaced the
     // end of the log.
-    let all = run_for(&scan_gaps(&disk).remaining[0], &healthy);
-    let short = repair_with(&disk, &[all[..all.len() - 1].to_vec()]);
+    let entries = run_for(&scan_gaps(&disk).remaining[0], &healthy);
+    let short = repair_with(&disk, &[entries[..entries.len() - 1].to_vec()]);
     assert!(
         matches!(short, Err(RepairError::TooFewEntries { lost: l, .. }) if l == lost),
         "{short:?}"
@@ -414,7 +416,7 @@ fn a_lost_tail_is_repaired_with_the_entries_of_a_later_leader() {
 
 #[test]
 fn a_crash_while_the_end_is_replaced_leaves_it_lost_or_replaced() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let paths = segment_paths(&disk);
     remove_file(&disk, &paths[paths.len() - 1]);
     disk.truncate(&paths[paths.len() - 2], 280);
@@ -447,27 +449,27 @@ fn a_crash_while_the_end_is_replaced_leaves_it_lost_or_replaced() {
 
 #[test]
 fn mismatched_entries_are_refused_and_nothing_changes() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let paths = segment_paths(&disk);
     remove_file(&disk, &paths[1]);
     disk.flip_bit(&paths[2], 8 * 200);
     let before = scan_gaps(&disk);
     let (first_gap, good) = (&before.remaining[0], runs_for(&before, &healthy));
-    let whole =
+    let snapshot =
         || disk.files().iter().map(|(p, _)| (p.clone(), disk.contents(p))).collect::<Vec<_>>();
     let first = first_gap.from_index.0 as usize;
     let len = (first_gap.resume_index.0 - first_gap.from_index.0) as usize;
-    // Returns the entries that fill the gaps, with `change` applied to one entry of the first gap.
-    // `at` is the position of that entry, counted from the beginning of the gap.
-    let changed = |at: usize, change: &dyn Fn(&mut Batch)| {
+    // Returns the entries that fill the gaps, with `change` applied to one entry of the first gap. `pos` is the
+    // position of that entry, counted from the beginning of the gap.
+    let changed = |pos: usize, change: &dyn Fn(&mut Batch)| {
         let mut supplied = good.clone();
-        change(&mut supplied[0][at + 1]);
+        change(&mut supplied[0][pos + 1]);
         supplied
     };
-    let untouched = whole();
+    let untouched = snapshot();
     let refused = |supplied: Vec<Vec<Batch>>| {
         let error = repair_with(&disk, &supplied).expect_err("refused");
-        assert_eq!(whole(), untouched, "{error}");
+        assert_eq!(snapshot(), untouched, "{error}");
         error
     };
     let others = healthy[..2].to_vec();
@@ -476,13 +478,13 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
     assert!(matches!(refused(vec![good[0][1..].to_vec()]), RepairError::EntryMismatch { .. }));
     let short = good[0][..len].to_vec();
     assert!(matches!(refused(vec![short]), RepairError::GapNotFilled { .. }));
-    let over = healthy[first - 1..=first + len + 1].to_vec();
-    assert!(matches!(refused(vec![over]), RepairError::GapNotFilled { .. }));
+    let too_long = healthy[first - 1..=first + len + 1].to_vec();
+    assert!(matches!(refused(vec![too_long]), RepairError::GapNotFilled { .. }));
     let mut other = good[0].clone();
     other[0].header.term = Term(0);
     let differs = RaftIndex(first as u64 - 1);
     assert!(matches!(refused(vec![other]), RepairError::Diverged(index) if index == differs));
-    for (supplied, at) in [
+    for (supplied, pos) in [
         (changed(0, &|b| b.header.base_offset = Offset(b.header.base_offset.0 + 1)), 0),
         (changed(1, &|b| b.header.base_offset = Offset(b.header.base_offset.0 - 1)), 1),
         (changed(0, &|b| b.header.term = Term(0)), 0),
@@ -490,7 +492,7 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
         (changed(1, &|b| b.header.body_len += 1), 1),
     ] {
         let error = refused(supplied);
-        let index = good[0][at + 1].header.index;
+        let index = good[0][pos + 1].header.index;
         assert!(
             matches!(&error, RepairError::EntryMismatch { index: i, .. } if *i == index),
             "{error}"
@@ -506,7 +508,7 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
 /// has replaced this log's last entries. The first replaced entry may lie before, inside or after the gap.
 #[test]
 fn conflicting_entries_around_a_gap_are_removed() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let (mut before, mut after_gap) = (0, 0);
     for from in 10..20 {
         let committed = replaced_from(&healthy, from, 30 - from, 5);
@@ -555,7 +557,7 @@ fn conflicting_entries_around_a_gap_are_removed() {
 
 #[test]
 fn conflicting_entries_before_a_lost_tail_are_replaced() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     disk.truncate(segment_paths(&disk).last().expect("some"), 100);
     let lost = scan_gaps(&disk).missing_tail.expect("lost");
     let (from, start) = (lost.from_index.0 as usize, lost.from_index.0 as usize - 8);
@@ -563,14 +565,14 @@ fn conflicting_entries_before_a_lost_tail_are_replaced() {
     let supplied = |start: usize| repair_with(&disk, &[committed[start..].to_vec()]);
     assert!(matches!(supplied(from - 1), Err(RepairError::Diverged(_))));
     let known = repair(&disk, dir(), &[committed[start..].to_vec()], RaftIndex(from as u64));
-    assert!(matches!(known, Err(RepairError::EntryMismatch { .. })), "what is committed stays");
+    assert!(matches!(known, Err(RepairError::EntryMismatch { .. })), "committed entries are kept");
     assert_eq!(supplied(start).expect("repaired").replaced, Some(RaftIndex(from as u64 - 3)));
     check_intact(&disk, &committed, "replaced");
 }
 
 #[test]
 fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let paths = segment_paths(&disk);
     disk.flip_bit(&paths[1], 8 * 300);
     let gap = scan_gaps(&disk).remaining[0].clone();
@@ -581,7 +583,7 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
         vec![committed[start..=upto.min(committed.len() - 1)].to_vec()]
     };
     let disk = disk.crash(0);
-    let (mut again, mut completed) = (0, 0);
+    let (mut retries, mut completed) = (0, 0);
     for step in 0.. {
         let trial = disk.kill();
         trial.stop_after(step);
@@ -594,7 +596,7 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
                 let done = repair_with(&after, &supplied(&found));
                 done.unwrap_or_else(|e| panic!("step {step}, {seed}: {e} {found:?}"));
                 found = scan_gaps(&after);
-                again += 1;
+                retries += 1;
             }
             let log = open_complete(&after, &format!("{step}"));
             let retained = read_intact(&log);
@@ -606,12 +608,12 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
             break;
         }
     }
-    assert!(again > 50 && completed > 5, "{again}, {completed}");
+    assert!(retries > 50 && completed > 5, "{retries}, {completed}");
 }
 
 #[test]
 fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let paths = segment_paths(&disk);
     disk.flip_bit(&paths[0], 8 * 300);
     remove_file(&disk, &paths[1]);
@@ -655,7 +657,7 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
 
 #[test]
 fn corruption_that_a_reader_finds_is_reported_at_the_next_open() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let path = &segment_paths(&disk)[1];
     disk.flip_bit(path, 8 * 200);
     let (log, report) = open(&disk, small_segments());
@@ -670,16 +672,16 @@ fn corruption_that_a_reader_finds_is_reported_at_the_next_open() {
 
 #[test]
 fn a_second_corruption_at_one_position_gets_its_own_quarantine_file() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     let path = &segment_paths(&disk)[0];
     for (round, bit) in [8 * 200, 8 * 201].into_iter().enumerate() {
         disk.flip_bit(path, bit);
         let gaps_report = scan_gaps(&disk);
         let corrupted = disk.contents(path).expect("exists");
         let gap = &gaps_report.remaining[0];
-        let (at, len) = (gap.position as usize, gap.bytes as usize);
-        let replica = disk.contents(&gap.file).expect("quarantined");
-        assert_eq!(replica, corrupted[at..at + len], "round {round}");
+        let (pos, len) = (gap.position as usize, gap.bytes as usize);
+        let copy = disk.contents(&gap.file).expect("quarantined");
+        assert_eq!(copy, corrupted[pos..pos + len], "round {round}");
         assert_eq!(quarantined(&disk).len(), round + 1);
         repair_and_check(&disk, &healthy, "again");
     }
@@ -689,7 +691,7 @@ fn a_second_corruption_at_one_position_gets_its_own_quarantine_file() {
 fn a_truncation_is_not_a_loss_after_a_power_loss_at_any_step() {
     for retained in [0_u64, 3, 9, 14, 18] {
         for step in 0.. {
-            let (disk, _) = filled();
+            let (disk, _) = filled_log();
             let (log, _) = open(&disk, small_segments());
             disk.stop_after(step);
             let done = truncate(&log, Some(retained)).is_ok();
@@ -750,7 +752,7 @@ fn a_log_on_a_real_disk_is_repaired() {
 
 #[test]
 fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
-    let (disk, healthy) = filled();
+    let (disk, healthy) = filled_log();
     disk.flip_bit(&segment_paths(&disk)[0], 8 * 300);
     let corrupted = scan_gaps(&disk).remaining[0].from_index.0 as usize;
     // On the other replica, a later leader has replaced this log's last entries and appended further ones.

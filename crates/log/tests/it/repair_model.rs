@@ -8,7 +8,7 @@ use aklight_log::{Batch, Corruption, LogOptions, MemoryDisk, RepairError, Repair
 use crate::support::*;
 
 /// The number of failed attempts after which a log is considered impossible to repair.
-const TRIES: usize = 80;
+const ATTEMPTS_MAX: usize = 80;
 
 /// Random numbers from a seed (xorshift64*, Vigna 2014).
 struct SeededRng(u64);
@@ -38,31 +38,31 @@ impl SeededRng {
     }
 }
 
-/// The entries that a log has (`own`), and the entries that were committed (`committed`). The two lists
-/// share a prefix. After the prefix, `committed` continues with entries of a later leader.
+/// The entries that a log has (`local`), and the entries that were committed (`committed`). The two lists share a
+/// prefix. After the prefix, `committed` continues with entries of a later leader.
 struct Scenario {
-    own: Vec<Batch>,
+    local: Vec<Batch>,
     committed: Vec<Batch>,
-    /// The first index at which the two lists differ. From this index on, the entries of `own` were never
-    /// committed.
+    /// The first index at which the two lists differ. From this index on, the entries of `local` were never committed.
     divergence: u64,
 }
 
 fn scenario(rng: &mut SeededRng) -> Scenario {
     let count = 8 + rng.below(30);
     let mut term = 1;
-    let mut own = Vec::new();
+    let mut local = Vec::new();
     for index in 0..count {
         term += u64::from(rng.one_in(6));
-        own.push(rng.entry(index, term));
+        local.push(rng.entry(index, term));
     }
     let divergence = if rng.one_in(2) { count } else { 1 + rng.below(count) };
-    let mut committed = own[..divergence as usize].to_vec();
-    let more = if rng.one_in(3) { 1 + rng.below(3) } else { count - divergence + 3 + rng.below(9) };
-    for index in divergence..divergence + more {
+    let mut committed = local[..divergence as usize].to_vec();
+    let new_entries =
+        if rng.one_in(3) { 1 + rng.below(3) } else { count - divergence + 3 + rng.below(9) };
+    for index in divergence..divergence + new_entries {
         committed.push(rng.entry(index, term + 1));
     }
-    Scenario { own, committed, divergence }
+    Scenario { local, committed, divergence }
 }
 
 fn corrupt(disk: &MemoryDisk, rng: &mut SeededRng) {
@@ -76,10 +76,10 @@ fn corrupt(disk: &MemoryDisk, rng: &mut SeededRng) {
             4 => disk.truncate(path, rng.below(len) as usize),
             5 => remove_file(disk, path),
             _ => {
-                let at = rng.below(len);
-                let zeros = vec![0; (1 + rng.below(200)).min(len - at) as usize];
+                let pos = rng.below(len);
+                let zeros = vec![0; (1 + rng.below(200)).min(len - pos) as usize];
                 let file = disk.shared().open(path).expect("opened");
-                file.write_at(&[std::io::IoSlice::new(&zeros)], at).expect("written");
+                file.write_at(&[std::io::IoSlice::new(&zeros)], pos).expect("written");
                 file.sync().expect("synced");
             }
         }
@@ -111,12 +111,12 @@ fn fetch_from_peer(
         }
         overlap = 2 * overlap.max(1);
     }
-    let enough = |batch: &Batch| {
+    let is_up_to_date = |batch: &Batch| {
         lost.is_some_and(|lost| {
             (batch.header.term, batch.header.index) >= (lost.term, lost.upto_index)
         })
     };
-    let count = run.iter().position(enough).map_or(run.len(), |at| at + 1);
+    let count = run.iter().position(is_up_to_date).map_or(run.len(), |pos| pos + 1);
     run.truncate(count);
     run
 }
@@ -125,7 +125,7 @@ fn fetch_from_peer(
 fn repair_fully(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(), RepairError> {
     let repair_with = |runs: &[Vec<Batch>]| repair(disk, dir(), runs, RaftIndex(committed));
     let mut overlap = 1;
-    for tries in 0.. {
+    for attempts in 0.. {
         let gaps_report = repair_with(&[])?;
         if gaps_report.remaining.is_empty() {
             break;
@@ -138,8 +138,8 @@ fn repair_fully(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(),
         match repair_with(&runs) {
             Ok(done) if !done.repaired.is_empty() => overlap = 1,
             Err(RepairError::Diverged(_)) => overlap *= 2,
-            Err(error) if tries > TRIES => return Err(error),
-            Ok(_) | Err(_) => assert!(tries < 2 * TRIES, "nothing is refused, and nothing done"),
+            Err(error) if attempts > ATTEMPTS_MAX => return Err(error),
+            Ok(_) | Err(_) => assert!(attempts < 2 * ATTEMPTS_MAX, "the repair makes no progress"),
         }
     }
     Ok(())
@@ -148,9 +148,9 @@ fn repair_fully(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(),
 fn check(seed: u64, with_crashes: bool) -> bool {
     let mut rng = SeededRng::new(seed);
     let options =
-        LogOptions { segment_bytes: 500 + rng.below(600), preallocate_bytes: 512, ..small() };
-    let Scenario { own, committed, divergence } = scenario(&mut rng);
-    let (disk, own) = build_log(&options, &own);
+        LogOptions { segment_bytes: 500 + rng.below(600), preallocate_bytes: 512, ..small_opts() };
+    let Scenario { local, committed, divergence } = scenario(&mut rng);
+    let (disk, local) = build_log(&options, &local);
     let (_, peer) = build_log(&options, &committed);
     if rng.one_in(2) {
         let (log, _) = open(&disk, options.clone());
@@ -179,18 +179,18 @@ fn check(seed: u64, with_crashes: bool) -> bool {
     match repair_fully(&disk, &peer, commit_index) {
         Ok(()) => {}
         // The repair may fail if the other broker's log (`peer`) is too short to supply or replace the entries that
-        // this log (`own`) has lost. A real broker would wait until `peer` has more entries.
+        // this log (`local`) has lost. A real broker would wait until `peer` has more entries.
         Err(
             RepairError::TooFewEntries { .. }
             | RepairError::NoGap(_)
             | RepairError::GapNotFilled { .. },
-        ) if (peer.len() as u64) < own.len() as u64 + 1 => {
+        ) if (peer.len() as u64) < local.len() as u64 + 1 => {
             return false;
         }
         Err(error) => {
             let gaps_report = repair(&disk, dir(), &[], RaftIndex(commit_index)).expect("read");
-            let reaches_over_purge = |gap: &Corruption| gap.from_index < gaps_report.first;
-            assert!(gaps_report.remaining.iter().any(reaches_over_purge), "seed {seed}: {error}");
+            let starts_before_purge = |gap: &Corruption| gap.from_index < gaps_report.first;
+            assert!(gaps_report.remaining.iter().any(starts_before_purge), "seed {seed}: {error}");
             return false;
         }
     }
@@ -203,7 +203,7 @@ fn check(seed: u64, with_crashes: bool) -> bool {
     let retained =
         &retained[retained.partition_point(|batch| batch.header.index.0 < start as u64)..];
     let is_in = |whole: &[Batch]| whole[start.min(whole.len())..].starts_with(retained);
-    assert!(is_in(&own) || is_in(&peer), "seed {seed}: a mixture of both");
+    assert!(is_in(&local) || is_in(&peer), "seed {seed}: a mixture of both");
     assert!(
         (start + retained.len()) as u64 >= divergence,
         "seed {seed}: committed entries are missing"

@@ -48,7 +48,7 @@ pub fn blank(index: u64, term: u64) -> Batch {
 
 /// Returns options with segments that are small enough for a test to fill several. Batches that are
 /// on disk are not kept in memory.
-pub fn small() -> LogOptions {
+pub fn small_opts() -> LogOptions {
     LogOptions {
         segment_bytes: 4096,
         preallocate_bytes: 1024,
@@ -59,7 +59,7 @@ pub fn small() -> LogOptions {
 
 /// Returns options with which about six short batches fit into a segment.
 pub fn small_segments() -> LogOptions {
-    LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
+    LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small_opts() }
 }
 
 pub fn try_open(disk: &MemoryDisk, options: LogOptions) -> Result<(Log, OpenReport), OpenError> {
@@ -108,7 +108,7 @@ pub fn wait(work: impl FnOnce(aklight_log::DoneCallback)) -> io::Result<()> {
 }
 
 /// Waits until `condition` holds.
-pub fn until(description: &str, mut condition: impl FnMut() -> bool) {
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = SystemClock::new();
     while !condition() {
         assert!(started.monotonic_us() < TIMEOUT.as_micros() as u64, "{description}");
@@ -153,21 +153,21 @@ pub fn first_index(bounds: &LogBounds) -> RaftIndex {
 /// Returns every batch that can be read, and the corrupt ranges between them.
 pub fn read_all(log: &Log) -> (Vec<Batch>, Vec<(Offset, Offset)>) {
     let bounds = log.bounds();
-    let mut at = first_index(&bounds);
+    let mut next = first_index(&bounds);
     let end = bounds.last.map_or(RaftIndex(0), |last| last.1.next());
     let (mut batches, mut corruptions) = (Vec::new(), Vec::new());
-    while at < end {
-        match log.read_indexes(at, end, 1000) {
+    while next < end {
+        match log.read_indexes(next, end, 1000) {
             Ok(read) => {
                 let last = read.last().expect("at least one");
-                assert_eq!(read[0].header.index, at, "begins at the requested entry");
-                at = last.header.index.next();
+                assert_eq!(read[0].header.index, next, "begins at the requested entry");
+                next = last.header.index.next();
                 batches.extend(read);
             }
             Err(ReadError::Corrupt { from, resume, resume_index, .. }) => {
-                assert!(resume_index > at, "the corrupt range is not empty");
+                assert!(resume_index > next, "the corrupt range is not empty");
                 corruptions.push((from, resume));
-                at = resume_index;
+                next = resume_index;
             }
             Err(error) => panic!("{error}"),
         }
@@ -249,12 +249,12 @@ pub fn crash_during_append(
 
 /// Returns a disk with two acknowledged entries. The write of three more was interrupted by a power loss.
 pub fn with_torn_write(seed: u64) -> MemoryDisk {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 4096, ..small() });
+    let (disk, log) = new_log(LogOptions { preallocate_bytes: 4096, ..small_opts() });
     append(&log, vec![records(0, 1, 2, 400), records(1, 1, 2, 400)]).expect("appended");
     crash_during_append(&disk, &log, (2..5).map(|index| records(index, 1, 2, 300)).collect(), seed)
 }
 
-/// What a test does before each operation on a file of a [`HookedDisk`].
+/// The hooks that run before each operation on a file of a [`HookedDisk`].
 pub trait FileHooks: Send + Sync {
     fn before_read(&self) {}
     fn before_write(&self) {}
@@ -305,13 +305,13 @@ impl DiskFile for HookedFile {
     fn size(&self) -> io::Result<u64> {
         self.0.size()
     }
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         self.1.before_read();
-        self.0.read_at(buffer, at)
+        self.0.read_at(buffer, position)
     }
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+    fn write_at(&self, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         self.1.before_write();
-        self.0.write_at(parts, at)
+        self.0.write_at(parts, position)
     }
     fn sync(&self) -> io::Result<()> {
         self.1.before_sync();

@@ -20,7 +20,7 @@ fn batches(count: u64, term: u64) -> Vec<Batch> {
 
 /// Returns a disk with a log of twenty batches. Each was acknowledged on its own, and the log was
 /// closed properly.
-fn filled(term: u64) -> MemoryDisk {
+fn filled_log(term: u64) -> MemoryDisk {
     let (disk, log) = new_log(small_segments());
     for batch in batches(20, term) {
         append(&log, vec![batch]).expect("appended");
@@ -48,7 +48,7 @@ fn entries(disk: &MemoryDisk) -> Vec<EntryDigest> {
 
 #[test]
 fn an_intact_directory_is_counted_and_not_modified_even_while_open() {
-    let disk = filled(1);
+    let disk = filled_log(1);
     let (log, _) = open(&disk, small_segments());
     purge(&log, 7).expect("purged");
     disk.take_trace();
@@ -69,8 +69,8 @@ fn an_intact_directory_is_counted_and_not_modified_even_while_open() {
 
 #[test]
 fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
-    let disk = filled(1);
-    let whole = entries(&disk);
+    let disk = filled_log(1);
+    let digests = entries(&disk);
     let mut reported = 0;
     for path in segment_paths(&disk) {
         for byte in (0..disk.contents(&path).expect("exists").len()).step_by(7) {
@@ -85,9 +85,9 @@ fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
             reported += 1;
             let problem = &found.problems[0];
             assert_eq!((problem.kind.clone(), &problem.file), (LogProblemKind::Corrupt, &path));
-            let reach = problem.position..problem.position + problem.bytes;
-            assert!(reach.contains(&(byte as u64)), "{byte}: {problem}");
-            let lost = whole.iter().find(|entry| entry.index == problem.from.0).expect("one");
+            let range = problem.position..problem.position + problem.bytes;
+            assert!(range.contains(&(byte as u64)), "{byte}: {problem}");
+            let lost = digests.iter().find(|entry| entry.index == problem.from.0).expect("one");
             assert_eq!(problem.from.1, lost.base_offset);
             assert!(problem.to_string().contains("entry"));
         }
@@ -97,21 +97,21 @@ fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
 
 #[test]
 fn missing_and_truncated_segments_are_reported() {
-    let disk = filled(1);
+    let disk = filled_log(1);
     let paths = segment_paths(&disk);
     for (number, path) in paths.iter().enumerate() {
         let corrupted = disk.kill();
         corrupted.shared().remove(path).expect("removed");
-        let expect = if number + 1 == paths.len() {
+        let expected = if number + 1 == paths.len() {
             LogProblemKind::MissingTail
         } else {
             LogProblemKind::Missing
         };
-        assert_eq!(kinds(&corrupted), [expect], "segment {number}");
-        for left in (0..500).step_by(23) {
+        assert_eq!(kinds(&corrupted), [expected], "segment {number}");
+        for len in (0..500).step_by(23) {
             let corrupted = disk.kill();
-            corrupted.truncate(path, left);
-            assert!(!kinds(&corrupted).is_empty(), "segment {number} cut at {left}");
+            corrupted.truncate(path, len);
+            assert!(!kinds(&corrupted).is_empty(), "segment {number} cut at {len}");
         }
     }
     for path in &paths {
@@ -130,8 +130,8 @@ fn a_torn_write_after_the_acknowledged_end_is_not_a_problem() {
 }
 
 #[test]
-fn segments_of_another_log_do_not_pass() {
-    let (old, new) = (filled(1), filled(5));
+fn foreign_and_misplaced_segments_are_reported() {
+    let (old, new) = (filled_log(1), filled_log(5));
     let paths = segment_paths(&new);
     let put = |path: &Path, from: &MemoryDisk, source: &Path| {
         let disk = new.kill();
@@ -147,7 +147,7 @@ fn segments_of_another_log_do_not_pass() {
 
 #[test]
 fn corrupt_metadata_files_are_reported() {
-    let disk = filled(1);
+    let disk = filled_log(1);
     for name in ["vote", "purged", "committed"] {
         let corrupted = disk.kill();
         corrupt_both_slots(&corrupted, name);
@@ -166,9 +166,9 @@ fn corrupt_metadata_files_are_reported() {
 
 #[test]
 fn entry_digests_depend_only_on_the_content() {
-    let one = filled(1);
+    let one = filled_log(1);
     let two = MemoryDisk::new();
-    let (log, _) = open(&two, LogOptions { segment_bytes: 2000, ..small() });
+    let (log, _) = open(&two, LogOptions { segment_bytes: 2000, ..small_opts() });
     append(&log, batches(20, 1)).expect("appended at once");
     assert_eq!(entries(&one), entries(&two));
     assert_eq!(entries(&one).last().map(EntryDigest::end_offset), Some(Offset(38)));
@@ -188,7 +188,7 @@ fn entry_digests_depend_only_on_the_content() {
 struct InterferingDisk {
     disk: MemoryDisk,
     opened: AtomicUsize,
-    at: usize,
+    nth_open: usize,
     interfere: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -203,13 +203,13 @@ impl Disk for InterferingDisk {
         panic!("nothing is opened for writing")
     }
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        if self.opened.fetch_add(1, Ordering::SeqCst) == self.at {
+        if self.opened.fetch_add(1, Ordering::SeqCst) == self.nth_open {
             (self.interfere)();
         }
         self.disk.open_read(path)
     }
     fn create(&self, _: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        panic!("nothing is made")
+        panic!("nothing is created")
     }
     fn remove(&self, _: &Path) -> io::Result<()> {
         panic!("nothing is removed")
@@ -231,7 +231,7 @@ impl Disk for InterferingDisk {
 #[test]
 fn concurrent_changes_are_not_problems_but_corruption_is() {
     type Interference = fn(&Log);
-    let more = |log: &Log, term| {
+    let append_more = |log: &Log, term| {
         let next = next_index(log);
         append(log, (next..next + 15).map(|n| records(n, term, 1, 60)).collect())
             .expect("appended");
@@ -245,10 +245,10 @@ fn concurrent_changes_are_not_problems_but_corruption_is() {
         },
     ];
     for (kind, interfere) in interferences.into_iter().enumerate() {
-        for at in 0..20 {
+        for nth_open in 0..20 {
             for grows in [false, true] {
-                let disk = filled(1);
-                let is_corrupt = at == 7 && kind == 2;
+                let disk = filled_log(1);
+                let is_corrupt = nth_open == 7 && kind == 2;
                 if is_corrupt {
                     disk.flip_bit(&segment_paths(&disk)[0], 8 * 200);
                 }
@@ -257,20 +257,25 @@ fn concurrent_changes_are_not_problems_but_corruption_is() {
                 let interfere = Box::new(move || {
                     interfere(&shared_log);
                     if grows {
-                        more(&shared_log, 4);
+                        append_more(&shared_log, 4);
                     }
                 });
-                let disk = InterferingDisk { disk, opened: AtomicUsize::new(0), at, interfere };
-                let expect = usize::from(is_corrupt);
+                let disk =
+                    InterferingDisk { disk, opened: AtomicUsize::new(0), nth_open, interfere };
+                let expected = usize::from(is_corrupt);
                 if kind < 2 && !grows {
                     // Entries are removed while the log is checked. Even a single pass over the log must recognize that
                     // they were removed on purpose, and must report no corruption.
                     let scanner = EntryScanner::open(&disk, dir()).expect("there is a log");
                     let problems: Vec<_> = scanner.filter_map(Result::err).collect();
-                    assert_eq!(problems, [], "{kind} at {at}");
+                    assert_eq!(problems, [], "{kind} at {nth_open}");
                 }
                 let found = verify(&disk, dir()).expect("there is a log");
-                assert_eq!(found.problems.len(), expect, "{kind} at {at}, {grows}: {found:?}");
+                assert_eq!(
+                    found.problems.len(),
+                    expected,
+                    "{kind} at {nth_open}, {grows}: {found:?}"
+                );
                 log.close();
             }
         }
@@ -282,20 +287,20 @@ fn concurrent_changes_are_not_problems_but_corruption_is() {
 const CHANGES_PER_CHECK: u64 = 30;
 
 #[test]
-fn a_log_that_is_written_truncated_and_purged_meanwhile_shows_no_problem() {
+fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (log, _) = open_real(dir.path(), LogOptions { segment_bytes: 4000, ..small() });
+    let (log, _) = open_real(dir.path(), LogOptions { segment_bytes: 4000, ..small_opts() });
     append(&log, (0..20).map(|n| records(n, 1, 2, 50)).collect()).expect("appended");
     let stop = Arc::new(AtomicBool::new(false));
     let checks = Arc::new(AtomicU64::new(0));
-    let (writing, stopped, followed) = (log.clone(), stop.clone(), checks.clone());
+    let (writing, stopped, checks_done) = (log.clone(), stop.clone(), checks.clone());
     let writer = std::thread::spawn(move || {
         let mut term = 1;
         for round in 0_u64.. {
             // The writer waits here so that it does not outrun the thread that verifies the log. Otherwise, on a fast
-            // disk, the log would change hundreds of times during each attempt to verify it. Verification gives up
-            // after a few attempts, and would then report problems that do not exist.
-            while round > CHANGES_PER_CHECK * (followed.load(Ordering::Relaxed) + 1)
+            // disk, the log would change hundreds of times during each attempt to verify it. Verification stops after a
+            // few attempts, and would then report problems that do not exist.
+            while round > CHANGES_PER_CHECK * (checks_done.load(Ordering::Relaxed) + 1)
                 && !stopped.load(Ordering::Relaxed)
             {
                 std::thread::yield_now();
@@ -304,8 +309,8 @@ fn a_log_that_is_written_truncated_and_purged_meanwhile_shows_no_problem() {
                 break;
             }
             let end = writing.bounds().last.expect("some").1.0;
-            let more = (end + 1..end + 12).map(|n| records(n, term, 2, 50)).collect();
-            append(&writing, more).expect("appended");
+            let new_batches = (end + 1..end + 12).map(|n| records(n, term, 2, 50)).collect();
+            append(&writing, new_batches).expect("appended");
             if round % 5 == 4 {
                 term += 1;
                 truncate(&writing, Some(end - 3)).expect("truncated");

@@ -38,7 +38,7 @@ use crate::events::EventLog;
 use crate::metadata::MemberStatus;
 use crate::replication::{BootstrapMode, GroupId, Peer, PeerError, Peers, RpcKind};
 
-/// The pause between two rounds of requests to the other brokers.
+/// The interval between rounds of requests to the other brokers.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// How often a waiting broker logs what it is waiting for.
@@ -124,9 +124,8 @@ pub async fn join(
     for peer in configured {
         peers.set_address(peer.id, &peer.address);
     }
-    // `persist_identity` writes the data directory's random id (`incarnation`) to disk. The id must be on disk before
-    // another broker learns it. If this broker creates a single-broker cluster, there is no other broker, so the write
-    // can wait until the cluster's id is stored.
+    // The incarnation must be on disk before another broker learns it. If this broker creates a single-broker cluster,
+    // there is no other broker, so the write can wait until the cluster's id is stored.
     if initial_members.len() > 1 || !dir.identity().cluster.is_empty() {
         dir.persist_identity()?;
     }
@@ -153,27 +152,31 @@ pub async fn join(
         last_logged_at: None,
     };
     let mode = bootstrapper.join(has_entries).await?;
-    let own = bootstrapper.dir.identity().cluster;
-    peers.set_cluster(&own);
-    rpc_handler.set_cluster(&own);
+    let own_cluster = bootstrapper.dir.identity().cluster;
+    peers.set_cluster(&own_cluster);
+    rpc_handler.set_cluster(&own_cluster);
     // The broker that forms the cluster may restart and resend its bootstrap request, so keep serving these requests.
     let Bootstrapper { mut bootstrap_requests, .. } = bootstrapper;
     tokio::spawn(async move {
         while let Some((request, reply)) = bootstrap_requests.recv().await {
-            let _ = reply.send(same_cluster(&own, &request.cluster));
+            let _ = reply.send(check_same_cluster(&own_cluster, &request.cluster));
         }
     });
     Ok(mode)
 }
 
-/// Returns the instruction to start a new Raft group with the given members. Each member is a broker's id and address.
+/// Returns the mode that bootstraps a new Raft group with the given members. Each member is a broker's id and address.
 fn bootstrap_with(members: &[(u64, String)]) -> BootstrapMode {
     let peer = |(id, address): &(u64, String)| Peer { id: BrokerId(*id), address: address.clone() };
     BootstrapMode::Members(members.iter().map(peer).collect())
 }
 
-fn same_cluster(own: &str, requested: &str) -> Result<(), String> {
-    if own == requested { Ok(()) } else { Err("this broker belongs to another cluster".to_owned()) }
+fn check_same_cluster(own_cluster: &str, requested: &str) -> Result<(), String> {
+    if own_cluster == requested {
+        Ok(())
+    } else {
+        Err("this broker belongs to another cluster".to_owned())
+    }
 }
 
 impl Bootstrapper<'_> {
@@ -200,7 +203,7 @@ impl Bootstrapper<'_> {
             });
         }
         if has_entries || self.initial_members.len() <= 1 {
-            // This broker forms a cluster by itself. Either it is the only founding member, or it has earlier data
+            // This broker forms a cluster by itself. Either it is the only initial member, or it has earlier data
             // (`has_entries`) but no cluster id. Such data is from the first version of AKLight, which supported only
             // single brokers.
             self.dir.set_cluster(&random_id(), Vec::new())?;
@@ -357,7 +360,7 @@ impl Bootstrapper<'_> {
                     return bootstrap_with(&request.initial_members);
                 }
                 self.warn_throttled(&format!(
-                    "broker {id} does not join the new cluster yet: {error}"
+                    "broker {id} has not joined the new cluster yet: {error}"
                 ));
                 sleep(RETRY_INTERVAL).await;
             }
@@ -425,14 +428,15 @@ impl Bootstrapper<'_> {
 
     fn warn_throttled(&mut self, text: &str) {
         let now = Instant::now();
-        if self.last_logged_at.is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL) {
+        if self.last_logged_at.is_none_or(|logged_at| now.duration_since(logged_at) >= LOG_INTERVAL)
+        {
             self.last_logged_at = Some(now);
             self.events.warn("join", text);
         }
     }
 }
 
-/// Returns a new random id of 128 bits. In practice, two such ids are never equal.
+/// Returns a random 128-bit id.
 pub fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::replication::{Envelope, Peer, PeerError, PeerTransport, ResponseStream, RpcKind};
 
 /// The maximum delay that can be requested, in milliseconds. With a longer delay, a broker would in effect be isolated.
-pub const SLOW_MS_MAX: u64 = 60_000;
+pub const FAULT_DELAY_MS_MAX: u64 = 60_000;
 
 /// A fault that a user injects into a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ impl FaultInjector {
         self.fault.send_replace(fault);
     }
 
-    /// Whether a fault cuts this broker off from the other brokers.
+    /// Whether a fault isolates this broker from the other brokers.
     pub(crate) fn is_isolated(&self) -> bool {
         matches!(self.current(), Some(InjectedFault::Dead | InjectedFault::Isolate))
     }
@@ -85,7 +85,7 @@ pub struct FaultyTransport {
     pub faults: Arc<FaultInjector>,
 }
 
-async fn delay(faults: &FaultInjector) -> Result<(), PeerError> {
+async fn apply_fault(faults: &FaultInjector) -> Result<(), PeerError> {
     if let Some(InjectedFault::Slow(ms)) = faults.current() {
         sleep(Duration::from_millis(ms)).await;
     }
@@ -101,14 +101,14 @@ impl PeerTransport for FaultyTransport {
         &self,
         to: &Peer,
         message: Envelope,
-        ttl: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
         let (inner, faults, to) = (self.inner.clone(), self.faults.clone(), to.clone());
         async move {
             if message.kind != RpcKind::Fault as u32 {
-                delay(&faults).await?;
+                apply_fault(&faults).await?;
             }
-            inner.call(&to, message, ttl).await
+            inner.call(&to, message, timeout).await
         }
         .boxed()
     }
@@ -118,21 +118,21 @@ impl PeerTransport for FaultyTransport {
         to: &Peer,
         kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
-        ttl: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
         let (inner, faults, to) = (self.inner.clone(), self.faults.clone(), to.clone());
         async move {
-            delay(&faults).await?;
-            let slowed = faults.clone();
+            apply_fault(&faults).await?;
+            let stream_faults = faults.clone();
             let messages = messages
                 .then(move |message| {
-                    let faults = slowed.clone();
-                    async move { delay(&faults).await.ok().map(|()| message) }
+                    let faults = stream_faults.clone();
+                    async move { apply_fault(&faults).await.ok().map(|()| message) }
                 })
                 // A message that cannot be sent ends the stream, as a broken connection would.
                 .scan((), |(), message| std::future::ready(message))
                 .boxed();
-            let responses = inner.stream(&to, kind, messages, ttl).await?;
+            let responses = inner.stream(&to, kind, messages, timeout).await?;
             let mut fault = faults.subscribe();
             let isolated = async move {
                 let is_isolated = |fault: &Option<InjectedFault>| {

@@ -173,7 +173,7 @@ impl HandshakeHandler {
 }
 
 impl HandshakeResponse {
-    /// Removes the information that would let an outsider impersonate a member. The list of founding brokers is kept
+    /// Removes the information that would let an outsider impersonate a member. The list of initial members is kept
     /// while no cluster exists yet, because brokers that are about to form a cluster must compare their lists.
     fn redact(&mut self) {
         self.incarnation.clear();
@@ -224,10 +224,10 @@ pub async fn is_removal_confirmed(peers: &Peers, incarnation: &str) -> bool {
 /// lost its disk since it helped to form the cluster.
 pub async fn fetch_initial_members(
     peers: &Peers,
-    own: BrokerInfo,
+    own_info: BrokerInfo,
     members: &[BrokerId],
 ) -> Option<BTreeMap<u64, BrokerInfo>> {
-    let mut infos = BTreeMap::from([(peers.me().0, own)]);
+    let mut infos = BTreeMap::from([(peers.me().0, own_info)]);
     let request = HandshakeRequest::new(String::new());
     for peer in peers.others().into_iter().filter(|peer| members.contains(&peer.id)) {
         let response = send_handshake(peers, peer.id, &request).await.ok()?;
@@ -243,14 +243,14 @@ pub async fn fetch_initial_members(
     Some(infos)
 }
 
-/// Sends a handshake to a broker, and returns the response: who the broker is, and what it knows of the cluster.
+/// Sends a handshake to a broker, and returns the response.
 pub(super) async fn send_handshake(
     peers: &Peers,
     to: BrokerId,
     request: &HandshakeRequest,
 ) -> Result<HandshakeResponse, PeerError> {
     let body = to_json(request)?;
-    let wait = if request.join { 4 * RPC_TIMEOUT } else { RPC_TIMEOUT };
-    let response = peers.call(to, GroupId::Metadata, RpcKind::Handshake, body, wait).await?;
+    let timeout = if request.join { 4 * RPC_TIMEOUT } else { RPC_TIMEOUT };
+    let response = peers.call(to, GroupId::Metadata, RpcKind::Handshake, body, timeout).await?;
     from_json(&response)
 }

@@ -25,14 +25,13 @@ use crate::partition::Partitions;
 use crate::replication::{GroupId, PeerError, Peers, RaftGroup, Role, RpcKind};
 use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
 
-/// Pause between two status requests to a broker.
+/// The interval between status requests to a broker.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long to wait for the reply to a status request.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a broker may be silent before it is shown as dead. The value is the longest time that an election takes,
-/// plus the pause between two status requests.
+/// How long without a heartbeat before a broker is shown as dead: the longest election plus one heartbeat interval.
 pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The status of a broker, as it reports it.
@@ -81,13 +80,13 @@ pub struct GroupStatus {
     /// The index of the last entry in the broker's replica of the log.
     #[serde(default)]
     pub last: Option<u64>,
-    /// The index of the last entry that the broker knows to be committed.
+    /// The broker's commit index.
     #[serde(default)]
     pub committed: Option<u64>,
     /// The brokers that vote.
     #[serde(default)]
     pub voters: Vec<u64>,
-    /// The brokers that receive all entries but do not vote.
+    /// The non-voting members.
     #[serde(default)]
     pub learners: Vec<u64>,
     /// Whether the set of voters is being changed.
@@ -98,14 +97,14 @@ pub struct GroupStatus {
     #[serde(default)]
     #[serde(rename = "settled")]
     pub membership_committed: bool,
-    /// The index of the last entry that each broker's replica is known to have. Only leaders report this.
+    /// The match index of each replica. Only leaders report this.
     #[serde(default)]
     #[serde(rename = "copies")]
     pub replicas: BTreeMap<u64, Option<u64>>,
-    /// The offset of the first record that is kept.
+    /// The log start offset.
     #[serde(default)]
     pub start: u64,
-    /// The high watermark: the offset after the last record that readers may see.
+    /// The high watermark.
     #[serde(default)]
     pub end: u64,
     /// The disk space that the broker's replica of the log takes, in bytes.
@@ -120,9 +119,9 @@ pub struct GroupStatus {
 #[derive(Debug, Clone)]
 pub struct LastHeartbeat {
     /// When the status was received.
-    pub at: Instant,
+    pub received_at: Instant,
     /// The start of the current period in which the broker has replied without interruption.
-    pub since: Instant,
+    pub alive_since: Instant,
     pub status: BrokerStatus,
     /// An estimate of when the other broker created `status`, by this host's monotonic clock.
     monotonic_us: u64,
@@ -162,9 +161,9 @@ impl FailureDetector {
     /// Returns the last status of each other broker, and whether the broker is alive.
     pub fn heartbeats(&self) -> BTreeMap<BrokerId, (LastHeartbeat, bool)> {
         let now = Instant::now();
-        let alive = |seen: &LastHeartbeat| now.duration_since(seen.at) < FAILURE_TIMEOUT;
-        let seen = self.heartbeats.lock();
-        seen.iter().map(|(id, seen)| (*id, (seen.clone(), alive(seen)))).collect()
+        let alive = |last: &LastHeartbeat| now.duration_since(last.received_at) < FAILURE_TIMEOUT;
+        let heartbeats = self.heartbeats.lock();
+        heartbeats.iter().map(|(id, last)| (*id, (last.clone(), alive(last)))).collect()
     }
 
     /// Returns whether `broker` is alive. Always returns true for this broker itself.
@@ -172,34 +171,35 @@ impl FailureDetector {
         broker == self.peers.me() || self.alive_for(broker).is_some()
     }
 
-    /// Returns for how long another broker has replied without a break, or `None` if it does not reply.
+    /// Returns for how long another broker has replied without interruption, or `None` if it does not reply.
     pub fn alive_for(&self, broker: BrokerId) -> Option<Duration> {
         let now = Instant::now();
-        let seen = self.heartbeats.lock();
-        let seen = seen.get(&broker)?;
-        (now.duration_since(seen.at) < FAILURE_TIMEOUT).then(|| now.duration_since(seen.since))
+        let heartbeats = self.heartbeats.lock();
+        let last = heartbeats.get(&broker)?;
+        (now.duration_since(last.received_at) < FAILURE_TIMEOUT)
+            .then(|| now.duration_since(last.alive_since))
     }
 
     /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
     /// broker's own view of the group.
     pub fn group(&self, id: GroupId) -> GroupStatus {
-        let own = self.local_status().groups.into_iter().find(|group| group.group == id.number());
+        let local = self.local_status().groups.into_iter().find(|group| group.group == id.number());
         let reported = self.reported_groups().filter(|group| group.group == id.number());
-        latest_leader_status(own.unwrap_or_default(), reported)
+        latest_leader_status(local.unwrap_or_default(), reported)
     }
 
     fn live_heartbeats(&self) -> impl Iterator<Item = LastHeartbeat> {
-        self.heartbeats().into_values().filter_map(|(seen, alive)| alive.then_some(seen))
+        self.heartbeats().into_values().filter_map(|(last, alive)| alive.then_some(last))
     }
 
     fn reported_groups(&self) -> impl Iterator<Item = GroupStatus> {
-        self.live_heartbeats().flat_map(|seen| seen.status.groups)
+        self.live_heartbeats().flat_map(|last| last.status.groups)
     }
 
     /// Returns whether another broker reports that this broker was removed from the cluster. A removed broker may be
     /// the last to learn of its removal.
     pub fn is_reported_removed(&self) -> bool {
-        self.heartbeats.lock().values().any(|seen| seen.status.removed)
+        self.heartbeats.lock().values().any(|last| last.status.removed)
     }
 
     /// Returns whether any live broker lists `broker` as a voter or learner of some Raft group.
@@ -211,7 +211,7 @@ impl FailureDetector {
     /// Returns whether a broker might still be a voter in any Raft group. If a group has no known leader, every broker
     /// counts as a possible voter.
     pub fn may_be_voter(&self, broker: BrokerId) -> bool {
-        let groups = self.local_status().groups.into_iter().map(|own| own.group);
+        let groups = self.local_status().groups.into_iter().map(|local| local.group);
         let mut reported = groups.map(|group| self.group(GroupId::from_number(group)));
         reported.any(|group| {
             !group.is_leader || !group.membership_committed || group.voters.contains(&broker.0)
@@ -234,13 +234,13 @@ impl FailureDetector {
     /// Compares this host's clock with those of the other brokers. Returns whether this host's clock is wrong. Emits a
     /// warning when the clock has just become wrong.
     fn compare_clocks(&self, was_skewed: bool) -> bool {
-        let alive = self.live_heartbeats().filter(|seen| seen.status.clock_us > 0);
-        let clocks: Vec<_> = alive.map(|seen| (seen.status.clock_us, seen.monotonic_us)).collect();
-        let ahead_us = self.timestamps.sync_with_peers(&clocks);
-        let is_skewed = ahead_us.unsigned_abs() > CLOCK_SKEW_US_MAX;
+        let alive = self.live_heartbeats().filter(|last| last.status.clock_us > 0);
+        let clocks: Vec<_> = alive.map(|last| (last.status.clock_us, last.monotonic_us)).collect();
+        let skew_us = self.timestamps.sync_with_peers(&clocks);
+        let is_skewed = skew_us.unsigned_abs() > CLOCK_SKEW_US_MAX;
         if is_skewed && !was_skewed {
-            let minutes = ahead_us.unsigned_abs() / 60_000_000;
-            let side = if ahead_us > 0 { "ahead of" } else { "behind" };
+            let minutes = skew_us.unsigned_abs() / 60_000_000;
+            let side = if skew_us > 0 { "ahead of" } else { "behind" };
             let text = format!(
                 "the clock of this host is {minutes} minutes {side} the other brokers' clocks: correct it; until then, records get the time of the other brokers"
             );
@@ -257,21 +257,25 @@ impl FailureDetector {
         let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks_us().1);
         match response {
             Ok(status) => {
-                let mut seen = self.heartbeats.lock();
-                let before = seen.get(&broker);
-                let recent = before.filter(|seen| now.duration_since(seen.at) < FAILURE_TIMEOUT);
-                let since = recent.map_or(now, |seen| seen.since);
+                let mut heartbeats = self.heartbeats.lock();
+                let previous = heartbeats.get(&broker);
+                let recent =
+                    previous.filter(|last| now.duration_since(last.received_at) < FAILURE_TIMEOUT);
+                let alive_since = recent.map_or(now, |last| last.alive_since);
                 let has_recovered = recent.is_none();
-                seen.insert(broker, LastHeartbeat { at: now, since, status, monotonic_us });
-                drop(seen);
+                heartbeats.insert(
+                    broker,
+                    LastHeartbeat { received_at: now, alive_since, status, monotonic_us },
+                );
+                drop(heartbeats);
                 if has_recovered {
                     self.events.info("alive", format!("broker {broker} is alive"));
                 }
             }
             Err(error) => {
                 tracing::debug!(%broker, %error, "a broker does not report its state");
-                let was_alive = self.heartbeats.lock().get(&broker).is_some_and(|seen| {
-                    let elapsed = now.duration_since(seen.at);
+                let was_alive = self.heartbeats.lock().get(&broker).is_some_and(|last| {
+                    let elapsed = now.duration_since(last.received_at);
                     elapsed >= FAILURE_TIMEOUT
                         && elapsed < FAILURE_TIMEOUT + HEARTBEAT_INTERVAL + RPC_TIMEOUT
                 });
@@ -288,28 +292,28 @@ pub async fn request_status(
     peers: &Peers,
     broker: BrokerId,
     consumer: &str,
-    ttl: Duration,
+    timeout: Duration,
 ) -> Result<BrokerStatus, PeerError> {
     let body = Bytes::copy_from_slice(consumer.as_bytes());
-    from_json(&peers.call(broker, GroupId::Metadata, RpcKind::Status, body, ttl).await?)
+    from_json(&peers.call(broker, GroupId::Metadata, RpcKind::Status, body, timeout).await?)
 }
 
-/// Picks the most current status of a Raft group from this broker's view (`own`) and the other brokers' reports
-/// (`reported`). A former leader that was cut off may still claim to lead, so the leader with the newest term wins.
-/// Returns `own` if no leader reports a term at least as new as this broker's.
+/// Picks the most current status of a Raft group from this broker's view (`local`) and the other brokers' reports
+/// (`reported`). A former leader that is partitioned from the others may still claim to lead, so the leader with the
+/// newest term wins. Returns `local` if no leader reports a term at least as new as this broker's.
 pub fn latest_leader_status(
-    own: GroupStatus,
+    local: GroupStatus,
     reported: impl Iterator<Item = GroupStatus>,
 ) -> GroupStatus {
     let leader =
         reported.filter(|reported| reported.is_leader).max_by_key(|reported| reported.term);
     match leader {
         Some(reported)
-            if reported.term > own.term || (reported.term == own.term && !own.is_leader) =>
+            if reported.term > local.term || (reported.term == local.term && !local.is_leader) =>
         {
             reported
         }
-        _ => own,
+        _ => local,
     }
 }
 
@@ -344,8 +348,8 @@ mod tests {
             let leader = Some(leader);
             GroupStatus { leader, is_leader: leads, term, ..GroupStatus::default() }
         };
-        let leader_of = |own, reported: &[GroupStatus]| {
-            latest_leader_status(own, reported.iter().cloned()).leader
+        let leader_of = |local, reported: &[GroupStatus]| {
+            latest_leader_status(local, reported.iter().cloned()).leader
         };
         let (isolated, leads) = (status(1, true, 3), status(2, true, 4));
         assert_eq!(leader_of(status(1, false, 3), &[isolated.clone(), leads.clone()]), Some(2));

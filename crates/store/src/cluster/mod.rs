@@ -25,7 +25,7 @@ mod repair;
 mod rpc_handler;
 
 pub use bootstrap::{JoinError, join, random_id};
-pub use faults::{FaultInjector, FaultyTransport, InjectedFault, SLOW_MS_MAX};
+pub use faults::{FAULT_DELAY_MS_MAX, FaultInjector, FaultyTransport, InjectedFault};
 pub use handshake::{fetch_initial_members, is_removal_confirmed};
 pub use heartbeat::{
     BrokerStatus, FailureDetector, GroupStatus, latest_leader_status, request_status,

@@ -9,8 +9,8 @@
 //! it shows whether the two logs are the same up to there. The entries are written into the gap, and the log is opened
 //! again. The corrupt bytes are kept in a separate file as evidence.
 //!
-//! Retention may have deleted the entries of a gap on the other brokers. This replica then takes over the snapshot of
-//! one of them, and deletes those entries too.
+//! Retention may have deleted the entries of a gap on the other brokers. This replica then installs the snapshot of one
+//! of them, and deletes those entries too.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -32,7 +32,7 @@ use crate::replication::{
 /// How long to wait for one reply, which may hold some MiB from another broker's disk.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause between two rounds of requests for lost entries.
+/// The interval between rounds of requests for lost entries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many bytes of entries are fetched for one repair pass over the corrupt log. Each pass reads the whole log and
@@ -110,7 +110,8 @@ impl ReplicaRepair<'_> {
                 continue;
             }
             let now = Instant::now();
-            if last_logged_at.is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL) {
+            if last_logged_at.is_none_or(|logged_at| now.duration_since(logged_at) >= LOG_INTERVAL)
+            {
                 last_logged_at = Some(now);
                 let text = format!(
                     "{id} is corrupt on this broker, and the replica stays offline until another broker has sent the lost entries: {reason}; if this broker has the only replica, start it with only its own address in --peers; otherwise, if no broker can send them, replace this broker: aklight cluster replace {0} NEW@HOST:PORT",
@@ -151,26 +152,26 @@ impl ReplicaRepair<'_> {
         }
     }
 
-    /// Handles lost entries that no broker can send because all have deleted (purged) the first one. This log is then
-    /// purged too, up to the earliest point at which another broker's log begins. Returns whether the log was purged.
-    /// Brokers that lag or do not respond are ignored, unless `needs_all` is set.
+    /// Handles lost entries that no broker can send because all have purged the first one. This log is then purged too,
+    /// up to the earliest point at which another broker's log begins. Returns whether the log was purged. Brokers that
+    /// lag or do not respond are ignored, unless `require_all_peers` is set.
     async fn skip_purged(
         &self,
         id: GroupId,
         dir: &Path,
         range: &RepairRange<'_>,
-        needs_all: bool,
+        require_all_peers: bool,
     ) -> Result<bool, RepairError> {
         let mut snapshots = Vec::new();
         for peer in self.peers.others() {
             match self.fetch_snapshot(peer.id, id, range).await {
                 Ok(Some((last, state))) => snapshots.push((last, state, peer.id)),
-                Err(_) if !needs_all => {}
+                Err(_) if !require_all_peers => {}
                 Ok(None) | Err(_) => return Ok(false),
             }
         }
         let Some((last, state, peer)) = snapshots.into_iter().min() else { return Ok(false) };
-        self.on_disk(dir, move |disk, dir| aklight_log::advance_start(disk, dir, last, &state))
+        self.run_on_disk(dir, move |disk, dir| aklight_log::advance_start(disk, dir, last, &state))
             .await?;
         let text = format!(
             "{id} now starts at offset {}, as on broker {peer}, whose retention has deleted the corrupt records",
@@ -198,10 +199,11 @@ impl ReplicaRepair<'_> {
 
     async fn write(&self, dir: &Path, runs: Vec<Vec<Batch>>) -> Result<RepairReport, RepairError> {
         let committed = self.committed;
-        self.on_disk(dir, move |disk, dir| aklight_log::repair(disk, dir, &runs, committed)).await
+        self.run_on_disk(dir, move |disk, dir| aklight_log::repair(disk, dir, &runs, committed))
+            .await
     }
 
-    async fn on_disk<T: Send + 'static>(
+    async fn run_on_disk<T: Send + 'static>(
         &self,
         dir: &Path,
         work: impl FnOnce(&dyn Disk, &Path) -> Result<T, RepairError> + Send + 'static,
@@ -238,10 +240,12 @@ impl ReplicaRepair<'_> {
                     continue;
                 }
                 match self.fetch_from(peer.id, id, &range).await {
-                    Ok(more)
-                        if entries.as_ref().is_none_or(|e| e.last_index() < more.last_index()) =>
+                    Ok(candidate)
+                        if entries
+                            .as_ref()
+                            .is_none_or(|e| e.last_index() < candidate.last_index()) =>
                     {
-                        entries = Some(more);
+                        entries = Some(candidate);
                     }
                     Ok(_) => {}
                     Err(error) => {
@@ -335,13 +339,13 @@ impl ReplicaRepair<'_> {
                     Err(_) if range.covers_gap(&batches) => return Ok(batches),
                     response => response?,
                 };
-            let more = decode_entries(response).map_err(PeerError::refused)?;
-            if more.is_empty() {
+            let fetched_batches = decode_entries(response).map_err(PeerError::refused)?;
+            if fetched_batches.is_empty() {
                 return Ok(batches);
             }
-            batches.extend(more);
-            let enough = (1..=batches.len()).find(|n| range.covers_tail(&batches[..*n]));
-            batches.truncate(enough.unwrap_or(batches.len()));
+            batches.extend(fetched_batches);
+            let needed = (1..=batches.len()).find(|n| range.covers_tail(&batches[..*n]));
+            batches.truncate(needed.unwrap_or(batches.len()));
         }
     }
 

@@ -6,9 +6,9 @@
 //! with the reason, which appears in the sender's log. Only the messages with which a broker joins (handshake,
 //! bootstrap) are accepted from brokers that are not members.
 //!
-//! Brokers without a secret do not log in to each other. The cluster's id then serves as a password: it has 128 random
-//! bits, and every message contains it. The id is sent only to members and to brokers that are expected to join. All
-//! other brokers, and users, see only [`super::short_name`].
+//! Brokers without a secret do not authenticate each other. The cluster's id then serves as a password: it has 128
+//! random bits, and every message contains it. The id is sent only to members and to brokers that are expected to join.
+//! All other brokers, and users, see only [`super::short_name`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -111,8 +111,7 @@ impl PeerRpcHandler {
         self.components.write().failure_detector = Some(failure_detector);
     }
 
-    /// Returns the membership status of another broker (such as member, expected or removed), as far as this broker
-    /// knows it.
+    /// Returns the membership status of another broker, as far as this broker knows it.
     fn member_status(&self, broker: BrokerId, incarnation: &str) -> MemberStatus {
         let metadata = self.components.read().metadata.clone();
         metadata.map_or(MemberStatus::Undecided, |metadata| {
@@ -217,7 +216,7 @@ impl PeerRpcHandler {
         }
     }
 
-    fn entries(&self, id: GroupId, body: &[u8]) -> Result<Bytes, PeerError> {
+    fn fetch_entries(&self, id: GroupId, body: &[u8]) -> Result<Bytes, PeerError> {
         let FetchEntriesRequest { from, to } = from_json(body)?;
         match self.replica(id)? {
             LocalReplica::Active(group) => group.committed_entries(from, to),
@@ -249,7 +248,7 @@ impl PeerRpcHandler {
                 handshake.handle(self.cluster_info(), kind, &message).await
             }
             RpcKind::Fault => self.set_fault(&message.body),
-            RpcKind::FetchEntries => self.entries(id, &message.body),
+            RpcKind::FetchEntries => self.fetch_entries(id, &message.body),
             RpcKind::FetchSnapshot => {
                 let FetchEntriesRequest { from, .. } = from_json(&message.body)?;
                 let snapshot = self.group(id)?.snapshot_for(RaftIndex(from)).await?;
@@ -271,12 +270,12 @@ impl PeerRpcHandler {
             }
             RpcKind::RequestLeaderTransfer => {
                 let TransferLeaderRequest { to } = from_json(&message.body)?;
-                let moved = self.group(id)?.transfer_to(BrokerId(to)).await;
-                moved.map(|()| Bytes::new()).map_err(PeerError::refused)
+                let transferred = self.group(id)?.transfer_to(BrokerId(to)).await;
+                transferred.map(|()| Bytes::new()).map_err(PeerError::refused)
             }
             RpcKind::Queue | RpcKind::Receive => {
                 let partitions = self.components.read().partitions.clone();
-                queues::serve_peer(find(partitions.as_deref(), id)?, &message.body).await
+                queues::serve_peer(find_partition(partitions.as_deref(), id)?, &message.body).await
             }
             _ => self.group(id)?.handle(kind, message.body).await,
         }
@@ -288,13 +287,14 @@ impl PeerRpcHandler {
         messages: BoxStream<'static, Envelope>,
     ) -> Result<ResponseStream, PeerError> {
         let (id, kind) = self.validate(first)?;
-        let (from, same) = (BrokerId(first.from), Envelope { body: Bytes::new(), ..first.clone() });
+        let (from, first_header) =
+            (BrokerId(first.from), Envelope { body: Bytes::new(), ..first.clone() });
         let handler = self.clone();
         // The stream ends if a message differs from the first one in any field but the body. It also ends once the
         // sender has been removed from the cluster and its vote is no longer needed.
         let bodies = messages
             .scan((), move |(), message| {
-                let is_same = Envelope { body: Bytes::new(), ..message.clone() } == same;
+                let is_same = Envelope { body: Bytes::new(), ..message.clone() } == first_header;
                 let is_accepted = is_same
                     && !handler.faults.is_isolated()
                     && handler.check_sender(from, id, kind).is_ok();
@@ -304,7 +304,7 @@ impl PeerRpcHandler {
         match (kind, id) {
             (RpcKind::Produce, GroupId::Partition(_)) => {
                 let partitions = self.components.read().partitions.clone();
-                let partition = find(partitions.as_deref(), id)?;
+                let partition = find_partition(partitions.as_deref(), id)?;
                 Ok(partition.serve_forwarded(BrokerId(first.from), bodies))
             }
             _ => Ok(self.group(id)?.handle_stream(kind, bodies)),
@@ -313,9 +313,11 @@ impl PeerRpcHandler {
 }
 
 /// Returns the partition that a message is about. The request is refused while this broker starts.
-fn find(partitions: Option<&Partitions>, id: GroupId) -> Result<&Partition, PeerError> {
+fn find_partition(partitions: Option<&Partitions>, id: GroupId) -> Result<&Partition, PeerError> {
     let found = match id {
-        GroupId::Partition(partition) => partitions.and_then(|all| all.get(partition)),
+        GroupId::Partition(partition) => {
+            partitions.and_then(|partitions| partitions.get(partition))
+        }
         GroupId::Metadata => None,
     };
     found.ok_or_else(|| {

@@ -15,7 +15,7 @@ use crate::error::StoreError;
 use crate::store::Store;
 use crate::writer::BatchWriter;
 
-/// The pause before entries that were not stored are tried again.
+/// The backoff before entries that were not stored are tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]

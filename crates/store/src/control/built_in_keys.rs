@@ -22,7 +22,7 @@ use crate::read::barrier::READ_TIMEOUT;
 use crate::replication::spawn_blocking_io;
 use crate::store::Store;
 
-/// The pause between two checks. A client is refused for about this long after its key was renewed.
+/// The interval between checks. A client is refused for about this long after its key was renewed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Checks the built-in keys and their files in `dir` at regular intervals.
@@ -31,7 +31,7 @@ pub async fn maintain_built_in_keys(store: Arc<Store>, disk: Arc<dyn Disk>, dir:
     loop {
         for (id, last_error) in BUILT_IN_KEYS.into_iter().zip(&mut last_errors) {
             let file = dir.join(id).join(format!("{id}.key"));
-            let error = check(&store, &disk, id, file).await.err().map(|it| it.to_string());
+            let error = refresh_key(&store, &disk, id, file).await.err().map(|it| it.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != *last_error) {
                 store.events.warn("keys", format!("cannot update the key {id} yet: {error}"));
             }
@@ -41,7 +41,7 @@ pub async fn maintain_built_in_keys(store: Arc<Store>, disk: Arc<dyn Disk>, dir:
     }
 }
 
-async fn check(
+async fn refresh_key(
     store: &Store,
     disk: &Arc<dyn Disk>,
     id: &str,
@@ -49,8 +49,8 @@ async fn check(
 ) -> Result<(), StoreError> {
     let Store { authenticator, metadata, events, .. } = store;
     let file_error = |error| StoreError::Internal(format!("{}: {error}", file.display()));
-    let (from, path) = (disk.clone(), file.clone());
-    let stored = match spawn_blocking_io(move || data_dir::read(&*from, &path)).await {
+    let (read_disk, path) = (disk.clone(), file.clone());
+    let stored = match spawn_blocking_io(move || data_dir::read(&*read_disk, &path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => String::from_utf8_lossy(&read.map_err(file_error)?).into_owned(),
     };

@@ -1,12 +1,12 @@
 //! Releases and deletes the saved states of disconnected clients (`metadata/client_state.rs`), and stores their wills.
 //!
 //! ```text
-//! owned ──the connection or its broker is gone──▶ released ──delay──▶ will stored ──keep time──▶ deleted
+//! owned ──the connection or its broker is lost──▶ released ──delay──▶ will stored ──keep time──▶ deleted
 //! ```
 //!
 //! A connection normally releases its state itself. Otherwise its broker does so, for example after a restart. The
-//! leader of the metadata takes all other steps. A will is a record that is written when its client is gone. The will
-//! is written before it is removed from the state, so after a crash it may be written twice.
+//! leader of the metadata takes all other steps. A will (as in MQTT) is written before it is removed from the state, so
+//! after a crash it may be written twice.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use crate::replication::Role;
 use crate::store::Store;
 use crate::writer::{BatchWriter, may_write};
 
-/// The pause between two rounds. Wills and sessions are timed in whole seconds.
+/// The interval between rounds. Wills and sessions are timed in whole seconds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A broker's clients count as gone only after the broker has appeared dead for this many rounds. The delay is needed
-/// because a broker that has just started, or was suspended, sees all others as dead briefly.
+/// A broker's clients count as disconnected only after the broker has appeared dead for this many rounds. The delay is
+/// needed because a broker that has just started, or was suspended, sees all others as dead briefly.
 const DEAD_ROUNDS: u32 = 3;
 
 /// The approximate total size, in bytes, of the states that one metadata command may change.
@@ -39,17 +39,16 @@ const GRACE_MAX: Duration = Duration::from_hours(48);
 /// Periodically releases and deletes saved states and stores wills.
 pub async fn expire_client_states(store: Arc<Store>) {
     let mut reaper =
-        ClientStateReaper { store: &store, dead: BTreeMap::new(), expired: HashMap::new() };
+        ClientStateReaper { store: &store, dead_rounds: BTreeMap::new(), expired: HashMap::new() };
     loop {
         sleep(CHECK_INTERVAL).await;
-        if let Err(error) = reaper.round().await {
-            tracing::debug!(%error, "the states of clients that are gone cannot be changed yet");
+        if let Err(error) = reaper.run_round().await {
+            tracing::debug!(%error, "the states of disconnected clients cannot be changed yet");
         }
     }
 }
 
-/// Stores wills, the records that clients have left to be written when they are gone. A will that the cluster refuses,
-/// for example because its queue is full, is reported and dropped.
+/// Publishes wills. A will that the cluster refuses, for example because its queue is full, is reported and dropped.
 ///
 /// # Errors
 /// When it is not certain that the other wills are stored.
@@ -66,12 +65,12 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
 struct ClientStateReaper<'a> {
     store: &'a Arc<Store>,
     /// For each broker whose connections own saved states: the number of rounds for which it has appeared dead.
-    dead: BTreeMap<u64, u32>,
+    dead_rounds: BTreeMap<u64, u32>,
     /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,
 }
 
-/// The next step in the cleanup of a client's saved state, after the client is gone.
+/// The next step in the cleanup of a client's saved state, after it has disconnected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CleanupStep {
     Release,
@@ -80,18 +79,18 @@ enum CleanupStep {
 }
 
 impl ClientStateReaper<'_> {
-    async fn round(&mut self) -> Result<(), StoreError> {
+    async fn run_round(&mut self) -> Result<(), StoreError> {
         let Store { metadata, failure_detector, .. } = &**self.store;
-        self.dead.retain(|broker, _| !failure_detector.is_alive(BrokerId(*broker)));
-        self.dead.values_mut().for_each(|rounds| *rounds = rounds.saturating_add(1));
-        if self.due().is_empty() {
+        self.dead_rounds.retain(|broker, _| !failure_detector.is_alive(BrokerId(*broker)));
+        self.dead_rounds.values_mut().for_each(|rounds| *rounds = rounds.saturating_add(1));
+        if self.pending_steps().is_empty() {
             return Ok(());
         }
         // This broker first catches up with the metadata. Otherwise it could store the will of a reconnected client.
         metadata.barrier(READ_TIMEOUT).await?;
         let (mut changes, mut wills, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let due = self.due();
-        for (nth, (key, old, step)) in due.iter().enumerate() {
+        let steps = self.pending_steps();
+        for (index, (key, old, step)) in steps.iter().enumerate() {
             let version = rand::random::<u64>().max(1);
             let new = ClientState { version, owner: None, ..(**old).clone() };
             let state = match step {
@@ -105,7 +104,7 @@ impl ClientStateReaper<'_> {
             let state = state.map(Arc::new);
             changes.push(ClientStateChange { key: key.clone(), replaces: old.version, state });
             bytes += old.bytes;
-            if bytes >= COMMAND_BYTES || nth + 1 == due.len() {
+            if bytes >= COMMAND_BYTES || index + 1 == steps.len() {
                 store_wills(self.store, &std::mem::take(&mut wills)).await?;
                 metadata.write(&MetadataCommand::States(std::mem::take(&mut changes))).await?;
                 bytes = 0;
@@ -140,21 +139,23 @@ impl ClientStateReaper<'_> {
     }
 
     /// Returns the states for which this broker must take the next step now, each with its key and that step.
-    fn due(&mut self) -> Vec<(String, Arc<ClientState>, CleanupStep)> {
+    fn pending_steps(&mut self) -> Vec<(String, Arc<ClientState>, CleanupStep)> {
         let metadata = &self.store.metadata;
         let is_leader = matches!(metadata.group().role(), Role::Leader(_));
         let (now_ms, now) = (self.now_ms(), Instant::now());
-        let (seen, mut due) = (std::mem::take(&mut self.expired), Vec::new());
+        let (previously_expired, mut steps) = (std::mem::take(&mut self.expired), Vec::new());
         metadata.state().states(|table| {
             self.store.stats.client_states.set(table.len().try_into().unwrap_or(i64::MAX));
             for (key, state) in table.with_prefix("") {
                 let step = match state.owner {
-                    Some(owner) => self.is_gone(owner, is_leader).then_some(CleanupStep::Release),
-                    None if state.due_will(now_ms).is_some() => {
+                    Some(owner) => {
+                        self.is_disconnected(owner, is_leader).then_some(CleanupStep::Release)
+                    }
+                    None if state.publishable_will(now_ms).is_some() => {
                         is_leader.then_some(CleanupStep::StoreWill)
                     }
                     None if state.has_expired(now_ms) => {
-                        let since = seen.get(&state.version).copied().unwrap_or(now);
+                        let since = previously_expired.get(&state.version).copied().unwrap_or(now);
                         self.expired.insert(state.version, since);
                         let grace = Duration::from_millis(state.keep_ms / 10).min(GRACE_MAX);
                         (is_leader && now.duration_since(since) >= grace)
@@ -162,16 +163,16 @@ impl ClientStateReaper<'_> {
                     }
                     None => None,
                 };
-                due.extend(step.map(|step| (key.clone(), state.clone(), step)));
+                steps.extend(step.map(|step| (key.clone(), state.clone(), step)));
             }
         });
-        due
+        steps
     }
 
-    fn is_gone(&mut self, owner: StateOwner, is_leader: bool) -> bool {
+    fn is_disconnected(&mut self, owner: StateOwner, is_leader: bool) -> bool {
         if owner.broker == self.store.broker.0 {
             return !self.store.state_owners.lock().contains(&owner.token);
         }
-        *self.dead.entry(owner.broker).or_default() >= DEAD_ROUNDS && is_leader
+        *self.dead_rounds.entry(owner.broker).or_default() >= DEAD_ROUNDS && is_leader
     }
 }

@@ -22,7 +22,7 @@ use crate::store::Store;
 /// When no consumer has that id, when the consumer is connected, or when a broker of the cluster runs a release
 /// that does not know this command yet.
 pub(super) async fn delete_consumer(store: &Store, id: &str) -> Result<String, StoreError> {
-    check_idle(store, id).await?;
+    check_disconnected(store, id).await?;
     // The cluster's format version is raised only after all checks have passed. Raising it prevents a downgrade to the
     // previous release, and a refused request must not have this effect.
     raise_format_version(store, FORMAT_DELETE_CONSUMER).await?;
@@ -38,13 +38,13 @@ pub async fn rewind_consumer(
     id: &str,
     positions: &[Offset],
 ) -> Result<(), StoreError> {
-    check_idle(store, id).await?;
+    check_disconnected(store, id).await?;
     raise_format_version(store, FORMAT_QUEUES).await?;
     Ok(store.metadata.rewind(id, positions).await?)
 }
 
 /// Checks that a persistent consumer exists and is not connected.
-async fn check_idle(store: &Store, id: &str) -> Result<(), StoreError> {
+async fn check_disconnected(store: &Store, id: &str) -> Result<(), StoreError> {
     if !store.metadata.is_registered(id).await? {
         return Err(StoreError::NoConsumer(format!("no persistent consumer is called '{id}'")));
     }

@@ -1,4 +1,4 @@
-//! Moves messages to other queues: dead letters, and messages that a user sends back with `redrive`.
+//! Moves messages to other queues: dead letters, and messages that a user redrives.
 //!
 //! A move has three steps. First, the event `move` gives each message a sequence number, and workers no longer get the
 //! message. Second, the message is written to its new queue with that sequence number, as with PRODUCE_ONCE. Third, the
@@ -25,7 +25,7 @@ use crate::writer::{BatchWriter, MOVE_PRODUCER_PREFIX};
 /// sequence numbers of each producer, so it recognizes every message of a repeated move.
 const BATCH_BYTES: u64 = 256 << 10;
 
-/// The pause after a move has failed, for example because the new queue is full.
+/// The backoff after a move has failed, for example because the new queue is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts one task for each partition. The task runs the dispatcher of the partition's queues, and moves messages to
@@ -87,14 +87,14 @@ async fn move_batch(
             Vec::new()
         };
         let attributes = moved_headers(record.attributes, &headers);
-        let to = target(queue, moving, record);
+        let to = destination_queue(queue, moving, record);
         let topic = to.topic();
         let sequence =
             Some(ProducerSequence { producer: &producer, sequence: moving.sequence(id) });
         let record = Record { topic: &topic, sequence, attributes: attributes.get(), ..*record };
         added = match moving.is_dead_letter {
             true => writer.add(&record).map(drop),
-            false => writer.add_beyond_limit(&to, &record),
+            false => writer.add_ignoring_limit(&to, &record),
         };
         if added.is_ok() {
             IdRange(id, 1).add_to(&mut messages);
@@ -131,7 +131,7 @@ fn dead_letter_headers(
 
 /// Returns the queue to which a message moves: the requested queue, or else the queue that the message came from. If
 /// neither is known, the message goes to the end of its current queue.
-fn target(queue: &QueueName, moving: &MessageMove, record: &Record<'_>) -> QueueName {
+fn destination_queue(queue: &QueueName, moving: &MessageMove, record: &Record<'_>) -> QueueName {
     let origin = || {
         let (_, from) = record.attributes.headers().find(|(name, _)| *name == header::FROM)?;
         std::str::from_utf8(from).ok()?.parse().ok()

@@ -22,7 +22,7 @@ use crate::writer::BatchWriter;
 /// then causes one alert, and not one for each error.
 const RESOLVE_AFTER: Duration = Duration::from_secs(15 * 60);
 
-/// The pause before a sample that was not stored is tried again.
+/// The backoff before a sample that was not stored is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the error after which one of the broker's logs refuses writes, if there is one.

@@ -40,10 +40,11 @@ pub async fn raise_format_version(store: &Store, version: u32) -> Result<(), Sto
         return Ok(());
     }
     let groups = store.group_ids().map(|id| store.failure_detector.group(id));
-    let mut others = readers(state.brokers().into_keys(), groups);
+    let mut others = required_readers(state.brokers().into_keys(), groups);
     others.remove(&store.broker);
     let reported = store.failure_detector.heartbeats().into_iter();
-    let reported = reported.map(|(id, (seen, _))| (id, seen.status.format_version)).collect();
+    let reported =
+        reported.map(|(id, (heartbeat, _))| (id, heartbeat.status.format_version)).collect();
     match first_unsupported(version, others.into_iter(), &reported) {
         None => {}
         Some((broker, Some(_))) => {
@@ -61,7 +62,7 @@ pub async fn raise_format_version(store: &Store, version: u32) -> Result<(), Sto
     store.metadata.write(&MetadataCommand::RaiseFormatVersion { format_version: version }).await?;
     // Write the new format version to a checkpoint. If a broker is downgraded, the older release sees there that the
     // data is too new for it, and refuses to start.
-    store.metadata.group().checkpoint_soon();
+    store.metadata.group().request_checkpoint();
     let text = format!("all brokers support format {version}: it is used from now on");
     store.events.info("level", text);
     Ok(())
@@ -70,7 +71,7 @@ pub async fn raise_format_version(store: &Store, version: u32) -> Result<(), Sto
 /// Returns the brokers that may have to read the next log entry, and so must understand its format. `members` holds the
 /// members and the brokers that may join at any time. A removed broker is also included while it is still a voter or
 /// learner of a Raft group, because the group may need that broker's vote to complete the removal.
-fn readers(
+fn required_readers(
     members: impl Iterator<Item = BrokerId>,
     groups: impl Iterator<Item = GroupStatus>,
 ) -> BTreeSet<BrokerId> {
@@ -101,7 +102,7 @@ mod tests {
             ..GroupStatus::default()
         };
         let groups = [group(&[1, 2], &[]), group(&[1, 3], &[4])];
-        let readers = readers([1, 5].map(BrokerId).into_iter(), groups.into_iter());
+        let readers = required_readers([1, 5].map(BrokerId).into_iter(), groups.into_iter());
         assert_eq!(readers, (1..=5).map(BrokerId).collect());
     }
 

@@ -1,12 +1,12 @@
 //! Changes that users request of a cluster: add, remove or replace a broker, transfer leadership, or inject a fault.
 //!
-//! Any broker accepts these requests. It first waits until it knows everything that is committed to the metadata. If
-//! the change cannot be made safely, the broker refuses it and gives the reason. Otherwise it writes a command to the
-//! metadata, and the leaders of the Raft groups carry the command out (the reconciler). If the result can be observed,
-//! the broker replies only when the change is complete.
+//! Any broker accepts these requests. It first waits until it has applied all committed metadata. If the change cannot
+//! be made safely, the broker refuses it and gives the reason. Otherwise it writes a command to the metadata, and the
+//! leaders of the Raft groups carry the command out (see `reconciler.rs`). If the result can be observed, the broker
+//! replies only when the change is complete.
 //!
 //! Invariants: a broker id is never used for two disks; a change never leaves a cluster without a majority of live
-//! brokers; repeating a request does no harm.
+//! brokers; requests are idempotent.
 //!
 //! Authorization is not done here: every request comes through the store handle, which checks permissions.
 
@@ -17,9 +17,9 @@ use aklight_common::{BrokerId, PartitionId};
 use tokio::time::{sleep, timeout};
 
 use super::consumers::delete_consumer;
-use super::quorum::{check_quorum_without, is_reachable, list};
+use super::quorum::{check_quorum_without, format_ids, is_reachable};
 use crate::cluster::{
-    InjectedFault, SLOW_MS_MAX, TransferLeaderRequest, faults_disabled_message, to_json,
+    FAULT_DELAY_MS_MAX, InjectedFault, TransferLeaderRequest, faults_disabled_message, to_json,
 };
 use crate::error::StoreError;
 use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
@@ -42,7 +42,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 /// the chosen broker may not have all entries yet.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Pause between two checks whether a change is complete.
+/// The interval between checks whether a change is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum length of `HOST:PORT`. A name in the DNS has at most 253 bytes.
@@ -74,7 +74,7 @@ pub enum ClusterChange {
     /// Make a broker the leader of a Raft group (a partition or the metadata). It also becomes the preferred leader,
     /// which gets the leadership back whenever it can lead.
     TransferLeader {
-        /// The name of the Raft group: `state`, or `partition` and its number.
+        /// The name of the Raft group: `metadata`, or `partition` and its number.
         group: String,
         /// The new leader.
         to: BrokerId,
@@ -178,8 +178,9 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
         )));
     }
     metadata_barrier(store).await?;
-    let is_gone = store.is_removed(dead) && member_status(store, broker) == MemberStatus::Expected;
-    if !is_gone {
+    let is_already_replaced =
+        store.is_removed(dead) && member_status(store, broker) == MemberStatus::Expected;
+    if !is_already_replaced {
         find_broker(store, dead)?;
         if is_reachable(store, dead).await {
             return Err(StoreError::Refused(format!(
@@ -189,7 +190,7 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
         check_quorum_without(store, dead).await.map_err(StoreError::Refused)?;
     }
     let hint = register_broker(store, broker, peer).await?;
-    if !is_gone {
+    if !is_already_replaced {
         decommission(store, dead).await?;
     }
     Ok(format!("broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"))
@@ -208,7 +209,7 @@ async fn transfer_leader(store: &Store, group: &str, to: BrokerId) -> ChangeResu
     if !status.voters.contains(&to.0) {
         return Err(StoreError::Refused(format!(
             "broker {to} has no vote in {id} and cannot lead it; the brokers with a vote are {}",
-            list(&status.voters)
+            format_ids(&status.voters)
         )));
     }
     if !store.failure_detector.is_alive(to) {
@@ -218,13 +219,13 @@ async fn transfer_leader(store: &Store, group: &str, to: BrokerId) -> ChangeResu
     }
     let prefer = MetadataCommand::SetPreferredLeader { group: id.number(), broker: to.0 };
     store.metadata.write(&prefer).await?;
-    store.events.info("control", format!("{id}: broker {to} is to become the leader"));
+    store.events.info("control", format!("{id}: broker {to} is now the preferred leader"));
     let transferred = async {
-        while !leads_within(store, id, to, Duration::ZERO).await {
+        while !wait_for_leadership(store, id, to, Duration::ZERO).await {
             if let Err(error) = request_transfer(store, id, to).await {
                 tracing::warn!(group = %id, %to, %error, "the leadership is not transferred yet");
             }
-            if leads_within(store, id, to, TRANSFER_RETRY_INTERVAL).await {
+            if wait_for_leadership(store, id, to, TRANSFER_RETRY_INTERVAL).await {
                 break;
             }
         }
@@ -274,7 +275,7 @@ async fn inject_fault(
     Ok(text)
 }
 
-/// Waits until this broker knows everything that was committed to the metadata so far.
+/// Waits until this broker has applied all committed metadata.
 async fn metadata_barrier(store: &Store) -> Result<(), StoreError> {
     let result = store.metadata.group().barrier(BARRIER_TIMEOUT).await;
     result.map_err(|error| {
@@ -297,12 +298,12 @@ fn find_broker(store: &Store, broker: BrokerId) -> Result<BrokerInfo, StoreError
             MemberStatus::Removed => "was removed from this cluster",
             _ => "does not belong to this cluster",
         };
-        StoreError::Refused(format!("broker {broker} {what}; its brokers: {}", list(&ids)))
+        StoreError::Refused(format!("broker {broker} {what}; its brokers: {}", format_ids(&ids)))
     })
 }
 
-/// Registers a broker that will join the cluster. Returns instructions for starting that broker. Repeating the
-/// call does no harm.
+/// Registers a broker that will join the cluster. Returns instructions for starting that broker. The call is
+/// idempotent.
 async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
     validate_new_broker(broker, peer)?;
     metadata_barrier(store).await?;
@@ -353,15 +354,15 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
         ));
     }
     store.events.info("control", format!("broker {broker} is expected at {peer}"));
-    let mut all: Vec<_> = brokers
+    let mut peer_list: Vec<_> = brokers
         .iter()
         .filter(|(id, info)| **id != broker && info.peer != peer)
         .map(|(id, info)| format!("{id}@{}", info.peer))
         .collect();
-    all.push(format!("{broker}@{peer}"));
+    peer_list.push(format!("{broker}@{peer}"));
     Ok(format!(
         "Start it now, with an empty --data-dir: aklight broker --node-id {broker} --peers {}",
-        all.join(",")
+        peer_list.join(",")
     ))
 }
 
@@ -405,8 +406,8 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
     )))
 }
 
-/// Removes a broker and waits until no Raft group depends on it. The leader of each group removes the broker
-/// from the group's voters. If the removed broker leads a group itself, it hands the leadership over.
+/// Removes a broker and waits until no Raft group depends on it. The leader of each group removes the broker from the
+/// group's voters. If the removed broker leads a group itself, it transfers the leadership.
 async fn decommission(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
     store.metadata.write(&MetadataCommand::RemoveBroker { broker: broker.0 }).await?;
     store.events.warn("control", format!("broker {broker} is removed from the cluster"));
@@ -420,12 +421,12 @@ async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), Store
             || status.voters.contains(&broker.0)
             || status.learners.contains(&broker.0)
     };
-    let gone = async {
+    let removed = async {
         while store.group_ids().any(is_member) {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(CHANGE_TIMEOUT, gone).await.map_err(|_| {
+    timeout(CHANGE_TIMEOUT, removed).await.map_err(|_| {
         StoreError::Unavailable(format!(
             "broker {broker} is removed, but some groups still depend on it: if it is running, keep it running until it stops by itself, or until cluster status shows it in no group; repeat this request to wait again"
         ))
@@ -449,7 +450,7 @@ async fn request_transfer(store: &Store, id: GroupId, to: BrokerId) -> Result<()
 }
 
 /// Waits until a broker reports that it leads a Raft group. Returns whether it did so in time.
-async fn leads_within(store: &Store, id: GroupId, to: BrokerId, wait: Duration) -> bool {
+async fn wait_for_leadership(store: &Store, id: GroupId, to: BrokerId, wait: Duration) -> bool {
     let leads = async {
         loop {
             let status = store.failure_detector.group(id);
@@ -481,9 +482,11 @@ fn parse_fault(name: &str, ms: Option<u64>) -> Result<Option<InjectedFault>, Sto
         ("alive", None) => Ok(None),
         ("dead", None) => Ok(Some(InjectedFault::Dead)),
         ("isolate", None) => Ok(Some(InjectedFault::Isolate)),
-        ("slow", Some(ms)) if (1..=SLOW_MS_MAX).contains(&ms) => Ok(Some(InjectedFault::Slow(ms))),
+        ("slow", Some(ms)) if (1..=FAULT_DELAY_MS_MAX).contains(&ms) => {
+            Ok(Some(InjectedFault::Slow(ms)))
+        }
         ("slow", _) => Err(StoreError::Invalid(format!(
-            "slow needs a number of milliseconds from 1 to {SLOW_MS_MAX}"
+            "slow needs a number of milliseconds from 1 to {FAULT_DELAY_MS_MAX}"
         ))),
         ("alive" | "dead" | "isolate", Some(_)) => {
             Err(StoreError::Invalid(format!("{name} takes no milliseconds: only slow does")))

@@ -8,8 +8,8 @@
 //! - client_state_expiry: releases the states of disconnected clients, stores their wills, and deletes expired states
 //! - audit: writes the audit log
 //! - format_version: decides when the cluster may write a newer version of the data format
-//! - view: the present state of the cluster, for users
-//! - ready: whether this broker accepts writes, and alerting works
+//! - cluster_view: the current state of the cluster, for users
+//! - readiness: whether this broker accepts writes, and alerting works
 //! - disk_errors: reports a failed write or fsync after the restart that follows it
 //! - built_in_keys: keeps the keys of AKLight's own producer and consumer usable
 //!
@@ -19,24 +19,24 @@
 mod audit;
 mod built_in_keys;
 mod client_state_expiry;
+mod cluster_view;
 mod consumers;
 mod dead_letter;
 mod disk_errors;
 mod format_version;
 mod membership;
 mod quorum;
-mod ready;
+mod readiness;
 mod reconciler;
-mod view;
 
 pub use audit::run_audit_writer;
 pub use built_in_keys::maintain_built_in_keys;
 pub use client_state_expiry::{expire_client_states, store_wills};
+pub use cluster_view::status;
 pub use consumers::{expire_consumers, rewind_consumer};
 pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
 pub use format_version::{enable_accounts, raise_format_version};
 pub use membership::{ClusterChange, apply_change};
-pub use ready::{AlertingCheck, ReadinessFailure};
+pub use readiness::{AlertingCheck, ReadinessFailure};
 pub use reconciler::run_reconciler;
-pub use view::status;

@@ -1,6 +1,6 @@
 //! Checks whether a cluster can continue without one of its brokers.
 //!
-//! To remove a broker, every Raft group needs two majorities of live brokers. The first is a majority of the present
+//! To remove a broker, every Raft group needs two majorities of live brokers. The first is a majority of the current
 //! voters, because they have to agree to the removal. The second is a majority of the voters after the removal. Only
 //! brokers that already vote count toward this second majority, because other brokers may still lack entries that a
 //! majority must have. A broker that was removed very recently is not counted even if it is still a voter, because it
@@ -27,7 +27,7 @@ pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 /// waits for a group that has no leader or is changing its members. The time is enough for several elections.
 const STABILIZE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Pause between two rounds of status requests.
+/// The interval between rounds of status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Checks that the cluster can continue after the broker `without` is removed. If it cannot, returns an error
@@ -83,11 +83,11 @@ fn leader_view(
     id: GroupId,
     statuses: &BTreeMap<BrokerId, BrokerStatus>,
 ) -> GroupStatus {
-    let of = |status: &BrokerStatus| {
+    let find_group = |status: &BrokerStatus| {
         status.groups.iter().find(|group| group.group == id.number()).cloned()
     };
-    let own = statuses.get(&me).and_then(of).unwrap_or_default();
-    latest_leader_status(own, statuses.values().filter_map(of))
+    let own = statuses.get(&me).and_then(find_group).unwrap_or_default();
+    latest_leader_status(own, statuses.values().filter_map(find_group))
 }
 
 /// Why a Raft group might not be able to continue after one of its brokers is removed.
@@ -125,7 +125,7 @@ fn check_group(
     if !is_majority(&(&future_voters - &dead), &future_voters) {
         return Err(QuorumError::NoQuorum(format!(
             "without broker {without}, no majority of the brokers would be alive (dead: {}): start the dead brokers again, or remove them first",
-            list(&dead)
+            format_ids(&dead)
         )));
     }
     let counted: BTreeSet<_> = remaining.iter().copied().chain([without]).collect();
@@ -133,26 +133,26 @@ fn check_group(
     if !is_majority(&(&voters - &missing), &voters) {
         return Err(QuorumError::NoQuorum(format!(
             "{id} would have no majority: brokers {} vote in it, and of those {} do not respond or were just removed; start them again, or wait until cluster status shows their replacements",
-            list(&voters),
-            list(&missing)
+            format_ids(&voters),
+            format_ids(&missing)
         )));
     }
     let new = &future_voters - &voters;
     if !is_majority(&(&(&future_voters - &new) - &dead), &future_voters) {
         return Err(QuorumError::Unstable(format!(
             "broker {} has no vote in {id} yet: wait until it has caught up, and cluster status shows it as a voter",
-            list(&new)
+            format_ids(&new)
         )));
     }
     Ok(())
 }
 
-fn is_majority(some: &BTreeSet<BrokerId>, of: &BTreeSet<BrokerId>) -> bool {
-    some.len() * 2 > of.len()
+fn is_majority(subset: &BTreeSet<BrokerId>, voters: &BTreeSet<BrokerId>) -> bool {
+    subset.len() * 2 > voters.len()
 }
 
 /// Formats broker ids as a comma-separated list.
-pub(super) fn list(ids: impl IntoIterator<Item = impl ToString>) -> String {
+pub(super) fn format_ids(ids: impl IntoIterator<Item = impl ToString>) -> String {
     ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
 }
 
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_a_leader_or_in_a_change_is_waited_for() {
+    fn a_leaderless_or_reconfiguring_group_is_unstable() {
         let leaderless = GroupStatus { is_leader: false, ..voters(&[1, 2, 3]) };
         let changing = GroupStatus { membership_changing: true, ..voters(&[1, 2, 3]) };
         for unstable in [leaderless, changing, voters(&[])] {

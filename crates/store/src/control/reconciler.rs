@@ -1,9 +1,9 @@
 //! Moves the replicas and the leader of each Raft group to the brokers that the cluster's metadata specifies.
 //!
-//! Once a second, each broker checks the Raft groups that it leads and takes the next step that is due: give a new
-//! broker a replica, give a vote to a replica that has caught up, take the replica and the vote from a broker that was
-//! removed, or hand the leadership to the broker that should have it. Each step is safe by itself, and a new leader
-//! continues where the last one stopped.
+//! Once a second, each broker checks the Raft groups that it leads and takes the next step: add a new broker as a
+//! learner, promote a learner that has caught up, drop a removed broker from the membership, or transfer the leadership
+//! to the broker that should have it. Each step is safe by itself, and a new leader continues where the last one
+//! stopped.
 //!
 //! A group should be led by the broker that a user chose. Without such a choice, the leaders of the groups are
 //! chosen round-robin among the voters. So leaders are spread evenly, and a broker that returns after an outage
@@ -16,7 +16,7 @@ use std::time::Duration;
 use aklight_common::{BrokerId, RaftIndex};
 use tokio::time::{Instant, sleep};
 
-use super::quorum::list;
+use super::quorum::format_ids;
 use crate::cluster::is_removal_confirmed;
 use crate::data_dir::DataDir;
 use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
@@ -24,25 +24,25 @@ use crate::replication::{GroupId, Peer, RaftGroup, RaftGroupState, Role};
 use crate::store::{ShutdownReason, Store};
 
 /// The maximum number of voters in a Raft group. Five voters tolerate the loss of two, and each further one makes every
-/// write slower. Further brokers are learners, which receive all entries but do not vote.
+/// write slower. Further brokers are learners.
 pub const VOTERS_MAX: usize = 5;
 
-/// Pause between two checks of the Raft groups that this broker leads.
+/// The interval between checks of the Raft groups that this broker leads.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a broker must have been reachable again after an outage before it is made a leader. The broker catches up
 /// during this time.
-const STABLE_BEFORE_LEADING: Duration = Duration::from_secs(5);
+const UPTIME_BEFORE_LEADING: Duration = Duration::from_secs(5);
 
 /// The minimum time that a broker must have run before it may restart itself. A broker restarts itself when a
 /// log accepts no more writes. Without this minimum, a disk that fails repeatedly would cause constant restarts,
 /// and the broker could not serve reads.
 const UPTIME_BEFORE_RESTART: Duration = Duration::from_secs(15);
 
-/// Pause between two attempts to hand the leadership of the same Raft group to another broker.
+/// The interval between attempts to transfer the leadership of the same Raft group to another broker.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A broker's replica of a log is considered caught up if it lacks at most `LAG_MAX` entries. That many entries are
+/// A broker's replica of a log is considered caught up if it lags by at most this many entries. That many entries are
 /// written in a fraction of a second.
 const LAG_MAX: u64 = 64;
 
@@ -71,7 +71,7 @@ async fn report_leader_changes(store: Arc<Store>, group: RaftGroup) {
             let (id, term) = (group.id(), group.view().term.0);
             let text = match current {
                 Some(leader) => format!("{id}: broker {leader} leads (term {term})"),
-                None => format!("{id}: no leader (term {term}), an election is due"),
+                None => format!("{id}: no leader (term {term}), an election is pending"),
             };
             store.events.info("leader", text);
             last_leader = current;
@@ -87,7 +87,7 @@ struct Reconciler {
     data_dir: Arc<DataDir>,
     own_info: BrokerInfo,
     started: Instant,
-    /// When this broker last tried to hand over the leadership of each group.
+    /// When this broker last tried to transfer the leadership of each group.
     last_transfer: BTreeMap<GroupId, Instant>,
 }
 
@@ -202,7 +202,7 @@ impl Reconciler {
         let desired: BTreeSet<_> = brokers.iter().filter_map(joined).collect();
         let step = match (is_removed, desired.contains(&self.store.broker)) {
             // This broker was removed, and may have outdated information about the cluster. So it makes no change to
-            // the group except to hand over its leadership.
+            // the group except to transfer its leadership.
             (true, _) => ReconcileStep::TransferLeadership,
             (false, true) => next_step(&view, &desired),
             (false, false) => return,
@@ -218,8 +218,8 @@ impl Reconciler {
             ReconcileStep::SetVoters(voters) => group.set_voters(voters).await,
             ReconcileStep::RemoveLearners(learners) => group.remove_learners(learners).await,
             ReconcileStep::TransferLeadership => {
-                // Each failed attempt to hand over the leadership causes an election. So this broker makes attempts
-                // only rarely, and chooses as its successor only a broker that is alive and has caught up.
+                // Each failed attempt to transfer the leadership causes an election. So this broker makes attempts only
+                // rarely, and chooses as its successor only a broker that is alive and has caught up.
                 let failure_detector = &self.store.failure_detector;
                 let is_eligible = |successor: &&BrokerId| {
                     desired.contains(successor)
@@ -239,8 +239,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns whether the leadership of a Raft group may be handed to another broker now. After returning true for a
-    /// group, this function returns false for that group until `TRANSFER_INTERVAL` has passed.
+    /// Returns whether the leadership of a Raft group may be transferred to another broker now. After returning true
+    /// for a group, this function returns false for that group until `TRANSFER_INTERVAL` has passed.
     fn may_transfer(&mut self, id: GroupId) -> bool {
         let now = Instant::now();
         let last = self.last_transfer.get(&id);
@@ -251,7 +251,7 @@ impl Reconciler {
         !is_recent
     }
 
-    /// Hands the leadership of a Raft group to the broker that should have it, once that broker is ready.
+    /// Transfers the leadership of a Raft group to the broker that should have it, once that broker is ready.
     async fn transfer_to_preferred(&mut self, group: &RaftGroup, view: &RaftGroupState) {
         let store = &self.store;
         let id = group.id();
@@ -259,7 +259,7 @@ impl Reconciler {
             return;
         };
         let alive_for = store.failure_detector.alive_for(target);
-        let is_ready = alive_for.is_some_and(|time| time >= STABLE_BEFORE_LEADING)
+        let is_ready = alive_for.is_some_and(|time| time >= UPTIME_BEFORE_LEADING)
             && has_caught_up(view, target);
         if target == store.broker || !is_ready || !self.may_transfer(id) {
             return;
@@ -276,13 +276,13 @@ impl Reconciler {
 enum ReconcileStep {
     /// The group needs no change now.
     None,
-    /// The given broker gets a replica of the log.
+    /// The broker is added as a learner.
     AddLearner(BrokerId),
     /// These brokers become the voters.
     SetVoters(BTreeSet<BrokerId>),
-    /// These brokers are removed from the Raft group. They are learners, which have a replica of the log but no vote.
+    /// These learners are removed from the Raft group.
     RemoveLearners(BTreeSet<BrokerId>),
-    /// This broker was removed from the cluster. It hands over the leadership, and the new leader removes the local
+    /// This broker was removed from the cluster. It transfers the leadership, and the new leader removes the local
     /// replica.
     TransferLeadership,
 }
@@ -292,9 +292,9 @@ impl std::fmt::Display for ReconcileStep {
         match self {
             Self::None => f.write_str("nothing to do"),
             Self::AddLearner(broker) => write!(f, "broker {broker} is added as a learner"),
-            Self::SetVoters(voters) => write!(f, "the voters are {}", list(voters)),
+            Self::SetVoters(voters) => write!(f, "the voters are {}", format_ids(voters)),
             Self::RemoveLearners(removed) => {
-                write!(f, "no longer replicated to broker {}", list(removed))
+                write!(f, "no longer replicated to broker {}", format_ids(removed))
             }
             Self::TransferLeadership => {
                 f.write_str("this broker was removed and transfers its leadership")
@@ -328,7 +328,7 @@ fn next_step(view: &RaftGroupState, desired: &BTreeSet<BrokerId>) -> ReconcileSt
     if removed.is_empty() { ReconcileStep::None } else { ReconcileStep::RemoveLearners(removed) }
 }
 
-/// Returns the brokers that should vote in a Raft group. The present voters are kept if they stay in the cluster. Other
+/// Returns the brokers that should vote in a Raft group. The current voters are kept if they stay in the cluster. Other
 /// brokers are added, lowest id first, until there are [`VOTERS_MAX`] voters.
 pub(super) fn target_voters(
     voters: &BTreeSet<BrokerId>,

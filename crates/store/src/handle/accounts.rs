@@ -128,7 +128,8 @@ impl StoreHandle {
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
         self.store.metadata.barrier(READ_TIMEOUT).await?;
-        self.put("create", self.principal.create_account(kind, name, edit).await?, &summary).await
+        self.put_account("create", self.principal.create_account(kind, name, edit).await?, &summary)
+            .await
     }
 
     /// Changes an account, and returns it.
@@ -143,7 +144,8 @@ impl StoreHandle {
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
         self.store.metadata.barrier(READ_TIMEOUT).await?;
-        self.put("change", self.principal.edit_account(kind, name, edit).await?, &summary).await
+        self.put_account("change", self.principal.edit_account(kind, name, edit).await?, &summary)
+            .await
     }
 
     /// Changes a key and gives it a new secret. Returns its account, and the new key as `id.secret`.
@@ -158,7 +160,7 @@ impl StoreHandle {
         let summary = edit.summary();
         self.store.metadata.barrier(READ_TIMEOUT).await?;
         let (change, key) = self.principal.renew_key(id, edit).await?;
-        Ok((self.put("renew", change, &summary).await?, key))
+        Ok((self.put_account("renew", change, &summary).await?, key))
     }
 
     /// Changes the principal's own password. The principal must come from [`Store::log_in`].
@@ -208,7 +210,7 @@ impl StoreHandle {
         self.commit(change, &format!("end a session of {name}")).await
     }
 
-    async fn put(
+    async fn put_account(
         &self,
         verb: &str,
         change: DirectoryChange,
@@ -225,7 +227,7 @@ impl StoreHandle {
     async fn commit(&self, change: DirectoryChange, action: &str) -> Result<(), StoreError> {
         let Store { metadata, .. } = &*self.store;
         control::enable_accounts(&self.store, &change).await?;
-        // The audit entry is made first, because the change may take effect even if the client leaves or the write
+        // The audit entry is made first, because the change may take effect even if the client disconnects or the write
         // times out.
         self.principal.audit(action);
         metadata.write(&MetadataCommand::Accounts(change.clone())).await?;
@@ -233,7 +235,7 @@ impl StoreHandle {
             let text = "another request has changed the account at the same time: try again";
             return Err(self.principal.deny(action, AuthError::Conflict(text.to_owned())).into());
         }
-        metadata.checkpoint_soon();
+        metadata.request_checkpoint();
         Ok(())
     }
 }

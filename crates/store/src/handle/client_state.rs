@@ -47,13 +47,13 @@ pub struct StateOwnerGuard {
     pub owner: StateOwner,
 }
 
-fn may_see(acl: &Acl, consumer: &str) -> bool {
+fn can_view(acl: &Acl, consumer: &str) -> bool {
     acl.can_consume_as(consumer) || acl.has(Permission::Read, &Pattern::all())
 }
 
 impl StoreHandle {
-    /// Makes sure that every broker of the cluster supports saved states, retained records, and producers that may not
-    /// skip sequence numbers. This includes [`Self::enable_headers`].
+    /// Makes sure that every broker of the cluster supports saved states, retained records, and gapless producers. This
+    /// includes [`Self::enable_headers`].
     ///
     /// # Errors
     /// When a broker runs an older release.
@@ -72,7 +72,7 @@ impl StoreHandle {
     /// Returns how long the positions of a consumer are kept without a connection (`--consumer-expiry`).
     #[must_use]
     pub fn consumer_expiry(&self) -> Duration {
-        self.store.metadata.expiry().after()
+        self.store.metadata.expiry().timeout()
     }
 
     /// Returns the handle of a state that only the principal's account can see.
@@ -100,7 +100,7 @@ impl StoreHandle {
         kind: &str,
         id: &str,
     ) -> Result<Option<Arc<ClientState>>, StoreError> {
-        if !may_see(&self.principal.acl()?, id) {
+        if !can_view(&self.principal.acl()?, id) {
             self.authorize_consumer(id)?;
         }
         let key = format!("{kind}//{id}");
@@ -116,7 +116,7 @@ impl StoreHandle {
         let (acl, prefix) = (self.principal.acl()?, format!("{kind}//"));
         Ok(self.store.metadata.state().states(|table| {
             let ids = table.with_prefix(&prefix).map(|(key, _)| &key[prefix.len()..]);
-            ids.filter(|id| may_see(&acl, id)).map(str::to_owned).collect()
+            ids.filter(|id| can_view(&acl, id)).map(str::to_owned).collect()
         }))
     }
 
@@ -215,7 +215,8 @@ impl ClientStateHandle {
         state.version = rand::random::<u64>().max(1);
         if state.bytes > STATE_BYTES_MAX {
             let mib = STATE_BYTES_MAX >> 20;
-            let text = format!("a session or a group has at most {mib} MiB of state: use patterns");
+            let text =
+                format!("a session or a group must have at most {mib} MiB of state: use patterns");
             return Err(StoreError::Invalid(text));
         }
         Ok(Arc::new(state))

@@ -48,9 +48,9 @@ impl StoreHandle {
         let acl = self.principal.acl()?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
         drop(self.catch_up().await);
-        let sees_all = acl.has(Permission::Read, &Pattern::all());
-        let all = self.store.metadata.state().all_positions().into_iter();
-        let visible = all.filter(|(id, _)| sees_all || acl.can_consume_as(id));
+        let can_read_all = acl.has(Permission::Read, &Pattern::all());
+        let consumers = self.store.metadata.state().all_positions().into_iter();
+        let visible = consumers.filter(|(id, _)| can_read_all || acl.can_consume_as(id));
         Ok(visible.map(|(id, positions)| self.consumer_view(id, positions)).collect())
     }
 
@@ -69,11 +69,12 @@ impl StoreHandle {
         self.authorize_consumer(id)?;
         self.catch_up().await?;
         let Store { metadata, partitions, .. } = &*self.store;
-        let since = partitions.iter().map(|it| time_range::offset_for_time(it, time_us));
-        let since: Vec<_> = since.collect();
-        control::rewind_consumer(&self.store, id, &since).await?;
+        let rewind_offsets = partitions.iter().map(|it| time_range::offset_for_time(it, time_us));
+        let rewind_offsets: Vec<_> = rewind_offsets.collect();
+        control::rewind_consumer(&self.store, id, &rewind_offsets).await?;
         self.audit(&format!("set the consumer {id} back"));
-        Ok(self.consumer_view(id.to_owned(), metadata.state().positions(id).unwrap_or(since)))
+        Ok(self
+            .consumer_view(id.to_owned(), metadata.state().positions(id).unwrap_or(rewind_offsets)))
     }
 
     /// Registers a consumer, and returns it with its position in each partition. A persistent consumer that was
@@ -118,7 +119,7 @@ impl StoreHandle {
                     && state.count_consumers_with_prefix(prefix) >= OWN_CONSUMERS_MAX =>
             {
                 let error = AuthError::Forbidden(format!(
-                    "an account has at most {OWN_CONSUMERS_MAX} persistent consumers of its own: delete one, or ask an administrator for the permission 'consumer {prefix}*'"
+                    "an account may have at most {OWN_CONSUMERS_MAX} persistent consumers of its own: delete one, or ask an administrator for the permission 'consumer {prefix}*'"
                 ));
                 Err(self.principal.deny(&format!("register the consumer {id}"), error).into())
             }
@@ -132,7 +133,7 @@ impl StoreHandle {
     /// # Errors
     /// When they do not become durable in time.
     pub async fn wait_for_ack(&self, number: u64) -> Result<(), StoreError> {
-        let durable = timeout(APPEND_TIMEOUT, self.store.metadata.durable(number)).await;
+        let durable = timeout(APPEND_TIMEOUT, self.store.metadata.wait_durable(number)).await;
         Ok(durable.map_err(|_| timed_out())??)
     }
 }

@@ -63,9 +63,9 @@ pub struct PartitionView {
     pub id: PartitionId,
     /// The broker that leads the partition.
     pub leader: Option<BrokerId>,
-    /// The offset of the first record that is kept.
+    /// The log start offset.
     pub start: Offset,
-    /// The offset after the last record that readers may see.
+    /// The high watermark.
     pub end: Offset,
     /// The size of the local replica of the partition, in bytes.
     pub bytes: u64,
@@ -86,8 +86,8 @@ impl StoreHandle {
         &self.principal
     }
 
-    /// Checks that the principal may send numbered records under the producer id `id`. A [`BatchWriter`] checks this
-    /// too. A protocol server calls this function to refuse a client before the client sends records.
+    /// Checks that the principal may send records with sequence numbers under the producer id `id`. A [`BatchWriter`]
+    /// checks this too. A protocol server calls this function to refuse a client before the client sends records.
     ///
     /// # Errors
     /// When the principal lacks the permission.
@@ -95,7 +95,7 @@ impl StoreHandle {
         writer::authorize_producer(&self.principal, id)
     }
 
-    /// Returns the producer id `CALLER:name`. The principal needs no special permission to use an id with its own
+    /// Returns the producer id `PRINCIPAL:name`. The principal needs no special permission to use an id with its own
     /// prefix. `name` must be a valid id of at most 60 bytes.
     #[must_use]
     pub fn scoped_producer_id(&self, name: std::fmt::Arguments<'_>) -> String {
@@ -185,7 +185,7 @@ impl StoreHandle {
             records.iter().map(|it| it.topic.len() + it.key.len() + it.payload.len()).sum(),
         );
         let partitions: Vec<_> =
-            records.iter().map(|one| writer.add(one)).collect::<Result<_, _>>()?;
+            records.iter().map(|record| writer.add(record)).collect::<Result<_, _>>()?;
         let mut batches = HashMap::new();
         let appends = writer.submit().await;
         let is_split = appends.len() > 1;
@@ -201,8 +201,8 @@ impl StoreHandle {
         }
         self.store.stats.records_stored.inc_by(records.len() as u64);
         let find = |partition| {
-            let (result, nth) = batches.get_mut(&partition)?;
-            let AppendOutcome::Stored(offset) = result.get(nth.next()?)? else { return None };
+            let (result, indexes) = batches.get_mut(&partition)?;
+            let AppendOutcome::Stored(offset) = result.get(indexes.next()?)? else { return None };
             Some((partition, offset))
         };
         let unknown = || StoreError::Unknown("a partition gave a record no offset".to_owned());

@@ -39,18 +39,22 @@ impl StoreHandle {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
         let partition = self.store.partitions.find(id)?;
         let mut range = OffsetRange::default();
-        let mut widen = |stats: TopicStats| {
+        let mut extend_range = |stats: TopicStats| {
             range.end = range.end.max(Offset(stats.last + 1));
             range.lost_before = range.lost_before.max(Offset(stats.lost_before));
         };
         let mut deleted_before = Offset(0);
         if let Some(topic) = pattern.as_literal() {
-            partition.topics.lookup_many(&[topic]).into_iter().for_each(|(_, stats)| widen(stats));
+            partition
+                .topics
+                .lookup_many(&[topic])
+                .into_iter()
+                .for_each(|(_, stats)| extend_range(stats));
             deleted_before = self.deleted_before(topic, id);
         } else {
             for topics in partition.topics.search(pattern) {
                 let readable = topics.into_iter().filter(|(it, _)| acl.can_read(it.as_bytes()));
-                readable.for_each(|(_, stats)| widen(stats));
+                readable.for_each(|(_, stats)| extend_range(stats));
                 tokio::task::yield_now().await;
             }
         }

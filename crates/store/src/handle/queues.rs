@@ -86,7 +86,7 @@ impl StoreHandle {
         let mut views = Vec::new();
         for partition in self.store.partitions.iter() {
             let (table, _) = partition.queues.advanced_table();
-            let visible = table.iter().filter(|queue| may_see(&acl, queue.name()));
+            let visible = table.iter().filter(|queue| can_view(&acl, queue.name()));
             views.extend(visible.map(|queue| queue.view(partition.id)));
         }
         views.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -100,12 +100,12 @@ impl StoreHandle {
     }
 }
 
-fn may_use(acl: &Acl, name: &QueueName) -> bool {
+fn can_use(acl: &Acl, name: &QueueName) -> bool {
     acl.can_consume_queue(name.as_str()) || acl.can_write(name.topic().as_bytes())
 }
 
-fn may_see(acl: &Acl, name: &QueueName) -> bool {
-    may_use(acl, name)
+fn can_view(acl: &Acl, name: &QueueName) -> bool {
+    can_use(acl, name)
         || acl.can_read(name.topic().as_bytes())
         || acl.has(Permission::Read, &Pattern::all())
 }
@@ -121,15 +121,19 @@ impl QueueHandle {
         self.handle.store.partitions.for_queue(self.name.as_str())
     }
 
-    fn check(&self, verb: &str, allows: fn(&Acl, &QueueName) -> bool) -> Result<(), StoreError> {
+    fn authorize(
+        &self,
+        verb: &str,
+        allows: fn(&Acl, &QueueName) -> bool,
+    ) -> Result<(), StoreError> {
         let name = &self.name;
         let (action, required) = (format_args!("{verb} queue {name}"), format_args!("work {name}"));
         self.handle.principal.authorize(action, required, |acl| allows(acl, name))?;
         Ok(())
     }
 
-    fn check_work(&self, verb: &str) -> Result<(), StoreError> {
-        self.check(verb, |acl, name| acl.can_consume_queue(name.as_str()))
+    fn authorize_work(&self, verb: &str) -> Result<(), StoreError> {
+        self.authorize(verb, |acl, name| acl.can_consume_queue(name.as_str()))
     }
 
     /// Calls `f` with the local replica of the queue. Returns `None` if the queue does not exist there.
@@ -180,7 +184,7 @@ impl QueueHandle {
     /// # Errors
     /// When the principal may not see the queue, or it is not known whether the queue exists.
     pub async fn settings(&self) -> Result<Option<Arc<QueueSettings>>, StoreError> {
-        self.check("see", may_see)?;
+        self.authorize("see", can_view)?;
         self.exists().await?;
         self.with_queue(|queue| queue.settings().clone())
     }
@@ -190,7 +194,7 @@ impl QueueHandle {
     /// # Errors
     /// When the principal may not see the queue, or no leader responds.
     pub async fn view(&self) -> Result<Option<QueueView>, StoreError> {
-        self.check("see", may_see)?;
+        self.authorize("see", can_view)?;
         self.catch_up().await?;
         let partition = self.partition()?;
         let (table, _) = partition.queues.advanced_table();
@@ -202,7 +206,7 @@ impl QueueHandle {
     /// # Errors
     /// When the principal lacks a permission, the settings are not valid, or the cluster cannot store them.
     pub async fn create(&self, settings: QueueSettings) -> Result<bool, StoreError> {
-        self.check("create", may_use)?;
+        self.authorize("create", can_use)?;
         self.check_settings(&settings, None)?;
         control::raise_format_version(&self.handle.store, FORMAT_QUEUES).await?;
         self.catch_up().await?;
@@ -235,12 +239,12 @@ impl QueueHandle {
         &self,
         change: impl Fn(&mut QueueSettings) -> Result<(), StoreError> + Send,
     ) -> Result<(), StoreError> {
-        self.check_work("change")?;
+        self.authorize_work("change")?;
         self.handle.authorize_write(&self.name.topic())?;
         for _ in 0..UPDATE_ATTEMPTS_MAX {
             self.catch_up().await?;
-            let present = self.with_queue(|queue| (queue.settings().clone(), queue.changed()))?;
-            let (old, changed) = present.ok_or_else(|| self.not_found())?;
+            let current = self.with_queue(|queue| (queue.settings().clone(), queue.changed()))?;
+            let (old, changed) = current.ok_or_else(|| self.not_found())?;
             let mut settings = QueueSettings::clone(&old);
             change(&mut settings)?;
             self.check_settings(&settings, Some(&old))?;
@@ -271,7 +275,7 @@ impl QueueHandle {
     }
 
     async fn clear(&self, verb: &str, event: QueueEvent) -> Result<(), StoreError> {
-        self.check_work(verb)?;
+        self.authorize_work(verb)?;
         if !self.exists().await? {
             return Err(self.not_found());
         }
@@ -299,8 +303,8 @@ impl QueueHandle {
         let result = append.wait().await?;
         self.handle.store.stats.records_stored.inc_by(messages.len() as u64);
         let mut ids = Vec::with_capacity(messages.len());
-        for (nth, message) in (0..).zip(messages) {
-            let Some(AppendOutcome::Stored(offset)) = result.get(nth) else {
+        for (index, message) in (0..).zip(messages) {
+            let Some(AppendOutcome::Stored(offset)) = result.get(index) else {
                 return Err(StoreError::Unknown("the partition gave a message no id".to_owned()));
             };
             ids.push(match SendOptions::from_attributes(message.attributes).dedup {
@@ -317,17 +321,19 @@ impl QueueHandle {
         let partition = self.partition()?;
         // If the local replica does not catch up in time, the record's own offset may be returned as a fallback.
         let _ = timeout(SHORT_READ_TIMEOUT, partition.wait_for_offset(Offset(offset.0 + 1))).await;
-        Ok(partition.queues.table().first_message_with(&self.name, dedup).unwrap_or(offset.0))
+        Ok(partition.queues.table().dedup_original_id(&self.name, dedup).unwrap_or(offset.0))
     }
 
     fn validate_receive(&self, params: &ReceiveRequest) -> Result<(), StoreError> {
-        self.check_work(RECEIVE_VERB)?;
+        self.authorize_work(RECEIVE_VERB)?;
         if !(1..=RECEIVE_MAX).contains(&params.max) {
-            return Err(StoreError::Invalid(format!("request 1 to {RECEIVE_MAX} messages")));
+            return Err(StoreError::Invalid(format!(
+                "the number of messages must be 1 to {RECEIVE_MAX}"
+            )));
         }
-        at_most("the wait for a message", params.wait_ms, WAIT_MS_MAX)?;
+        check_max_ms("the wait for a message", params.wait_ms, WAIT_MS_MAX)?;
         let timeout_ms = params.visibility_timeout_ms.unwrap_or(0);
-        at_most("a visibility timeout", timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)
+        check_max_ms("a visibility timeout", timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)
     }
 
     /// Estimates the bytes of the messages that [`Self::receive`] would return now, from the local replica.
@@ -343,8 +349,8 @@ impl QueueHandle {
         Ok((average * counts.ready.min(params.max.into())).min(RESPONSE_BYTES_MAX) as usize)
     }
 
-    /// Assigns messages to a worker, once a majority has stored the record of this delivery (`take`). A queue that does
-    /// not exist counts as empty. The future may be dropped.
+    /// Assigns messages to a worker, once a majority has stored the `Assign` event. A queue that does not exist counts
+    /// as empty. This method is cancel-safe.
     ///
     /// # Errors
     /// When the principal lacks the permission, a value is out of its range, or no leader responds.
@@ -357,20 +363,20 @@ impl QueueHandle {
         let forbidden = async {
             while self.handle.principal.account_name().is_some() {
                 sleep(SHORT_READ_TIMEOUT).await;
-                self.check_work(RECEIVE_VERB)?;
+                self.authorize_work(RECEIVE_VERB)?;
             }
             std::future::pending().await
         };
         let messages = tokio::select! {
             biased;
-            response = queues::send_to_leader(self.partition()?, request, Some(&store.remote_polls)) => response?.tasks,
+            response = queues::send_to_leader(self.partition()?, request, Some(&store.remote_polls)) => response?.messages,
             error = forbidden => return error,
             () = store.stopping.cancelled() => {
                 return Err(StoreError::Unavailable("the broker is shutting down".to_owned()));
             }
         };
         // The permission may have been revoked while the worker waited.
-        self.check_work(RECEIVE_VERB).map(|()| messages)
+        self.authorize_work(RECEIVE_VERB).map(|()| messages)
     }
 
     /// Acknowledges messages. Returns for each receipt whether all of its messages have left the queue. The result is
@@ -378,7 +384,7 @@ impl QueueHandle {
     ///
     /// # Errors
     /// When the principal lacks the permission, or it is not certain that the change is stored. The call may be
-    /// repeated.
+    /// retried.
     pub async fn ack(&self, receipts: &[Receipt]) -> Result<Vec<bool>, StoreError> {
         self.apply_to_receipts(receipts, QueueEvent::Ack).await
     }
@@ -394,7 +400,7 @@ impl QueueHandle {
         delay_ms: u32,
         reason: &str,
     ) -> Result<Vec<bool>, StoreError> {
-        at_most("a delay", delay_ms, DELAY_MS_MAX)?;
+        check_max_ms("a delay", delay_ms, DELAY_MS_MAX)?;
         let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
         let event = |messages| QueueEvent::Nack { messages, delay_ms, reason: reason.to_owned() };
         self.apply_to_receipts(receipts, event).await
@@ -432,7 +438,7 @@ impl QueueHandle {
         visibility_timeout_ms: u32,
         any_attempt: bool,
     ) -> Result<Vec<bool>, StoreError> {
-        at_most("a visibility timeout", visibility_timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)?;
+        check_max_ms("a visibility timeout", visibility_timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)?;
         let event = |messages| QueueEvent::ChangeVisibility {
             messages,
             visibility_timeout_ms,
@@ -446,9 +452,11 @@ impl QueueHandle {
         receipts: &[Receipt],
         event: impl Fn(Vec<Receipt>) -> QueueEvent,
     ) -> Result<Vec<bool>, StoreError> {
-        self.check_work("work on")?;
+        self.authorize_work("work on")?;
         if receipts.len() > RECEIVE_MAX as usize {
-            return Err(StoreError::Invalid(format!("name at most {RECEIVE_MAX} receipts")));
+            return Err(StoreError::Invalid(format!(
+                "a request must have at most {RECEIVE_MAX} receipts"
+            )));
         }
         if receipts.is_empty() || !self.exists().await? {
             return Ok(vec![false; receipts.len()]);
@@ -466,16 +474,16 @@ impl QueueHandle {
     /// it came from. Returns the number of messages whose move has started.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be repeated.
+    /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be retried.
     pub async fn redrive(&self, to: Option<QueueName>) -> Result<u64, StoreError> {
-        self.check_work("redrive")?;
+        self.authorize_work("redrive")?;
         to.as_ref().map_or(Ok(()), |to| self.handle.authorize_write(&to.topic()))?;
         self.catch_up().await?;
         if !self.exists().await? {
             return Err(self.not_found());
         }
         self.audit("redrive");
-        // Only messages before the present end of the log are moved. So a message that fails again and returns to this
+        // Only messages before the current end of the log are moved. So a message that fails again and returns to this
         // queue is not moved a second time.
         let (partition, mut moved) = (self.partition()?, 0);
         let request =
@@ -483,7 +491,7 @@ impl QueueHandle {
         loop {
             match queues::send_to_leader(partition, request.clone(), None).await?.written.messages {
                 0 => return Ok(moved),
-                more => moved += more,
+                count => moved += count,
             }
         }
     }
@@ -500,6 +508,10 @@ fn receipts_per_event(receipts: &[Receipt]) -> usize {
     receipts.iter().take_while(fits).count().max(1)
 }
 
-fn at_most(what: &str, ms: u32, max: u32) -> Result<(), StoreError> {
-    if ms <= max { Ok(()) } else { Err(StoreError::Invalid(format!("{what} is at most {max} ms"))) }
+fn check_max_ms(what: &str, ms: u32, max: u32) -> Result<(), StoreError> {
+    if ms <= max {
+        Ok(())
+    } else {
+        Err(StoreError::Invalid(format!("{what} must be at most {max} ms")))
+    }
 }

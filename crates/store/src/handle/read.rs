@@ -15,10 +15,10 @@ use crate::error::StoreError;
 use crate::history::{self, HistoryQuery, SeriesSet, TimeGrid};
 use crate::partition::Partition;
 use crate::read::latest::{self, LatestRecord, LatestRecords};
+use crate::read::pattern_watch::PatternWatch;
 use crate::read::scan::{TopicFilter, TopicScan};
 use crate::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
 use crate::read::time_range::{self, TopicSet};
-use crate::read::watch::PatternWatch;
 use crate::read::{RecordSink, barrier};
 
 impl StoreHandle {
@@ -30,7 +30,7 @@ impl StoreHandle {
     pub fn authorize_read(&self, patterns: &[Pattern]) -> Result<Acl, StoreError> {
         let first = patterns.first().map_or("#", Pattern::as_str);
         let allows = |acl: &Acl| {
-            acl.is_unlimited() || patterns.iter().any(|one| !acl.readable(one).is_empty())
+            acl.is_unlimited() || patterns.iter().any(|pattern| !acl.readable(pattern).is_empty())
         };
         let action = format_args!("read {first}");
         Ok(self.principal.authorize(action, action, allows)?)
@@ -48,7 +48,7 @@ impl StoreHandle {
         Ok(patterns.iter().flat_map(|pattern| acl.readable(pattern)).collect())
     }
 
-    /// Returns the filter for a scan of the topics that match a pattern. It holds the principal's present permissions.
+    /// Returns the filter for a scan of the topics that match a pattern. It holds the principal's current permissions.
     ///
     /// # Errors
     /// When the principal may read none of these topics.
@@ -61,7 +61,8 @@ impl StoreHandle {
     /// reads return the records that this broker has.
     pub async fn read_barrier(&self, partition: Option<PartitionId>) {
         let partitions = self.store.partitions.iter();
-        let selected = |of: &&Partition| partition.is_none_or(|selected| of.id == selected);
+        let selected =
+            |replica: &&Partition| partition.is_none_or(|selected| replica.id == selected);
         barrier::read_barrier(partitions.filter(selected)).await;
     }
 
@@ -71,7 +72,7 @@ impl StoreHandle {
         self.store.partitions.commits.clone()
     }
 
-    /// Returns the end of each partition: the offset after its last record.
+    /// Returns the high watermark of each partition.
     #[must_use]
     pub fn ends(&self) -> Vec<Offset> {
         self.store.partitions.ends()
@@ -122,7 +123,7 @@ impl StoreHandle {
         deliver: DeliverFn<'_>,
     ) -> Result<PushResult, StoreError> {
         subscriptions.set_acl(self.principal.acl()?);
-        crate::read::watch::push(watches, subscriptions, deliver)
+        crate::read::pattern_watch::push(watches, subscriptions, deliver)
     }
 
     /// Returns the number of records that the subscriptions of a connection have not reached yet.
@@ -146,22 +147,22 @@ impl StoreHandle {
     /// When the principal may read none of these topics.
     pub async fn latest_yielding(&self, pattern: &Pattern) -> Result<LatestRecords, StoreError> {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
-        let mut all = LatestRecords::default();
+        let mut records = LatestRecords::default();
         for partition in self.store.partitions.iter() {
             for mut topics in partition.topics.search(pattern) {
                 topics.retain(|(topic, _)| acl.can_read(topic.as_bytes()));
-                all.add(partition, topics);
+                records.add(partition, topics);
                 tokio::task::yield_now().await;
             }
         }
-        Ok(all)
+        Ok(records)
     }
 
     /// Passes the records in `latest` to `sink`, in the order of the log. Returns the number of records passed. A
     /// record is left out if it was corrupt or if retention has deleted it in the meantime.
     ///
     /// # Errors
-    /// When the disk does not respond, or a stored record cannot be decoded.
+    /// When a disk read fails, or a stored record cannot be decoded.
     pub fn read_latest(
         &self,
         latest: &[LatestRecord],
@@ -286,11 +287,11 @@ impl StoreHandle {
         Ok(history::grid(&self.store, &self.readable(patterns)?, range, points))
     }
 
-    /// Returns the values of the requested topics in a period. The values may come from a topic's rollups (summaries of
-    /// its samples). The permission to read the topic itself is enough for that.
+    /// Returns the values of the requested topics in a period. The values may come from a topic's rollups. The
+    /// permission to read the topic itself is enough for that.
     ///
     /// # Errors
-    /// When the principal may read none of these topics, or the disk does not respond.
+    /// When the principal may read none of these topics, or a disk read fails.
     pub fn history(&self, query: &HistoryQuery) -> Result<Vec<SeriesSet>, StoreError> {
         let patterns = self.readable(&query.patterns)?;
         history::read(&self.store, &HistoryQuery { patterns, ..query.clone() })
@@ -306,7 +307,7 @@ impl TimeRangeReader<'_> {
     /// partition and offset. Returns whether all records of the period were read.
     ///
     /// # Errors
-    /// When the disk does not respond.
+    /// When a disk read fails.
     pub fn read(&mut self, range: &Range<u64>, sink: RecordSink<'_>) -> Result<bool, StoreError> {
         let mut complete = true;
         for (partition, topics, budget) in &mut self.0 {
@@ -319,7 +320,7 @@ impl TimeRangeReader<'_> {
     /// `window_us` microseconds after the first record that was read.
     ///
     /// # Errors
-    /// When the disk does not respond.
+    /// When a disk read fails.
     pub fn read_first_samples(
         &mut self,
         range: &Range<u64>,

@@ -25,7 +25,7 @@ impl StoreHandle {
     /// must not be shown to the client.
     ///
     /// # Errors
-    /// When the principal may not write one of the topics, or the disk does not respond.
+    /// When the principal may not write one of the topics, or a disk read fails.
     pub fn latest_for_dedup(
         &self,
         topics: &[&str],
@@ -82,11 +82,11 @@ impl StoreHandle {
         TimeRangeReader(self.store.partitions.iter().map(prepare).collect())
     }
 
-    /// Passes hourly summaries to `sink`, for the hours since `from_ms` whose raw samples retention has already
-    /// deleted. Topics that the principal may not read are left out.
+    /// Passes hourly rollups to `sink`, for the hours since `from_ms` whose raw samples retention has already deleted.
+    /// Topics that the principal may not read are left out.
     ///
     /// # Errors
-    /// When the principal's credential was revoked, or the disk does not respond.
+    /// When the principal's credential was revoked, or a disk read fails.
     pub fn hourly_rollups(
         &self,
         topics: &[&str],

@@ -103,7 +103,7 @@ impl StoreHandle {
         for partition in self.store.partitions.iter() {
             for topics in partition.topics.search(pattern) {
                 for (topic, stats) in topics {
-                    let records = self.records_left(partition, &topic, stats);
+                    let records = self.live_record_count(partition, &topic, stats);
                     if records > 0 {
                         *counts.entry(topic).or_default() += records;
                     }
@@ -117,7 +117,7 @@ impl StoreHandle {
 
     /// Returns the number of a topic's records in a partition that do not count as deleted. Deleting a topic only marks
     /// its records, and retention removes them later. While only some of them are removed, the result is too low.
-    fn records_left(&self, partition: &Partition, topic: &str, stats: TopicStats) -> u64 {
+    fn live_record_count(&self, partition: &Partition, topic: &str, stats: TopicStats) -> u64 {
         match self.store.metadata.state().topics(|topics| topics.deleted(topic, partition.id)) {
             Some(deleted) if stats.last < deleted.end => 0,
             Some(deleted) if partition.start().0 < deleted.end => {
@@ -134,10 +134,11 @@ impl StoreHandle {
             let (name, stats) = partition.topics.matching(topic).pop()?;
             let (end, records) = (stats.last + 1, stats.records);
             let deleted = DeletedRange { partition: partition.id.0, end, records };
-            (self.records_left(partition, &name, stats) > 0).then_some(deleted)
+            (self.live_record_count(partition, &name, stats) > 0).then_some(deleted)
         });
         let found: Vec<_> = found.collect();
-        let is_created = self.store.metadata.state().topics(|all| all.is_created(topic.as_str()));
+        let is_created =
+            self.store.metadata.state().topics(|registry| registry.is_created(topic.as_str()));
         Ok((is_created || !found.is_empty()).then_some(found))
     }
 
@@ -163,8 +164,9 @@ impl StoreHandle {
         let name = topic.as_str();
         let has_records =
             self.store.partitions.iter().any(|partition| partition.topics.contains(name));
-        let should_create =
-            |all: &TopicRegistry| !all.is_created(name) && all.len() < TOPIC_MARKERS_MAX / 10;
+        let should_create = |registry: &TopicRegistry| {
+            !registry.is_created(name) && registry.len() < TOPIC_MARKERS_MAX / 10
+        };
         if !has_records
             && self.principal.acl()?.can_write(name.as_bytes())
             && self.store.metadata.state().topics(should_create)
@@ -174,7 +176,7 @@ impl StoreHandle {
         Ok(())
     }
 
-    /// Deletes a topic, so that its present records count as deleted. Returns false if it does not exist.
+    /// Deletes a topic, so that its current records count as deleted. Returns false if it does not exist.
     ///
     /// # Errors
     /// When the principal may not both read and write the topic, or the change cannot be stored.
@@ -200,7 +202,7 @@ impl StoreHandle {
         let starts = store.partitions.iter().map(|partition| partition.start().0).collect();
         let change = TopicChange { name: name.to_owned(), exists, deleted, starts };
         store.metadata.write(&MetadataCommand::Topic(change.clone())).await?;
-        store.metadata.checkpoint_soon();
+        store.metadata.request_checkpoint();
         if store.metadata.state().topics(|topics| topics.has_applied(&change)) {
             return Ok(());
         }

@@ -16,7 +16,7 @@ use aklight_common::topic::check_topic;
 use aklight_common::{Pattern, series};
 use tokio::time::sleep;
 
-use super::month::MonthlyRollup;
+use super::monthly_rollup::MonthlyRollup;
 use super::series::{SeriesSet, TimeGrid};
 use super::{
     HOUR_MS, HistoryQuery, QueryExecution, ROLLUP_1M, ROLLUP_5M, ROLLUP_30D, SAMPLES,

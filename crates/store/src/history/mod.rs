@@ -7,7 +7,7 @@
 //!
 //! | records | one record holds | read if |
 //! |---|---|---|
-//! | `rollup/30d/…` (`month`) | the hours of 30 days | a step is an hour or longer, or the samples were deleted |
+//! | `rollup/30d/…` (`monthly_rollup`) | the hours of 30 days | a step is an hour or longer, or the samples were deleted |
 //! | `rollup/5m/…` | five minutes | a step is five minutes or longer |
 //! | `rollup/1m/…` | a minute | the period is longer than a quarter of an hour |
 //!
@@ -20,8 +20,8 @@
 //! then be missing.
 
 mod downsampler;
-mod hours;
-mod month;
+mod hourly_reader;
+mod monthly_rollup;
 mod series;
 mod table_refresh;
 
@@ -32,9 +32,9 @@ use aklight_common::Pattern;
 use aklight_common::metrics::{charted_fields, is_unix_ms};
 use aklight_common::record::Record;
 pub use downsampler::run_downsampler;
-pub use hours::HourlyRollup;
-pub(crate) use hours::hourly_rollups;
-use month::MonthlyRollup;
+pub use hourly_reader::HourlyRollup;
+pub(crate) use hourly_reader::hourly_rollups;
+use monthly_rollup::MonthlyRollup;
 use serde_json::Value;
 use series::SAMPLED;
 pub use series::{SeriesSet, TimeGrid};

@@ -1,8 +1,8 @@
 //! The state that protocol servers save for their clients, such as the offsets of a Kafka group or an MQTT session.
 //! This table is a part of the metadata, so every broker has it. The store does not interpret the values.
 //!
-//! A change names the version that it replaces, and has no effect if the state has another version. So applying a
-//! change twice is harmless. If two brokers change a state at the same time, only one succeeds.
+//! A change is a compare-and-swap on the state's version, so it is idempotent. If two brokers change a state at the
+//! same time, only one succeeds.
 //!
 //! Invariant: all states together take at most [`STATES_BYTES_MAX`] bytes.
 
@@ -28,7 +28,7 @@ const ACCOUNT_BYTES_MAX: u64 = STATES_BYTES_MAX / 4 * 3;
 const RESERVE_BYTES: u64 = STATES_BYTES_MAX / 8;
 
 /// An existing state may grow into the reserve (`RESERVE_BYTES`) as long as its size stays within this many bytes.
-const SMALL_BYTES: u64 = 32 << 10;
+const SMALL_STATE_BYTES_MAX: u64 = 32 << 10;
 
 /// The saved state of a client, or of a group of clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct ClientState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "holder")]
     pub owner: Option<StateOwner>,
-    /// The client's will: a record that is written to the log after the client's connection is gone.
+    /// The client's will (as in MQTT).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub will: Option<Will>,
     /// A random number that the protocol server chooses for a new state. It stays the same when the state changes.
@@ -67,12 +67,13 @@ pub struct StateOwner {
     pub token: u64,
 }
 
-/// A record that a client registers in advance. It is stored when the client is gone, unless the client withdrew it.
+/// A record that a client registers in advance. It is stored when the connection is lost, unless the client withdrew
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Will {
     /// The body of a batch with this one record, in base64.
     record: String,
-    /// How long the client may be gone before the record is stored, in milliseconds.
+    /// How long the client may be disconnected before the record is stored, in milliseconds.
     pub delay_ms: u64,
 }
 
@@ -101,7 +102,7 @@ impl ClientState {
     /// Returns the will if it must be stored now. That is when no connection owns the state, and either the will's
     /// delay is over or the state has expired.
     #[must_use]
-    pub fn due_will(&self, now_ms: u64) -> Option<&Will> {
+    pub fn publishable_will(&self, now_ms: u64) -> Option<&Will> {
         let waited_ms = now_ms.saturating_sub(self.since_ms);
         let will = self.will.as_ref().filter(|_| self.owner.is_none());
         will.filter(|will| waited_ms >= will.delay_ms.min(self.keep_ms))
@@ -154,8 +155,8 @@ impl ClientStateTable {
             return;
         }
         if let Some(new) = &change.state {
-            let (more, reserve) = growth(old.as_deref(), new);
-            if more > self.remaining_bytes(&new.account, reserve) {
+            let (added_bytes, reserve) = growth(old.as_deref(), new);
+            if added_bytes > self.remaining_bytes(&new.account, reserve) {
                 return;
             }
             *self.bytes.entry(new.account.clone()).or_default() += new.bytes;
@@ -177,14 +178,15 @@ impl ClientStateTable {
     /// written, and not in `apply`, because `apply` must give the same result as on brokers of the previous release.
     pub fn leaves_account_reserve(&self, change: &ClientStateChange) -> bool {
         change.state.as_ref().is_none_or(|new| {
-            let (more, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);
-            more <= self.account_remaining_bytes(&new.account).saturating_sub(reserve)
+            let (added_bytes, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);
+            added_bytes <= self.account_remaining_bytes(&new.account).saturating_sub(reserve)
         })
     }
 
     fn remaining_bytes(&self, account: &str, reserve: u64) -> u64 {
-        let of_all = (STATES_BYTES_MAX - reserve).saturating_sub(self.bytes.values().sum());
-        of_all.min(self.account_remaining_bytes(account))
+        let total_remaining =
+            (STATES_BYTES_MAX - reserve).saturating_sub(self.bytes.values().sum());
+        total_remaining.min(self.account_remaining_bytes(account))
     }
 
     fn account_remaining_bytes(&self, account: &str) -> u64 {
@@ -195,9 +197,9 @@ impl ClientStateTable {
 
 /// Returns by how many bytes a state grows, and how many bytes of the quota must remain free after the change.
 fn growth(old: Option<&ClientState>, new: &ClientState) -> (u64, u64) {
-    let more = new.bytes.saturating_sub(old.map_or(0, |old| old.bytes));
-    let may_use_reserve = new.keep_ms == 0 || old.is_some() && new.bytes <= SMALL_BYTES;
-    (more, if may_use_reserve { 0 } else { RESERVE_BYTES })
+    let added_bytes = new.bytes.saturating_sub(old.map_or(0, |old| old.bytes));
+    let may_use_reserve = new.keep_ms == 0 || old.is_some() && new.bytes <= SMALL_STATE_BYTES_MAX;
+    (added_bytes, if may_use_reserve { 0 } else { RESERVE_BYTES })
 }
 
 /// Wakes the connections of this broker that wait for the change of a state.
@@ -213,9 +215,9 @@ impl StateListeners {
     /// Drops a receiver from `subscribe`, and removes the entry for `key` if that was its last receiver.
     pub fn unsubscribe(&self, key: &str, receiver: watch::Receiver<()>) {
         drop(receiver);
-        let mut all = self.0.lock();
-        if all.get(key).is_some_and(watch::Sender::is_closed) {
-            all.remove(key);
+        let mut senders = self.0.lock();
+        if senders.get(key).is_some_and(watch::Sender::is_closed) {
+            senders.remove(key);
         }
     }
 

@@ -22,20 +22,18 @@ pub struct ConsumerExpiry(pub Option<Duration>);
 
 impl ConsumerExpiry {
     /// Returns how long a persistent consumer may be without a connection before it counts as overdue.
-    pub fn after(self) -> Duration {
+    pub fn timeout(self) -> Duration {
         self.0.unwrap_or(Duration::MAX)
     }
 
-    /// Returns the grace period: how long a disconnected consumer's positions are still kept after the expiry time has
-    /// passed.
+    /// Returns the grace period.
     pub fn grace(self) -> Duration {
-        (self.after() / 2).min(GRACE_MAX)
+        (self.timeout() / 2).min(GRACE_MAX)
     }
 
     /// Returns how often a broker writes to the metadata that an idle consumer is still connected. Between these
-    /// writes, the consumer seems to have been away for longer than it has. The error is at most this interval plus
-    /// `check_interval`. That sum must be less than the grace period (`grace`), so that no consumer is deleted too
-    /// early.
+    /// writes, the consumer seems to have been disconnected for longer than it has. The error is at most this interval
+    /// plus `check_interval`. That sum must be less than the grace period, so that no consumer is deleted too early.
     pub fn touch_interval(self) -> Duration {
         self.grace() / 2
     }
@@ -46,9 +44,8 @@ impl ConsumerExpiry {
     }
 }
 
-/// How long each consumer has been overdue, which means disconnected for longer than the expiry time. A consumer
-/// expires once it has been overdue for the grace period. The key is the consumer's id and the time of its last
-/// connection, so a new connection restarts the grace period.
+/// How long each consumer has been overdue. A consumer expires once it has been overdue for the grace period. The key
+/// is the consumer's id and the time of its last connection, so a new connection restarts the grace period.
 #[derive(Debug, Default)]
 pub struct OverdueConsumers(BTreeMap<(String, u64), Duration>);
 
@@ -95,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_that_was_off_for_long_gives_consumers_two_days() {
+    fn the_grace_period_is_two_days_from_the_first_overdue_check() {
         assert_eq!(expires_at(&[(100, Some(1)), (147, Some(1)), (148, Some(1))]), Some(148));
     }
 

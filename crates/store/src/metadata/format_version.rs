@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::replication::too_new;
+use crate::replication::unsupported_format_error;
 
 /// The highest format version that this release reads. A cluster writes data of a version above 0 only after
 /// `MetadataCommand::RaiseFormatVersion` has allowed that version. The command is sent only if every member can read
@@ -21,8 +21,8 @@ pub const FORMAT_VERSION: u32 = 5;
 /// The first format version at which an account can have the permission `machine NAME`.
 pub const FORMAT_HOST_KEYS: u32 = 5;
 
-/// The first format version with three features: saved states of clients, retained records, and producers that must not
-/// skip sequence numbers. The clients of Kafka and MQTT need these features.
+/// The first format version with three features: saved states of clients, retained records, and gapless producers. The
+/// clients of Kafka and MQTT need these features.
 pub const FORMAT_CLIENT_STATES: u32 = 4;
 
 /// The first format version at which partitions have queues.
@@ -43,7 +43,7 @@ pub(super) fn check_format_version(version: u32) -> io::Result<()> {
     if version <= FORMAT_VERSION {
         return Ok(());
     }
-    Err(too_new(&format!(
+    Err(unsupported_format_error(&format!(
         "its format version is {version}, and this release supports up to {FORMAT_VERSION}"
     )))
 }

@@ -26,7 +26,7 @@ pub use format_version::{
     FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_VERSION,
 };
 use parking_lot::Mutex;
-pub use state_machine::offline::read_accounts;
+pub use state_machine::offline_accounts::read_accounts;
 pub use state_machine::{BrokerInfo, MemberStatus, MetadataCommand, MetadataStateMachine};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -106,7 +106,7 @@ struct PendingOffsets {
     count: u64,
 }
 
-fn register(consumer: &str, positions: &[Offset]) -> MetadataCommand {
+fn register_command(consumer: &str, positions: &[Offset]) -> MetadataCommand {
     let positions = positions.iter().map(|offset| offset.0).collect();
     MetadataCommand::Register { consumer: consumer.to_owned(), positions, replaces: None }
 }
@@ -147,7 +147,7 @@ pub struct MetadataStore {
     /// The persistent consumers that are connected to this broker, and the number of connections of each.
     connected: Mutex<HashMap<Arc<str>, usize>>,
     pending_notify: Notify,
-    checkpoint_due: Notify,
+    checkpoint_requested: Notify,
     durable: watch::Sender<CommitProgress>,
 }
 
@@ -166,7 +166,7 @@ impl MetadataStore {
             pending: Mutex::default(),
             connected: Mutex::default(),
             pending_notify: Notify::new(),
-            checkpoint_due: Notify::new(),
+            checkpoint_requested: Notify::new(),
             durable: watch::channel(CommitProgress::default()).0,
         }
     }
@@ -220,7 +220,7 @@ impl MetadataStore {
     /// Returns the consumers that have been disconnected for longer than the expiry time, each with the time at which
     /// it was last known to be connected.
     pub fn overdue(&self) -> Vec<(String, u64)> {
-        let expiry_us = u64::try_from(self.expiry.after().as_micros()).unwrap_or(u64::MAX);
+        let expiry_us = u64::try_from(self.expiry.timeout().as_micros()).unwrap_or(u64::MAX);
         self.state_machine.last_seen_before(self.timestamps.now_us().saturating_sub(expiry_us))
     }
 
@@ -238,7 +238,7 @@ impl MetadataStore {
         let last_seen_us = self.state_machine.last_seen_us(id).unwrap_or_default();
         let idle_us = self.timestamps.now_us().saturating_sub(last_seen_us);
         if u128::from(idle_us) > self.expiry.touch_interval().as_micros()
-            && let Err(error) = self.write(&register(id, positions)).await
+            && let Err(error) = self.write(&register_command(id, positions)).await
         {
             tracing::debug!(%error, "cannot record that a consumer is still in use");
         }
@@ -254,11 +254,11 @@ impl MetadataStore {
         id: &str,
         ends: Vec<Offset>,
     ) -> Result<Vec<Offset>, MetadataError> {
-        if self.state_machine.consumers() >= CONSUMERS_MAX {
+        if self.state_machine.consumer_count() >= CONSUMERS_MAX {
             return Err(MetadataError::TooManyConsumers);
         }
-        self.write(&register(id, &ends)).await?;
-        self.checkpoint_soon();
+        self.write(&register_command(id, &ends)).await?;
+        self.request_checkpoint();
         self.state_machine
             .positions(id)
             .ok_or_else(|| MetadataError::Unavailable("the consumer was deleted again".to_owned()))
@@ -285,13 +285,13 @@ impl MetadataStore {
         // The consumer's last acknowledgements at this broker are stored first, so that they cannot undo the change.
         let count = self.pending.lock().count;
         let timed_out = |_| MetadataError::Unavailable("acknowledgements are waiting".to_owned());
-        timeout(WRITE_TIMEOUT, self.durable(count)).await.map_err(timed_out)??;
+        timeout(WRITE_TIMEOUT, self.wait_durable(count)).await.map_err(timed_out)??;
         let positions = positions.iter().map(|offset| offset.0).collect();
         self.write(&MetadataCommand::Rewind { consumer: id.to_owned(), positions }).await
     }
 
-    /// Accepts an acknowledgement: the consumer continues at `next`. Returns its serial number. Pass it to `durable` to
-    /// wait until the new position is stored.
+    /// Accepts an acknowledgement: the consumer continues at `next`. Returns its serial number. Pass it to
+    /// `wait_durable`.
     pub fn acknowledge(&self, id: &Arc<str>, partition: PartitionId, next: Offset) -> u64 {
         let mut pending = self.pending.lock();
         let offset = pending.offsets.entry((id.clone(), partition)).or_default();
@@ -307,7 +307,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// When they cannot become durable.
-    pub async fn durable(&self, count: u64) -> Result<(), MetadataError> {
+    pub async fn wait_durable(&self, count: u64) -> Result<(), MetadataError> {
         let mut durable = self.durable.subscribe();
         let reached = durable
             .wait_for(|durable| durable.count >= count || durable.failed.is_some())
@@ -354,7 +354,7 @@ impl MetadataStore {
             }
             if written >= COMMANDS_PER_CHECKPOINT {
                 written = 0;
-                self.checkpoint_due.notify_one();
+                self.checkpoint_requested.notify_one();
             }
             if stopping {
                 return;
@@ -372,7 +372,7 @@ impl MetadataStore {
         brokers: BTreeMap<u64, BrokerInfo>,
     ) -> Result<(), MetadataError> {
         self.write(&MetadataCommand::Create { partitions, brokers }).await?;
-        self.group.checkpoint_soon();
+        self.group.request_checkpoint();
         Ok(())
     }
 
@@ -382,17 +382,17 @@ impl MetadataStore {
 
     /// Requests a checkpoint, which protects the metadata against a corrupt log. Call this after a change that would be
     /// hard to repeat.
-    pub fn checkpoint_soon(&self) {
-        self.checkpoint_due.notify_one();
+    pub fn request_checkpoint(&self) {
+        self.checkpoint_requested.notify_one();
     }
 
-    /// Writes checkpoints in the background when they are due.
+    /// Writes checkpoints in the background on request.
     async fn run_checkpointer(&self) {
         loop {
-            self.checkpoint_due.notified().await;
+            self.checkpoint_requested.notified().await;
             if let Err(error) = self.group.checkpoint().await {
                 tracing::warn!(%error, "cannot checkpoint consumers and their offsets yet");
-                self.checkpoint_due.notify_one();
+                self.checkpoint_requested.notify_one();
             }
             sleep(CHECKPOINT_INTERVAL).await;
         }

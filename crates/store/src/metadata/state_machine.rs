@@ -4,7 +4,7 @@
 //! command never fails because of its content. A command that no longer applies (such as an acknowledgement of a
 //! consumer that was removed) changes nothing.
 
-pub mod offline;
+pub mod offline_accounts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use super::client_state::{ClientStateChange, ClientStateTable, StateListeners};
 use super::format_version::check_format_version;
 use super::topics::{TopicChange, TopicRegistry};
-use crate::replication::{CommittedEntry, GroupId, ReplicatedStateMachine, too_new};
+use crate::replication::{
+    CommittedEntry, GroupId, ReplicatedStateMachine, unsupported_format_error,
+};
 
 /// A change of the metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,8 +113,7 @@ pub struct BrokerInfo {
     pub kafka: Vec<String>,
 }
 
-/// The status of a broker in the cluster. A broker is identified by its id together with its incarnation (the random id
-/// of its data directory).
+/// The status of a broker in the cluster. A broker is identified by its id and its incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberStatus {
@@ -273,7 +274,7 @@ impl MetadataStateMachine {
     }
 
     /// Returns the number of known persistent consumers.
-    pub fn consumers(&self) -> usize {
+    pub fn consumer_count(&self) -> usize {
         self.state.read().consumers.len()
     }
 
@@ -388,8 +389,9 @@ impl ReplicatedStateMachine for MetadataStateMachine {
                 format!("the metadata's log contains an entry of the wrong kind: {:?}", entry.kind),
             ));
         }
-        let command = serde_json::from_slice(&entry.body.bytes)
-            .map_err(|error| too_new(&format!("a command cannot be read: {error}")))?;
+        let command = serde_json::from_slice(&entry.body.bytes).map_err(|error| {
+            unsupported_format_error(&format!("a command cannot be read: {error}"))
+        })?;
         if let MetadataCommand::RaiseFormatVersion { format_version } = command {
             check_format_version(format_version)?;
         }
@@ -476,13 +478,19 @@ mod tests {
     #[test]
     fn a_deleted_consumer_registers_as_new() {
         let mut state = Metadata::default();
-        state.apply_command(register("gone", vec![1], None), 0, 1);
-        state.apply_command(register("stays", vec![1], None), 0, 2);
-        state.apply_command(MetadataCommand::DeleteConsumer { consumer: "gone".to_owned() }, 0, 3);
-        state.apply_command(acknowledge(&[("gone", 0, 5)]), 0, 4);
-        assert!(!state.consumers.contains_key("gone") && !state.last_seen_us.contains_key("gone"));
-        state.apply_command(register("gone", vec![9], None), 0, 5);
-        assert_eq!((&state.consumers["gone"], &state.consumers["stays"]), (&vec![9], &vec![1]));
+        state.apply_command(register("deleted", vec![1], None), 0, 1);
+        state.apply_command(register("kept", vec![1], None), 0, 2);
+        state.apply_command(
+            MetadataCommand::DeleteConsumer { consumer: "deleted".to_owned() },
+            0,
+            3,
+        );
+        state.apply_command(acknowledge(&[("deleted", 0, 5)]), 0, 4);
+        assert!(
+            !state.consumers.contains_key("deleted") && !state.last_seen_us.contains_key("deleted")
+        );
+        state.apply_command(register("deleted", vec![9], None), 0, 5);
+        assert_eq!((&state.consumers["deleted"], &state.consumers["kept"]), (&vec![9], &vec![1]));
     }
 
     fn register(consumer: &str, positions: Vec<u64>, replaces: Option<&str>) -> MetadataCommand {
@@ -503,7 +511,7 @@ mod tests {
         state.apply_command(register("c", vec![9, 9], None), 0, 2);
         assert_eq!(state.consumers["c"], [5, 6], "the first registration counts");
         for next in [8, 7] {
-            state.apply_command(acknowledge(&[("c", 1, next), ("gone", 0, 1)]), 0, 3);
+            state.apply_command(acknowledge(&[("c", 1, next), ("deleted", 0, 1)]), 0, 3);
         }
         assert_eq!(state.consumers["c"], [5, 8]);
     }
@@ -515,7 +523,7 @@ mod tests {
         let mut state: Metadata = state.expect("a state");
         assert!(state.last_seen_us.is_empty());
         state.apply_command(register("new", vec![1], None), 0, 5);
-        state.apply_command(acknowledge(&[("old", 0, 2), ("gone", 0, 2)]), 0, 6);
+        state.apply_command(acknowledge(&[("old", 0, 2), ("deleted", 0, 2)]), 0, 6);
         state.apply_command(register("new", vec![1], None), 0, 7);
         assert_eq!(["older", "old", "new"].map(|id| state.last_seen_us[id]), [5, 6, 7]);
         state.apply_command(register("newest", vec![1], Some("older")), 0, 8);

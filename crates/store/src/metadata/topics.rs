@@ -4,8 +4,7 @@
 //! two kinds of markers: that a topic exists even without records, and that a topic's records up to an offset count as
 //! deleted.
 //!
-//! Invariants: the registry holds at most [`TOPIC_MARKERS_MAX`] markers. Applying a change twice has the same effect as
-//! applying it once.
+//! Invariants: the registry holds at most [`TOPIC_MARKERS_MAX`] markers. Changes are idempotent.
 
 use std::collections::BTreeMap;
 
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_records_never_come_back() {
+    fn the_deletion_offset_never_decreases() {
         let mut registry = TopicRegistry::default();
         for end in [Some(9), Some(5), None] {
             registry.apply(change("a", end, 0));

@@ -42,9 +42,9 @@ const MERGED_BYTES_MAX: usize = 256 << 10;
 /// just over 32 KiB and wait for each sync.
 const LARGE_BATCH_BYTES: usize = 64 << 10;
 
-/// The pause before batches are sent to the same leader again. A leader refuses batches immediately while it hands over
-/// its role or has no contact with the majority. That state can last as long as an election, so without the pause this
-/// broker would retry in a tight loop.
+/// The backoff before batches are sent to the same leader again. A leader refuses batches immediately while it
+/// transfers its leadership or has no contact with the majority. That state can last as long as an election, so without
+/// the backoff this broker would retry in a tight loop.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The task that decides the order of a partition's records.
@@ -65,9 +65,9 @@ pub struct PartitionActor {
 pub(super) struct ActorState {
     queue: VecDeque<PendingBatch>,
     route: AppendRoute,
-    /// This broker's role in the partition's Raft group (such as leader), as it was last read.
+    /// This broker's role in the partition's Raft group, as it was last read.
     role: Role,
-    /// The backoff after it failed to send batches to the partition's leader. Holds this broker's Raft role at the time
+    /// The backoff after a failure to send batches to the partition's leader. Holds this broker's Raft role at the time
     /// of the failure, and the time at which the backoff ends. It ends early if the role changes.
     backoff: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
@@ -124,9 +124,9 @@ impl PartitionActor {
         }
     }
 
-    /// Reclaims the `LeaderState`, which an idle actor shares with callers. This can take long if a caller is writing
-    /// to a disk that hangs. While it waits, the actor queues new batches and fails those that time out. No caller can
-    /// write ahead of the queued batches, because the actor is next in line for its lock.
+    /// Reclaims the `LeaderState`, which an idle actor shares with callers. This can block if a caller is writing to a
+    /// disk that hangs. While it waits, the actor queues new batches and fails those that time out. No caller can write
+    /// ahead of the queued batches, because the actor is next in line for its lock.
     async fn reclaim_leader_state(&mut self) {
         let mut leader = std::pin::pin!(self.mailbox.reclaim());
         loop {
@@ -157,8 +157,8 @@ impl PartitionActor {
         }
     }
 
-    /// Returns when the partition's task must next wake up even if nothing arrives, for example because a queued batch
-    /// reaches its deadline.
+    /// Returns when the actor must next wake up even if nothing arrives, for example because a queued batch reaches its
+    /// deadline.
     fn next_deadline(&self) -> Option<Instant> {
         let route = match &self.state.route {
             AppendRoute::Unavailable => {
@@ -243,9 +243,9 @@ impl PartitionActor {
         };
         self.state.backoff = Some((role, now + RETRY_BACKOFF));
         for batch in refused.into_iter().rev() {
-            let own = batch.retain(|waiter| waiter.from.is_none(), |other| self.reject(other));
-            if let Some(own) = own {
-                self.state.queue.push_front(own);
+            let local = batch.retain(|waiter| waiter.from.is_none(), |other| self.reject(other));
+            if let Some(local) = local {
+                self.state.queue.push_front(local);
             }
         }
     }

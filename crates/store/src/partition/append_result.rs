@@ -57,12 +57,14 @@ pub enum AppendOutcome {
 }
 
 impl AppendResult {
-    /// Returns the result for the `nth` record.
+    /// Returns the result for the record at `index`.
     #[must_use]
-    pub fn get(&self, nth: u32) -> Option<AppendOutcome> {
+    pub fn get(&self, index: u32) -> Option<AppendOutcome> {
         match self {
-            Self::Contiguous(base) => Some(AppendOutcome::Stored(Offset(base.0 + u64::from(nth)))),
-            Self::PerRecord(outcomes) => outcomes.get(nth as usize).copied(),
+            Self::Contiguous(base) => {
+                Some(AppendOutcome::Stored(Offset(base.0 + u64::from(index))))
+            }
+            Self::PerRecord(outcomes) => outcomes.get(index as usize).copied(),
         }
     }
 

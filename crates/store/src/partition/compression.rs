@@ -1,4 +1,4 @@
-//! Compresses closed segments (log files that get no more records) in the background, a little at a time.
+//! Compresses closed segments in the background, a little at a time.
 //!
 //! The task uses at most a tenth of one core. If segments are closed faster than it can compress them, some stay
 //! uncompressed until there is time for them or until retention deletes them. When the disk is nearly full, the task

@@ -21,14 +21,13 @@ use aklight_common::record::{ProducerSequence, RecordBatch, RecordBatchBuilder};
 use super::append_result::{AppendOutcome, AppendResult};
 use super::sequences::{GAPLESS_SUFFIX, SequenceStatus, SequenceTable};
 
-/// The new sequence numbers in one proposal (records that are about to be stored). For each producer, it
-/// maps a sequence number to the index of its record in the proposal.
+/// The new sequence numbers in one proposal. For each producer, it maps a sequence number to the index of its record in
+/// the proposal.
 #[derive(Debug, Default)]
 pub(super) struct AcceptedSequences(HashMap<Box<str>, BTreeMap<u64, u32>>);
 
 impl AcceptedSequences {
-    /// Whether the proposal has a record from a `GAPLESS_SUFFIX` producer, which is not allowed to skip sequence
-    /// numbers.
+    /// Whether the proposal has a record from a gapless producer.
     pub(super) fn has_gapless(&self) -> bool {
         self.0.keys().any(|producer| producer.ends_with(GAPLESS_SUFFIX))
     }
@@ -144,13 +143,13 @@ fn check_sequence(
             return Some(RecordOutcome::Proposed { proposal_id, index });
         }
     }
-    let next = gap_before(sequence, stored, accepted)?;
+    let next = expected_sequence_if_gap(sequence, stored, accepted)?;
     Some(RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next)))
 }
 
 /// Checks that a `GAPLESS_SUFFIX` producer skips no sequence number. If this record skips one, returns the expected
 /// number.
-fn gap_before(
+fn expected_sequence_if_gap(
     sequence: ProducerSequence<'_>,
     stored: &SequenceTable,
     accepted: &AcceptedSequences,
@@ -218,7 +217,7 @@ mod tests {
 
     fn check(stored: &[(u64, u64)], earlier: &[&[u64]], sequences: &[Option<u64>]) -> DedupResult {
         let table = ProducerSequences::default();
-        table.store(stored.iter().map(|(sequence, at)| ("p", *sequence, Offset(*at))));
+        table.store(stored.iter().map(|(sequence, offset)| ("p", *sequence, Offset(*offset))));
         let mut proposals: Vec<(u64, AcceptedSequences)> = Vec::new();
         for (number, sequences) in (0..).zip(earlier) {
             let body = body(&sequences.iter().map(|s| Some(*s)).collect::<Vec<_>>());
@@ -249,13 +248,13 @@ mod tests {
             }
             table.read(|table| deduplicate(&body.finish(), 0, table, &[]))
         };
-        let early = |next| RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next));
-        assert_eq!(deduplicate(&[2, 3]).outcomes, Some(vec![early(1), early(1)]));
+        let out_of_order = |next| RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next));
+        assert_eq!(deduplicate(&[2, 3]).outcomes, Some(vec![out_of_order(1), out_of_order(1)]));
         assert!(deduplicate(&[1, 2]).accepted.has_gapless());
         table.store([(producer.as_str(), 1, Offset(0))].into_iter());
         assert_eq!(
             deduplicate(&[2, 4]).outcomes,
-            Some(vec![RecordOutcome::Proposed { proposal_id: 0, index: 0 }, early(3)])
+            Some(vec![RecordOutcome::Proposed { proposal_id: 0, index: 0 }, out_of_order(3)])
         );
     }
 
@@ -281,7 +280,7 @@ mod tests {
         ];
         assert_eq!(result.outcomes.as_deref(), Some(&outcomes[..]));
         let base = |number| [None, Some(Offset(20)), Some(Offset(30))][number as usize];
-        let stored = [10, 21, 30, 30, 31, 32].map(|at| AppendOutcome::Stored(Offset(at)));
+        let stored = [10, 21, 30, 30, 31, 32].map(|offset| AppendOutcome::Stored(Offset(offset)));
         assert_eq!(
             resolve_offsets(&outcomes, base),
             Some(AppendResult::PerRecord(stored.to_vec()))

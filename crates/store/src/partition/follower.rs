@@ -15,10 +15,10 @@
 //! breaks, it is not known whether the in-flight batches are stored.
 //!
 //! A `FollowerState` is one stream. It ends when the connection breaks, when the other broker does not respond in time
-//! or responds it does not lead, or when this broker learns that the other one no longer leads. In the last case the
-//! old leader has [`DRAIN_TIMEOUT`] to respond to the batches that were sent. It does respond if it has just handed
-//! over its role, but not if it has died. No batch is sent to another leader before the stream has ended. This broker
-//! never resends a batch that may already be stored. The client decides whether to repeat the records, which is safe
+//! or responds that it does not lead, or when this broker learns that the other one no longer leads. In the last case
+//! the old leader has [`DRAIN_TIMEOUT`] to respond to the batches that were sent. It does respond if it has just
+//! transferred its leadership, but not if it has died. No batch is sent to another leader before the stream has ended.
+//! This broker never resends a batch that may already be stored. The client decides whether to retry, which is safe
 //! with PRODUCE_ONCE.
 
 use std::collections::VecDeque;
@@ -60,7 +60,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A batch that was sent to the leader and has no response yet.
 struct InFlightBatch {
     batch: PendingBatch,
-    sent: Instant,
+    sent_at: Instant,
 }
 
 enum ConnectionState {
@@ -164,11 +164,10 @@ impl FollowerState {
             self.rejected.push(batch);
             return self.end("the stream to the leader broke");
         }
-        self.in_flight.push_back(InFlightBatch { batch, sent: now });
+        self.in_flight.push_back(InFlightBatch { batch, sent_at: now });
     }
 
-    /// Waits for the leader's next response, and passes it to the callers. No response is lost if the future is
-    /// dropped.
+    /// Waits for the leader's next response, and passes it to the callers. This method is cancel-safe.
     pub(super) async fn next(&mut self) {
         let response = match &mut self.state {
             ConnectionState::Connecting(connecting) => match connecting.await {
@@ -230,7 +229,8 @@ impl FollowerState {
     /// the time at which the stream is to be closed.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let in_flight = self.in_flight.iter().filter_map(|entry| entry.batch.deadline());
-        let response_deadline = self.in_flight.front().map(|entry| entry.sent + RESPONSE_TIMEOUT);
+        let response_deadline =
+            self.in_flight.front().map(|entry| entry.sent_at + RESPONSE_TIMEOUT);
         let is_opening = !matches!(self.state, ConnectionState::Open(_) | ConnectionState::Ended);
         let handshake_deadline = is_opening.then_some(self.started_at + HANDSHAKE_TIMEOUT);
         let stream_deadlines = [response_deadline, handshake_deadline, self.drain_deadline];
@@ -246,7 +246,7 @@ impl FollowerState {
         }
         let is_open = matches!(self.state, ConnectionState::Open(_));
         if !is_open && self.started_at + HANDSHAKE_TIMEOUT <= now
-            || self.in_flight.front().is_some_and(|entry| entry.sent + RESPONSE_TIMEOUT <= now)
+            || self.in_flight.front().is_some_and(|entry| entry.sent_at + RESPONSE_TIMEOUT <= now)
             || self.drain_deadline.is_some_and(|drain_deadline| drain_deadline <= now)
         {
             self.end("the leader of the partition does not respond");

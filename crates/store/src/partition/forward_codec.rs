@@ -85,7 +85,7 @@ impl ForwardRequest {
             1 => {
                 let (records, sequenced) = (get_u32(&mut message)?, get_u32(&mut message)?);
                 let body = get_record_batch_tail(&mut message, records)?;
-                check(&body, sequenced)?;
+                validate_batch(&body, sequenced)?;
                 Ok(Self::Batch { body, sequenced })
             }
             _ => Err(decode_error("this release does not know its kind")),
@@ -93,7 +93,7 @@ impl ForwardRequest {
     }
 }
 
-fn check(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
+fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
     if body.bytes.len() > BODY_BYTES_MAX {
         return Err(decode_error("it is too long"));
     }
@@ -219,7 +219,7 @@ mod tests {
 
     fn responses() -> impl Strategy<Value = ForwardResponse> {
         let outcome = prop_oneof![
-            any::<u64>().prop_map(|at| AppendOutcome::Stored(Offset(at))),
+            any::<u64>().prop_map(|n| AppendOutcome::Stored(Offset(n))),
             any::<u64>().prop_map(AppendOutcome::TooOld),
             any::<u64>().prop_map(AppendOutcome::OutOfOrder),
         ];
@@ -227,7 +227,7 @@ mod tests {
             Just(ForwardResponse::Accepted),
             Just(ForwardResponse::Batch(Err(ProduceError::NotLeader))),
             any::<u64>()
-                .prop_map(|at| ForwardResponse::Batch(Ok(AppendResult::Contiguous(Offset(at))))),
+                .prop_map(|n| ForwardResponse::Batch(Ok(AppendResult::Contiguous(Offset(n))))),
             proptest::collection::vec(outcome, 0..40)
                 .prop_map(|outcomes| ForwardResponse::Batch(Ok(AppendResult::PerRecord(outcomes)))),
             ".*".prop_map(|text| ForwardResponse::Batch(Err(ProduceError::DiskFull(text)))),
@@ -258,20 +258,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_forwarded_batch_decodes_intact_or_not_at_all(message in batches(), at in any::<prop::sample::Index>(), bit in 0_u8..8) {
+        fn a_forwarded_batch_decodes_intact_or_not_at_all(message in batches(), position in any::<prop::sample::Index>(), bit in 0_u8..8) {
             let bytes = message.encode();
             prop_assert_eq!(ForwardRequest::decode(bytes.clone()).ok(), Some(message));
             let mut corrupted = bytes.to_vec();
-            let at = at.index(corrupted.len());
-            corrupted[at] ^= 1_u8 << bit;
+            let position = position.index(corrupted.len());
+            corrupted[position] ^= 1_u8 << bit;
             prop_assert!(ForwardRequest::decode(corrupted.into()).is_err());
-            prop_assert!(ForwardRequest::decode(bytes.slice(..at)).is_err());
+            prop_assert!(ForwardRequest::decode(bytes.slice(..position)).is_err());
         }
 
         #[test]
-        fn responses_round_trip_and_ignore_trailing_bytes(response in responses(), more in any::<Vec<u8>>()) {
+        fn responses_round_trip_and_ignore_trailing_bytes(response in responses(), trailing in any::<Vec<u8>>()) {
             let mut bytes = response.encode().to_vec();
-            bytes.extend_from_slice(&more);
+            bytes.extend_from_slice(&trailing);
             prop_assert_eq!(ForwardResponse::decode(bytes.into()).ok(), Some(response));
         }
 

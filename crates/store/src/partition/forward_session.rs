@@ -4,8 +4,8 @@
 //! A broker forwards records over one stream at a time. When a stream breaks, the broker begins a new one. Records from
 //! the old stream must then not be stored after records from the new one, because that would reorder the records of a
 //! client's connection. So each stream gets a number when it begins, and only the newest stream of each broker is
-//! valid. A stream is also valid only in the Raft term in which it began. Otherwise a broker that loses the lead and
-//! gets it back could store old records after newer ones.
+//! valid. A stream is also valid only in the Raft term in which it began. Otherwise a broker that loses and regains the
+//! leadership could store old records after newer ones.
 //!
 //! A stream also ends when one of its batches is refused because this broker no longer leads. The forwarding broker can
 //! send the refused batch to the next leader. If the stream stayed valid, its later batches could be stored before the

@@ -9,7 +9,7 @@
 //!
 //! A `LeaderState` lives for one Raft term. It stops proposing batches once a proposal is refused or its result cannot
 //! be known. When all proposals have completed, the refused batches go to the next leader, in their order. There is one
-//! exception. A leader whose lease runs out may refuse one batch and still store a later one. Sending the refused batch
+//! exception. A leader whose lease expires may refuse one batch and still store a later one. Sending the refused batch
 //! to the next leader would then break the order, so it is reported as not stored.
 
 use std::collections::VecDeque;
@@ -190,7 +190,7 @@ impl LeaderState {
         let batch = match self.proposer.check_free_space(batch.len()) {
             Ok(()) => batch,
             Err(full) => match reject_for_full_disk(&full, batch) {
-                Some(own) => own,
+                Some(internal) => internal,
                 None => return,
             },
         };
@@ -251,7 +251,7 @@ impl LeaderState {
     }
 
     /// Waits until the result of the next proposal is known, and notifies its waiters. Waits forever if there is no
-    /// proposal. No result is lost if the future is dropped.
+    /// proposal. This method is cancel-safe.
     pub(super) async fn next(&mut self) {
         let Some(result) = self.commit_futures.next().await else {
             return std::future::pending().await;

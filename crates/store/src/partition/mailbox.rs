@@ -8,7 +8,7 @@
 //! every other batch ──▶ mailbox ──▶ actor
 //! ```
 //!
-//! In the prototype of this shortcut, the median time until one record was acknowledged without a sync fell from 84 to
+//! In the prototype of this fast path, the median time until one record was acknowledged without a sync fell from 84 to
 //! 60 µs. The model in `tests.rs` checks both paths.
 //!
 //! The actor writes records through its [`LeaderState`]. While the actor waits for work, it shares this object with the
@@ -63,7 +63,7 @@ struct LeaderSlot {
 }
 
 impl Mailbox {
-    /// Creates the sending side and the receiving side of a partition's queue of batches.
+    /// Creates both ends of a mailbox.
     pub(super) fn new() -> (Self, MailboxReceiver) {
         let (sender, batches) = mpsc::channel(MAILBOX_BATCHES_MAX);
         let slot = Arc::<LeaderSlot>::default();

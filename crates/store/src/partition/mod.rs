@@ -81,7 +81,7 @@ pub struct Partition {
     pub(crate) queues: Arc<PartitionQueues>,
     /// Notified when messages must move to another queue.
     pub(crate) move_ready: Notify,
-    /// Held while the leader saves unfinished messages from retention, by copying them to the end of the log.
+    /// Held while the leader saves unacknowledged messages from retention, by copying them to the end of the log.
     pub(crate) rewrite_lock: Mutex<()>,
     forward_sessions: Arc<ForwardSessions>,
     applied_state: Arc<AppliedState>,
@@ -135,12 +135,12 @@ impl Partition {
         (partition, actor)
     }
 
-    /// Returns the first offset that is kept.
+    /// Returns the log start offset.
     pub fn start(&self) -> Offset {
         self.log.bounds().start_offset.min(self.end())
     }
 
-    /// Returns the high watermark: the offset after the last record that readers may see.
+    /// Returns the high watermark.
     pub fn end(&self) -> Offset {
         *self.high_watermark.borrow()
     }
@@ -157,7 +157,7 @@ impl Partition {
         self.applied_state.timestamps.now_us()
     }
 
-    /// Returns the table of each topic's retained record, which retention must not delete.
+    /// Returns the index of retained records.
     pub fn retained(&self) -> &RetainedRecords {
         &self.applied_state.retained
     }
@@ -187,8 +187,8 @@ impl Partition {
         self.forward_receiver.serve(from, bodies)
     }
 
-    /// Accepts a batch. Stores it in the caller's thread if that is possible. Otherwise queues it for the partition's
-    /// task, and waits while that queue is full.
+    /// Accepts a batch. Stores it in the caller's thread if that is possible. Otherwise queues it for the actor, and
+    /// waits while that queue is full.
     ///
     /// # Errors
     /// Returns the batch when the broker is shutting down.
@@ -240,7 +240,7 @@ impl Partition {
 
 /// All partitions of the broker, and the partitioner that assigns records to them.
 pub struct Partitions {
-    all: Vec<Partition>,
+    partitions: Vec<Partition>,
     pub partitioner: Partitioner,
     /// Changes whenever a high watermark changes.
     pub commits: watch::Receiver<u64>,
@@ -248,18 +248,18 @@ pub struct Partitions {
 
 impl Partitions {
     /// Creates the set from all partitions, in the order of their ids from 0 on.
-    pub fn new(all: Vec<Partition>, commits: watch::Receiver<u64>) -> Self {
-        let count = u32::try_from(all.len()).unwrap_or(u32::MAX);
-        Self { all, partitioner: Partitioner::new(count), commits }
+    pub fn new(partitions: Vec<Partition>, commits: watch::Receiver<u64>) -> Self {
+        let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX);
+        Self { partitions, partitioner: Partitioner::new(count), commits }
     }
 
     /// Returns the partitions in the order of their ids.
     pub fn iter(&self) -> std::slice::Iter<'_, Partition> {
-        self.all.iter()
+        self.partitions.iter()
     }
 
     pub fn get(&self, id: PartitionId) -> Option<&Partition> {
-        self.all.get(id.0 as usize)
+        self.partitions.get(id.0 as usize)
     }
 
     /// Returns the partition with this id.
@@ -284,12 +284,12 @@ impl Partitions {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.all.len()
+        self.partitions.len()
     }
 
-    /// Returns the high watermark of every partition: the offset after the last record that readers may see.
+    /// Returns the high watermark of every partition.
     pub fn ends(&self) -> Vec<Offset> {
-        self.all.iter().map(Partition::end).collect()
+        self.partitions.iter().map(Partition::end).collect()
     }
 }
 

@@ -1,8 +1,8 @@
 //! Records that wait to be appended to a partition, and their waiters.
 //!
 //! Each connection sends its records as a batch. The partition's actor merges small batches, because each batch has
-//! fixed costs: a batch, an entry of the Raft log, a message to another broker and a slot in the group commit. These
-//! cost as much for one record as for a thousand.
+//! fixed costs: a batch header, an entry of the Raft log, a message to another broker and a slot in the group commit.
+//! These cost as much for one record as for a thousand.
 //!
 //! Each waiter is notified once, at its deadline at the latest. The caller's share of the memory budget is released
 //! only when the outcome of its records is known, which may be after the deadline.
@@ -213,7 +213,7 @@ impl BatchWaiter {
 
     fn notify(&mut self, result: Result<AppendResult, ProduceError>) {
         if let Some(reply) = self.reply.take() {
-            // A connection that is closed needs no response. Its records are processed all the same.
+            // A connection that is closed needs no response. Its records are processed regardless.
             let _ = reply.send(result);
         }
     }

@@ -24,8 +24,8 @@ use crate::error::StoreError;
 use crate::timestamp::TimestampGenerator;
 
 /// Up to this batch size, new messages are stored and assigned to waiting workers in a single commit. This requires a
-/// copy of the batch, to append the assignments (`take` events). A larger batch takes so long to write that saving the
-/// second commit gains little.
+/// copy of the batch, to append the assignments (`AssignNew` events). A larger batch takes so long to write that saving
+/// the second commit gains little.
 const INLINE_ASSIGN_BYTES_MAX: usize = 1 << 20;
 
 /// At most this many waiting workers are assigned messages in the commit that stores a new batch.
@@ -55,7 +55,7 @@ pub struct ReceiveWaiter {
     pub reply: oneshot::Sender<Result<MessageAssignment, StoreError>>,
 }
 
-/// The messages that were assigned to a worker by a committed `take` event.
+/// The messages that were assigned to a worker by a committed `Assign` event.
 #[derive(Default)]
 pub struct MessageAssignment {
     pub slices: Vec<MessageSlice>,
@@ -110,7 +110,7 @@ pub struct PartitionQueues {
     timestamps: Arc<TimestampGenerator>,
 }
 
-/// A worker and the messages chosen for it, while the `take` event that assigns them is not committed yet.
+/// A worker and the messages chosen for it, while the `Assign` event that assigns them is not committed yet.
 pub struct PendingAssignment {
     pub queue: QueueName,
     pub waiter: ReceiveWaiter,
@@ -171,8 +171,9 @@ impl PartitionQueues {
         self.changed.notify_one();
     }
 
-    /// Assigns the messages of a new batch to waiting workers. Returns the batch with one `take` event appended for
-    /// each worker, or `None` if no worker gets a message. All earlier messages of queues must already be committed.
+    /// Assigns the messages of a new batch to waiting workers. Returns the batch with one `AssignNew` event appended
+    /// for each worker, or `None` if no worker gets a message. All earlier messages of queues must already be
+    /// committed.
     pub(super) fn assign_inline(
         &self,
         body: &RecordBatch,
@@ -229,7 +230,7 @@ impl PartitionQueues {
         assignments
     }
 
-    /// Sends a worker its messages, after their assignment (the `take` event) is committed. `base` is added to the
+    /// Sends a worker its messages, after their assignment (the `Assign` event) is committed. `base` is added to the
     /// assigned ids, which may be positions within a batch. A message is left out if the assignment had no effect on
     /// it, because an earlier event changed its state.
     pub fn complete_assignment(&self, pending: PendingAssignment, base: Offset) {
@@ -250,7 +251,7 @@ impl PartitionQueues {
         drop(self.submit(queue, QueueOp::Event(event)));
     }
 
-    /// Queues a write for the dispatcher, the task that writes the queues' records. Returns a channel for the result.
+    /// Queues a write for the dispatcher. Returns a channel for the result.
     pub fn submit(
         &self,
         queue: QueueName,

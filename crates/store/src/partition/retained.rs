@@ -23,7 +23,8 @@ pub const RETAINED_COPIES_TOPIC: &str = "$retained";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct RetainedPosition {
     /// The offset of the record, or of its newest copy.
-    now: u64,
+    #[serde(rename = "now")]
+    current: u64,
     /// The offset at which the record was first stored.
     first: u64,
 }
@@ -41,7 +42,7 @@ struct RetainedTable {
 
 /// The retained records in the form in which a checkpoint saves them.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SavedRetained {
+pub struct RetainedCheckpoint {
     positions: Vec<(String, RetainedPosition)>,
     next: u64,
 }
@@ -79,7 +80,8 @@ impl RetainedRecords {
         table.next = offset.0 + 1;
         let (topic, first) = if record.topic == RETAINED_COPIES_TOPIC {
             let Some((replaced, _, topic)) = parse_copy_key(record.key) else { return };
-            let current = table.positions.get(topic).filter(|current| current.now == replaced);
+            let current =
+                table.positions.get(topic).filter(|position| position.current == replaced);
             let Some(current) = current else { return };
             (topic, current.first)
         } else {
@@ -88,12 +90,12 @@ impl RetainedRecords {
         if record.payload.is_empty() {
             table.positions.remove(topic);
         } else {
-            table.positions.insert(topic, RetainedPosition { now: offset.0, first });
+            table.positions.insert(topic, RetainedPosition { current: offset.0, first });
         }
     }
 
     /// Calls `visit` for each retained record that matches a pattern and was first stored before `end`. `visit` gets
-    /// the topic, the offset at which the record was first stored, and its present offset.
+    /// the topic, the offset at which the record was first stored, and its current offset.
     pub fn matching(
         &self,
         pattern: &Pattern,
@@ -102,7 +104,7 @@ impl RetainedRecords {
     ) {
         self.0.read().positions.matching(pattern, &mut |topic, position| {
             if position.first < end.0 {
-                visit(topic, Offset(position.first), Offset(position.now));
+                visit(topic, Offset(position.first), Offset(position.current));
             }
         });
     }
@@ -111,23 +113,27 @@ impl RetainedRecords {
     pub fn before(&self, end: Offset) -> Vec<(Offset, String)> {
         let mut found = Vec::new();
         self.0.read().positions.for_each(&mut |topic, position| {
-            found.extend((position.now < end.0).then(|| (Offset(position.now), topic.to_owned())));
+            found.extend(
+                (position.current < end.0).then(|| (Offset(position.current), topic.to_owned())),
+            );
         });
         found.sort_unstable();
         found
     }
 
     /// Returns the table for a checkpoint, or `None` if no record was ever retained.
-    pub(super) fn save(&self) -> Option<SavedRetained> {
+    pub(super) fn save(&self) -> Option<RetainedCheckpoint> {
         let (table, mut positions) = (self.0.read(), Vec::new());
-        table.positions.for_each(&mut |topic, at| positions.push((topic.to_owned(), *at)));
-        (table.next > 0).then_some(SavedRetained { positions, next: table.next })
+        table
+            .positions
+            .for_each(&mut |topic, position| positions.push((topic.to_owned(), *position)));
+        (table.next > 0).then_some(RetainedCheckpoint { positions, next: table.next })
     }
 
     /// Replaces the table by that of a checkpoint.
-    pub(super) fn restore(&self, saved: Option<SavedRetained>) {
+    pub(super) fn restore(&self, saved: Option<RetainedCheckpoint>) {
         let mut table = RetainedTable::default();
-        if let Some(SavedRetained { positions, next }) = saved {
+        if let Some(RetainedCheckpoint { positions, next }) = saved {
             table.next = next;
             for (topic, position) in positions {
                 table.positions.insert(&topic, position);

@@ -1,5 +1,5 @@
-//! Reads every closed segment (a log file that gets no more records) once a week, slowly. The aim is to find corruption
-//! on the disk while other brokers still have an intact replica.
+//! Scrubs every closed segment once a week, at a limited rate. The aim is to find corruption on the disk while other
+//! brokers still have an intact replica.
 //!
 //! The first pass begins soon after the start, because the progress of an earlier pass is not stored. If a pass finds
 //! corruption, the same happens as when a reader finds it: this broker restarts itself, and gets the lost records from
@@ -15,7 +15,7 @@ use crate::events::EventLog;
 use crate::replication::spawn_blocking_io;
 use crate::stats::Stats;
 
-/// How long a broker waits before it first checks its logs, because it has other work after its start.
+/// How long a broker waits before its first scrub, because it has other work after its start.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
 
 /// The time from the beginning of one pass (a check of all closed segments) to the beginning of the next. A pass that
@@ -36,14 +36,14 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    /// Periodically checks the logs for corruption.
+    /// Scrubs the logs periodically.
     pub async fn run(self) {
         tokio::time::sleep(INITIAL_DELAY).await;
         let mut next = tokio::time::interval(PASS_INTERVAL);
         loop {
             next.tick().await;
             for (name, log) in &self.logs {
-                self.pass(name, log).await;
+                self.scrub_log(name, log).await;
             }
             let now = i64::try_from(self.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
             self.stats.scrub_finished.set(now);
@@ -51,7 +51,7 @@ impl Scrubber {
     }
 
     /// Reads all closed segments of one log.
-    async fn pass(&self, name: &str, log: &Log) {
+    async fn scrub_log(&self, name: &str, log: &Log) {
         let mut after = None;
         loop {
             let log = log.clone();
@@ -96,7 +96,7 @@ mod tests {
         log
     }
 
-    /// Starts a check of this log for corruption. Returns the events and the statistics that report what was found.
+    /// Starts a scrub of this log. Returns the events and the statistics that report what was found.
     fn start_scrub(log: &Log) -> (Arc<EventLog>, Stats) {
         let clock = ManualClock::at(5_000_000);
         let (events, stats) = (Arc::new(EventLog::new(clock.clone())), Stats::default());

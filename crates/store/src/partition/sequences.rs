@@ -1,5 +1,5 @@
-//! Remembers which sequence numbers of each producer's records are stored in a partition, and at which offsets. This
-//! ensures that a record is stored only once, even if a client repeats it (with the command PRODUCE_ONCE).
+//! Tracks which sequence numbers of each producer's records are stored in a partition, and at which offsets. This makes
+//! PRODUCE_ONCE idempotent.
 //!
 //! The sequence numbers (sequences) are taken only from committed records, in the order of the log, so that every
 //! replica of the partition remembers the same ones. The leader of the partition uses them to detect duplicates (see
@@ -35,9 +35,9 @@ use serde::{Deserialize, Serialize};
 /// from filling the memory. It is high enough, because a real cluster has at most thousands of producers.
 const PRODUCERS_MAX: usize = 16_384;
 
-/// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. This many runs take
-/// 24 MiB. Even with [`PRODUCERS_MAX`] producers, there is space for 64 runs per producer. That covers about a minute
-/// if a producer starts a new run every second.
+/// The maximum number of runs that a partition remembers. This many runs take 24 MiB. Even with [`PRODUCERS_MAX`]
+/// producers, there is space for 64 runs per producer. That covers about a minute if a producer starts a new run every
+/// second.
 const RUNS_MAX: usize = 1 << 20;
 
 /// If a producer's id ends with this suffix, the producer is not allowed to skip a sequence number. A record that would
@@ -96,7 +96,7 @@ struct SequenceRun {
 
 /// A producer and its sequence numbers, in the format of checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedProducer {
+pub struct ProducerCheckpoint {
     id: String,
     newest: u64,
     #[serde(rename = "forgotten")]
@@ -106,7 +106,7 @@ pub struct SavedProducer {
 
 /// The sequence numbers of each producer, paired with the offsets of their records. This is the checkpoint
 /// format of the first version.
-pub type SavedPairs = Vec<(String, Vec<(u64, u64)>)>;
+pub type SequenceCheckpointV1 = Vec<(String, Vec<(u64, u64)>)>;
 
 impl ProducerSequences {
     /// Calls `read` with the table of sequence numbers, which is locked meanwhile.
@@ -124,14 +124,14 @@ impl ProducerSequences {
 
     /// Returns the data to save in a checkpoint: each producer's sequence numbers for the records before the offset
     /// `below`.
-    pub fn save(&self, below: Offset) -> Vec<SavedProducer> {
+    pub fn save(&self, below: Offset) -> Vec<ProducerCheckpoint> {
         let table = self.table.lock();
         // The producers are sorted by the log position of their newest record, so that all replicas write the same
         // checkpoint.
         let producers =
             table.by_newest.values().filter_map(|id| Some((id, table.producers.get(id)?)));
         producers
-            .map(|(id, producer)| SavedProducer {
+            .map(|(id, producer)| ProducerCheckpoint {
                 id: id.to_string(),
                 newest: producer.newest.0,
                 evicted_upto: producer.evicted_upto,
@@ -142,9 +142,9 @@ impl ProducerSequences {
     }
 
     /// Replaces all sequence numbers by those of a checkpoint.
-    pub fn restore(&self, saved: Vec<SavedProducer>) {
+    pub fn restore(&self, saved: Vec<ProducerCheckpoint>) {
         let mut table = SequenceTable::default();
-        for SavedProducer { id, newest, evicted_upto, runs } in saved {
+        for ProducerCheckpoint { id, newest, evicted_upto, runs } in saved {
             let (id, newest) = (Arc::<str>::from(id), Offset(newest));
             let stored = runs.iter().map(|run| run.len).sum();
             table.runs += runs.len();
@@ -157,7 +157,7 @@ impl ProducerSequences {
     }
 
     /// Replaces all sequence numbers with those from a checkpoint in the old format (version 1).
-    pub fn restore_pairs(&self, saved: &SavedPairs) {
+    pub fn restore_v1(&self, saved: &SequenceCheckpointV1) {
         let mut records: Vec<_> = saved
             .iter()
             .flat_map(|(id, stored)| {
@@ -228,17 +228,17 @@ impl SequenceTable {
         self.enforce_run_limit();
     }
 
-    /// If there are too many runs (consecutive sequence numbers), drops half of the runs of the producer that has the
-    /// most. So a producer with many runs does not displace the runs of producers with few.
+    /// If there are too many runs, drops half of the runs of the producer that has the most. So a producer with many
+    /// runs does not displace the runs of producers with few.
     fn enforce_run_limit(&mut self) {
         if self.runs <= RUNS_MAX {
             return;
         }
-        // If several producers tie for the most runs (ranges of consecutive sequence numbers), the offset of each
-        // producer's newest record breaks the tie. These offsets always differ, so every replica of the partition
-        // chooses the same producer.
-        let most = |producer: &&mut ProducerState| (producer.runs.len(), Reverse(producer.newest));
-        if let Some(producer) = self.producers.values_mut().max_by_key(most) {
+        // If several producers tie for the most runs, the offset of each producer's newest record breaks the tie. These
+        // offsets always differ, so every replica of the partition chooses the same producer.
+        let by_run_count =
+            |producer: &&mut ProducerState| (producer.runs.len(), Reverse(producer.newest));
+        if let Some(producer) = self.producers.values_mut().max_by_key(by_run_count) {
             let before = producer.runs.len();
             producer.evict(before / 2);
             self.runs -= before - producer.runs.len();
@@ -252,12 +252,12 @@ impl ProducerState {
             return SequenceStatus::Evicted(self.evicted_upto);
         }
         let position = self.runs_up_to(sequence);
-        let run = position.checked_sub(1).and_then(|at| self.runs.get(at));
+        let run = position.checked_sub(1).and_then(|index| self.runs.get(index));
         run.and_then(|run| run.offset_of(sequence))
             .map_or(SequenceStatus::New, SequenceStatus::Stored)
     }
 
-    /// Returns how many of this producer's runs (ranges of consecutive sequence numbers) begin at or before `sequence`.
+    /// Returns how many of this producer's runs begin at or before `sequence`.
     fn runs_up_to(&self, sequence: u64) -> usize {
         match self.runs.back() {
             // This is the usual case: the sequence numbers of the producer increase.
@@ -270,7 +270,7 @@ impl ProducerState {
     fn store(&mut self, sequence: u64, offset: Offset) {
         (self.newest, self.stored) = (offset, self.stored + 1);
         let position = self.runs_up_to(sequence);
-        let before = position.checked_sub(1).and_then(|at| self.runs.get_mut(at));
+        let before = position.checked_sub(1).and_then(|index| self.runs.get_mut(index));
         match before {
             Some(run) if run.is_followed_by(sequence, offset) => run.len += 1,
             _ => self.runs.insert(position, SequenceRun { first: sequence, offset, len: 1 }),
@@ -278,17 +278,17 @@ impl ProducerState {
     }
 
     /// Evicts the lowest sequence numbers until at most [`SEQUENCE_WINDOW`] numbers are left, in at most `runs_max`
-    /// runs (ranges of consecutive numbers).
+    /// runs.
     fn evict(&mut self, runs_max: usize) {
-        let too_many = self.runs.len().saturating_sub(runs_max);
-        for run in self.runs.drain(..too_many) {
+        let excess = self.runs.len().saturating_sub(runs_max);
+        for run in self.runs.drain(..excess) {
             self.evicted_upto = run.last();
             self.stored -= run.len;
         }
-        while let too_many @ 1.. = self.stored.saturating_sub(SEQUENCE_WINDOW)
+        while let excess @ 1.. = self.stored.saturating_sub(SEQUENCE_WINDOW)
             && let Some(lowest) = self.runs.front_mut()
         {
-            let len = too_many.min(lowest.len);
+            let len = excess.min(lowest.len);
             self.evicted_upto = lowest.first + (len - 1);
             self.stored -= len;
             match lowest.without(len) {
@@ -310,8 +310,8 @@ impl SequenceRun {
     /// Returns the offset of the record with this sequence number, or `None` if `sequence` is beyond the end
     /// of the run. `sequence` must not be lower than the run's first number.
     fn offset_of(&self, sequence: u64) -> Option<Offset> {
-        let nth = sequence - self.first;
-        (nth < self.len).then(|| Offset(self.offset.0 + nth))
+        let index = sequence - self.first;
+        (index < self.len).then(|| Offset(self.offset.0 + index))
     }
 
     /// Whether a record with this `sequence` and `offset` comes directly after this run of consecutive records. Neither
@@ -359,7 +359,8 @@ mod tests {
 
     fn stored(records: &[(&str, u64, u64)]) -> ProducerSequences {
         let sequences = ProducerSequences::default();
-        sequences.store(records.iter().map(|(id, sequence, at)| (*id, *sequence, Offset(*at))));
+        sequences
+            .store(records.iter().map(|(id, sequence, offset)| (*id, *sequence, Offset(*offset))));
         sequences
     }
 
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn no_order_of_sequences_takes_more_than_the_bounds() {
+    fn memory_stays_bounded_for_non_consecutive_sequences() {
         let sequences = ProducerSequences::default();
         sequences.store((1..1000).step_by(2).map(|n| ("early", n, Offset(n))));
         let mut offset = 1000;
@@ -451,7 +452,7 @@ mod tests {
     #[test]
     fn a_version_1_checkpoint_rejects_the_sequences_that_it_evicted() {
         let sequences = ProducerSequences::default();
-        sequences.restore_pairs(&vec![("q".to_owned(), vec![(9_000, 70), (10_000, 71)])]);
+        sequences.restore_v1(&vec![("q".to_owned(), vec![(9_000, 70), (10_000, 71)])]);
         assert_eq!(lookup(&sequences, "q", 9_000), SequenceStatus::Stored(Offset(70)));
         assert_eq!(lookup(&sequences, "q", 1_807), SequenceStatus::Evicted(1_807));
         assert_eq!(lookup(&sequences, "q", 1_808), SequenceStatus::New);
@@ -472,8 +473,8 @@ mod tests {
     fn apply(sequences: &ProducerSequences, records: &[(u8, u64)], from: usize) {
         let names = ["a", "b", "c", "d"];
         let records = records.iter().enumerate().skip(from);
-        sequences.store(records.map(|(at, (producer, sequence))| {
-            (names[usize::from(*producer)], *sequence, Offset(at as u64))
+        sequences.store(records.map(|(offset, (producer, sequence))| {
+            (names[usize::from(*producer)], *sequence, Offset(offset as u64))
         }));
     }
 
@@ -509,12 +510,12 @@ mod tests {
             let sequences = ProducerSequences::default();
             apply(&sequences, &records, 0);
             let mut first = HashMap::new();
-            for (at, (producer, sequence)) in records.iter().enumerate() {
-                first.entry((producer, sequence)).or_insert(Offset(at as u64));
+            for (offset, (producer, sequence)) in records.iter().enumerate() {
+                first.entry((producer, sequence)).or_insert(Offset(offset as u64));
             }
-            for ((producer, sequence), at) in first {
+            for ((producer, sequence), offset) in first {
                 let entry = lookup(&sequences, ["a", "b", "c", "d"][usize::from(*producer)], *sequence);
-                prop_assert!(entry == SequenceStatus::Stored(at) || matches!(entry, SequenceStatus::Evicted(_)));
+                prop_assert!(entry == SequenceStatus::Stored(offset) || matches!(entry, SequenceStatus::Evicted(_)));
             }
         }
     }

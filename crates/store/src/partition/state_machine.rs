@@ -1,5 +1,5 @@
-//! Applies committed records to a partition's state: counts topics, remembers the sequence numbers of records, and lets
-//! readers see the records.
+//! Applies committed records to a partition's state: counts topics, tracks producer sequences, and advances the high
+//! watermark.
 
 use std::io;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::queues::PartitionQueues;
-use super::retained::{RetainedRecords, SavedRetained};
-use super::sequences::{ProducerSequences, SavedPairs, SavedProducer};
-use super::topics::{SavedTopics, TopicIndex};
+use super::retained::{RetainedCheckpoint, RetainedRecords};
+use super::sequences::{ProducerCheckpoint, ProducerSequences, SequenceCheckpointV1};
+use super::topics::{TopicIndex, TopicsCheckpoint};
 use crate::replication::{CommittedEntry, ReplicatedStateMachine};
 use crate::timestamp::TimestampGenerator;
 
 /// The state that is derived from a partition's committed records. The leader needs it to accept new records.
 pub struct AppliedState {
-    /// The sequence numbers of stored records, which show whether a client repeats a record (PRODUCE_ONCE).
+    /// The sequence numbers of stored records, which detect duplicates (PRODUCE_ONCE).
     pub sequences: ProducerSequences,
     pub timestamps: Arc<TimestampGenerator>,
     /// The partition's work queues, and the requests that wait for them.
@@ -57,15 +57,15 @@ pub struct PartitionStateMachine {
 /// queues follow.
 #[derive(Default, Serialize, Deserialize)]
 struct PartitionCheckpoint {
-    topics: SavedTopics,
+    topics: TopicsCheckpoint,
     /// The producers' sequence numbers, as AKLight's first version stored them. The field is now written as an empty
     /// list, only so that the first version can still read the checkpoint.
-    producers: SavedPairs,
+    producers: SequenceCheckpointV1,
     /// The sequence numbers of stored records, by producer. Checkpoints that the first version of AKLight wrote do not
     /// have this field.
-    sequences: Option<Vec<SavedProducer>>,
+    sequences: Option<Vec<ProducerCheckpoint>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    retained: Option<SavedRetained>,
+    retained: Option<RetainedCheckpoint>,
 }
 
 impl PartitionStateMachine {
@@ -77,7 +77,7 @@ impl PartitionStateMachine {
         Self { topics, applied_state, high_watermark, commits }
     }
 
-    /// Returns a receiver that follows the high watermark: the offset after the last record that readers may see.
+    /// Returns a receiver that follows the high watermark.
     pub fn high_watermark(&self) -> watch::Receiver<Offset> {
         self.high_watermark.subscribe()
     }
@@ -87,7 +87,7 @@ impl PartitionStateMachine {
         let mut latest_us = entry.body.first_time_us;
         let mut sequenced = Vec::new();
         let (mut has_queues, mut has_attributes) = (false, false);
-        let records = read(entry, &mut corruption, &mut has_queues);
+        let records = decode_records(entry, &mut corruption, &mut has_queues);
         let records = records.map(|(offset, record)| {
             latest_us = latest_us.max(record.time_us);
             if let Some(sequence) = record.sequence {
@@ -121,11 +121,15 @@ impl PartitionStateMachine {
         }
     }
 
-    fn save(&self, topics: SavedTopics, below: Offset) -> io::Result<Vec<u8>> {
+    fn save(&self, topics: TopicsCheckpoint, below: Offset) -> io::Result<Vec<u8>> {
         let sequences = Some(self.applied_state.sequences.save(below));
         let retained = self.applied_state.retained.save();
-        let checkpoint =
-            PartitionCheckpoint { topics, producers: SavedPairs::new(), sequences, retained };
+        let checkpoint = PartitionCheckpoint {
+            topics,
+            producers: SequenceCheckpointV1::new(),
+            sequences,
+            retained,
+        };
         let (mut bytes, queue_state) =
             (serde_json::to_vec(&checkpoint)?, self.applied_state.queues.table().save()?);
         if !queue_state.is_empty() {
@@ -145,7 +149,7 @@ impl PartitionStateMachine {
 
 /// Returns the records of an entry. Stops at the first corrupt record, and stores the error in `corruption`. Sets
 /// `has_queues` if a record belongs to a queue.
-fn read<'a>(
+fn decode_records<'a>(
     entry: &CommittedEntry<'a>,
     corruption: &mut Option<aklight_common::record::BatchDecodeError>,
     has_queues: &mut bool,
@@ -203,7 +207,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         self.applied_state.retained.restore(saved.retained);
         match saved.sequences {
             Some(sequences) => self.applied_state.sequences.restore(sequences),
-            None => self.applied_state.sequences.restore_pairs(&saved.producers),
+            None => self.applied_state.sequences.restore_v1(&saved.producers),
         }
         self.observe_timestamp(self.topics.latest_us());
         self.high_watermark.send_replace(next_offset);
@@ -215,7 +219,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
     /// list itself while it applies the records from `start` on. The snapshot holds the current state of the queues,
     /// and the receiver's queues ignore the records that this state already covers.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
-        Some(self.save(SavedTopics::default(), start))
+        Some(self.save(TopicsCheckpoint::default(), start))
     }
 }
 
@@ -233,21 +237,21 @@ mod tests {
         (PartitionStateMachine::new(timestamps.clone(), Arc::new(watch::channel(0).0)), timestamps)
     }
 
-    fn apply(state_machine: &PartitionStateMachine, at: u64, topic: &str, sequences: &[u64]) {
+    fn apply(state_machine: &PartitionStateMachine, offset: u64, topic: &str, sequences: &[u64]) {
         let mut builder = RecordBatchBuilder::new();
         for sequence in sequences {
             let sequence = Some(ProducerSequence { producer: "p", sequence: *sequence });
             builder.push(&Record {
-                time_us: 1_000 + at,
+                time_us: 1_000 + offset,
                 sequence,
                 ..Record::new(topic, b"", b"x")
             });
         }
         let body = builder.finish();
         let entry = CommittedEntry {
-            index: RaftIndex(at),
+            index: RaftIndex(offset),
             kind: BatchKind::Records,
-            base_offset: Offset(at),
+            base_offset: Offset(offset),
             body: &body,
         };
         state_machine.apply(&entry).expect("a valid entry");

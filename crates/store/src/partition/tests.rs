@@ -128,11 +128,11 @@ impl FakeRaft {
     fn commit(&self, max_entries: usize) {
         let mut state = self.state.lock();
         for _ in 0..max_entries {
-            let at = state.committed;
-            let Some(proposal) = state.entries.get(at).cloned() else { return };
+            let index = state.committed;
+            let Some(proposal) = state.entries.get(index).cloned() else { return };
             let base_offset = Offset(state.end);
             let entry = CommittedEntry {
-                index: RaftIndex(at as u64),
+                index: RaftIndex(index as u64),
                 kind: BatchKind::Records,
                 base_offset,
                 body: &proposal.body,
@@ -142,7 +142,7 @@ impl FakeRaft {
             }
             state.end += u64::from(proposal.body.records);
             state.committed += 1;
-            if let Some(sender) = state.responders[at].take() {
+            if let Some(sender) = state.responders[index].take() {
                 let _ = sender.send(Ok(AppliedEntry { base_offset }));
             }
         }
@@ -203,27 +203,26 @@ impl FakeRaft {
 struct FakeNetwork {
     rng: SharedRng,
     forward_receivers: Arc<Mutex<Vec<ForwardReceiver>>>,
-    /// The number of faulty messages in a thousand. A faulty message breaks its stream, is held up,
-    /// or both.
-    faulty: Arc<AtomicU32>,
+    /// A faulty message breaks its stream, is delayed, or both.
+    faults_per_mille: Arc<AtomicU32>,
 }
 
 impl FakeNetwork {
-    fn faults(&self) -> bool {
-        self.rng.lock().random_range(0..1000) < self.faulty.load(Ordering::Relaxed)
+    fn should_fault(&self) -> bool {
+        self.rng.lock().random_range(0..1000) < self.faults_per_mille.load(Ordering::Relaxed)
     }
 
-    /// Delivers messages after a delay, even if their sender has given up in the meantime.
+    /// Delivers messages after a delay, even if their sender has timed out in the meantime.
     async fn deliver_requests(
         self: Arc<Self>,
         mut messages: BoxStream<'static, Envelope>,
         sender: mpsc::UnboundedSender<Bytes>,
-        breaks: Arc<Notify>,
+        disconnect: Arc<Notify>,
     ) {
         while let Some(message) = messages.next().await {
-            let is_late = self.faults();
+            let is_late = self.should_fault();
             if is_late && self.rng.lock().random_bool(0.5) {
-                breaks.notify_one();
+                disconnect.notify_one();
             }
             pause(&self.rng, if is_late { 4_000 } else { 5 }).await;
             if sender.send(message.body).is_err() {
@@ -238,17 +237,17 @@ impl FakeNetwork {
         self: Arc<Self>,
         mut responses: ResponseStream,
         sender: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
-        breaks: Arc<Notify>,
+        disconnect: Arc<Notify>,
     ) {
         loop {
             let response = tokio::select! {
                 biased;
-                () = breaks.notified() => break,
+                () = disconnect.notified() => break,
                 response = responses.next() => response,
             };
             pause(&self.rng, 5).await;
             let Some(response) = response else { return };
-            if self.faults() || sender.send(response).is_err() {
+            if self.should_fault() || sender.send(response).is_err() {
                 break;
             }
         }
@@ -291,11 +290,11 @@ impl PeerTransport for FakeTransport {
             let from = BrokerId(first.from);
             let (sender, bodies) = mpsc::unbounded_channel();
             let messages = stream::iter([first]).chain(messages).boxed();
-            let breaks = Arc::new(Notify::new());
-            tokio::spawn(network.clone().deliver_requests(messages, sender, breaks.clone()));
+            let disconnect = Arc::new(Notify::new());
+            tokio::spawn(network.clone().deliver_requests(messages, sender, disconnect.clone()));
             let responses = forward_receiver.serve(from, received(bodies));
             let (sender, receiver) = mpsc::unbounded_channel();
-            tokio::spawn(network.deliver_responses(responses, sender, breaks));
+            tokio::spawn(network.deliver_responses(responses, sender, disconnect));
             Ok(received(receiver))
         })
     }
@@ -359,7 +358,7 @@ struct Simulation {
     brokers: Vec<Arc<Broker>>,
     actors: Vec<tokio::task::JoinHandle<()>>,
     stop: CancellationToken,
-    faulty: Arc<AtomicU32>,
+    faults_per_mille: Arc<AtomicU32>,
 }
 
 impl Simulation {
@@ -384,11 +383,11 @@ impl Simulation {
             roles: roles.clone(),
         });
         let forward_receivers = Arc::new(Mutex::new(Vec::new()));
-        let faulty = Arc::new(AtomicU32::new(30));
+        let faults_per_mille = Arc::new(AtomicU32::new(30));
         let network = Arc::new(FakeNetwork {
             rng: rng.clone(),
             forward_receivers: forward_receivers.clone(),
-            faulty: faulty.clone(),
+            faults_per_mille: faults_per_mille.clone(),
         });
         let stop = CancellationToken::new();
         let (mut brokers, mut actors) = (Vec::new(), Vec::new());
@@ -416,7 +415,7 @@ impl Simulation {
             let memory = Arc::new(Semaphore::new(MEMORY));
             brokers.push(Arc::new(Broker { mailbox, memory, timestamps }));
         }
-        Self { rng, raft, brokers, actors, stop, faulty }
+        Self { rng, raft, brokers, actors, stop, faults_per_mille }
     }
 
     /// Starts a connection that sends batches one after another, without waiting for the responses.
@@ -435,7 +434,7 @@ impl Simulation {
                     pause(&rng, 300).await;
                 }
             }
-            finish(tasks).await
+            join_results(tasks).await
         })
     }
 
@@ -457,7 +456,7 @@ impl Simulation {
                 tasks.push(tokio::spawn(future));
                 pause_between_batches(&rng).await;
             }
-            finish(tasks).await
+            join_results(tasks).await
         })
     }
 
@@ -509,12 +508,12 @@ impl Simulation {
     }
 }
 
-async fn finish(tasks: Vec<tokio::task::JoinHandle<ProduceResult>>) -> Vec<ProduceResult> {
-    let mut all = Vec::new();
+async fn join_results(tasks: Vec<tokio::task::JoinHandle<ProduceResult>>) -> Vec<ProduceResult> {
+    let mut results = Vec::new();
     for task in tasks {
-        all.push(task.await.expect("it ends"));
+        results.push(task.await.expect("it ends"));
     }
-    all
+    results
 }
 
 /// The number of responses of each kind.
@@ -535,7 +534,7 @@ fn check(
     let mut errors = Vec::new();
     for pair in log.windows(2) {
         if pair[0].2 >= pair[1].2 {
-            errors.push(format!("times do not rise: {pair:?}"));
+            errors.push(format!("timestamps do not increase: {pair:?}"));
         }
     }
     let mut last: HashMap<&str, u64> = HashMap::new();
@@ -545,7 +544,7 @@ fn check(
         if client.starts_with('c')
             && let Some(before) = last.insert(client, *number).filter(|before| before > number)
         {
-            errors.push(format!("{client}: {number} is stored behind {before}"));
+            errors.push(format!("{client}: {number} is stored after {before}"));
         }
     }
     for (sequence, n) in occurrences.iter().filter(|(_, n)| **n > 1) {
@@ -559,9 +558,9 @@ fn check(
             Ok(offsets) => {
                 counts.stored += 1;
                 counts.duplicates += usize::from(matches!(offsets, AppendResult::PerRecord(_)));
-                for (nth, number) in (0..).zip(numbers) {
-                    let Some(AppendOutcome::Stored(offset)) = offsets.get(nth) else {
-                        errors.push(format!("{client} {number}: {:?}", offsets.get(nth)));
+                for (position, number) in (0..).zip(numbers) {
+                    let Some(AppendOutcome::Stored(offset)) = offsets.get(position) else {
+                        errors.push(format!("{client} {number}: {:?}", offsets.get(position)));
                         continue;
                     };
                     let found = log.get(offset.0 as usize).map(|(c, n, _)| (c.as_str(), *n));
@@ -597,14 +596,14 @@ async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
         results.extend(client.await.expect("it ends"));
     }
     leader_churn.abort();
-    simulation.faulty.store(0, Ordering::Relaxed);
+    simulation.faults_per_mille.store(0, Ordering::Relaxed);
     // Wait until every message in transit has arrived or is lost, so that none of them disturbs the final writes.
     sleep(Duration::from_secs(30)).await;
     simulation.raft.elect().await;
     sleep(Duration::from_secs(10)).await;
-    for (at, broker) in simulation.brokers.iter().enumerate() {
-        let last = broker.produce(&format!("c-last{at}"), vec![1], false).await.await;
-        assert!(last.result.is_ok(), "seed {seed}: broker {at}, no faults: {:?}", last.result);
+    for (index, broker) in simulation.brokers.iter().enumerate() {
+        let last = broker.produce(&format!("c-last{index}"), vec![1], false).await.await;
+        assert!(last.result.is_ok(), "seed {seed}: broker {index}, no faults: {:?}", last.result);
         results.push(last);
     }
     simulation.stop.cancel();

@@ -58,7 +58,7 @@ impl CountedTopics {
 
 /// The statistics of the topics, in the form that is stored in a checkpoint.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct SavedTopics {
+pub struct TopicsCheckpoint {
     subtracted_upto: Option<u64>,
     topics: Vec<(String, TopicStats)>,
 }
@@ -170,18 +170,18 @@ impl TopicIndex {
     }
 
     /// Returns the topics in the form in which a checkpoint saves them.
-    pub fn save(&self) -> SavedTopics {
+    pub fn save(&self) -> TopicsCheckpoint {
         let state = self.state.read();
         let mut topics = Vec::new();
         state.names.for_each(&mut |topic, ()| {
             topics
                 .extend(state.stats.get(topic.as_bytes()).map(|stats| (topic.to_owned(), *stats)));
         });
-        SavedTopics { subtracted_upto: state.subtracted_upto.map(|index| index.0), topics }
+        TopicsCheckpoint { subtracted_upto: state.subtracted_upto.map(|index| index.0), topics }
     }
 
     /// Replaces all topics by those of a checkpoint.
-    pub fn restore(&self, saved: SavedTopics) {
+    pub fn restore(&self, saved: TopicsCheckpoint) {
         let mut state = CountedTopics {
             subtracted_upto: saved.subtracted_upto.map(RaftIndex),
             ..CountedTopics::default()

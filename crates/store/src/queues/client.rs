@@ -1,6 +1,6 @@
-//! Sends a request about queues to the leader of the partition, which may be this broker.
+//! Sends a queue request to the leader of the partition, which may be this broker.
 //!
-//! The request is repeated while the leader changes. The time limit is the same as for storing a record.
+//! The request is retried while the leader changes. The time limit is the same as for storing a record.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::error::StoreError;
 use crate::partition::{PRODUCE_TIMEOUT, Partition};
 use crate::replication::{PeerError, Role, RpcKind};
 
-/// The pause before a request is repeated. It is much shorter than an election.
+/// The backoff before a request is retried. It is much shorter than an election.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// If too many workers already wait at other brokers, a worker polls the local replica of its queue at this interval.
@@ -59,7 +59,8 @@ pub async fn send_to_leader(
                 Some(Err(StoreError::Unavailable(_)))
                     if matches!(error, StoreError::Unknown(_)) => {}
                 Some(Err(other @ StoreError::Unavailable(_))) => error = other,
-                Some(Ok(response)) if response.tasks.is_empty() && Instant::now() < deadline => {}
+                Some(Ok(response)) if response.messages.is_empty() && Instant::now() < deadline => {
+                }
                 Some(response) => return response,
                 None => {}
             }
@@ -125,10 +126,10 @@ async fn acquire_remote_poll<'a>(
 ) -> Option<SemaphorePermit<'a>> {
     let QueueRequest::Receive { queue, .. } = request else { return None };
     let has_message = || {
-        let (table, current) = partition.queues.advanced_table();
+        let (table, now) = partition.queues.advanced_table();
         table
             .get(queue.as_str())
-            .is_some_and(|q| !MessageSelector::new(q, current).pick(1, false).is_empty())
+            .is_some_and(|q| !MessageSelector::new(q, now).pick(1, false).is_empty())
     };
     while Instant::now() < deadline {
         let permit = remote_polls.try_acquire().ok();
@@ -140,8 +141,8 @@ async fn acquire_remote_poll<'a>(
     None
 }
 
-/// Makes the leader copy all unfinished messages before the offset `below` to the end of the log. Then waits until this
-/// broker has applied the copies.
+/// Makes the leader copy all unacknowledged messages before the offset `below` to the end of the log. Then waits until
+/// this broker has applied the copies.
 ///
 /// # Errors
 /// When the leader does not confirm the copies, or this broker does not apply them in time.

@@ -31,7 +31,7 @@ const ROUND_BYTES: usize = 1 << 20;
 /// only during a round.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// The pause after a round that failed. Without it, a full disk would keep the dispatcher busy.
+/// The backoff after a round that failed. Without it, a full disk would keep the dispatcher busy.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves the requests for a partition's queues whenever this broker leads the partition. Runs until the partition
@@ -52,7 +52,7 @@ pub async fn dispatch(partition: &Partition) {
         let should_continue = tokio::select! {
             biased;
             () = partition.stop.cancelled() => false,
-            changed = roles.wait_for(|now| *now != role) => changed.is_ok(),
+            changed = roles.wait_for(|current| *current != role) => changed.is_ok(),
             () = leading => false,
         };
         // The role has changed or the partition stops, so all waiting requests are dropped. Their callers notice this,
@@ -110,7 +110,7 @@ impl DispatchRound {
             }
         }
         let waiter = round.add_assignments(&table, &mut requests, now);
-        let timer = table.iter().filter_map(|queue| queue.next_change_ms(now)).min();
+        let timer = table.iter().filter_map(|queue| queue.next_deadline_ms(now)).min();
         let sleep_for = timer.map(Duration::from_millis).into_iter().chain(waiter).min();
         (round, sleep_for.map(|sleep_for| sleep_for.min(SLEEP_MAX)))
     }
@@ -133,16 +133,16 @@ impl DispatchRound {
     }
 
     fn add_writes(&mut self, table: &QueueTable, requests: &mut PendingRequests) {
-        let mut done: BTreeMap<QueueName, Vec<Receipt>> = BTreeMap::new();
-        let mut done_bytes = 0;
-        while self.body.len() + done_bytes < ROUND_BYTES
+        let mut acks: BTreeMap<QueueName, Vec<Receipt>> = BTreeMap::new();
+        let mut ack_bytes = 0;
+        while self.body.len() + ack_bytes < ROUND_BYTES
             && let Some(write) = requests.writes.pop_front()
         {
             let mut messages = 0;
             match &write.op {
                 QueueOp::Event(QueueEvent::Ack(receipts)) => {
-                    done.entry(write.queue.clone()).or_default().extend(receipts);
-                    done_bytes += size_of_val(&receipts[..]);
+                    acks.entry(write.queue.clone()).or_default().extend(receipts);
+                    ack_bytes += size_of_val(&receipts[..]);
                 }
                 QueueOp::Event(event) => self.add(&write.queue, event),
                 QueueOp::Redrive { to, below } => {
@@ -163,7 +163,7 @@ impl DispatchRound {
             }
             self.writes.push((write, messages));
         }
-        for (queue, mut receipts) in done {
+        for (queue, mut receipts) in acks {
             receipts.sort_unstable();
             let mut merged = Vec::new();
             receipts.into_iter().for_each(|receipt| receipt.add_to(&mut merged));
@@ -179,7 +179,7 @@ impl DispatchRound {
         requests: &mut PendingRequests,
         now: ClockReading,
     ) -> Option<Duration> {
-        let (instant, mut first) = (Instant::now(), None::<Instant>);
+        let (instant, mut earliest) = (Instant::now(), None::<Instant>);
         requests.waiters.retain(|name, waiters| {
             let mut selector =
                 table.get(name.as_str()).map(|queue| MessageSelector::new(queue, now));
@@ -199,16 +199,18 @@ impl DispatchRound {
                     self.add(name, &QueueEvent::Assign { messages, visibility_timeout_ms, worker });
                     self.assignments.push(assignment);
                 } else if has_capacity && waiter.deadline <= instant {
-                    // A worker that has left needs no response.
+                    // A worker that has disconnected needs no response.
                     let _ = waiter.reply.send(Ok(MessageAssignment::default()));
                 } else {
-                    first = Some(first.map_or(waiter.deadline, |first| first.min(waiter.deadline)));
+                    earliest = Some(
+                        earliest.map_or(waiter.deadline, |earliest| earliest.min(waiter.deadline)),
+                    );
                     waiters.push_back(waiter);
                 }
             }
             !waiters.is_empty()
         });
-        first.map(|first| first.saturating_duration_since(instant))
+        earliest.map(|earliest| earliest.saturating_duration_since(instant))
     }
 
     async fn run(self, partition: &Partition, term: Term) -> Result<(), StoreError> {
@@ -218,7 +220,7 @@ impl DispatchRound {
         } else {
             partition.append_as_leader(body.finish(), term).await
         };
-        // A caller that has left needs no response.
+        // A caller that has disconnected needs no response.
         for (QueueWrite { queue, op, reply }, messages) in writes {
             let _ = reply.send(stored.clone().map(|()| match op {
                 QueueOp::Event(event) => QueueWriteResult {

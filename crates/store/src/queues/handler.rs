@@ -1,4 +1,4 @@
-//! Handles a request about queues on the leader of the partition.
+//! Handles a queue request on the leader of the partition.
 //!
 //! A request runs in the task of its caller. It passes its events to the dispatcher, and reads the records of messages
 //! itself, so that a slow read delays no other request.
@@ -35,7 +35,7 @@ pub async fn serve_peer(partition: &Partition, request: &[u8]) -> Result<Bytes, 
     Ok(encode_response(serve(partition, request).await))
 }
 
-/// Handles a request about queues. Fails if this broker does not lead the partition, or stops leading it meanwhile.
+/// Handles a queue request. Fails if this broker does not lead the partition, or stops leading it meanwhile.
 pub(super) async fn serve(
     partition: &Partition,
     request: QueueRequest,
@@ -49,7 +49,7 @@ pub(super) async fn serve(
         match request {
             QueueRequest::Receive { queue, params, worker } => {
                 let messages = receive(partition, queue, params, worker).await?;
-                Ok(QueueResponse { tasks: messages, ..QueueResponse::default() })
+                Ok(QueueResponse { messages, ..QueueResponse::default() })
             }
             QueueRequest::Write { queue, event } => {
                 write(partition, queue, QueueOp::Event(event)).await.map(written)
@@ -129,8 +129,8 @@ async fn read_messages(
     Ok(DeliveredMessages { receipts, visibility_timeout_ms, body: body.finish() })
 }
 
-/// Copies some of the unfinished messages before the offset `below` to the end of the log. A count of 0 in the result
-/// means that no such message is left.
+/// Copies some of the unacknowledged messages before the offset `below` to the end of the log. A count of 0 in the
+/// result means that no such message is left.
 async fn rewrite_batch(partition: &Partition, below: u64) -> Result<QueueWriteResult, StoreError> {
     // All brokers send this request at about the same time. The lock keeps their requests from copying the same
     // messages.

@@ -13,7 +13,7 @@ use crate::read::reader;
 /// Passes the messages of `slices` to `sink` in order. `sink` gets each message's id, and its record as the client sent
 /// it.
 ///
-/// A message whose record is gone is left out. Usually retention has just copied the message to the end of the log.
+/// A message whose record is missing is left out. Usually retention has just copied the message to the end of the log.
 /// Otherwise the record is corrupt and has no other replica. The message is then removed, because it would block its
 /// group and retention forever.
 ///
@@ -40,9 +40,11 @@ pub async fn read(
         {
             let (offset, record) = record?;
             let end = batches[0].header.end_offset().0;
-            let next = cursor.first().filter(|(_, _, at)| (offset.0..end).contains(at));
-            let Some((slice, id, at)) = next else { break };
-            if at == offset.0 {
+            let next = cursor
+                .first()
+                .filter(|(_, _, record_offset)| (offset.0..end).contains(record_offset));
+            let Some((slice, id, record_offset)) = next else { break };
+            if record_offset == offset.0 {
                 with_original(&record, |record| sink(slice, id, record));
                 cursor.advance();
             }

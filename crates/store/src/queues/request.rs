@@ -17,7 +17,7 @@ use crate::message::{
 };
 use crate::partition::queues::{QueueWriteResult, ReceiveRequest};
 
-/// A request to the leader. Every request is safe to repeat.
+/// A request to the leader. Every request is idempotent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QueueRequest {
@@ -38,8 +38,8 @@ pub enum QueueRequest {
     /// Moves messages to another queue, such as dead letters back to their origin. One request moves a limited number.
     /// Only messages with an id below `below` are moved, and only if they are not in flight.
     Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
-    /// Saves unfinished messages before the offset `below` from retention, by copying them to the end of the log. One
-    /// request copies at most one batch.
+    /// Saves unacknowledged messages before the offset `below` from retention, by copying them to the end of the log.
+    /// One request copies at most one batch.
     #[serde(rename = "carry")]
     Rewrite { below: u64 },
 }
@@ -48,7 +48,8 @@ pub enum QueueRequest {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct QueueResponse {
     pub written: QueueWriteResult,
-    pub tasks: DeliveredMessages,
+    #[serde(rename = "tasks")]
+    pub messages: DeliveredMessages,
 }
 
 /// The response to a worker: messages in the order of their ids.
@@ -97,8 +98,8 @@ impl DeliveredMessages {
 
     /// Returns the messages, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = DeliveredMessage<'_>> {
-        let receipts = self.receipts.iter().flat_map(|(all, first_received_ms)| {
-            all.ids().map(|id| (Receipt::new(id, all.attempt), *first_received_ms))
+        let receipts = self.receipts.iter().flat_map(|(range, first_received_ms)| {
+            range.ids().map(|id| (Receipt::new(id, range.attempt), *first_received_ms))
         });
         let records = self.body.records().map_while(Result::ok);
         receipts.zip(records).map(|((receipt, first_received_ms), record)| DeliveredMessage {
@@ -113,14 +114,15 @@ impl DeliveredMessages {
     }
 }
 
-/// The form in which the leader sends a `StoreError` to another broker. Errors without a variant here become `Broken`.
+/// The form in which the leader sends a `StoreError` to another broker. Other errors become `Internal`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum RemoteError {
     Busy(String),
     Unavailable(String),
     Unknown(String),
-    Broken(String),
+    #[serde(rename = "broken")]
+    Internal(String),
 }
 
 impl QueueRequest {
@@ -138,11 +140,11 @@ pub(super) fn encode_response(response: Result<QueueResponse, StoreError>) -> By
         StoreError::Busy(text) => RemoteError::Busy(text),
         StoreError::Unavailable(text) => RemoteError::Unavailable(text),
         StoreError::Unknown(text) => RemoteError::Unknown(text),
-        other => RemoteError::Broken(other.to_string()),
+        other => RemoteError::Internal(other.to_string()),
     });
     // Encoding fails only for maps whose keys are not text, and a response has none.
     let header = serde_json::to_vec(&response).unwrap_or_default();
-    let body = response.map(|response| response.tasks.body).unwrap_or_default();
+    let body = response.map(|response| response.messages.body).unwrap_or_default();
     let mut out = with_checksum(64 + header.len() + body.bytes.len());
     put_bytes(&mut out, &header);
     put_record_batch(&mut out, &body);
@@ -155,7 +157,7 @@ pub(super) fn decode_response(message: Bytes) -> Result<QueueResponse, StoreErro
         let mut response: Result<QueueResponse, _> =
             serde_json::from_slice(&get_bytes(&mut message)?)?;
         if let Ok(response) = &mut response {
-            response.tasks.body = get_record_batch(&mut message)?;
+            response.messages.body = get_record_batch(&mut message)?;
         }
         Ok(response)
     };
@@ -164,6 +166,6 @@ pub(super) fn decode_response(message: Bytes) -> Result<QueueResponse, StoreErro
         RemoteError::Busy(text) => StoreError::Busy(text),
         RemoteError::Unavailable(text) => StoreError::Unavailable(text),
         RemoteError::Unknown(text) => StoreError::Unknown(text),
-        RemoteError::Broken(text) => StoreError::Internal(text),
+        RemoteError::Internal(text) => StoreError::Internal(text),
     })
 }

@@ -62,13 +62,13 @@ impl<'a> IngestTimes<'a> {
         })
     }
 
-    /// Returns when the record at the offset `at` was received. This is its timestamp `time_us`, unless the timestamp
-    /// is far in the future. In that case, returns the latest time at which the record can have been received.
-    pub fn ingest_time_us(&self, at: Offset, time_us: u64) -> u64 {
+    /// Returns when the record at `offset` was received. This is its timestamp `time_us`, unless the timestamp is far
+    /// in the future. In that case, returns the latest time at which the record can have been received.
+    pub fn ingest_time_us(&self, offset: Offset, time_us: u64) -> u64 {
         if time_us <= self.now_us.saturating_add(CLOCK_SKEW_US_MAX) {
             return time_us;
         }
-        let containing = self.ranges().iter().find(|range| at < range.end);
+        let containing = self.ranges().iter().find(|range| offset < range.end);
         containing.map_or(self.now_us, |range| range.ingest_max_us)
     }
 }

@@ -62,20 +62,20 @@ impl IntoIterator for LatestRecords {
 
 /// Returns the topics that match one of the patterns, ordered by name, each with the position of its newest record.
 pub fn find_latest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<LatestRecord> {
-    let mut all = LatestRecords::default();
+    let mut latest = LatestRecords::default();
     for partition in partitions.iter() {
         for pattern in patterns {
-            partition.topics.search(pattern).for_each(|topics| all.add(partition, topics));
+            partition.topics.search(pattern).for_each(|topics| latest.add(partition, topics));
         }
     }
-    all.into_iter().collect()
+    latest.into_iter().collect()
 }
 
 /// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. A topic must not be
 /// listed twice. Records that were deleted or corrupt are skipped.
 ///
 /// # Errors
-/// When the disk does not respond, or the stored records do not decode.
+/// When a disk read fails, or the stored records do not decode.
 pub fn read_latest_by_name(
     partitions: &Partitions,
     topics: &[&str],
@@ -92,9 +92,10 @@ pub fn read_latest_by_name(
             }
         }
     }
-    let mut all: Vec<_> = latest.into_iter().flatten().map(|(_, at)| at).collect();
-    all.sort_unstable();
-    for candidate in all.chunk_by(|one, next| one.0 == next.0) {
+    let mut positions: Vec<_> =
+        latest.into_iter().flatten().map(|(_, position)| position).collect();
+    positions.sort_unstable();
+    for candidate in positions.chunk_by(|one, next| one.0 == next.0) {
         let offsets: Vec<_> = candidate.iter().map(|(_, offset, _)| *offset).collect();
         let mut rest = candidate.iter();
         let partition = partitions.find(candidate[0].0)?;
@@ -107,21 +108,22 @@ pub fn read_latest_by_name(
     Ok(())
 }
 
-/// Passes the records listed in `all` to `sink` in the order of the log, and returns how many were passed. Each batch
-/// is read only once, however many of the records it holds. Records that were deleted or corrupt in the meantime are
-/// skipped.
+/// Passes the records in `latest_records` to `sink` in the order of the log, and returns how many were passed. Each
+/// batch is read only once, however many of the records it holds. Records that were deleted or corrupt in the meantime
+/// are skipped.
 ///
 /// # Errors
-/// When the disk does not respond, or the stored records do not decode.
+/// When a disk read fails, or the stored records do not decode.
 pub fn read_latest(
     partitions: &Partitions,
-    all: &[LatestRecord],
+    latest_records: &[LatestRecord],
     sink: RecordSink<'_>,
 ) -> Result<u64, StoreError> {
     let mut positions: Vec<_> =
-        all.iter().map(|latest| (latest.partition, latest.offset)).collect();
+        latest_records.iter().map(|latest| (latest.partition, latest.offset)).collect();
     positions.sort_unstable();
-    let names: HashSet<_, RandomState> = all.iter().map(|latest| latest.topic.as_bytes()).collect();
+    let names: HashSet<_, RandomState> =
+        latest_records.iter().map(|latest| latest.topic.as_bytes()).collect();
     let mut positions = positions.into_iter().peekable();
     let mut count = 0;
     while let Some((id, first)) = positions.next() {

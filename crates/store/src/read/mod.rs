@@ -1,7 +1,7 @@
 //! Reading: new records as they arrive ([`subscription`]), the latest record of each topic ([`latest`]), the records of
 //! a time range ([`time_range`]), and records one after another ([`scan`]). `reader` reads batches for all of them.
-//! `ingest_time` determines when a record was received. [`watch`] lets thousands of subscribers skip new records that
-//! do not match.
+//! `ingest_time` determines when a record was received. [`pattern_watch`] lets thousands of subscribers skip new
+//! records that do not match.
 //!
 //! All of them read the same log, up to the high watermark and never beyond, and pass the records to their caller. A
 //! reader keeps only its position in the log, so a slow reader costs the broker no memory.
@@ -9,10 +9,10 @@
 pub mod barrier;
 mod ingest_time;
 pub mod latest;
+pub mod pattern_watch;
 pub mod reader;
 pub mod scan;
 pub mod subscription;
 pub mod time_range;
-pub mod watch;
 
 pub use reader::RecordSink;

@@ -18,22 +18,22 @@ const FIRST_READ_BYTES: usize = 16 << 10;
 
 /// The maximum number of records that are scanned without an index. For so few records, an index lookup would take
 /// longer than the scan.
-const NEAR_RECORDS: u64 = 512;
+const SHORT_RANGE_RECORDS: u64 = 512;
 
 /// Whether there are so few records between two offsets that an index lookup is not worthwhile.
-pub const fn is_near(from: Offset, to: Offset) -> bool {
-    to.0.saturating_sub(from.0) <= NEAR_RECORDS
+pub const fn is_short_range(from: Offset, to: Offset) -> bool {
+    to.0.saturating_sub(from.0) <= SHORT_RANGE_RECORDS
 }
 
-/// The size of the next read when a log is read piece by piece. It is small at first and after records were skipped,
-/// and grows as long as each read begins where the previous one ended.
+/// The size of the next read when a log is read in chunks. It is small at first and after records were skipped, and
+/// grows as long as each read begins where the previous one ended.
 #[derive(Default)]
 pub struct ReadAheadSize(usize);
 
 impl ReadAheadSize {
-    /// Returns the size in bytes of the next read, which begins at `from`. The previous read ended at `before`.
-    pub fn next(&mut self, before: Offset, from: Offset) -> usize {
-        let is_sequential = from == before && self.0 > 0;
+    /// Returns the size in bytes of the next read, which begins at `from`. The previous read ended at `previous_end`.
+    pub fn next(&mut self, previous_end: Offset, from: Offset) -> usize {
+        let is_sequential = from == previous_end && self.0 > 0;
         self.0 = if is_sequential { (4 * self.0).min(READ_BYTES) } else { FIRST_READ_BYTES };
         self.0
     }
@@ -108,7 +108,7 @@ pub fn read_up_to(
 /// deleted or are corrupt beyond repair are left out.
 ///
 /// # Errors
-/// When the disk does not respond, or the stored records do not decode.
+/// When a disk read fails, or the stored records do not decode.
 pub fn read_offsets(
     partition: &Partition,
     mut offsets: &[Offset],

@@ -1,8 +1,8 @@
 //! Reads a partition's records on the matching topics, in order and from a given offset, for the command FETCH.
 //!
-//! A scan uses the log's indexes to skip parts that have none of the topics. Reads are small at the start and
-//! after a skipped part. They grow as long as each begins where the previous one ended. A scan may also
-//! return records that are not wanted, so its caller must check each record.
+//! A scan uses the log's indexes to skip parts that have none of the topics. Reads are small at the start and after a
+//! skipped part. They grow as long as each begins where the previous one ended. A scan may also return records that do
+//! not match, so its caller must check each record.
 
 use aklight_auth::{Acl, Permission};
 use aklight_common::matcher::TopicMatcher;
@@ -18,10 +18,10 @@ use crate::partition::Partition;
 
 /// A search for matching records is slow in a partition that has more than this many topics. Such searches run one at a
 /// time (see `BlockingExecutor`), so that they do not delay other clients.
-const MANY_TOPICS: usize = 16 << 10;
+const SLOW_SEARCH_TOPICS: usize = 16 << 10;
 
-/// The number of bytes that a scan reads before it lets other tasks run. Reading them takes less than a millisecond.
-/// The scan does not pause more often, because each pause wakes a thread.
+/// The number of bytes that a scan reads before it yields. Reading them takes less than a millisecond. The scan does
+/// not yield more often, because each yield wakes a thread.
 const YIELD_AFTER_BYTES: usize = 256 << 10;
 
 /// Decides which topics a scan returns.
@@ -32,13 +32,13 @@ pub struct TopicFilter {
     acl: Acl,
     /// The same test as `matches`, as a closure. The log calls it with the topic names in its indexes.
     predicate: Box<dyn Fn(&str) -> bool + Send + Sync>,
-    /// Searches the bytes of a batch for the topic's name, if only one topic is wanted. This takes a fraction of the
+    /// Searches the bytes of a batch for the topic's name, if the pattern is a literal. This takes a fraction of the
     /// time needed to go through the batch's records.
     literal: Option<Finder<'static>>,
 }
 
 impl TopicFilter {
-    /// Creates a filter that accepts a topic if it matches `pattern` and `acl` allow reading it.
+    /// Creates a filter that accepts a topic if it matches `pattern` and `acl` allows reading it.
     pub(crate) fn new(pattern: &Pattern, acl: Acl) -> Self {
         let acl = if acl.has(Permission::Read, pattern) { Acl::UNLIMITED } else { acl };
         let literal = pattern.as_literal().map(|topic| Finder::new(topic).into_owned());
@@ -66,9 +66,9 @@ impl TopicFilter {
         self.literal.as_ref().and_then(|literal| std::str::from_utf8(literal.needle()).ok())
     }
 
-    /// Whether the encoded records in `body` may include a matching topic. The result is always true unless exactly one
-    /// topic is wanted. In that case the bytes are searched for its name, which works because a batch contains the full
-    /// name of each of its topics.
+    /// Whether the encoded records in `body` may include a matching topic. The result is always true unless the pattern
+    /// is a literal. In that case the bytes are searched for it, which works because a batch contains the full name of
+    /// each of its topics.
     fn may_match_batch(&self, body: &[u8]) -> bool {
         self.literal.as_ref().is_none_or(|literal| literal.find(body).is_some())
     }
@@ -76,7 +76,7 @@ impl TopicFilter {
 
 /// Consecutive stored records: a batch, or a part of one.
 pub struct ScanChunk {
-    /// The first offset that is wanted. The records in `data` may begin before it.
+    /// The first requested offset. The records in `data` may begin before it.
     pub from: Offset,
     data: ChunkData,
 }
@@ -156,7 +156,7 @@ impl<'a> TopicScan<'a> {
     /// Returns the next records that may match the topic filter, or `None` at the end of the scan.
     ///
     /// # Errors
-    /// When records were deleted or are corrupt, or the disk does not respond.
+    /// When records were deleted or are corrupt, or a disk read fails.
     pub async fn next(&mut self) -> Result<Option<ScanChunk>, StoreError> {
         loop {
             if let Some(batch) = self.batches.next() {
@@ -187,9 +187,9 @@ impl<'a> TopicScan<'a> {
         let Self { partition, search, next, end, .. } = self;
         // The index is not used if retention has deleted the records at `next`, because it would skip them silently.
         // The read below reports them as a gap instead.
-        self.from = if reader::is_near(*next, *end) || *next < partition.start() {
+        self.from = if reader::is_short_range(*next, *end) || *next < partition.start() {
             *next
-        } else if partition.topics.total() > MANY_TOPICS {
+        } else if partition.topics.total() > SLOW_SEARCH_TOPICS {
             self.executor.run(|| search.next(*next, *end)).await
         } else {
             search.next(*next, *end)

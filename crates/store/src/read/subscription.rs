@@ -1,10 +1,10 @@
 //! Pushes new records to a connection's subscriptions. Each subscription has a position in every partition.
 //!
-//! All subscriptions of a connection share one walk over the log: each record is read once for all of them. A
-//! record is sent once, however many patterns match it. A subscription may start further back than the
-//! others, for example the second pattern of a persistent consumer. The older records are then sent for that
-//! subscription only. To make this possible, each subscription has two offsets in each partition: `start`,
-//! where it began, and `next`, the first record that it has not passed yet.
+//! All subscriptions of a connection share one scan of the log: each record is read once for all of them. A record is
+//! sent once, however many patterns match it. A subscription may start further back than the others, for example the
+//! second pattern of a persistent consumer. The older records are then sent for that subscription only. To make this
+//! possible, each subscription has two offsets in each partition: `start`, where it began, and `next`, the first record
+//! that it has not passed yet.
 //!
 //! A record is sent for subscription A if it matches A and is at or after A's `next`. But the record is skipped if it
 //! also matches a subscription B and lies between B's `start` and B's `next`, because it was already sent for B.
@@ -71,7 +71,7 @@ pub struct PushResult {
     /// The number of records sent.
     pub records: u64,
     /// Whether more records can be sent immediately.
-    pub more: bool,
+    pub has_more: bool,
     /// The parts of the log that could not be read and were skipped.
     pub gaps: Vec<LogGap>,
 }
@@ -110,14 +110,14 @@ impl SubscriptionSet {
     /// only one pattern, it must already have all earlier records too, so delivery continues after the acknowledged
     /// record.
     pub fn acknowledge(&mut self, partition: PartitionId, offset: Offset) -> Offset {
-        let (at, next) = (partition.0 as usize, offset.next());
+        let (index, next) = (partition.0 as usize, offset.next());
         if self.is_empty() {
             return next;
         }
-        if self.len() == 1 && next > self.max_cursor[at] {
+        if self.len() == 1 && next > self.max_cursor[index] {
             self.advance_to(partition, next);
         }
-        next.min(self.cursor[at])
+        next.min(self.cursor[index])
     }
 
     /// Subscribes to a pattern. `start` holds the offset in each partition at which delivery begins. Does nothing if
@@ -166,7 +166,7 @@ impl SubscriptionSet {
     }
 
     /// Calls `sink` with the next records that are to be sent to the subscriptions. Makes at most one read in each
-    /// partition, so more records may remain (see [`PushResult::more`]).
+    /// partition, so more records may remain (see [`PushResult::has_more`]).
     ///
     /// # Errors
     /// When the log cannot be read at all.
@@ -181,7 +181,7 @@ impl SubscriptionSet {
     }
 
     /// Calls `deliver` with the next batches that may hold records for the subscriptions. Makes at most one read in
-    /// each partition, so more records may remain (see [`PushResult::more`]).
+    /// each partition, so more records may remain (see [`PushResult::has_more`]).
     ///
     /// # Errors
     /// When the log cannot be read at all, or `deliver` fails.
@@ -193,8 +193,8 @@ impl SubscriptionSet {
         let mut pushed = PushResult::default();
         let nodes_visited = Cell::new(0);
         for partition in partitions.iter() {
-            let all = self.next(partition.id)..partition.end();
-            self.push_range(partition, all, deliver, &nodes_visited, &mut pushed)?;
+            let range = self.next(partition.id)..partition.end();
+            self.push_range(partition, range, deliver, &nodes_visited, &mut pushed)?;
         }
         self.is_expensive = nodes_visited.get() > MATCH_NODES_EXPENSIVE;
         Ok(pushed)
@@ -214,7 +214,7 @@ impl SubscriptionSet {
             let pending = self.pending_records(partition.id, range.start, range.end, nodes_visited);
             let reached = pending.deliver_batches(partition, deliver, pushed)?;
             self.advance_to(partition.id, reached);
-            pushed.more |= reached < range.end;
+            pushed.has_more |= reached < range.end;
         }
         Ok(())
     }
@@ -235,10 +235,10 @@ impl SubscriptionSet {
 
     /// Records that all records before `reached` were checked against this connection's subscriptions.
     pub fn advance_to(&mut self, partition: PartitionId, reached: Offset) {
-        let at = partition.0 as usize;
-        self.cursor[at] = reached;
-        self.max_cursor[at] = self.max_cursor[at].max(reached);
-        self.max_position[at] = self.max_position[at].max(reached);
+        let index = partition.0 as usize;
+        self.cursor[index] = reached;
+        self.max_cursor[index] = self.max_cursor[index].max(reached);
+        self.max_position[index] = self.max_position[index].max(reached);
     }
 }
 
@@ -250,7 +250,7 @@ pub struct PendingRecords<'a> {
     pub partition: PartitionId,
     /// The offset from which records are matched against the subscriptions.
     pub from: Offset,
-    /// The high watermark: the offset after the last record that readers may see.
+    /// The high watermark.
     pub end: Offset,
     nodes_visited: &'a Cell<usize>,
 }
@@ -270,7 +270,7 @@ impl PendingRecords<'_> {
         let end = self.end;
         // The index is not used if retention has deleted the records at `from`, because it would skip them silently.
         // The read below reports them as a gap instead.
-        if !reader::is_near(self.from, end) && self.from >= partition.start() {
+        if !reader::is_short_range(self.from, end) && self.from >= partition.start() {
             // The search for the next matching record locks the log's index, so it must be short. If it takes too long,
             // `predicate` accepts any topic, which ends the search. Non-matching records are filtered out later.
             let predicate = |topic: &str| self.is_over_budget() || self.is_subscribed(topic);
@@ -314,7 +314,7 @@ impl PendingRecords<'_> {
     }
 
     /// Returns the number of times that a pattern was added or removed, or the permissions changed. A cached decision
-    /// on whether a topic is wanted is valid only until this number changes.
+    /// on whether a topic matches is valid only until this number changes.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.subscriptions.generation
@@ -349,11 +349,11 @@ impl PendingRecords<'_> {
     /// The record is sent if one of them still needs it and none of them has delivered it already.
     #[must_use]
     pub fn should_deliver(&self, offset: Offset, topic: &str) -> bool {
-        let at = self.partition.0 as usize;
+        let index = self.partition.0 as usize;
         let (mut pending, mut sent) = (false, false);
         self.matches(topic, &mut |position| {
-            pending |= position.next[at] <= offset;
-            sent |= position.start[at] <= offset && offset < position.next[at];
+            pending |= position.next[index] <= offset;
+            sent |= position.start[index] <= offset && offset < position.next[index];
             if sent { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         pending && !sent

@@ -74,12 +74,12 @@ impl TopicSet {
 /// Returns the longest common prefix of the names.
 fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
     let mut names = names.iter();
-    let mut all = names.next().map(|name| name.to_vec()).unwrap_or_default();
+    let mut prefix = names.next().map(|name| name.to_vec()).unwrap_or_default();
     for name in names {
-        let same = all.iter().zip(name).take_while(|(a, b)| a == b).count();
-        all.truncate(same);
+        let common_len = prefix.iter().zip(name).take_while(|(a, b)| a == b).count();
+        prefix.truncate(common_len);
     }
-    all
+    prefix
 }
 
 /// Returns the time at which the partition's oldest record was received, in microseconds since the Unix epoch.
@@ -104,7 +104,7 @@ pub fn offset_for_time(partition: &Partition, time_us: u64) -> Offset {
 /// its end.
 ///
 /// # Errors
-/// When the disk does not respond.
+/// When a disk read fails.
 pub fn read_range(
     partition: &Partition,
     names: &TopicSet,
@@ -119,7 +119,7 @@ pub fn read_range(
 /// records that are `window_us` microseconds newer than the first one.
 ///
 /// # Errors
-/// When the disk does not respond.
+/// When a disk read fails.
 pub fn read_first_samples(
     partition: &Partition,
     names: &TopicSet,
@@ -131,7 +131,7 @@ pub fn read_first_samples(
     run_scan(partition, names, &mut RangeScan { time_range, first_samples }, budget, sink)
 }
 
-/// The state of a read by time, which determines the records that are still wanted.
+/// The state of a read by time, which determines the records that remain to be read.
 struct RangeScan<'a> {
     time_range: Range<u64>,
     /// Set by `read_first_samples`: the maximum duration in microseconds, and the topics seen so far.
@@ -142,8 +142,8 @@ impl<'a> RangeScan<'a> {
     /// For `read_first_samples`: marks a record's topic as seen, and ends the span at most `window_us` after that
     /// record.
     fn observe(&mut self, names: &'a TopicSet, topic: &str, time_us: u64) {
-        let Some((window_us, seen)) = &mut self.first_samples else { return };
-        seen.extend(names.names.get(topic.as_bytes()).map(|name| &**name));
+        let Some((window_us, found_topics)) = &mut self.first_samples else { return };
+        found_topics.extend(names.names.get(topic.as_bytes()).map(|name| &**name));
         self.time_range.end = self.time_range.end.min(time_us.saturating_add(*window_us));
     }
 }
@@ -213,7 +213,7 @@ fn scan_monotonic_range<'a>(
             // `ingest_time_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
             // arrival time was estimated. `range` is a part of the log in which timestamps never decrease. Its
             // remaining batches are therefore in the future too, and get the same estimate. If that estimate is before
-            // `time_range`, none of them is wanted.
+            // `time_range`, none of them matches.
             let is_before =
                 ingest_time_us < first_time_us && ingest_time_us < scan.time_range.start;
             if is_before || ingest_time_us >= scan.time_range.end {
@@ -232,7 +232,10 @@ fn scan_monotonic_range<'a>(
                     scan.observe(names, record.topic, time_us);
                 }
             }
-            if scan.first_samples.as_ref().is_some_and(|(_, seen)| seen.len() == names.names.len())
+            if scan
+                .first_samples
+                .as_ref()
+                .is_some_and(|(_, found_topics)| found_topics.len() == names.names.len())
             {
                 return Ok(true);
             }

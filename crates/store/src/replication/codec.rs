@@ -46,12 +46,12 @@ fn membership_from(file: MembershipFile) -> io::Result<Membership> {
     Membership::new(file.configs, nodes).map_err(io::Error::other)
 }
 
-/// Encodes a membership (which brokers have replicas of a Raft group) as the body of a log entry.
+/// Encodes a membership as the body of a log entry.
 pub(super) fn encode_membership(membership: &Membership) -> io::Result<Bytes> {
     Ok(serde_json::to_vec(&membership_file(membership))?.into())
 }
 
-/// Decodes a membership (which brokers have replicas of a Raft group) from the body of a log entry.
+/// Decodes a membership from the body of a log entry.
 pub(super) fn decode_membership(body: &[u8]) -> io::Result<Membership> {
     membership_from(serde_json::from_slice(body)?)
 }
@@ -67,8 +67,8 @@ pub(super) fn encode_stored_membership(stored: &StoredMembership) -> io::Result<
 
 pub(super) fn decode_stored_membership(bytes: &[u8]) -> io::Result<StoredMembership> {
     let file: StoredMembershipFile = serde_json::from_slice(bytes)?;
-    let at = file.log_id.map(|(term, index)| log_id(term, index));
-    Ok(StoredMembership::new(at, membership_from(file.membership)?))
+    let id = file.log_id.map(|(term, index)| log_id(term, index));
+    Ok(StoredMembership::new(id, membership_from(file.membership)?))
 }
 
 /// Writes a vote: term, broker voted for, whether a quorum granted it.
@@ -81,8 +81,8 @@ pub(super) fn encode_vote(vote: &Vote) -> Vec<u8> {
 }
 
 pub(super) fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
-    let (term, rest) = number(bytes)?;
-    let (voted_for, rest) = number(rest)?;
+    let (term, rest) = take_u64(bytes)?;
+    let (voted_for, rest) = take_u64(rest)?;
     let [committed @ (0 | 1)] = rest else {
         return Err(decode_error("vote"));
     };
@@ -101,8 +101,8 @@ pub(super) fn decode_log_id(bytes: &[u8]) -> io::Result<Option<LogId>> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let (term, rest) = number(bytes)?;
-    let (index, rest) = number(rest)?;
+    let (term, rest) = take_u64(bytes)?;
+    let (index, rest) = take_u64(rest)?;
     if !rest.is_empty() {
         return Err(decode_error("log id"));
     }
@@ -144,7 +144,7 @@ pub(super) fn received_batch_to_entry(batch: Batch) -> io::Result<Entry> {
     Ok(entry)
 }
 
-fn number(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
+fn take_u64(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
     bytes
         .split_first_chunk::<8>()
         .map(|(number, rest)| (u64::from_le_bytes(*number), rest))

@@ -1,5 +1,5 @@
 //! The component that decides the order of a Raft group's entries: this broker by itself if it has the only replica, or
-//! else the library openraft.
+//! else openraft.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::network::RaftClientFactory;
 use super::peers::Peers;
 use super::single_replica::SingleReplica;
 use super::state_machine::StateMachineAdapter;
-use super::terms::TermValidator;
+use super::term_validator::TermValidator;
 use super::transport::GroupId;
 use super::types::RaftTypes;
 
@@ -41,12 +41,10 @@ pub(super) async fn start_raft(
     Raft::new(peers.me().0, config, network, store, state.clone()).await.map_err(io::Error::other)
 }
 
-/// Returns the configuration of openraft, with its timers. After each message from its leader, a follower
-/// trusts the leader for `election_timeout_max`. It then waits for a further time between
-/// `election_timeout_min` and `election_timeout_max`, and starts an election. So a leader that dies is
-/// replaced in 0.7 to 0.9 s. A heartbeat is sent every 100 ms, so four in a row must be lost or late before
-/// a follower stops trusting its leader. A new leader is elected only if a majority has stopped trusting the
-/// old leader, because a broker that still trusts its leader votes for no other broker.
+/// Returns the configuration of openraft. Each message from the leader renews its lease on a follower for
+/// `election_timeout_max`. When the lease expires, the follower waits for a random election timeout and campaigns. So a
+/// leader that dies is replaced in 0.7 to 0.9 s, and four heartbeats in a row must be lost or late before a lease
+/// expires. A follower grants no vote during the lease, so an election needs an expired lease on a majority.
 fn raft_config(id: GroupId) -> io::Result<Config> {
     Config {
         cluster_name: id.to_string(),

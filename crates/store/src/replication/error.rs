@@ -13,20 +13,22 @@ pub struct GroupError {
     pub(super) cause: io::Error,
 }
 
-/// The error of [`too_new`] is recognized by this text. Its `io::ErrorKind` cannot be used for that, because openraft
-/// passes on only the text of an error.
-const TOO_NEW: &str = "a newer release has written the cluster's metadata";
+/// The error of [`unsupported_format_error`] is identified by this text. Its `io::ErrorKind` cannot be used for that,
+/// because openraft passes on only the text of an error.
+const UNSUPPORTED_FORMAT: &str = "a newer release has written the cluster's metadata";
 
 /// Returns the error for metadata that this release cannot read. `what` says which part cannot be read.
-pub fn too_new(what: &str) -> io::Error {
-    let text = format!("{TOO_NEW} ({what}): start this broker with that release or a later one");
+pub fn unsupported_format_error(what: &str) -> io::Error {
+    let text = format!(
+        "{UNSUPPORTED_FORMAT} ({what}): start this broker with that release or a later one"
+    );
     io::Error::new(io::ErrorKind::Unsupported, text)
 }
 
 /// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release wrote the
 /// data directory, because the directory is then not corrupt, and `cause` already says what to do.
 fn advice(cause: &io::Error) -> &'static str {
-    if cause.to_string().contains(TOO_NEW) {
+    if cause.to_string().contains(UNSUPPORTED_FORMAT) {
         return "";
     }
     "; if the cluster has other brokers, replace this one (aklight cluster replace), because they rely on votes and records that an empty or older data directory does not have; if this is the only broker, restore its data directory from a backup"
@@ -39,8 +41,9 @@ mod tests {
     #[test]
     fn a_data_directory_of_a_newer_release_gets_no_replace_advice() {
         let text = |cause| GroupError { id: GroupId::Metadata, what: "fails", cause }.to_string();
-        let through_openraft = io::Error::other(format!("when applying: {}", too_new("level 9")));
-        for cause in [too_new("level 9"), through_openraft] {
+        let through_openraft =
+            io::Error::other(format!("when applying: {}", unsupported_format_error("level 9")));
+        for cause in [unsupported_format_error("level 9"), through_openraft] {
             assert!(text(cause).ends_with("start this broker with that release or a later one"));
         }
         assert!(text(io::Error::other("a wrong checksum")).contains("aklight cluster replace"));

@@ -29,7 +29,7 @@ use super::peers::Peers;
 use super::role::{self, Role};
 use super::single_replica::SingleReplica;
 use super::state_machine::{ReplicatedStateMachine, StateMachineAdapter, spawn_blocking_io};
-use super::terms::TermValidator;
+use super::term_validator::TermValidator;
 use super::transport::{GroupId, Peer};
 use super::types::{AppliedEntry, Proposal, ProposeError, RaftTypes, log_id};
 
@@ -51,7 +51,7 @@ pub struct GroupConfig {
     pub log: Log,
     pub state_machine: Arc<dyn ReplicatedStateMachine>,
     pub peers: Arc<Peers>,
-    /// Which brokers have replicas of the group's log at first. Used only if the group is new.
+    /// The initial membership. Used only if the group is new.
     pub bootstrap: BootstrapMode,
 }
 
@@ -86,7 +86,7 @@ pub struct GroupHealth {
 #[derive(Clone)]
 pub struct RaftGroup {
     pub(super) id: GroupId,
-    core: Arc<RwLock<Consensus>>,
+    consensus: Arc<RwLock<Consensus>>,
     /// Held while the group switches to openraft from [`SingleReplica`]. The `bool` says whether the group was shut
     /// down.
     switch_lock: Arc<Mutex<bool>>,
@@ -138,7 +138,7 @@ impl RaftGroup {
             None
         };
         let is_single = single.is_some();
-        let core = match single {
+        let consensus = match single {
             Some(single) => Consensus::Single(single),
             None => {
                 let raft = start_raft(id, &peers, store, &state, &terms).await;
@@ -146,10 +146,19 @@ impl RaftGroup {
             }
         };
         let roles = Arc::new(watch::channel(Role::NoLeader).0);
-        let (core, switch_lock) = (Arc::new(RwLock::new(core)), Arc::default());
+        let (consensus, switch_lock) = (Arc::new(RwLock::new(consensus)), Arc::default());
         let read_index_requests = Arc::default();
-        let group =
-            Self { id, core, switch_lock, state, peers, log, terms, read_index_requests, roles };
+        let group = Self {
+            id,
+            consensus,
+            switch_lock,
+            state,
+            peers,
+            log,
+            terms,
+            read_index_requests,
+            roles,
+        };
         group.follow_roles();
         if is_single {
             group.checkpoint_membership(is_initial_leader);
@@ -161,19 +170,19 @@ impl RaftGroup {
     }
 
     fn follow_roles(&self) {
-        match self.core() {
+        match self.consensus() {
             Consensus::Single(single) => drop(self.roles.send_replace(Role::Leader(single.term()))),
             Consensus::Raft(raft) => role::follow(&raft, self.peers.me(), self.roles.clone()),
         }
     }
 
-    fn core(&self) -> Consensus {
-        self.core.read().clone()
+    fn consensus(&self) -> Consensus {
+        self.consensus.read().clone()
     }
 
     /// Returns the handle of openraft, or `None` if this broker has the only replica and orders the entries by itself.
     pub(super) fn raft(&self) -> Option<Raft<RaftTypes, StateMachineAdapter>> {
-        match self.core() {
+        match self.consensus() {
             Consensus::Single(_) => None,
             Consensus::Raft(raft) => Some(raft),
         }
@@ -193,12 +202,12 @@ impl RaftGroup {
         if *is_shut_down {
             return Err(io::Error::other("the broker is shutting down"));
         }
-        let single = match self.core() {
+        let single = match self.consensus() {
             Consensus::Raft(raft) => return Ok(raft),
             Consensus::Single(single) => single,
         };
-        // Write the checkpoint before giving up the leader's role. If the write fails because the disk is full, nothing
-        // has changed yet, and this broker remains the leader.
+        // Write the checkpoint before stepping down. If the write fails because the disk is full, nothing has changed
+        // yet, and this broker remains the leader.
         self.checkpoint().await?;
         self.roles.send_replace(Role::NoLeader);
         let closed = single.close().await;
@@ -213,20 +222,19 @@ impl RaftGroup {
                 return Err(error);
             }
         };
-        *self.core.write() = Consensus::Raft(raft.clone());
+        *self.consensus.write() = Consensus::Raft(raft.clone());
         self.follow_roles();
         self.campaign(false).await?;
         Ok(raft)
     }
 
-    /// Called after openraft has failed to start. Returns the group to the mode without Raft, in which this broker has
-    /// the only replica of the log.
+    /// Called after openraft has failed to start. Returns the group to single-replica mode.
     async fn restart_single_replica(&self) -> io::Result<()> {
         let mut store = self.log_store();
         let single =
             SingleReplica::start(self.peers.me(), &self.log, &self.state, &mut store).await?;
         if let Some(single) = single {
-            *self.core.write() = Consensus::Single(single);
+            *self.consensus.write() = Consensus::Single(single);
             self.follow_roles();
         }
         Ok(())
@@ -236,8 +244,8 @@ impl RaftGroup {
         LogStore::new(self.log.clone(), self.state.clone(), self.terms.clone(), self.peers.clone())
     }
 
-    /// Starts an election without waiting for the election timeout, if this broker is the only voter or is chosen to be
-    /// the group's first leader (`is_initial_leader`).
+    /// Starts an election immediately if this broker is the only voter or is chosen to be the group's first leader
+    /// (`is_initial_leader`).
     async fn campaign(&self, is_initial_leader: bool) -> io::Result<()> {
         let Some(raft) = self.raft() else { return Ok(()) };
         // `is_initialized` must be called before `voters`. Until openraft has completed that call, `voters` may not
@@ -284,13 +292,13 @@ impl RaftGroup {
     /// no broker can become the leader.
     fn checkpoint_membership(&self, is_new: bool) {
         if is_new || !matches!(self.log.read_checkpoint(), Ok(Some(_))) {
-            self.checkpoint_soon();
+            self.request_checkpoint();
         }
     }
 
-    /// Whether this broker has the only replica of the log and commits entries without the Raft library (openraft).
+    /// Whether this broker has the only replica of the log and commits entries without openraft.
     pub fn is_single_replica(&self) -> bool {
-        matches!(&*self.core.read(), Consensus::Single(_))
+        matches!(&*self.consensus.read(), Consensus::Single(_))
     }
 
     /// Whether other brokers have replicas of the group's log too.
@@ -327,7 +335,7 @@ impl RaftGroup {
         self.roles.subscribe()
     }
 
-    /// Writes a checkpoint to the disk: the present state of the group's state machine.
+    /// Writes a checkpoint of the group's state machine.
     ///
     /// # Errors
     /// When the state cannot be written.
@@ -337,7 +345,7 @@ impl RaftGroup {
     }
 
     /// Writes a checkpoint in the background. No caller waits for it, because the log holds the same data.
-    pub fn checkpoint_soon(&self) {
+    pub fn request_checkpoint(&self) {
         let state = self.state.clone();
         tokio::spawn(async move { state.try_checkpoint().await });
     }
@@ -353,7 +361,7 @@ impl RaftGroup {
         proposal: Proposal,
         term: Term,
     ) -> Result<PendingProposal, ProposeError> {
-        let raft = match self.core() {
+        let raft = match self.consensus() {
             Consensus::Single(single) if single.term() == term => {
                 let receiver = single.propose(proposal).await?;
                 return Ok(PendingProposal(ProposalReceiver::Single(receiver)));
@@ -427,7 +435,7 @@ impl RaftGroup {
 
     /// Returns which broker leads, and whether the log can still be written.
     pub fn status(&self) -> GroupHealth {
-        let stopped = match self.core() {
+        let stopped = match self.consensus() {
             Consensus::Single(single) => single.failure(),
             Consensus::Raft(raft) => {
                 let metrics = raft.metrics();
@@ -445,12 +453,12 @@ impl RaftGroup {
     /// a checkpoint, so that the next start has almost no entries to replay.
     ///
     /// # Errors
-    /// When the checkpoint cannot be written. The log is complete all the same.
+    /// When the checkpoint cannot be written. The log is complete regardless.
     pub async fn shutdown(self) -> io::Result<()> {
         // The group may be switching from single-broker mode to openraft. Locking `switch_lock` waits for that switch
         // to finish. Setting it to `true` marks the group as shut down, which prevents a later switch.
         *self.switch_lock.lock().await = true;
-        match self.core() {
+        match self.consensus() {
             // If the log has failed, `close` returns an error. The shutdown continues without the entries that cannot
             // be written.
             Consensus::Single(single) => drop(single.close().await),

@@ -1,7 +1,7 @@
 //! Handles the messages that other brokers send to the local replica of a Raft group.
 //!
 //! The caller has already checked that the message is for this broker, this cluster and this group. A message is
-//! refused if it does not decode or if its term is impossibly high (see the module `terms`).
+//! refused if it does not decode or if its term is impossibly high (see `term_validator`).
 
 use aklight_common::RaftIndex;
 use aklight_log::Log;
@@ -33,17 +33,17 @@ impl RaftGroup {
         let local_vote = || raft.server_metrics().borrow_watched().vote;
         match kind {
             RpcKind::Append | RpcKind::Heartbeat => {
-                let request = self.append_request(body)?;
+                let request = self.decode_append_request(body)?;
                 let response = raft.append_entries(request).await.map_err(PeerError::refused)?;
                 Ok(wire::encode_append_response(&response))
             }
             RpcKind::Vote => {
-                let request = self.vote_request(body, local_vote())?;
+                let request = self.decode_vote_request(body, local_vote())?;
                 let response = raft.vote(request).await.map_err(PeerError::refused)?;
                 Ok(wire::encode_vote_response(&response))
             }
             RpcKind::PreVote => {
-                let request = self.vote_request(body, local_vote())?;
+                let request = self.decode_vote_request(body, local_vote())?;
                 let response = raft.pre_vote(request).await.map_err(PeerError::refused)?;
                 Ok(wire::encode_vote_response(&response))
             }
@@ -59,13 +59,20 @@ impl RaftGroup {
         }
     }
 
-    fn append_request(&self, body: Bytes) -> Result<AppendEntriesRequest<RaftTypes>, PeerError> {
+    fn decode_append_request(
+        &self,
+        body: Bytes,
+    ) -> Result<AppendEntriesRequest<RaftTypes>, PeerError> {
         let request = wire::decode_append(body).map_err(PeerError::refused)?;
         self.terms.check(&request.vote).map_err(PeerError::refused)?;
         Ok(request)
     }
 
-    fn vote_request(&self, body: Bytes, local: Vote) -> Result<VoteRequest<RaftTypes>, PeerError> {
+    fn decode_vote_request(
+        &self,
+        body: Bytes,
+        local: Vote,
+    ) -> Result<VoteRequest<RaftTypes>, PeerError> {
         let request = wire::decode_vote_request(body, local).map_err(PeerError::refused)?;
         self.terms.check(&request.vote).map_err(PeerError::refused)?;
         Ok(request)
@@ -98,7 +105,7 @@ impl RaftGroup {
             // Refuse the entries if the disk has no space for them, because a failed append would stop this follower
             // until a restart. A refusal only ends the stream. The leader tries again later, so the follower catches up
             // when there is space. Brokers keep some disk space free, and a follower may use half of that reserve.
-            // Finishing a message of a queue writes an entry, and workers must be able to do that on full disks.
+            // Acknowledging a queue message writes an entry, and workers must be able to do that on full disks.
             let bytes = body.len() as u64;
             if let Err(full) = group.log.check_space(bytes)
                 && !full.leaves_reserve(50, bytes)
@@ -106,7 +113,7 @@ impl RaftGroup {
                 tracing::warn!(%full, "entries from a leader are refused");
                 return ready(None);
             }
-            let request = group.append_request(body);
+            let request = group.decode_append_request(body);
             let warn =
                 |error: &_| tracing::warn!(%error, "a leader sent entries that are not valid");
             ready(request.inspect_err(warn).ok())
@@ -120,7 +127,7 @@ impl RaftGroup {
             .boxed()
     }
 
-    /// Receives a snapshot: first its header, then its bytes in pieces. Each message gets a response. The last response
+    /// Receives a snapshot: first its header, then its bytes in chunks. Each message gets a response. The last response
     /// contains this broker's Raft vote.
     fn receive_snapshot(&self, bodies: BoxStream<'static, Bytes>) -> ResponseStream {
         let group = self.clone();

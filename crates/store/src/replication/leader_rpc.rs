@@ -1,13 +1,13 @@
 //! Two requests that any broker may make to a Raft group, whichever broker leads it. One stores a command in the log.
 //! The other fetches the group's commit index.
 //!
-//! Both requests go to the leader, which may be this broker or another one. Both are repeated until the deadline has
-//! passed, because the leader may be changing. So a command must be safe to store twice. All commands of the metadata
-//! are.
+//! Both requests go to the leader, which may be this broker or another one. Both are retried until the deadline has
+//! passed, because the leader may be changing. So a command must be idempotent. All commands of the metadata are.
 //!
 //! Every read that reaches the end of the local replica needs the commit index. So several readers share one such
-//! request ([`SingleFlight`]). The leader always confirms its leadership with a majority before it responds. It does
-//! not rely on a leader lease, because a lease is safe only if the clocks of all brokers run at the same rate.
+//! request ([`SingleFlight`]). The leader always confirms its leadership with a majority before it responds
+//! (ReadIndex). It does not rely on a leader lease, because a lease is safe only if the clocks of all brokers run at
+//! the same rate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -28,7 +28,7 @@ use super::wire;
 /// another one may have been elected in the meantime.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a request is repeated. It is much shorter than the time needed to elect a leader.
+/// The backoff before a request is retried. It is much shorter than the time needed to elect a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Lets several callers share one request for the commit index of a Raft group's leader. Only one such request runs at
@@ -105,11 +105,11 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Option<RaftIndex>, ProposeError> {
         let SingleFlight { sent, latest } = &*self.read_index_requests;
-        let before = sent.load(Ordering::Acquire);
+        let sent_before = sent.load(Ordering::Acquire);
         // This lock is held during a request to the leader. Callers that arrive meanwhile wait for the lock. One of
         // them then sends the next request, and all of them use its response.
         let mut latest = latest.lock().await;
-        if latest.request_id <= before {
+        if latest.request_id <= sent_before {
             let request_id = sent.fetch_add(1, Ordering::AcqRel) + 1;
             let committed = self.fetch_read_index(deadline).await?;
             *latest = LatestResponse { request_id, committed };
@@ -154,8 +154,7 @@ impl RaftGroup {
         Ok(wire::encode_index(self.applied()))
     }
 
-    /// Handles another broker's request for the last committed entry. The other broker's side of this exchange is
-    /// [`Self::barrier`].
+    /// Handles another broker's ReadIndex request. The other broker's side of this exchange is [`Self::barrier`].
     pub(super) async fn handle_barrier(&self) -> Result<Bytes, PeerError> {
         self.read_index().await.map(wire::encode_index).map_err(PeerError::refused)
     }
@@ -217,7 +216,7 @@ impl RaftGroup {
         match timeout_at(deadline, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.stopped("the group has stopped")),
-            Err(_) => Err(ProposeError::Unknown("this broker's replica lags behind".to_owned())),
+            Err(_) => Err(ProposeError::Unknown("this broker's replica is lagging".to_owned())),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The log storage that the library openraft needs, on top of the segmented log (crate `aklight-log`).
+//! Implements openraft's log storage on the segmented log (crate `aklight-log`).
 //!
 //! openraft appends, truncates, purges and saves votes through this file. The log's single writer thread executes all
 //! four in the order in which they were requested, because Raft's safety depends on that order. An append returns at
@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::codec;
 use super::peers::Peers;
 use super::state_machine::StateMachineAdapter;
-use super::terms::TermValidator;
+use super::term_validator::TermValidator;
 use super::transport::Peer;
 use super::types::{Entry, LogId, Membership, Payload, RaftTypes, Vote, log_id};
 
@@ -57,14 +57,14 @@ impl LogStore {
     /// snapshot's last entry. Without this function, those entries would stay, and no entry could be appended after
     /// them.
     pub(super) async fn finish_install(&mut self) -> io::Result<()> {
-        match self.state.is_ahead_of_log() {
+        match self.state.applied_past_log_end() {
             Some(applied) => self.purge(applied.log_id).await,
             None => Ok(()),
         }
     }
 
-    /// Writes the first entry of a group if the log is empty. This entry names the brokers that have a replica. Returns
-    /// whether the entry was written.
+    /// Writes the first entry of a group if the log is empty. This entry holds the initial membership. Returns whether
+    /// the entry was written.
     ///
     /// Every member writes an identical entry, as if it had received the entry from the others. The entry's
     /// term is lower than that of any election. So writing it is safe even if votes were already cast, and no
@@ -90,7 +90,7 @@ impl LogStore {
         match self.log.read_indexes(RaftIndex(from), RaftIndex(to), bytes_max) {
             Ok(batches) => batches.into_iter().map(codec::batch_to_entry).collect(),
             Err(ReadError::Corrupt { resume_index, .. }) if self.is_single_replica() => {
-                self.placeholders(from, resume_index.0.min(to))
+                self.blank_entries(from, resume_index.0.min(to))
             }
             // A broker in a cluster does not skip corrupt entries, because the other brokers have replicas of them. It
             // returns the error, and repairs its log from those replicas at its next start.
@@ -101,7 +101,7 @@ impl LogStore {
     /// Returns blank entries for a corrupt part of the log, so that a broker without peers can skip that part. The
     /// state machine learns from the next readable entry which offsets are lost. A broker in a cluster fetches the real
     /// entries from its peers instead.
-    fn placeholders(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    fn blank_entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let term = self.term_before(from)?;
         Ok((from..to)
             .map(|index| Entry { log_id: log_id(term, index), payload: Payload::Blank })
@@ -160,8 +160,8 @@ impl RaftLogReader<RaftTypes> for LogStore {
         let vote = self.log.read_vote();
         let Some(bytes) = vote else { return Ok(None) };
         let last = self.get_log_state().await?.last_log_id;
-        let logged = last.map_or(0, |id| id.leader_id.term);
-        Ok(Some(self.terms.sanitize_stored(codec::decode_vote(&bytes)?, logged)))
+        let last_log_term = last.map_or(0, |id| id.leader_id.term);
+        Ok(Some(self.terms.sanitize_stored(codec::decode_vote(&bytes)?, last_log_term)))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -205,8 +205,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             Some(bytes) => codec::decode_log_id(&bytes)?,
             None => None,
         };
-        // The stored index of the last committed entry is only a hint. It is written without a sync, so after a power
-        // loss it may be ahead of the log.
+        // The stored commit index is only a hint. It is written without a sync, so after a power loss it may be ahead
+        // of the log.
         let last = self.get_log_state().await?.last_log_id;
         Ok(committed.min(last))
     }
@@ -243,8 +243,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 }
 
-/// Decodes the index of the last committed entry from the bytes that a log has saved. This function is for programs
-/// that read a data directory without opening the log.
+/// Decodes the commit index from the bytes that a log has saved. This function is for programs that read a data
+/// directory without opening the log.
 #[must_use]
 pub fn committed_index(stored: &[u8]) -> Option<RaftIndex> {
     codec::decode_log_id(stored).ok().flatten().map(|id| RaftIndex(id.index))

@@ -21,9 +21,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupMembers {
     pub voters: BTreeSet<BrokerId>,
-    /// The brokers that receive all entries but do not vote.
+    /// The non-voting members.
     pub learners: BTreeSet<BrokerId>,
-    /// Whether a change of members is still in progress.
+    /// Whether the group is in joint consensus.
     pub changing: bool,
     /// Whether this membership is committed. If it is not, another leader may know only an older membership.
     pub committed: bool,
@@ -44,10 +44,10 @@ pub struct RaftGroupState {
     pub role: Role,
     /// The last entry in this broker's log.
     pub last: Option<RaftIndex>,
-    /// The last entry that this broker knows to be committed.
+    /// This broker's commit index.
     pub committed: Option<RaftIndex>,
     pub members: GroupMembers,
-    /// The last entry that each replica is known to have. Only the leader knows this.
+    /// The match index of each replica. Only the leader knows this.
     pub replicas: BTreeMap<BrokerId, Option<RaftIndex>>,
 }
 
@@ -103,7 +103,7 @@ impl RaftGroup {
         self.view().members.voters.into_iter().collect()
     }
 
-    /// Adds a broker as a learner: it gets a replica of the log, but does not vote. Only the leader can do this.
+    /// Adds a broker as a learner. Only the leader can do this.
     ///
     /// # Errors
     /// When the change is not complete in time.
@@ -121,18 +121,22 @@ impl RaftGroup {
     /// # Errors
     /// When the change is not complete in time.
     pub async fn set_voters(&self, voters: &BTreeSet<BrokerId>) -> io::Result<()> {
-        self.change(ChangeMembers::ReplaceAllVoters(voters.iter().map(|id| id.0).collect())).await
+        self.change_membership(ChangeMembers::ReplaceAllVoters(
+            voters.iter().map(|id| id.0).collect(),
+        ))
+        .await
     }
 
-    /// Removes these learners (members that do not vote) from the group. Only the leader can do this.
+    /// Removes these learners from the group. Only the leader can do this.
     ///
     /// # Errors
     /// When the change is not complete in time.
     pub async fn remove_learners(&self, learners: &BTreeSet<BrokerId>) -> io::Result<()> {
-        self.change(ChangeMembers::RemoveNodes(learners.iter().map(|id| id.0).collect())).await
+        self.change_membership(ChangeMembers::RemoveNodes(learners.iter().map(|id| id.0).collect()))
+            .await
     }
 
-    async fn change(&self, change: ChangeMembers<u64, BasicNode>) -> io::Result<()> {
+    async fn change_membership(&self, change: ChangeMembers<u64, BasicNode>) -> io::Result<()> {
         let raft = self.ensure_raft().await?;
         let changed = raft.change_membership(change, false);
         let result = timeout(CHANGE_TIMEOUT, changed).await.map_err(io::Error::other)?;

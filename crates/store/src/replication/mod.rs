@@ -18,7 +18,7 @@
 //! `wire`). `network` sends openraft's messages and `inbound` receives them. `leader_rpc` handles the requests that any
 //! broker sends to the leader. `members` manages which brokers have replicas, and `role` tracks which broker leads.
 //! Values from another broker are checked in two places: `wire` refuses those that are invalid by themselves, and
-//! `terms` refuses terms that cannot have been reached yet.
+//! `term_validator` refuses terms that cannot have been reached yet.
 
 mod codec;
 mod consensus;
@@ -33,12 +33,12 @@ mod peers;
 mod role;
 mod single_replica;
 mod state_machine;
-mod terms;
+mod term_validator;
 mod transport;
 mod types;
 mod wire;
 
-pub use error::{GroupError, too_new};
+pub use error::{GroupError, unsupported_format_error};
 pub use group::{BootstrapMode, GroupConfig, GroupHealth, RaftGroup};
 pub use inbound::committed_entries;
 pub use log_store::{committed_hint, committed_index};

@@ -1,5 +1,5 @@
-//! Sends the messages of the library openraft to other brokers, through [`Peers`]. Each call is one message, and
-//! the entries for a follower are sent over one stream.
+//! Sends openraft's RPCs to other brokers, through [`Peers`]. Each call is one message, and the entries for a follower
+//! are sent over one stream.
 //!
 //! If a follower receives entries and does not respond within [`APPEND_TIMEOUT`], the stream counts as broken and
 //! openraft opens another. A connection that fails silently is therefore replaced within the time that a few elections
@@ -26,7 +26,7 @@ use openraft::raft::{
 use tokio::time::timeout;
 
 use super::peers::Peers;
-use super::terms::TermValidator;
+use super::term_validator::TermValidator;
 use super::transport::{GroupId, PeerError, ResponseStream, RpcKind};
 use super::types::{RaftTypes, Snapshot, Vote};
 use super::wire;
@@ -39,7 +39,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// short on a host under load, where a response may come later and still be useful.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The size of one piece of a snapshot in bytes.
+/// The size of one snapshot chunk in bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
 /// Creates the clients through which openraft reaches one group's replicas on other brokers.
@@ -57,13 +57,13 @@ pub(super) struct RaftClient {
     terms: Arc<TermValidator>,
     /// The kind of this client's AppendEntries messages. It decides which connection carries them: entries and
     /// heartbeats use different ones.
-    appends: RpcKind,
+    append_kind: RpcKind,
 }
 
 impl RaftClientFactory {
-    fn client(&self, target: u64, appends: RpcKind) -> RaftClient {
+    fn client(&self, target: u64, append_kind: RpcKind) -> RaftClient {
         let (peers, group, terms) = (self.peers.clone(), self.group, self.terms.clone());
-        RaftClient { peers, group, target: BrokerId(target), terms, appends }
+        RaftClient { peers, group, target: BrokerId(target), terms, append_kind }
     }
 }
 
@@ -128,7 +128,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         _option: RPCOption,
     ) -> Result<AppendResult<RaftTypes>, RPCError<RaftTypes>> {
         let body = wire::encode_append(rpc).map_err(unreachable)?;
-        let response = self.call(self.appends, body).await?;
+        let response = self.call(self.append_kind, body).await?;
         decode_append_result(&self.terms, response).map_err(unreachable)
     }
 
@@ -146,13 +146,13 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
     where
         S: Stream<Item = AppendEntriesRequest<RaftTypes>> + OptionalSend + Unpin + 'static,
     {
-        if self.appends == RpcKind::Heartbeat {
+        if self.append_kind == RpcKind::Heartbeat {
             // A heartbeat is one small message with one response. A stream would cost more than the message itself.
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            let due = DueResponses::default();
-            let mut bodies = encode_requests(input, due.clone()).boxed().peekable();
+            let pending = PendingResponseCount::default();
+            let mut bodies = encode_requests(input, pending.clone()).boxed().peekable();
             // Wait for the first message before connecting. openraft delays messages to an unreachable
             // follower, but does not delay connection attempts. So without this wait, it would try to
             // connect thousands of times a second.
@@ -161,10 +161,10 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
             }
             let responses = self
                 .peers
-                .stream(self.target, self.group, self.appends, bodies.boxed(), CALL_TIMEOUT)
+                .stream(self.target, self.group, self.append_kind, bodies.boxed(), CALL_TIMEOUT)
                 .await
                 .map_err(unreachable)?;
-            Ok(decode_responses(responses, due, self.terms.clone()).boxed())
+            Ok(decode_responses(responses, pending, self.terms.clone()).boxed())
         })
     }
 
@@ -230,52 +230,55 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
     }
 }
 
-/// The number of responses that a follower has yet to send on one stream.
-type DueResponses = Arc<AtomicUsize>;
+/// The number of outstanding responses on one stream.
+type PendingResponseCount = Arc<AtomicUsize>;
 
-/// Encodes the requests of a stream, and counts a due response for each. After the last request, the end of the
-/// responses is due as well: openraft waits for it without a timeout, even if this broker no longer leads.
+/// Encodes the requests of a stream, and counts a pending response for each. After the last request, the end of the
+/// response stream counts as pending too: openraft waits for it without a timeout, even if this broker no longer leads.
 fn encode_requests(
     requests: impl Stream<Item = AppendEntriesRequest<RaftTypes>>,
-    due: DueResponses,
+    pending: PendingResponseCount,
 ) -> impl Stream<Item = Bytes> {
-    let due_at_end = due.clone();
+    let pending_at_end = pending.clone();
     requests
         // An error from `encode_append` is ignored, because entries from a working log can always be encoded. If an
         // error did occur, the stream would end here, and openraft would see a request without a response.
         .scan((), move |(), request| {
-            due.fetch_add(1, Ordering::Relaxed);
+            pending.fetch_add(1, Ordering::Relaxed);
             ready(wire::encode_append(request).ok())
         })
         .chain(stream::poll_fn(move |_| {
-            due_at_end.fetch_add(1, Ordering::Relaxed);
+            pending_at_end.fetch_add(1, Ordering::Relaxed);
             Poll::Ready(None)
         }))
 }
 
-/// Converts a follower's responses to the form that openraft expects. If a response is due and the follower is silent
-/// for [`APPEND_TIMEOUT`], the stream ends with an error.
+/// Converts a follower's responses to the form that openraft expects. If a pending response does not arrive within
+/// [`APPEND_TIMEOUT`], the stream ends with an error.
 fn decode_responses(
     responses: ResponseStream,
-    due: DueResponses,
+    pending: PendingResponseCount,
     terms: Arc<TermValidator>,
 ) -> impl Stream<Item = Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>> {
     stream::unfold(Some(responses), move |state| {
-        let (due, terms) = (due.clone(), terms.clone());
+        let (pending, terms) = (pending.clone(), terms.clone());
         async move {
             let mut responses = state?;
             let response = loop {
-                let is_due = due.load(Ordering::Relaxed) > 0;
+                let is_pending = pending.load(Ordering::Relaxed) > 0;
                 match timeout(APPEND_TIMEOUT, responses.next()).await {
                     Ok(response) => break response?,
-                    Err(_) if is_due => {
-                        break Err(PeerError::Unreachable("it does not respond".to_owned()));
+                    Err(_) if is_pending => {
+                        break Err(PeerError::Unreachable(
+                            "the follower did not respond in time".to_owned(),
+                        ));
                     }
                     Err(_) => {}
                 }
             };
             // A faulty follower may send more responses than it got requests.
-            let _ = due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+            let _ =
+                pending.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
             let result = response.and_then(|body| decode_append_result(&terms, body));
             let rest = matches!(result, Ok(Ok(_))).then_some(responses);
             Some((result.map_err(unreachable), rest))
@@ -296,7 +299,7 @@ mod tests {
     use super::super::types::log_id;
     use super::*;
 
-    /// Sends `sent` requests to a follower that responds to the first `responses` of them and is then silent. Returns
+    /// Sends `sent` requests to a follower that responds to the first `responses` of them and then hangs. Returns
     /// whether each result that openraft gets is a success, or `None` if the results do not end.
     async fn results(sent: usize, is_closed: bool, responses: usize) -> Option<Vec<bool>> {
         let request = AppendEntriesRequest {
@@ -305,19 +308,19 @@ mod tests {
             entries: Vec::new(),
             leader_commit: None,
         };
-        let due = DueResponses::default();
-        let bodies = encode_requests(stream::repeat(request).take(sent), due.clone());
+        let pending = PendingResponseCount::default();
+        let bodies = encode_requests(stream::repeat(request).take(sent), pending.clone());
         assert_eq!(bodies.take(sent + usize::from(is_closed)).count().await, sent);
         let response = Ok(wire::encode_append_response(&Ok(Some(log_id(3, 661)))));
         let responses = stream::repeat(response).take(responses).chain(stream::pending());
-        let results = decode_responses(responses.boxed(), due, Arc::default());
+        let results = decode_responses(responses.boxed(), pending, Arc::default());
         timeout(APPEND_TIMEOUT * 10, results.map(|result| result.is_ok()).collect()).await.ok()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_follower_breaks_the_stream_only_if_something_is_due() {
+    async fn the_stream_times_out_only_while_a_response_is_pending() {
         assert_eq!(results(2, false, 2).await, None, "an idle stream stays open");
-        assert_eq!(results(2, false, 1).await, Some(vec![true, false]), "a response is due");
-        assert_eq!(results(2, true, 2).await, Some(vec![true, true, false]), "the end is due");
+        assert_eq!(results(2, false, 1).await, Some(vec![true, false]), "a response is pending");
+        assert_eq!(results(2, true, 2).await, Some(vec![true, true, false]), "the end is pending");
     }
 }

@@ -71,7 +71,7 @@ impl Peers {
         self.all().into_iter().filter(|peer| peer.id != self.me).collect()
     }
 
-    /// Sends a request to a broker and waits for the reply, no longer than `ttl`.
+    /// Sends a request to a broker and waits for the reply, no longer than `timeout`.
     ///
     /// # Errors
     /// When the broker cannot be reached, or refuses the request.
@@ -81,10 +81,10 @@ impl Peers {
         group: GroupId,
         kind: RpcKind,
         body: Bytes,
-        ttl: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, PeerError> {
         let (peer, header) = self.header(to, group, kind)?;
-        self.transport.call(&peer, Envelope { body, ..header }, ttl).await
+        self.transport.call(&peer, Envelope { body, ..header }, timeout).await
     }
 
     /// Sends a stream of messages to a broker. Each message gets one response, in the same order.
@@ -97,11 +97,11 @@ impl Peers {
         group: GroupId,
         kind: RpcKind,
         bodies: BoxStream<'static, Bytes>,
-        ttl: Duration,
+        timeout: Duration,
     ) -> Result<ResponseStream, PeerError> {
         let (peer, header) = self.header(to, group, kind)?;
         let messages = bodies.map(move |body| Envelope { body, ..header.clone() }).boxed();
-        self.transport.stream(&peer, kind, messages, ttl).await
+        self.transport.stream(&peer, kind, messages, timeout).await
     }
 
     fn header(

@@ -1,4 +1,4 @@
-//! The role of this broker in a Raft group (such as leader), derived from openraft's metrics.
+//! The role of this broker in a Raft group, derived from openraft's metrics.
 
 use std::sync::Arc;
 
@@ -77,8 +77,7 @@ fn is_stable(metrics: &Metrics, server: &RaftServerMetrics<RaftTypes>) -> bool {
         && (metrics.state != ServerState::Leader || has_applied_noop(metrics))
 }
 
-/// Whether the blank entry that a new leader writes at the start of its term is applied. If so, the entries of all
-/// earlier terms are applied too.
+/// Whether the no-op entry of the current term is applied. If so, the entries of all earlier terms are applied too.
 fn has_applied_noop(metrics: &Metrics) -> bool {
     metrics.last_applied.as_ref().map(|id| id.leader_id.term) == Some(metrics.current_term)
 }
@@ -151,11 +150,11 @@ mod tests {
             assert_eq!(role_of(metrics, ME), role);
             assert_eq!(is_stable(metrics, &server_of(metrics)), stable, "{role:?}");
         }
-        // openraft publishes each change first in a short summary (`ahead`), and then in its full `metrics`. In these
-        // cases, only the summary shows the change so far.
-        for (metrics, ahead) in [(&candidate, &elected), (&leader, &follower), (&unsaved, &leader)]
+        // openraft publishes each change first in the server metrics, and then in the full metrics. In these cases,
+        // only the server metrics show the change so far.
+        for (metrics, newer) in [(&candidate, &elected), (&leader, &follower), (&unsaved, &leader)]
         {
-            assert!(!is_stable(metrics, &server_of(ahead)));
+            assert!(!is_stable(metrics, &server_of(newer)));
         }
         let mut ended = leader;
         ended.running_state = Err(openraft::errors::Fatal::Stopped);

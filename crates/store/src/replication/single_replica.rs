@@ -1,5 +1,4 @@
-//! A replicated log of which this broker has the only replica. It needs no votes, no other brokers, and no openraft
-//! (the Raft library).
+//! A replicated log of which this broker has the only replica. It needs no votes, no other brokers, and no openraft.
 //!
 //! ```text
 //! propose ──▶ log ──synced──▶ state machine ──▶ result
@@ -9,8 +8,8 @@
 //! the log. If the log syncs an entry at once, the caller that proposed the entry applies it, and all steps run in the
 //! caller's thread. If the log syncs the entry later, a task of the group applies it.
 //!
-//! This is a shortcut for speed. In its prototype, the median time until one record was acknowledged without a sync
-//! fell from 154 to 84 µs. A test in `tests.rs` checks that the responses are the same as with openraft.
+//! This is a fast path. In its prototype, the median time until one record was acknowledged without a sync fell from
+//! 154 to 84 µs. A test in `tests.rs` checks that the responses are the same as with openraft.
 //!
 //! The files are the same as those that openraft writes, so this mode and openraft can each open the files that the
 //! other has written. Each start of the broker begins a new term. When a second replica is added, this mode ends and
@@ -209,7 +208,7 @@ impl SingleReplica {
             // Save how far the log is committed, as a hint for programs that read the directory without opening the
             // log. This call may wait for the disk, so no lock is held.
             self.log.save_committed(codec::encode_log_id(self.state.applied().as_ref()));
-            self.state.checkpoint_when_due();
+            self.state.maybe_checkpoint();
         }
     }
 
@@ -220,8 +219,8 @@ impl SingleReplica {
         // Once an entry has failed to apply, no later entry may be applied.
         while self.failed.borrow().is_none() {
             let synced = self.synced.load(Ordering::SeqCst);
-            let is_due = |pending: &mut PendingEntry| pending.entry.log_id.index < synced;
-            let Some(PendingEntry { entry, reply }) = self.pending.lock().pop_front_if(is_due)
+            let is_synced = |pending: &mut PendingEntry| pending.entry.log_id.index < synced;
+            let Some(PendingEntry { entry, reply }) = self.pending.lock().pop_front_if(is_synced)
             else {
                 break;
             };

@@ -39,7 +39,7 @@ use super::types::{
 
 /// A checkpoint is written each time this many bytes of the log have been applied. After a crash, about this much has
 /// to be applied again, which takes some hundredths of a second. A smaller value would cost too much: each checkpoint
-/// needs three syncs, and one of them holds up all appends to the log.
+/// needs three syncs, and one of them blocks all appends to the log.
 const CHECKPOINT_BYTES: usize = 32 << 20;
 
 /// A committed entry.
@@ -87,7 +87,7 @@ pub trait ReplicatedStateMachine: Send + Sync + 'static {
 
 /// The id of a log entry, and the offset of the next record after that entry.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AppliedUpTo {
+pub(super) struct AppliedPosition {
     pub(super) log_id: LogId,
     end: Offset,
 }
@@ -101,8 +101,8 @@ struct ApplyProgress {
     memberships: Vec<StoredMembership>,
     next_offset: Offset,
     /// The last entry that the newest snapshot covers.
-    snapshot: Option<AppliedUpTo>,
-    purge_allowed: Option<AppliedUpTo>,
+    snapshot: Option<AppliedPosition>,
+    purge_allowed: Option<AppliedPosition>,
     bytes_since_checkpoint: usize,
     /// Whether the state machine failed to apply an entry. The entry may then be partly applied.
     is_partly_applied: bool,
@@ -118,8 +118,8 @@ impl ApplyProgress {
         self.memberships.iter().rev().find(effective).cloned().unwrap_or_default()
     }
 
-    /// Removes the Raft memberships that are older than the one in force at `log_id`. No later snapshot needs them.
-    fn forget_memberships_before(&mut self, log_id: &LogId) {
+    /// Removes the Raft memberships that are older than the one in effect at `log_id`. No later snapshot needs them.
+    fn prune_memberships_before(&mut self, log_id: &LogId) {
         let effective = self.membership_at(log_id);
         self.memberships.retain(|stored| stored.log_id() >= effective.log_id());
     }
@@ -129,8 +129,7 @@ impl ApplyProgress {
 struct CheckpointHeader {
     applied: Option<(u64, u64)>,
     membership: Vec<u8>,
-    /// The memberships (sets of brokers that have replicas) that came before the current one, oldest first. Checkpoints
-    /// of version 1 do not have this field.
+    /// The memberships that came before the current one, oldest first. Checkpoints of version 1 do not have this field.
     #[serde(default)]
     earlier: Vec<Vec<u8>>,
     next_offset: u64,
@@ -181,20 +180,20 @@ impl StateMachineAdapter {
         // up to the entry `newest`.
         let end = this.log.bounds().start_offset;
         let purged =
-            purged.map(|(term, index)| AppliedUpTo { log_id: log_id(term.0, index.0), end });
-        let newest = this.is_ahead_of_log().or(purged);
+            purged.map(|(term, index)| AppliedPosition { log_id: log_id(term.0, index.0), end });
+        let newest = this.applied_past_log_end().or(purged);
         this.progress.lock().snapshot = newest;
         Ok(this)
     }
 
     /// Returns the last applied entry if it lies beyond the end of the log. This happens when a snapshot was installed
     /// and the broker crashed before the log was purged up to the snapshot.
-    pub(super) fn is_ahead_of_log(&self) -> Option<AppliedUpTo> {
+    pub(super) fn applied_past_log_end(&self) -> Option<AppliedPosition> {
         let progress = self.progress.lock();
         let applied = progress.applied?;
         let last = self.log.bounds().last;
         last.is_none_or(|(_, last)| last.0 < applied.index)
-            .then_some(AppliedUpTo { log_id: applied, end: progress.next_offset })
+            .then_some(AppliedPosition { log_id: applied, end: progress.next_offset })
     }
 
     /// Writes a checkpoint of the current state. Blocks on the disk.
@@ -212,7 +211,7 @@ impl StateMachineAdapter {
 
     /// Allows the next snapshot to cover the entries up to `upto`, so that they can be purged from the log afterwards.
     pub(super) fn allow_purge(&self, upto: LogId, end: Offset) {
-        self.progress.lock().purge_allowed = Some(AppliedUpTo { log_id: upto, end });
+        self.progress.lock().purge_allowed = Some(AppliedPosition { log_id: upto, end });
     }
 
     pub(super) fn applied(&self) -> Option<LogId> {
@@ -268,7 +267,7 @@ impl StateMachineAdapter {
 
     /// Returns the snapshot that covers everything up to `upto`. If the state machine cannot provide its state as of
     /// `upto`, the snapshot covers all applied entries instead.
-    fn snapshot_at(&self, progress: &ApplyProgress, upto: AppliedUpTo) -> io::Result<Snapshot> {
+    fn snapshot_at(&self, progress: &ApplyProgress, upto: AppliedPosition) -> io::Result<Snapshot> {
         let (meta, bytes) = match (self.state_machine.snapshot(upto.end), progress.applied) {
             (Some(state), _) => {
                 let last_membership = progress.membership_at(&upto.log_id);
@@ -373,10 +372,11 @@ impl StateMachineAdapter {
         }
     }
 
-    /// Writes a checkpoint in the background if one is due. Entries continue to be applied without waiting for it.
-    pub(super) fn checkpoint_when_due(&self) {
-        let due = self.progress.lock().bytes_since_checkpoint >= CHECKPOINT_BYTES;
-        if !due || self.checkpointing.swap(true, Ordering::AcqRel) {
+    /// Writes a checkpoint in the background once `CHECKPOINT_BYTES` have been applied. Entries continue to be applied
+    /// without waiting for it.
+    pub(super) fn maybe_checkpoint(&self) {
+        let is_needed = self.progress.lock().bytes_since_checkpoint >= CHECKPOINT_BYTES;
+        if !is_needed || self.checkpointing.swap(true, Ordering::AcqRel) {
             return;
         }
         let this = self.clone();
@@ -415,7 +415,7 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
                 responder.send(applied);
             }
         }
-        self.checkpoint_when_due();
+        self.maybe_checkpoint();
         Ok(())
     }
 
@@ -436,7 +436,7 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
                 ));
             }
             let end = progress.next_offset;
-            progress.snapshot = progress.applied.map(|log_id| AppliedUpTo { log_id, end });
+            progress.snapshot = progress.applied.map(|log_id| AppliedPosition { log_id, end });
         }
         // The checkpoint must be durable before the log drops the entries that the snapshot covers.
         let this = self.clone();
@@ -455,8 +455,9 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let mut progress = self.progress.lock();
-        let now = progress.applied.map(|log_id| AppliedUpTo { log_id, end: progress.next_offset });
-        let Some(upto) = progress.purge_allowed.take().or(now) else {
+        let current =
+            progress.applied.map(|log_id| AppliedPosition { log_id, end: progress.next_offset });
+        let Some(upto) = progress.purge_allowed.take().or(current) else {
             // No entry is applied yet, so the snapshot covers no entries. Such a snapshot does not allow openraft to
             // purge anything.
             let snapshot = self.encode(&progress)?.into();
@@ -467,8 +468,8 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
         // because the entries that it covers are purged from the log.
         let newest = progress.snapshot.map(|upto| upto.log_id);
         if let Some(log_id) = snapshot.meta.last_log_id.filter(|id| newest <= Some(*id)) {
-            progress.forget_memberships_before(&log_id);
-            progress.snapshot = Some(AppliedUpTo { log_id, end: upto.end });
+            progress.prune_memberships_before(&log_id);
+            progress.snapshot = Some(AppliedPosition { log_id, end: upto.end });
         }
         Ok(snapshot)
     }

@@ -1,5 +1,5 @@
-//! Runs openraft's own tests for storage on the segmented log and a real disk. Other tests run a
-//! group, for example one whose follower cannot be reached.
+//! Runs openraft's storage test suite on the segmented log and a real disk. Other tests run a group, for example one
+//! whose follower cannot be reached.
 
 use std::io;
 use std::path::Path;
@@ -52,9 +52,11 @@ impl ReplicatedStateMachine for NoopStateMachine {
     }
 }
 
-struct OnDisk;
+struct DiskStoreBuilder;
 
-impl StoreBuilder<RaftTypes, LogStore, StateMachineAdapter, tempfile::TempDir> for OnDisk {
+impl StoreBuilder<RaftTypes, LogStore, StateMachineAdapter, tempfile::TempDir>
+    for DiskStoreBuilder
+{
     async fn build(
         &self,
     ) -> Result<(tempfile::TempDir, LogStore, StateMachineAdapter), StorageError<RaftTypes>> {
@@ -75,10 +77,10 @@ fn empty_log(dir: &Path) -> Log {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openrafts_storage_suite_passes_on_the_segmented_log() {
-    Suite::test_all(OnDisk).await.expect("the suite passes");
+    Suite::test_all(DiskStoreBuilder).await.expect("the suite passes");
 }
 
-/// If the leader makes this many connection attempts, the test concludes that it retries without a pause.
+/// If the leader makes this many connection attempts, the test concludes that it retries without backoff.
 const ATTEMPTS_MAX: u64 = 500;
 
 /// A transport on which every attempt fails at once, as with a closed port. It counts the attempts
@@ -118,10 +120,10 @@ async fn an_unreachable_follower_is_retried_with_backoff() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let transport = Arc::new(RefusingTransport::default());
     let peers = Arc::new(Peers::new(BrokerId(1), transport.clone()));
-    let unreachable = Peer { id: BrokerId(2), address: "away:7090".to_owned() };
+    let unreachable = Peer { id: BrokerId(2), address: "unreachable:7090".to_owned() };
     peers.set_address(unreachable.id, &unreachable.address);
     let id = GroupId::Partition(PartitionId(0));
-    let config = GroupConfig { id, peers, ..group_on(1, empty_log(dir.path()), single(1)) };
+    let config = GroupConfig { id, peers, ..group_config(1, empty_log(dir.path()), single(1)) };
     let group = RaftGroup::start(config).await.expect("it leads as the only replica");
     group.add_learner(&unreachable).await.expect("the follower is added");
     tokio::time::pause();
@@ -142,7 +144,7 @@ fn single(me: u64) -> BootstrapMode {
     members(&[me])
 }
 
-fn group_on(me: u64, log: Log, bootstrap: BootstrapMode) -> GroupConfig {
+fn group_config(me: u64, log: Log, bootstrap: BootstrapMode) -> GroupConfig {
     let peers = Arc::new(Peers::new(BrokerId(me), Arc::new(NoPeers)));
     let state_machine = Arc::new(NoopStateMachine);
     GroupConfig { id: GroupId::Metadata, log, state_machine, peers, bootstrap }
@@ -156,18 +158,18 @@ fn save_vote(log: &Log, vote: Vote) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
+async fn a_crash_during_snapshot_install_leaves_no_higher_term_entries() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let log = empty_log(&dir.path().join("a"));
-    let leader = RaftGroup::start(group_on(1, log, single(1)));
+    let leader = RaftGroup::start(group_config(1, log, single(1)));
     let leader = leader.await.expect("it leads");
     for _ in 0..9 {
         let mut body = RecordBatchBuilder::default();
         body.push(&Record::new("t", b"", b"x"));
         let proposed = leader.propose(Proposal::records(body.finish()), leader.view().term).await;
-        leader.committed(proposed.expect("it is taken")).await.expect("it is written");
+        leader.committed(proposed.expect("it is proposed")).await.expect("it is written");
     }
-    leader.purge(leader.applied().expect("something is")).await.expect("purged");
+    leader.purge(leader.applied().expect("an entry is applied")).await.expect("purged");
     let snapshot =
         leader.state.clone().get_current_snapshot().await.expect("the snapshot is readable");
     let snapshot = snapshot.expect("there is one");
@@ -177,7 +179,7 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
     let never_committed =
         |index| Batch::new(RaftIndex(index), Term(5), BatchKind::Command, body.clone());
     let tail = (0..4).map(never_committed).collect();
-    log.append(tail, Box::new(|written| written.expect("written"))).expect("it takes them");
+    log.append(tail, Box::new(|written| written.expect("written"))).expect("they are appended");
     let mut follower =
         StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
     follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.expect("it is installed");
@@ -185,7 +187,7 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
     assert!(matches!(stale, Err(ReadError::Purged { .. })), "{stale:?}");
     // Simulate a crash after the snapshot is installed, but before openraft purges the log. The restart must do the
     // purge instead.
-    let follower = RaftGroup::start(group_on(2, log.clone(), BootstrapMode::Join))
+    let follower = RaftGroup::start(group_config(2, log.clone(), BootstrapMode::Join))
         .await
         .expect("it starts again");
     let last_covered = snapshot.meta.last_log_id.expect("entries");
@@ -203,13 +205,13 @@ async fn an_initial_member_that_voted_first_still_writes_the_first_entry() {
     let log = empty_log(dir.path());
     save_vote(&log, Vote::new(1, 2));
     for round in 0..2 {
-        let group = RaftGroup::start(group_on(3, log.clone(), members(&[1, 2, 3])));
+        let group = RaftGroup::start(group_config(3, log.clone(), members(&[1, 2, 3])));
         let group = group.await.expect("it starts");
         let view = group.view();
         assert_eq!(view.last, Some(RaftIndex(0)), "round {round}");
         assert_eq!(view.members.voters, [1, 2, 3].map(BrokerId).into(), "round {round}");
         assert!(view.term >= Term(1), "the term of its vote is not forgotten");
-        group.shutdown().await.expect("it ends");
+        group.shutdown().await.expect("it shuts down");
     }
 }
 
@@ -217,16 +219,16 @@ async fn an_initial_member_that_voted_first_still_writes_the_first_entry() {
 async fn a_replica_with_the_maximum_term_can_elect_again() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let log = empty_log(dir.path());
-    let group = RaftGroup::start(group_on(1, log, single(1))).await.expect("it leads");
-    group.shutdown().await.expect("it ends");
+    let group = RaftGroup::start(group_config(1, log, single(1))).await.expect("it leads");
+    group.shutdown().await.expect("it shuts down");
     let log = empty_log(dir.path());
     save_vote(&log, Vote::new(u64::MAX, 99));
-    let group = RaftGroup::start(group_on(1, log, single(1))).await.expect("it leads again");
+    let group = RaftGroup::start(group_config(1, log, single(1))).await.expect("it leads again");
     group.write(command(), Duration::from_secs(9)).await.expect("it is written");
     assert!(group.view().term < Term(1 << 24));
 }
 
-fn log_on(disk: &MemoryDisk) -> Log {
+fn open_log(disk: &MemoryDisk) -> Log {
     let (dir, clock) = (Path::new("/partition_0.log"), SystemClock::shared());
     let opened = Log::open(Arc::new(disk.clone()), dir, LogOptions::default(), clock);
     opened.expect("it opens").0
@@ -239,11 +241,12 @@ fn command() -> Proposal {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
     let disk = MemoryDisk::new();
-    let group = RaftGroup::start(group_on(1, log_on(&disk), single(1))).await.expect("it leads");
+    let group =
+        RaftGroup::start(group_config(1, open_log(&disk), single(1))).await.expect("it leads");
     group.write(command(), Duration::from_secs(9)).await.expect("it is written");
     let (term, applied) = (group.view().term, group.applied());
     disk.fail("sync", ".log", 0, io::ErrorKind::Other);
-    let proposed = group.propose(command(), term).await.expect("it is taken");
+    let proposed = group.propose(command(), term).await.expect("it is proposed");
     let response = group.committed(proposed).await;
     assert!(matches!(response, Err(ProposeError::Stopped(_))), "{response:?}");
     let refused = group.propose(command(), term).await.err();
@@ -252,7 +255,8 @@ async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
     assert_eq!(group.applied(), applied);
     let _ = group.shutdown().await;
 
-    let group = RaftGroup::start(group_on(1, log_on(&disk), single(1))).await.expect("it leads");
+    let group =
+        RaftGroup::start(group_config(1, open_log(&disk), single(1))).await.expect("it leads");
     group.write(command(), Duration::from_secs(9)).await.expect("it is written again");
     assert!(group.view().term > term);
 }
@@ -261,7 +265,8 @@ async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
 async fn a_second_replica_is_added_during_writes_or_nothing_changes() {
     const COMMANDS: u64 = 300;
     let disk = MemoryDisk::new();
-    let group = RaftGroup::start(group_on(1, log_on(&disk), single(1))).await.expect("it leads");
+    let group =
+        RaftGroup::start(group_config(1, open_log(&disk), single(1))).await.expect("it leads");
     let other = Peer { id: BrokerId(2), address: "broker2:7090".to_owned() };
     disk.fail_always(&["create", "write"], "checkpoint", io::ErrorKind::StorageFull);
     group.add_learner(&other).await.expect_err("no space for a checkpoint");
@@ -287,7 +292,7 @@ async fn a_second_replica_is_added_during_writes_or_nothing_changes() {
 async fn a_voter_known_only_from_the_log_gets_vote_requests() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
-    let config = group_on(1, empty_log(dir.path()), members(&[1, 2, 3]));
+    let config = group_config(1, empty_log(dir.path()), members(&[1, 2, 3]));
     let group = RaftGroup::start(GroupConfig { peers: peers.clone(), ..config }).await;
     let _group = group.expect("it starts");
     let resolved = async {
@@ -323,7 +328,7 @@ impl ReplicatedStateMachine for RecordingStateMachine {
 /// Starts a group with one replica, with or without openraft.
 async fn recording_group(with_raft: bool) -> (RaftGroup, Arc<RecordingStateMachine>) {
     let state_machine = Arc::new(RecordingStateMachine::default());
-    let config = group_on(1, log_on(&MemoryDisk::new()), single(1));
+    let config = group_config(1, open_log(&MemoryDisk::new()), single(1));
     let group =
         RaftGroup::start(GroupConfig { state_machine: state_machine.clone(), ..config }).await;
     let group = group.expect("it leads");
@@ -349,7 +354,8 @@ async fn a_single_replica_behaves_the_same_with_and_without_openraft() {
                 body.push(&Record::new("t", b"", &[number; 5_000]));
             }
             let proposal = Proposal::records(body.finish());
-            proposed.push(group.propose(proposal, group.view().term).await.expect("it is taken"));
+            proposed
+                .push(group.propose(proposal, group.view().term).await.expect("it is proposed"));
         }
         for proposed in proposed {
             responses.push(group.committed(proposed).await.expect("it is committed"));
@@ -360,7 +366,7 @@ async fn a_single_replica_behaves_the_same_with_and_without_openraft() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_checkpoint_is_written_after_an_entry_that_was_applied_in_part() {
+async fn no_checkpoint_is_written_after_a_partly_applied_entry() {
     for with_raft in [false, true] {
         let (group, _) = recording_group(with_raft).await;
         let bad = Proposal::command(Bytes::from_static(b"bad"), 1);
@@ -373,7 +379,7 @@ async fn no_checkpoint_is_written_after_an_entry_that_was_applied_in_part() {
 #[tokio::test(flavor = "multi_thread")]
 async fn openraft_does_not_take_over_a_group_that_was_shut_down() {
     let (group, _) = recording_group(false).await;
-    group.clone().shutdown().await.expect("it ends");
+    group.clone().shutdown().await.expect("it shuts down");
     let Err(refused) = group.ensure_raft().await else { panic!("openraft has started") };
     assert!(refused.to_string().contains("shutting down"), "{refused}");
 }
@@ -381,18 +387,18 @@ async fn openraft_does_not_take_over_a_group_that_was_shut_down() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_entry_is_skipped_only_by_a_broker_without_peers() {
     let disk = MemoryDisk::new();
-    let log = log_on(&disk);
+    let log = open_log(&disk);
     let body = RecordBatch::opaque(Bytes::from_static(&[7; 100]));
     let entry = |index| Batch::new(RaftIndex(index), Term(1), BatchKind::Command, body.clone());
     let done = Box::new(|written: io::Result<()>| written.expect("written"));
-    log.append((0..3).map(entry).collect(), done).expect("it takes them");
+    log.append((0..3).map(entry).collect(), done).expect("they are appended");
     log.close();
     let is_segment = |path: &Path| path.extension().is_some_and(|extension| extension == "log");
     let (segment, _) = disk.files().into_iter().find(|(path, _)| is_segment(path)).expect("one");
     disk.flip_bit(&segment, 8 * (2 * aklight_log::HEADER_BYTES + 150));
 
     // There is no checkpoint, so the state machine does not know yet who has replicas.
-    let log = log_on(&disk);
+    let log = open_log(&disk);
     let state = StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
     let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
     let mut store = LogStore::new(log, state, Arc::default(), peers.clone());

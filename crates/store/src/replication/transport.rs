@@ -1,4 +1,4 @@
-//! Messages between brokers: envelopes that a [`PeerTransport`] carries and a [`PeerHandler`] opens.
+//! Messages between brokers: envelopes that a [`PeerTransport`] carries and a [`PeerHandler`] receives.
 //!
 //! A message between brokers is an [`Envelope`]: its sender and receiver, its cluster and group, its kind, and bytes.
 //! The transport (gRPC, or a simulated network) only needs to know where to deliver it. The receiver first checks every
@@ -32,21 +32,21 @@ pub const MESSAGE_BYTES_MAX: usize = 72 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u32)]
 pub enum RpcKind {
-    /// Raft: entries for a follower. A message without entries only carries the commit index.
+    /// Raft: AppendEntries. A message without entries only carries the commit index.
     Append = 1,
-    /// Raft: a request for a vote.
+    /// Raft: RequestVote.
     Vote = 2,
     /// Raft: a pre-vote request.
     PreVote = 3,
-    /// Raft: the state that replaces purged entries.
+    /// Raft: InstallSnapshot.
     Snapshot = 4,
-    /// Raft: makes the receiver the leader.
+    /// Raft: a leadership transfer to the receiver.
     TransferLeader = 5,
     /// Records that a broker forwards, in order, to the leader of their partition.
     Produce = 6,
     /// A command for the leader of the Raft group that stores the cluster's metadata.
     Command = 7,
-    /// Fetches the commit index from a group's leader.
+    /// ReadIndex: fetches the commit index from a group's leader.
     Barrier = 8,
     /// Identifies a broker and its cluster.
     Handshake = 9,
@@ -62,7 +62,7 @@ pub enum RpcKind {
     RequestLeaderTransfer = 14,
     /// Raft: a heartbeat.
     Heartbeat = 15,
-    /// A request about queues for the leader of a partition.
+    /// A queue request for the leader of a partition.
     Queue = 16,
     /// Like `Queue`, but the leader may delay its response until messages arrive for a worker.
     Receive = 17,
@@ -82,7 +82,7 @@ pub enum RpcLane {
     Bulk,
     /// Records and commands that a broker forwards to the leader of a Raft group.
     Forward,
-    /// Requests of queue workers that wait for messages. Such a request can stay open for minutes.
+    /// Long polls of queue workers. Such a request can stay open for minutes.
     LongPoll,
 }
 
@@ -114,7 +114,7 @@ impl RpcKind {
         Self::ALL.into_iter().find(|kind| *kind as u32 == number)
     }
 
-    /// Returns which of the connections to another broker (the lanes) carries messages of this kind.
+    /// Returns the lane that carries messages of this kind.
     #[must_use]
     pub const fn lane(self) -> RpcLane {
         match self {
@@ -216,23 +216,23 @@ pub type ResponseStream = BoxStream<'static, Result<Bytes, PeerError>>;
 
 /// Carries messages to other brokers.
 pub trait PeerTransport: Send + Sync + 'static {
-    /// Sends one message and waits for its response, no longer than `ttl`.
+    /// Sends one message and waits for its response, no longer than `timeout`.
     fn call(
         &self,
         to: &Peer,
         message: Envelope,
-        ttl: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 
     /// Sends a stream of messages in order and returns one response for each, in the same order. All messages belong to
     /// one group and have the same `kind`. No response follows an error, and it is then not known whether the in-flight
-    /// messages arrived. `ttl` limits the time to connect.
+    /// messages arrived. `timeout` limits the time to connect.
     fn stream(
         &self,
         to: &Peer,
         kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
-        ttl: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<ResponseStream, PeerError>>;
 }
 

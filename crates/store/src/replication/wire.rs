@@ -26,7 +26,7 @@ use crate::message::{
 
 /// The maximum value of a term or a log index. No log reaches this value. Larger values are refused, because adding one
 /// to the highest possible number would overflow.
-const NUMBER_MAX: u64 = 1 << 62;
+const TERM_OR_INDEX_MAX: u64 = 1 << 62;
 
 /// The size of an entry in bytes, not counting its body.
 const ENTRY_HEADER_BYTES: usize = 41;
@@ -36,7 +36,7 @@ pub(super) fn encode_append(request: AppendEntriesRequest<RaftTypes>) -> io::Res
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.prev_log_id.as_ref());
     put_log_id(&mut out, request.leader_commit.as_ref());
-    out.put_u32_le(count(request.entries.len())?);
+    out.put_u32_le(encode_count(request.entries.len())?);
     for entry in request.entries {
         put_batch(&mut out, &codec::entry_to_batch(entry)?);
     }
@@ -86,9 +86,9 @@ pub(super) fn encode_append_response(response: &AppendResult<RaftTypes>) -> Byte
             put_log_id(&mut out, matching.as_ref());
         }
         // The format has no field for the hint. Without it, the leader finds the last common entry by binary search.
-        Err(AppendError::Conflict { log_id: at, hint: _ }) => {
+        Err(AppendError::Conflict { log_id: conflict, hint: _ }) => {
             out.put_u8(1);
-            put_log_id(&mut out, Some(at));
+            put_log_id(&mut out, Some(conflict));
         }
         Err(AppendError::HigherVote(vote)) => {
             out.put_u8(2);
@@ -102,9 +102,9 @@ pub(super) fn decode_append_response(mut body: Bytes) -> io::Result<AppendResult
     Ok(match get_u8(&mut body)? {
         0 => Ok(get_log_id(&mut body)?),
         1 => {
-            let at =
+            let conflict =
                 get_log_id(&mut body)?.ok_or_else(|| decode_error("a conflict names no entry"))?;
-            Err(AppendError::Conflict { log_id: at, hint: None })
+            Err(AppendError::Conflict { log_id: conflict, hint: None })
         }
         2 => Err(AppendError::HigherVote(get_vote(&mut body)?)),
         _ => return Err(decode_error("the response is of an unknown kind")),
@@ -206,7 +206,7 @@ pub(super) fn encode_snapshot_header(
     let mut out = BytesMut::with_capacity(64 + membership.len());
     put_vote(&mut out, vote);
     put_log_id(&mut out, meta.last_log_id.as_ref());
-    out.put_u32_le(count(snapshot.len())?);
+    out.put_u32_le(encode_count(snapshot.len())?);
     put_bytes(&mut out, &membership);
     out.put_u32_le(crc32c::crc32c(snapshot));
     Ok(out.freeze())
@@ -246,7 +246,7 @@ pub(super) fn decode_proposal(body: Bytes) -> io::Result<Proposal> {
 /// Never for entries that were read from a log.
 pub fn encode_entries(batches: &[Batch]) -> io::Result<Bytes> {
     let mut out = with_checksum(256);
-    out.put_u32_le(count(batches.len())?);
+    out.put_u32_le(encode_count(batches.len())?);
     for batch in batches {
         out.put_u64_le(batch.header.base_offset.0);
         put_batch(&mut out, batch);
@@ -286,7 +286,7 @@ fn put_vote(out: &mut BytesMut, vote: &Vote) {
 }
 
 fn get_vote(body: &mut Bytes) -> io::Result<Vote> {
-    let term = get_number(body)?;
+    let term = get_term_or_index(body)?;
     let voted_for = get_u64(body)?;
     let leader = openraft::impls::leader_id_std::LeaderId { term, voted_for };
     Ok(Vote::from_leader_id(leader, get_u8(body)? == 1))
@@ -304,8 +304,8 @@ fn get_log_id(body: &mut Bytes) -> io::Result<Option<LogId>> {
     if get_u8(body)? == 0 {
         return Ok(None);
     }
-    let term = get_number(body)?;
-    Ok(Some(log_id(term, get_number(body)?)))
+    let term = get_term_or_index(body)?;
+    Ok(Some(log_id(term, get_term_or_index(body)?)))
 }
 
 fn put_batch(out: &mut BytesMut, batch: &Batch) {
@@ -317,8 +317,8 @@ fn put_batch(out: &mut BytesMut, batch: &Batch) {
 }
 
 fn get_batch(body: &mut Bytes, base_offset: Offset) -> io::Result<Batch> {
-    let index = RaftIndex(get_number(body)?);
-    let term = Term(get_number(body)?);
+    let index = RaftIndex(get_term_or_index(body)?);
+    let term = Term(get_term_or_index(body)?);
     let mut batch = Batch::new(index, term, get_kind(body)?, get_record_batch(body)?);
     batch.header.base_offset = base_offset;
     Ok(batch)
@@ -330,15 +330,15 @@ fn get_kind(body: &mut Bytes) -> io::Result<BatchKind> {
 }
 
 /// Reads a Raft term or a log index.
-fn get_number(body: &mut Bytes) -> io::Result<u64> {
+fn get_term_or_index(body: &mut Bytes) -> io::Result<u64> {
     let number = get_u64(body)?;
-    if number > NUMBER_MAX {
+    if number > TERM_OR_INDEX_MAX {
         return Err(decode_error("it names an impossible term or entry"));
     }
     Ok(number)
 }
 
-fn count(number: usize) -> io::Result<u32> {
+fn encode_count(number: usize) -> io::Result<u32> {
     u32::try_from(number).map_err(io::Error::other)
 }
 
@@ -369,9 +369,9 @@ mod tests {
         assert_eq!(whole, [true, false, false]);
         let first = decode_snapshot_header(header.slice(..header.len() - 4)).expect("decodes");
         assert!(first.matches(b"statf"), "the first release sent no checksum");
-        let ahead = encode_snapshot_header(&vote(3), &meta, b"state").expect("encodes");
+        let invalid_header = encode_snapshot_header(&vote(3), &meta, b"state").expect("encodes");
         assert!(
-            decode_snapshot_header(ahead).is_err(),
+            decode_snapshot_header(invalid_header).is_err(),
             "no entry is of a later term than its leader"
         );
     }
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_found() {
+    fn a_flipped_bit_is_detected() {
         let request = AppendEntriesRequest {
             vote: vote(5),
             prev_log_id: None,

@@ -33,9 +33,10 @@ pub(super) async fn rewrite_retained(
     // This broker first catches up with the leader, because another broker may have written the copies already.
     let caught_up = partition.group().barrier(READ_TIMEOUT).await;
     caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))?;
-    let mut due: BTreeMap<_, _> = partition.retained().before(below).into_iter().collect();
-    let offsets: Vec<_> = due.keys().copied().collect();
-    let mut batches = RewriteBatches { now_us: partition.now_us(), ..RewriteBatches::default() };
+    let mut remaining: BTreeMap<_, _> = partition.retained().before(below).into_iter().collect();
+    let offsets: Vec<_> = remaining.keys().copied().collect();
+    let mut batches =
+        RewriteBatchBuilder { now_us: partition.now_us(), ..RewriteBatchBuilder::default() };
     let (now_us, mut recent) = (batches.now_us, 0);
     reader::read_offsets(partition, &offsets, &mut |_, offset, stored| {
         let record = original(stored);
@@ -45,7 +46,7 @@ pub(super) async fn rewrite_retained(
         );
         let is_in_own_partition = partitions.partitioner.route_topic(record.topic) == partition.id;
         if is_in_own_partition && !has_expired(&record, now_us) {
-            due.remove(&offset);
+            remaining.remove(&offset);
             batches.add(offset, &record);
         }
     })?;
@@ -56,7 +57,7 @@ pub(super) async fn rewrite_retained(
     // an empty payload clears each of them.
     let mut attributes = RecordAttributesBuf::default();
     attributes.push(RETAIN_HEADER, b"");
-    for (offset, topic) in &due {
+    for (offset, topic) in &remaining {
         batches
             .add(*offset, &Record { attributes: attributes.get(), ..Record::new(topic, b"", b"") });
     }
@@ -75,13 +76,13 @@ fn has_expired(record: &Record<'_>, now_us: u64) -> bool {
 }
 
 #[derive(Default)]
-struct RewriteBatches {
+struct RewriteBatchBuilder {
     bodies: Vec<RecordBatch>,
     open: RecordBatchBuilder,
     now_us: u64,
 }
 
-impl RewriteBatches {
+impl RewriteBatchBuilder {
     fn add(&mut self, offset: Offset, record: &Record<'_>) {
         let key = copy_key(offset, record.time_us, record.topic);
         let copy = Record::new(RETAINED_COPIES_TOPIC, key.as_bytes(), record.payload);

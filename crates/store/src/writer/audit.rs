@@ -9,9 +9,9 @@ use serde_json::{Map, Value};
 
 use crate::error::StoreError;
 
-const ACTIONS: &str = "actions/alerts";
-const HOSTS: &str = "info/docker/";
-const CONSUMERS: &str = "consumers/";
+const ACTIONS_TOPIC: &str = "actions/alerts";
+const HOSTS_PREFIX: &str = "info/docker/";
+const CONSUMERS_PREFIX: &str = "consumers/";
 
 /// What is written for an audited record.
 pub struct AuditedWrite {
@@ -26,7 +26,7 @@ pub struct AuditedWrite {
 pub fn is_audited_topic(topic: &str) -> bool {
     let is_below =
         |prefix: &str| topic.strip_prefix(prefix).is_some_and(|name| !name.contains('/'));
-    topic == ACTIONS || is_below(HOSTS) || is_below(CONSUMERS)
+    topic == ACTIONS_TOPIC || is_below(HOSTS_PREFIX) || is_below(CONSUMERS_PREFIX)
 }
 
 /// Returns what to write for a record of `account`, or `None` if the record is not audited.
@@ -38,20 +38,21 @@ pub fn audited_write(
     record: &Record<'_>,
 ) -> Result<Option<AuditedWrite>, StoreError> {
     let Record { topic, payload, .. } = *record;
-    if topic == ACTIONS {
+    if topic == ACTIONS_TOPIC {
         return audited_action(account, payload).map(Some);
     }
     // The payload is parsed as consumers do, for which the last of two fields with one name counts.
     let is_forgotten = |status: Value| status["state"] == "forgotten";
     let forgets = is_audited_topic(topic)
-        && (topic.starts_with(HOSTS) || serde_json::from_slice(payload).is_ok_and(is_forgotten));
+        && (topic.starts_with(HOSTS_PREFIX)
+            || serde_json::from_slice(payload).is_ok_and(is_forgotten));
     Ok(forgets.then(|| AuditedWrite { action: format!("forget {topic}"), payload: None }))
 }
 
 fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreError> {
     let mut fields: Map<String, Value> = serde_json::from_slice(payload).map_err(|_| {
         StoreError::Invalid(format!(
-            "a record of {ACTIONS} must be a JSON object with the fields action, rule and match"
+            "a record of {ACTIONS_TOPIC} must be a JSON object with the fields action, rule and match"
         ))
     })?;
     fields.insert("by".to_owned(), account.into());
@@ -64,7 +65,8 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
         format!("act on alerts: {action} {rule} for {pattern}{until}{}", ts.unwrap_or_default());
     let payload = Value::Object(fields).to_string().into_bytes();
     if payload.len() > ACTION_BYTES_MAX {
-        let text = format!("a record of {ACTIONS} has at most {ACTION_BYTES_MAX} bytes");
+        let text =
+            format!("a record of {ACTIONS_TOPIC} must have at most {ACTION_BYTES_MAX} bytes");
         return Err(StoreError::Invalid(text));
     }
     Ok(AuditedWrite { action, payload: Some(payload) })
@@ -80,11 +82,12 @@ mod tests {
     }
 
     #[test]
-    fn the_audit_log_shows_what_a_consumer_will_do() {
+    fn payloads_are_audited_as_a_consumer_parses_them() {
         let forget = audit("consumers/c", r#"{"state":"x","state":"forgotten"}"#);
         assert_eq!(forget.expect("valid").as_deref(), Some("forget consumers/c"));
-        let mute = audit(ACTIONS, r#"{"action":"mute","rule":"+","match":"a","ts":0,"until":9}"#);
+        let mute =
+            audit(ACTIONS_TOPIC, r#"{"action":"mute","rule":"+","match":"a","ts":0,"until":9}"#);
         assert!(mute.expect("valid").is_some_and(|action| action.ends_with("until 9 from 0")));
-        assert!(audit(ACTIONS, &format!(r#"{{"reason":"{}"}}"#, "x".repeat(5000))).is_err());
+        assert!(audit(ACTIONS_TOPIC, &format!(r#"{{"reason":"{}"}}"#, "x".repeat(5000))).is_err());
     }
 }

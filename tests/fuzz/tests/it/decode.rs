@@ -1,5 +1,4 @@
-//! Checks two properties of the decoders. They do not panic on any input. And a decoded value stays
-//! the same when it is encoded and decoded again.
+//! Checks that the decoders do not panic on any input, and that decoded values round-trip.
 //!
 //! `cargo test` runs the committed corpus (`tests/it/__fuzz__/…/corpus`) and a few seconds of random
 //! bytes on stable; `cargo bolero test decode::commands` fuzzes with coverage.
@@ -18,12 +17,12 @@ const TEST_TIME: Duration = Duration::from_secs(5);
 /// cover both valid lines and lines that are too long.
 const LINE_BYTES_MAX: usize = 64;
 
-/// Splits a stream into lines in two ways, checks that the results are equal, and returns the
-/// lines. The first way takes the lines one by one. The second way feeds the stream in two parts
-/// and takes all lines of a part at once. The value of the first byte determines where the stream is cut.
-fn lines(stream: &[u8]) -> Vec<Line> {
-    let cut = stream.first().map_or(0, |at| usize::from(*at)).min(stream.len());
-    let (before, after) = stream.split_at(cut);
+/// Splits a stream into lines in two ways, checks that the results are equal, and returns the lines. The first way
+/// takes the lines one by one. The second way feeds the stream in two parts and takes all lines of a part at once. The
+/// value of the first byte determines where the stream is split.
+fn split_lines(stream: &[u8]) -> Vec<Line> {
+    let split = stream.first().map_or(0, |byte| usize::from(*byte)).min(stream.len());
+    let (before, after) = stream.split_at(split);
     let mut decoder = LineDecoder::new(LINE_BYTES_MAX);
     let mut in_parts = Vec::new();
     for part in [before, after] {
@@ -36,14 +35,14 @@ fn lines(stream: &[u8]) -> Vec<Line> {
     let mut decoder = LineDecoder::new(LINE_BYTES_MAX);
     decoder.buffer().extend_from_slice(stream);
     let whole: Vec<Line> = std::iter::from_fn(|| decoder.next_line()).collect();
-    assert_eq!(in_parts, whole, "cut at {cut}");
+    assert_eq!(in_parts, whole, "split at {split}");
     whole
 }
 
 /// Calls `check` for each line of a stream, skipping lines that are too long. Then calls `check`
 /// for the first line, whatever its length, so that decoders are also tested with long lines.
-fn each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
-    for line in lines(stream) {
+fn for_each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
+    for line in split_lines(stream) {
         if let Line::Complete(line) = line {
             check(&line);
         }
@@ -54,7 +53,7 @@ fn each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
 #[test]
 fn commands() {
     bolero::check!().with_test_time(TEST_TIME).for_each(|stream: &[u8]| {
-        each_line(stream, |line| {
+        for_each_line(stream, |line| {
             let Ok(command) = Command::decode(line) else { return };
             let mut canonical = Vec::new();
             command.encode(&mut canonical);
@@ -67,7 +66,7 @@ fn commands() {
 #[test]
 fn replies() {
     bolero::check!().with_test_time(TEST_TIME).for_each(|stream: &[u8]| {
-        each_line(stream, |line| {
+        for_each_line(stream, |line| {
             let Ok(reply) = Reply::decode(line) else { return };
             let mut canonical = Vec::new();
             reply.encode(&mut canonical);
@@ -81,7 +80,7 @@ fn replies() {
 fn bodies() {
     bolero::check!().with_test_time(TEST_TIME).for_each(|bytes: &[u8]| {
         let read: Vec<_> = Records::new(bytes, 1_000).collect();
-        assert!(read.iter().rev().skip(1).all(Result::is_ok), "an error is the last");
+        assert!(read.iter().rev().skip(1).all(Result::is_ok), "nothing follows an error");
         let Ok(records) = read.into_iter().collect::<Result<Vec<_>, _>>() else { return };
         // The decoder accepts records whose timestamps decrease. Such input is skipped here,
         // because the encoder is never given such records.
@@ -96,7 +95,7 @@ fn bodies() {
         let mut builder = RecordBatchBuilder::new();
         records.iter().for_each(|record| builder.push(record));
         let body = builder.finish();
-        let again: Result<Vec<_>, _> = body.records().collect();
-        assert_eq!(again, Ok(records));
+        let decoded: Result<Vec<_>, _> = body.records().collect();
+        assert_eq!(decoded, Ok(records));
     });
 }

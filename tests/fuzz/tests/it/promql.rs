@@ -1,7 +1,7 @@
-//! Checks that no query makes the parser or the evaluator of PromQL panic, and that a result has no series twice.
+//! Checks that no query makes the parser or the evaluator of PromQL panic, and that a result has no duplicate series.
 //!
 //! Random bytes are rarely a query. So each input is also used as the choices with which a valid query is built.
-//! `FUZZ_SECONDS` sets the time.
+//! `FUZZ_SECONDS` sets the duration.
 #![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 use std::collections::BTreeSet;
@@ -12,9 +12,9 @@ use aklight_promql::{Error, Querier, Query, Sample, SelectRequest, Series, Steps
 const VALUES: [f64; 8] =
     [0.0, 1.0, -2.5, 7.0, f64::NAN, f64::INFINITY, f64::MAX, f64::MIN_POSITIVE];
 
-/// In these forms, `V` stands for a vector, `S` for a scalar, `R` for a range, `D` for a duration, `L` for a label, `O`
-/// for an operator and `M` for its matching. The first form of each kind ends the recursion.
-const FORMS: [(char, &str); 7] = [
+/// In these productions, `V` stands for a vector, `S` for a scalar, `R` for a range, `D` for a duration, `L` for a
+/// label, `O` for an operator and `M` for its matching. The first production of each symbol ends the recursion.
+const GRAMMAR: [(char, &str); 7] = [
     (
         'V',
         "a;b;a{L=\"1\"};{L=~\".+\"};b offset D;a offset -D;(V);-V;V O V;V O M V;V O S;S O V;V > bool V;V or M V;V and V;\
@@ -32,20 +32,21 @@ const FORMS: [(char, &str); 7] = [
     ('M', "on(L);ignoring(L);on();on(L) group_left(L);ignoring(L) group_right()"),
 ];
 
-/// Builds a query from a form.
-fn build(form: &str, choices: &mut impl Iterator<Item = u8>, depth: u32) -> String {
-    let expand = |c| match FORMS.iter().find(|(kind, _)| *kind == c) {
+/// Expands a production into a query.
+fn expand_query(production: &str, choices: &mut impl Iterator<Item = u8>, depth: u32) -> String {
+    let expand = |c| match GRAMMAR.iter().find(|(kind, _)| *kind == c) {
         None => c.to_string(),
-        Some((_, forms)) => {
+        Some((_, productions)) => {
             let choice = choices.next().filter(|_| depth < 6).unwrap_or(0);
-            let form = forms.split(';').cycle().nth(choice.into()).unwrap_or_default();
-            build(form, choices, depth + 1)
+            let production = productions.split(';').cycle().nth(choice.into()).unwrap_or_default();
+            expand_query(production, choices, depth + 1)
         }
     };
-    form.chars().map(expand).collect()
+    production.chars().map(expand).collect()
 }
 
-/// A querier with series built from the fuzzer's input. Samples may be unordered, repeated, downsampled or end markers.
+/// A querier with series built from the fuzzer's input. Samples may be unordered, repeated, downsampled or staleness
+/// markers.
 struct FuzzQuerier<'a>(&'a [u8]);
 
 impl Querier for FuzzQuerier<'_> {
@@ -74,13 +75,13 @@ fn queries() {
     let seconds = std::env::var("FUZZ_SECONDS").map_or(5, |text| text.parse().expect("seconds"));
     let steps = Steps::new(0, 600_000, 100_000).expect("valid");
     bolero::check!().with_test_time(Duration::from_secs(seconds)).for_each(|input: &[u8]| {
-        let built = build("V", &mut input.iter().copied(), 0);
+        let built = expand_query("V", &mut input.iter().copied(), 0);
         // Replacing one character of a valid query exercises the parser's error handling.
-        let [at, by] = [1, 2].map(|back| input.iter().rev().nth(back).copied().unwrap_or_default());
-        let mutated = built
-            .chars()
-            .enumerate()
-            .map(|(nth, c)| if nth == usize::from(at) % built.len() { by.into() } else { c });
+        let [position, replacement] =
+            [1, 2].map(|back| input.iter().rev().nth(back).copied().unwrap_or_default());
+        let mutated = built.chars().enumerate().map(|(nth, c)| {
+            if nth == usize::from(position) % built.len() { replacement.into() } else { c }
+        });
         for text in [&String::from_utf8_lossy(input).into_owned(), &mutated.collect(), &built] {
             let Ok(query) = Query::parse(text) else { continue };
             drop(query.instant_query(300_000, &mut FuzzQuerier(input)));

@@ -18,7 +18,7 @@ pub(super) struct AtLeastOnce {
 #[derive(Default)]
 struct ConsumerDeliveries {
     topics: Option<Vec<u16>>,
-    begins: BTreeMap<PartitionId, Offset>,
+    start_offsets: BTreeMap<PartitionId, Offset>,
     delivered: BTreeMap<PartitionId, OffsetSet>,
 }
 
@@ -37,13 +37,13 @@ impl Invariant for AtLeastOnce {
             Event::Registered { consumer, topics, positions } => {
                 self.consumers.entry(*consumer).or_insert_with(|| ConsumerDeliveries {
                     topics: topics.clone(),
-                    begins: positions.iter().copied().collect(),
+                    start_offsets: positions.iter().copied().collect(),
                     delivered: BTreeMap::new(),
                 });
             }
-            Event::Delivered { consumer, seen } => {
+            Event::Delivered { consumer, observed } => {
                 let delivered = &mut self.consumers.entry(*consumer).or_default().delivered;
-                delivered.entry(seen.partition).or_default().insert(seen.offset);
+                delivered.entry(observed.partition).or_default().insert(observed.offset);
             }
             _ => {}
         }
@@ -54,23 +54,23 @@ impl Invariant for AtLeastOnce {
         for (name, consumer) in &self.consumers {
             for (partition, records) in history.partitions() {
                 let delivered = consumer.delivered.get(&partition).unwrap_or(&empty);
-                let (Some(begin), Some(start), Some(end)) = (
-                    consumer.begins.get(&partition),
+                let (Some(first), Some(start), Some(end)) = (
+                    consumer.start_offsets.get(&partition),
                     history.start(partition),
                     history.end(partition),
                 ) else {
                     continue;
                 };
                 let mut missing = records.iter().filter(|(offset, record)| {
-                    let is_due = offset >= begin && *offset >= start && *offset < end;
-                    is_due
+                    let is_expected = offset >= first && *offset >= start && *offset < end;
+                    is_expected
                         && consumer.subscribes_to(history, *record)
                         && !delivered.contains(*offset)
                 });
                 if let Some((offset, record)) = missing.next() {
-                    let more = missing.count();
+                    let others = missing.count();
                     let text = format!(
-                        "consumer {name} was never sent {record} at offset {offset} of partition {partition}, nor {more} later ones there"
+                        "consumer {name} was never sent {record} at offset {offset} of partition {partition}, nor {others} later ones there"
                     );
                     violations.add(Rule::AtLeastOnce, text);
                 }

@@ -26,16 +26,14 @@ pub(super) struct ConsumerPositions {
     /// The cases in which a broker instructed a consumer to skip unacknowledged records, as (key, position given, first
     /// unacknowledged offset). Skipping is allowed only if retention deleted the records. The cases are checked at the
     /// end of the run, when the deletions are known.
-    ahead: Vec<(ConsumerPartition, Offset, Offset)>,
+    skips: Vec<(ConsumerPartition, Offset, Offset)>,
 }
 
-/// The maximum number of suspicious consumer positions that are saved for a check at the end of the run. A position is
-/// suspicious if it skips unacknowledged records. Not all need to be saved, because one wrong position is enough to
-/// show a bug.
-const AHEAD_MAX: usize = 100;
+/// The maximum length of `skips`. One wrong position is enough to show a bug.
+const SKIPS_MAX: usize = 100;
 
 impl ConsumerPositions {
-    fn registered(
+    fn check_position(
         &mut self,
         key: ConsumerPartition,
         position: Offset,
@@ -43,14 +41,14 @@ impl ConsumerPositions {
     ) {
         if let Some(confirmed) = self.confirmed.get(&key).filter(|next| position < **next) {
             let text = format!(
-                "consumer {} had confirmed partition {} up to {confirmed} (not included), but was instructed to continue at {position}",
+                "consumer {} had confirmed partition {} up to {confirmed} (exclusive), but was resumed at {position}",
                 key.0, key.1
             );
             violations.add(Rule::ConsumerPositions, text);
         }
         let first_unacked = *self.acking.entry(key).or_insert(position);
-        if position > first_unacked && self.ahead.len() < AHEAD_MAX {
-            self.ahead.push((key, position, first_unacked));
+        if position > first_unacked && self.skips.len() < SKIPS_MAX {
+            self.skips.push((key, position, first_unacked));
         }
     }
 }
@@ -60,7 +58,7 @@ impl Invariant for ConsumerPositions {
         match event {
             Event::Registered { consumer, positions, .. } => {
                 for (partition, position) in positions {
-                    self.registered((*consumer, *partition), *position, violations);
+                    self.check_position((*consumer, *partition), *position, violations);
                 }
             }
             Event::Acking { consumer, partition, upto } => {
@@ -71,12 +69,12 @@ impl Invariant for ConsumerPositions {
                 let next = self.confirmed.entry((*consumer, *partition)).or_default();
                 *next = (*next).max(upto.next());
             }
-            Event::Delivered { consumer, seen } => {
-                let confirmed = self.confirmed.get(&(*consumer, seen.partition));
-                if confirmed.is_some_and(|next| seen.offset < *next) {
+            Event::Delivered { consumer, observed } => {
+                let confirmed = self.confirmed.get(&(*consumer, observed.partition));
+                if confirmed.is_some_and(|next| observed.offset < *next) {
                     let text = format!(
                         "consumer {consumer} was sent {} at offset {} of partition {} again, although it had confirmed it",
-                        seen.record, seen.offset, seen.partition
+                        observed.record, observed.offset, observed.partition
                     );
                     violations.add(Rule::ConsumerPositions, text);
                 }
@@ -86,10 +84,10 @@ impl Invariant for ConsumerPositions {
     }
 
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
-        for ((consumer, partition), position, first_unacked) in &self.ahead {
+        for ((consumer, partition), position, first_unacked) in &self.skips {
             if history.start(*partition).is_none_or(|start| position > &start) {
                 let text = format!(
-                    "consumer {consumer} was instructed to continue at {position} of partition {partition}, but had acknowledged only up to {first_unacked} (not included)"
+                    "consumer {consumer} was resumed at {position} of partition {partition}, but had acknowledged only up to {first_unacked} (exclusive)"
                 );
                 violations.add(Rule::ConsumerPositions, text);
             }
@@ -108,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn a_position_behind_what_was_confirmed_is_found() {
+    fn a_position_before_the_confirmed_offset_is_found() {
         expect(&[], history().confirmed(0).registered(1).delivered(1, 1));
         expect(&[Rule::ConsumerPositions], history().confirmed(0).registered(0));
         expect(&[Rule::ConsumerPositions], history().confirmed(1).delivered(1, 1));
     }
 
     #[test]
-    fn a_position_ahead_of_what_was_acknowledged_is_found() {
+    fn a_position_that_skips_unacknowledged_records_is_found() {
         expect(&[], history().acking(1).registered(1));
         expect(&[], history().acking(1).registered(2));
         expect(&[Rule::ConsumerPositions], history().acking(0).registered(2));

@@ -1,4 +1,4 @@
-//! Checks that offsets are dense: a replica holds every offset from its start to its end, once and in order.
+//! Checks that offsets are contiguous: a replica holds every offset from its start to its end, once and in order.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) struct ContiguousOffsets {
 }
 
 impl ContiguousOffsets {
-    fn step(
+    fn check_offset(
         &mut self,
         replica: (BrokerId, PartitionId),
         actual: Offset,
@@ -41,12 +41,12 @@ impl Invariant for ContiguousOffsets {
             Event::ReplicaStart { broker, partition, start } => {
                 self.next.insert((*broker, *partition), *start);
             }
-            Event::Stored { broker, seen } => {
-                let replica = (*broker, seen.partition);
-                self.step(replica, seen.offset, "has a record at offset", violations);
+            Event::Stored { broker, observed } => {
+                let replica = (*broker, observed.partition);
+                self.check_offset(replica, observed.offset, "has a record at offset", violations);
             }
             Event::ReplicaEnd { broker, partition, end } => {
-                self.step((*broker, *partition), *end, "ends at offset", violations);
+                self.check_offset((*broker, *partition), *end, "ends at offset", violations);
             }
             _ => {}
         }
@@ -57,7 +57,7 @@ impl Invariant for ContiguousOffsets {
 mod tests {
     use aklight_common::{BrokerId, Offset, PartitionId};
 
-    use super::super::fixtures::{HistoryBuilder, expect, seen};
+    use super::super::fixtures::{HistoryBuilder, expect, observed};
     use crate::{Event, Rule};
 
     fn replica(offsets: &[u64], end: u64) -> HistoryBuilder {
@@ -66,7 +66,7 @@ mod tests {
             HistoryBuilder::new().sent(1).unknown(0).sent(2).unknown(1).sent(3).unknown(2);
         history = history.event(Event::ReplicaStart { broker, partition, start: Offset(5) });
         for (record, offset) in (0..).zip(offsets) {
-            history = history.event(Event::Stored { broker, seen: seen(*offset, record) });
+            history = history.event(Event::Stored { broker, observed: observed(*offset, record) });
         }
         history.event(Event::ReplicaEnd { broker, partition, end: Offset(end) })
     }

@@ -9,12 +9,14 @@ pub(super) struct Durability;
 
 impl Invariant for Durability {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Event::Stored { broker, seen } = event else { return };
-        let Some(previous) = history.at(seen.partition, seen.offset) else { return };
-        if previous != seen.record && history.is_acked_at(previous, seen.partition, seen.offset) {
+        let Event::Stored { broker, observed } = event else { return };
+        let Some(previous) = history.record_at(observed.partition, observed.offset) else { return };
+        if previous != observed.record
+            && history.is_acked_at(previous, observed.partition, observed.offset)
+        {
             let text = format!(
                 "{previous} was acknowledged at offset {} of partition {}, but broker {broker} holds {} there",
-                seen.offset, seen.partition, seen.record
+                observed.offset, observed.partition, observed.record
             );
             violations.add(Rule::Durability, text);
         }

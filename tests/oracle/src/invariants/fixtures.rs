@@ -18,7 +18,7 @@ pub(crate) struct HistoryBuilder {
 }
 
 /// Returns the record with the id `record`, as a client read it at `offset`. Its key is `record + 1`.
-pub(crate) fn seen(offset: u64, record: u64) -> ObservedRecord {
+pub(crate) fn observed(offset: u64, record: u64) -> ObservedRecord {
     ObservedRecord {
         partition: PartitionId(0),
         offset: Offset(offset),
@@ -38,13 +38,13 @@ impl HistoryBuilder {
         self
     }
 
-    fn send(mut self, record: u64, key: u32, once: bool) -> Self {
+    fn send(mut self, record: u64, key: u32, idempotent: bool) -> Self {
         if usize::try_from(record).expect("small") == self.keys.len() {
             self.keys.push(key);
         }
-        let once = once.then_some(ProducerSequence { producer: 1, sequence: record + 1 });
+        let sequence = idempotent.then_some(ProducerSequence { producer: 1, sequence: record + 1 });
         let record = RecordId(record);
-        self.event(Event::Sent { record, connection: 1, key, topic: 0, sequence: once })
+        self.event(Event::Sent { record, connection: 1, key, topic: 0, sequence })
     }
 
     pub(crate) fn sent(self, key: u32) -> Self {
@@ -87,12 +87,12 @@ impl HistoryBuilder {
     }
 
     fn observation(&self, offset: u64, record: u64) -> ObservedRecord {
-        ObservedRecord { key: self.key(record), ..seen(offset, record) }
+        ObservedRecord { key: self.key(record), ..observed(offset, record) }
     }
 
     pub(crate) fn read(self, offset: u64, record: u64) -> Self {
-        let seen = self.observation(offset, record);
-        self.event(Event::Read(seen))
+        let observed = self.observation(offset, record);
+        self.event(Event::Read(observed))
     }
 
     pub(crate) fn registered(self, position: u64) -> Self {
@@ -109,8 +109,8 @@ impl HistoryBuilder {
     }
 
     pub(crate) fn delivered(self, offset: u64, record: u64) -> Self {
-        let seen = self.observation(offset, record);
-        self.event(Event::Delivered { consumer: CONSUMER, seen })
+        let observed = self.observation(offset, record);
+        self.event(Event::Delivered { consumer: CONSUMER, observed })
     }
 
     pub(crate) fn acking(self, upto: u64) -> Self {
@@ -128,8 +128,8 @@ impl HistoryBuilder {
         let (broker, partition) = (BrokerId(broker), PartitionId(0));
         self = self.event(Event::ReplicaStart { broker, partition, start: Offset(0) });
         for (offset, record) in (0..).zip(records) {
-            let seen = self.observation(offset, *record);
-            self = self.event(Event::Stored { broker, seen });
+            let observed = self.observation(offset, *record);
+            self = self.event(Event::Stored { broker, observed });
         }
         let end = Offset(records.len() as u64);
         self.event(Event::ReplicaEnd { broker, partition, end })

@@ -1,9 +1,8 @@
-//! Checks the high watermarks that brokers report. The high watermark of a partition is the offset after the last
-//! record that readers may see.
+//! Checks the high watermarks that brokers report.
 //!
 //! The high watermark that a broker reports must not decrease, unless the broker is restarted. It must not exceed the
 //! final end offset of any replica. A high watermark that is reported in response to a request must cover all records
-//! that were acknowledged or shown to any client before that request.
+//! that were acknowledged or delivered to any client before that request.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +16,8 @@ type OffsetsByPartition = BTreeMap<PartitionId, Offset>;
 
 #[derive(Default)]
 pub(super) struct HighWatermarks {
-    /// The end offset that each broker last reported for each partition. The `u32` in the key counts the broker's
-    /// starts, because the offset may decrease after a restart.
+    /// The end offset that each broker last reported for each partition. The `u32` in the key is the broker's
+    /// incarnation, because the offset may decrease after a restart.
     last: BTreeMap<(BrokerId, u32, PartitionId), Offset>,
     /// The highest end offset that was ever reported for each partition.
     highest: OffsetsByPartition,
@@ -40,7 +39,7 @@ impl HighWatermarks {
         let floor = self.requests.get(&request_id).and_then(|floors| floors.get(&partition));
         if let Some(floor) = floor.filter(|floor| end < **floor) {
             let text = format!(
-                "a broker reported that partition {partition} ends at {end}, although records up to {floor} were acknowledged or shown before the request"
+                "a broker reported that partition {partition} ends at {end}, although records up to {floor} were acknowledged or delivered before the request"
             );
             violations.add(Rule::HighWatermarks, text);
         }
@@ -58,8 +57,8 @@ impl Invariant for HighWatermarks {
             self.advance_known(partition, offset);
         }
         match event {
-            Event::Read(seen) | Event::Delivered { seen, .. } => {
-                self.advance_known(seen.partition, seen.offset);
+            Event::Read(observed) | Event::Delivered { observed, .. } => {
+                self.advance_known(observed.partition, observed.offset);
             }
             Event::EndOffsetsRequested { request_id } => {
                 if self.requests.len() >= REQUESTS_MAX {
@@ -125,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_high_watermark_below_what_was_known_before_the_request_is_found() {
+    fn a_stale_high_watermark_is_found() {
         let requested = Event::EndOffsetsRequested { request_id: 9 };
         let before = || HistoryBuilder::new().sent(1).acked(0, 0).event(requested.clone());
         expect(&[], before().event(end(1, 1, Some(9))));

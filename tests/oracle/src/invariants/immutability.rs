@@ -1,5 +1,5 @@
-//! Checks that committed records never change. Every read of an offset, from any broker and at any time, must
-//! return the record that was first seen at this offset, or that was acknowledged with this offset.
+//! Checks that committed records never change. Every read of an offset, from any broker and at any time, must return
+//! the record that was first observed at this offset, or that was acknowledged with this offset.
 
 use super::Invariant;
 use crate::violation::{Rule, Violations};
@@ -9,9 +9,11 @@ pub(super) struct Immutability;
 
 impl Invariant for Immutability {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let seen = event.seen().map(|seen| (seen.record, seen.partition, seen.offset));
-        let Some((record, partition, offset)) = event.acked().or(seen) else { return };
-        let Some(previous) = history.at(partition, offset).filter(|previous| *previous != record)
+        let observed =
+            event.observed().map(|observed| (observed.record, observed.partition, observed.offset));
+        let Some((record, partition, offset)) = event.acked().or(observed) else { return };
+        let Some(previous) =
+            history.record_at(partition, offset).filter(|previous| *previous != record)
         else {
             return;
         };

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_may_come_later() {
+    fn a_retry_may_be_reordered() {
         let history = HistoryBuilder::new().sent_once(1).unknown(0).sent_once(1).acked(1, 0);
         expect(&[], history.resent(0).acked(0, 1).replicas(&[1, 0]));
     }

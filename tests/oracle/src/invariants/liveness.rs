@@ -26,10 +26,11 @@ impl Invariant for Liveness {
             }
             Event::Converged { at_us } => {
                 self.converged = true;
-                let took = at_us.saturating_sub(self.healed_at.unwrap_or(*at_us));
-                if took > self.limits.converge_us_max {
-                    let (took, limit) = (took / 1000, self.limits.converge_us_max / 1000);
-                    let text = format!("the cluster settled after {took} ms, limit {limit} ms");
+                let elapsed = at_us.saturating_sub(self.healed_at.unwrap_or(*at_us));
+                if elapsed > self.limits.converge_us_max {
+                    let (elapsed, limit) = (elapsed / 1000, self.limits.converge_us_max / 1000);
+                    let text =
+                        format!("the cluster converged after {elapsed} ms, limit {limit} ms");
                     violations.add(Rule::Liveness, text);
                 }
             }
@@ -39,7 +40,7 @@ impl Invariant for Liveness {
 
     fn finish(&mut self, _history: &EventHistory, violations: &mut Violations) {
         if self.healed_at.is_some() && !self.converged {
-            violations.add(Rule::Liveness, "the repaired cluster did not settle".to_owned());
+            violations.add(Rule::Liveness, "the healed cluster did not converge".to_owned());
         }
     }
 }

@@ -9,18 +9,18 @@ mod high_watermark;
 mod immutability;
 mod key_order;
 mod liveness;
+mod no_duplicates;
 mod no_phantom_records;
 mod one_leader_per_term;
 mod queues;
 mod read_freshness;
 mod replica_agreement;
 mod retention;
-mod stored_once;
 
 use crate::violation::Violations;
 use crate::{Event, EventHistory, TimeLimits};
 
-/// The maximum number of open requests that a check remembers. It is limited because some requests get no response.
+/// The maximum number of outstanding requests that a check tracks. It is limited because some requests get no response.
 const REQUESTS_MAX: usize = 1024;
 
 /// A guarantee that the oracle checks.
@@ -34,7 +34,7 @@ pub(crate) trait Invariant: Send {
 
 /// Returns one checker for each guarantee that the cluster must keep.
 pub(crate) fn all(limits: TimeLimits) -> Vec<Box<dyn Invariant>> {
-    let mut all: Vec<Box<dyn Invariant>> = vec![
+    let mut invariants: Vec<Box<dyn Invariant>> = vec![
         Box::new(durability::Durability),
         Box::new(immutability::Immutability),
         Box::new(contiguous_offsets::ContiguousOffsets::default()),
@@ -42,7 +42,7 @@ pub(crate) fn all(limits: TimeLimits) -> Vec<Box<dyn Invariant>> {
         Box::new(high_watermark::HighWatermarks::default()),
         Box::new(read_freshness::ReadFreshness::default()),
         Box::new(key_order::KeyOrder),
-        Box::new(stored_once::StoredOnce),
+        Box::new(no_duplicates::NoDuplicates),
         Box::new(no_phantom_records::NoPhantomRecords),
         Box::new(consumer_positions::ConsumerPositions::default()),
         Box::new(at_least_once::AtLeastOnce::default()),
@@ -50,8 +50,8 @@ pub(crate) fn all(limits: TimeLimits) -> Vec<Box<dyn Invariant>> {
         Box::new(liveness::Liveness::new(limits)),
         Box::new(replica_agreement::ReplicaAgreement::default()),
     ];
-    all.extend(queues::all());
-    all
+    invariants.extend(queues::all());
+    invariants
 }
 
 #[cfg(test)]

@@ -9,17 +9,21 @@ pub(super) struct NoPhantomRecords;
 
 impl Invariant for NoPhantomRecords {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Some(seen) = event.seen().filter(|seen| !seen.record.is_foreign()) else { return };
-        let position = format_args!("offset {} of partition {}", seen.offset, seen.partition);
-        match history.record(seen.record) {
+        let Some(observed) = event.observed().filter(|observed| !observed.record.is_foreign())
+        else {
+            return;
+        };
+        let position =
+            format_args!("offset {} of partition {}", observed.offset, observed.partition);
+        match history.record(observed.record) {
             None => {
-                let text = format!("{} at {position} was never sent", seen.record);
+                let text = format!("{} at {position} was never sent", observed.record);
                 violations.add(Rule::NoPhantomRecords, text);
             }
-            Some(sent) if (sent.key, sent.topic) != (seen.key, seen.topic) => {
+            Some(sent) if (sent.key, sent.topic) != (observed.key, observed.topic) => {
                 let text = format!(
                     "{} at {position} has key {} and topic {}; it was sent with key {} and topic {}",
-                    seen.record, seen.key, seen.topic, sent.key, sent.topic
+                    observed.record, observed.key, observed.topic, sent.key, sent.topic
                 );
                 violations.add(Rule::NoPhantomRecords, text);
             }
@@ -43,7 +47,7 @@ impl Invariant for NoPhantomRecords {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{HistoryBuilder, expect, seen};
+    use super::super::fixtures::{HistoryBuilder, expect, observed};
     use crate::{Event, ObservedRecord, Rule};
 
     #[test]
@@ -57,11 +61,11 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_nobody_sent_is_found() {
+    fn a_record_that_was_never_sent_is_found() {
         expect(&[Rule::NoPhantomRecords], HistoryBuilder::new().sent(1).unknown(0).replicas(&[3]));
-        let other_key = ObservedRecord { key: 2, ..seen(0, 0) };
-        let read = |seen| HistoryBuilder::new().sent(1).unknown(0).event(Event::Read(seen));
-        expect(&[], read(ObservedRecord { key: 1, ..seen(0, 0) }));
+        let other_key = ObservedRecord { key: 2, ..observed(0, 0) };
+        let read = |observed| HistoryBuilder::new().sent(1).unknown(0).event(Event::Read(observed));
+        expect(&[], read(ObservedRecord { key: 1, ..observed(0, 0) }));
         expect(&[Rule::NoPhantomRecords], read(other_key));
     }
 }

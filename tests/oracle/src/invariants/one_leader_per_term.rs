@@ -34,14 +34,18 @@ mod tests {
 
     #[test]
     fn two_leaders_of_one_term_are_found() {
-        let led = |group, term, broker| Event::LeaderObserved {
+        let leader = |group, term, broker| Event::LeaderObserved {
             group,
             term: Term(term),
             broker: BrokerId(broker),
         };
-        let history =
-            || HistoryBuilder::new().event(led(1, 3, 1)).event(led(1, 4, 2)).event(led(2, 3, 2));
-        expect(&[], history().event(led(1, 3, 1)));
-        expect(&[Rule::OneLeaderPerTerm], history().event(led(1, 3, 2)));
+        let history = || {
+            HistoryBuilder::new()
+                .event(leader(1, 3, 1))
+                .event(leader(1, 4, 2))
+                .event(leader(2, 3, 2))
+        };
+        expect(&[], history().event(leader(1, 3, 1)));
+        expect(&[Rule::OneLeaderPerTerm], history().event(leader(1, 3, 2)));
     }
 }

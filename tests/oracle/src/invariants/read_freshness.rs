@@ -1,5 +1,5 @@
 //! Checks the replies to requests for the newest records. For each topic, the record in the reply must be at least as
-//! new as every record that was acknowledged, or shown to any client, before the request.
+//! new as every record that was acknowledged, or delivered to any client, before the request.
 //!
 //! Records are compared by their offsets, within one topic and partition only. Clients do not see when a record reached
 //! the broker, so they cannot determine which of two records in different partitions is newer.
@@ -35,10 +35,10 @@ impl ReadFreshness {
         violations: &mut Violations,
     ) {
         for ((topic, partition), known) in self.requests.get(&request_id).into_iter().flatten() {
-            let shown = match newest.iter().find(|seen| seen.topic == *topic) {
+            let shown = match newest.iter().find(|observed| observed.topic == *topic) {
                 None => "none".to_owned(),
-                Some(seen) if seen.partition == *partition && seen.offset < *known => {
-                    format!("offset {}", seen.offset)
+                Some(observed) if observed.partition == *partition && observed.offset < *known => {
+                    format!("offset {}", observed.offset)
                 }
                 Some(_) => continue,
             };
@@ -58,8 +58,8 @@ impl Invariant for ReadFreshness {
             self.advance_known(sent.topic, partition, offset);
         }
         match event {
-            Event::Read(seen) | Event::Delivered { seen, .. } => {
-                self.advance_known(seen.topic, seen.partition, seen.offset);
+            Event::Read(observed) | Event::Delivered { observed, .. } => {
+                self.advance_known(observed.topic, observed.partition, observed.offset);
             }
             Event::EndOffsetsRequested { request_id } => {
                 if self.requests.len() >= REQUESTS_MAX {
@@ -77,15 +77,15 @@ impl Invariant for ReadFreshness {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{HistoryBuilder, expect, seen};
+    use super::super::fixtures::{HistoryBuilder, expect, observed};
     use crate::{Event, Rule};
 
     #[test]
-    fn a_newest_record_that_is_older_than_a_known_one_is_found() {
+    fn a_stale_latest_record_is_found() {
         let requested = Event::EndOffsetsRequested { request_id: 9 };
         let newest = |newest: &[(u64, u64)]| Event::LatestObserved {
             request_id: 9,
-            latest: newest.iter().map(|(offset, record)| seen(*offset, *record)).collect(),
+            latest: newest.iter().map(|(offset, record)| observed(*offset, *record)).collect(),
         };
         let acked = || {
             HistoryBuilder::new().sent(1).acked(0, 0).sent(2).acked(1, 1).event(requested.clone())

@@ -70,10 +70,10 @@ mod tests {
     fn a_record_that_is_deleted_too_early_is_found() {
         let (broker, partition) = (BrokerId(1), PartitionId(0));
         let history = |at_us| {
-            let begins = Event::ReplicaStart { broker, partition, start: Offset(1) };
-            let ends = Event::ReplicaEnd { broker, partition, end: Offset(1) };
+            let replica_start = Event::ReplicaStart { broker, partition, start: Offset(1) };
+            let replica_end = Event::ReplicaEnd { broker, partition, end: Offset(1) };
             let acked = HistoryBuilder::new().sent(1).acked(0, 0);
-            acked.event(begins).event(ends).event(Event::Converged { at_us })
+            acked.event(replica_start).event(replica_end).event(Event::Converged { at_us })
         };
         expect(&[Rule::Retention], history(RETENTION_US - 1));
         expect(&[], history(RETENTION_US));

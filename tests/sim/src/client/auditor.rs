@@ -13,8 +13,7 @@ use parking_lot::Mutex;
 use super::connection::{Connection, ConnectionLost};
 use super::{ClientContext, KEYS, key_name, topic_name};
 
-/// A description of what the audit (the final check of all replicas) is waiting for. It is reported if the audit does
-/// not end in time.
+/// What the audit is waiting for. It is reported if the audit times out.
 pub type AuditStatus = Arc<Mutex<String>>;
 
 /// The maximum number of records in one FETCH of the audit.
@@ -23,8 +22,7 @@ const FETCH_RECORDS: u64 = 500;
 type OffsetRanges = Vec<(PartitionId, Offset, Offset)>;
 type ReplicaContents = BTreeMap<(u64, PartitionId), Vec<ObservedRecord>>;
 
-/// Waits until the cluster is healthy. Then reads every replica on `brokers` and reports its contents to the test
-/// oracle, which checks them.
+/// Waits until the cluster is healthy. Then reads every replica on `brokers` and reports its contents to the oracle.
 pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
     while !ctx.progress.is_drained() {
         let producing = ctx.progress.producing.load(Ordering::Relaxed);
@@ -39,7 +37,7 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
     }
     let (ends, replicas) = loop {
         match read_all(&mut ctx, &brokers).await {
-            Ok(all) => break all,
+            Ok(contents) => break contents,
             Err(reason) => set_status(&status, reason),
         }
         ctx.pause_ms(100, 300).await;
@@ -57,7 +55,7 @@ fn set_status(status: &AuditStatus, text: String) {
     *status.lock() = text;
 }
 
-/// Sends one marker record (probe) for each of the simulation's record keys through `broker`.
+/// Sends one probe record for each of the simulation's record keys through `broker`.
 async fn probe(ctx: &mut ClientContext, broker: u64) -> Result<(), ConnectionLost> {
     let mut connection = Connection::connect(ctx, broker).ok_or(ConnectionLost)?;
     for key in 1..=KEYS {
@@ -84,7 +82,10 @@ async fn probe(ctx: &mut ClientContext, broker: u64) -> Result<(), ConnectionLos
 }
 
 /// Returns the start and end offsets of all partitions, if all brokers report the same end offsets.
-async fn same_ends(ctx: &mut ClientContext, brokers: &[u64]) -> Result<OffsetRanges, String> {
+async fn agreed_offset_ranges(
+    ctx: &mut ClientContext,
+    brokers: &[u64],
+) -> Result<OffsetRanges, String> {
     let mut first: Option<OffsetRanges> = None;
     for broker in brokers {
         let refused = || format!("broker {broker} to report its end offsets");
@@ -94,11 +95,11 @@ async fn same_ends(ctx: &mut ClientContext, brokers: &[u64]) -> Result<OffsetRan
             None => first = Some(ends),
             Some(first) if first.len() != ends.len() => return Err(refused()),
             Some(first) => {
-                for (mine, other) in first.iter_mut().zip(&ends) {
-                    if mine.2 != other.2 {
+                for (merged, other) in first.iter_mut().zip(&ends) {
+                    if merged.2 != other.2 {
                         return Err(format!("ends of broker {broker}, {ends:?}, to be the same"));
                     }
-                    mine.1 = mine.1.max(other.1);
+                    merged.1 = merged.1.max(other.1);
                 }
             }
         }
@@ -111,7 +112,7 @@ async fn read_all(
     ctx: &mut ClientContext,
     brokers: &[u64],
 ) -> Result<(OffsetRanges, ReplicaContents), String> {
-    let ends = same_ends(ctx, brokers).await?;
+    let ends = agreed_offset_ranges(ctx, brokers).await?;
     let mut replicas = ReplicaContents::new();
     for broker in brokers {
         for (partition, start, end) in &ends {
@@ -131,37 +132,37 @@ async fn read_replica(
     (start, end): (Offset, Offset),
 ) -> Option<Vec<ObservedRecord>> {
     let mut connection = Connection::connect(ctx, broker)?;
-    let mut all = Vec::new();
+    let mut records = Vec::new();
     // The pattern `#` does not match the topics of queues.
     for pattern in ["#"].into_iter().chain(ctx.has_queues.then_some("$queue/#")) {
         let mut next = start;
         while next < end {
             let fetched = connection.fetch(pattern, partition, next, FETCH_RECORDS, 100).await;
             let fetched = fetched.ok()??;
-            next = fetched.next.filter(|further| *further > next)?;
-            all.extend(fetched.seen);
+            next = fetched.next.filter(|advanced| *advanced > next)?;
+            records.extend(fetched.observed_records);
         }
     }
     // With queues, the two patterns are fetched separately, so the results must be merged. Without queues, the records
     // stay unsorted, so that the oracle can check the order in which the broker sent them.
     if ctx.has_queues {
-        all.sort_by_key(|seen| seen.offset);
+        records.sort_by_key(|observed| observed.offset);
     }
-    Some(all)
+    Some(records)
 }
 
 /// Returns a description of a persistent consumer that has not received all its records yet, if there is one.
 fn lagging_consumer(ctx: &ClientContext, replicas: &ReplicaContents) -> Option<String> {
     for (consumer, state) in ctx.progress.delivered.lock().iter() {
         for ((_, partition), records) in replicas {
-            let is_subscribed = |seen: &&ObservedRecord| {
+            let is_subscribed = |observed: &&ObservedRecord| {
                 let topics = state.topics.as_ref();
-                !seen.record.is_foreign()
-                    && topics.is_none_or(|topics| topics.contains(&seen.topic))
+                !observed.record.is_foreign()
+                    && topics.is_none_or(|topics| topics.contains(&observed.topic))
             };
             let Some(last) = records.iter().rev().find(is_subscribed) else { continue };
-            let begin = state.begins.get(partition).copied().unwrap_or_default();
-            if last.offset >= begin && state.highest.get(partition) < Some(&last.offset) {
+            let first = state.start_offsets.get(partition).copied().unwrap_or_default();
+            if last.offset >= first && state.highest.get(partition) < Some(&last.offset) {
                 return Some(format!(
                     "consumer {consumer} to be sent offset {} of partition {partition}",
                     last.offset
@@ -177,8 +178,8 @@ fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &ReplicaC
         let Some((_, start, end)) = ends.iter().find(|(id, ..)| id == partition) else { continue };
         let (broker, partition) = (BrokerId(*broker), *partition);
         ctx.recorder.observe(&Event::ReplicaStart { broker, partition, start: *start });
-        for seen in records {
-            ctx.recorder.observe(&Event::Stored { broker, seen: *seen });
+        for observed in records {
+            ctx.recorder.observe(&Event::Stored { broker, observed: *observed });
         }
         ctx.recorder.observe(&Event::ReplicaEnd { broker, partition, end: *end });
     }

@@ -15,7 +15,7 @@ use super::{ClientContext, parse_number};
 use crate::listeners::Protocol;
 
 /// How long a client waits for a response. A broker takes at most 5 s to acknowledge or refuse a record. The other 3 s
-/// allow for a broker that is suspended in the meantime.
+/// allow for a broker that is paused in the meantime.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The maximum length of a line that a simulated client receives, in bytes.
@@ -30,7 +30,7 @@ pub struct Connection {
     decoder: LineDecoder,
     lines: VecDeque<Bytes>,
     pub broker: u64,
-    /// How many times the broker had been started when the connection was opened.
+    /// The broker's incarnation when the connection was opened.
     pub incarnation: u32,
     /// The number that identifies this connection within the simulation.
     pub number: u32,
@@ -72,7 +72,7 @@ impl Connection {
     }
 
     /// Returns the next line, or `None` if no line arrives in time.
-    pub async fn line(&mut self, wait: Duration) -> Result<Option<Bytes>, ConnectionLost> {
+    pub async fn read_line(&mut self, wait: Duration) -> Result<Option<Bytes>, ConnectionLost> {
         loop {
             if let Some(line) = self.lines.pop_front() {
                 return Ok(Some(line));
@@ -96,7 +96,7 @@ impl Connection {
 
     /// Returns the response to a command. A missing response is an error.
     pub async fn read_response(&mut self) -> Result<Bytes, ConnectionLost> {
-        self.line(RESPONSE_TIMEOUT).await?.ok_or(ConnectionLost)
+        self.read_line(RESPONSE_TIMEOUT).await?.ok_or(ConnectionLost)
     }
 
     /// Sends a command, and returns an error if the response is not OK.
@@ -127,13 +127,13 @@ pub fn observed_record(reply: &Reply<'_>) -> Option<ObservedRecord> {
 /// The result of a FETCH.
 #[derive(Debug, Default)]
 pub struct FetchResult {
-    pub seen: Vec<ObservedRecord>,
+    pub observed_records: Vec<ObservedRecord>,
     /// The offset at which the next FETCH continues.
     pub next: Option<Offset>,
 }
 
-/// A request for the newest data, with the time when it was sent. A prompt response must include every record that any
-/// client knew of before the request. A late response may be out of date, because a broker that waits too long for a
+/// A request for the newest data, with the time when it was sent. A response that is in time must include every record
+/// that any client knew of before the request. A late response may be stale, because a broker that waits too long for a
 /// leader replies from its own replica.
 struct FreshRead {
     request_id: u64,
@@ -145,7 +145,7 @@ impl FreshRead {
         Self { request_id: ctx.recorder.request_end_offsets(), at_us: ctx.recorder.now_us() }
     }
 
-    fn is_prompt(&self, ctx: &ClientContext) -> bool {
+    fn is_in_time(&self, ctx: &ClientContext) -> bool {
         u128::from(ctx.recorder.now_us() - self.at_us) < READ_TIMEOUT.as_micros()
     }
 }
@@ -170,14 +170,16 @@ impl Connection {
                     fetched.next = next.and_then(|next| next.first().map(|(_, next)| *next));
                     return Ok(Some(fetched));
                 }
-                Ok(reply @ Reply::Message { .. }) => fetched.seen.extend(observed_record(&reply)),
+                Ok(reply @ Reply::Message { .. }) => {
+                    fetched.observed_records.extend(observed_record(&reply))
+                }
                 _ => return Ok(None),
             }
         }
     }
 
     /// Fetches records as [`Self::fetch`] does. If the response reached the end of the partition, reports this end to
-    /// the oracle, which checks what the clients see.
+    /// the oracle.
     pub async fn fetch_checked(
         &mut self,
         ctx: &ClientContext,
@@ -188,11 +190,11 @@ impl Connection {
     ) -> Result<Option<FetchResult>, ConnectionLost> {
         let read = FreshRead::start(ctx);
         let fetched = self.fetch("#", partition, offset, max, wait_ms).await?;
-        if let Some(FetchResult { seen, next: Some(next) }) = &fetched
-            && (seen.len() as u64) < max
+        if let Some(FetchResult { observed_records: records, next: Some(next) }) = &fetched
+            && (records.len() as u64) < max
             // With queues, retention leaves gaps in the log, so a non-empty response may stop before the log's end.
-            && (seen.is_empty() || !ctx.has_queues)
-            && read.is_prompt(ctx)
+            && (records.is_empty() || !ctx.has_queues)
+            && read.is_in_time(ctx)
         {
             self.report_end_offset(ctx, partition, *next, Some(read.request_id));
         }
@@ -211,11 +213,11 @@ impl Connection {
                 _ => return Ok(()),
             }
         }
-        for seen in &latest {
-            ctx.recorder.observe(&Event::Read(*seen));
+        for observed in &latest {
+            ctx.recorder.observe(&Event::Read(*observed));
         }
         // A run with queues skips this check, because retention may have deleted all records of a topic.
-        if read.is_prompt(ctx) && !ctx.has_queues {
+        if read.is_in_time(ctx) && !ctx.has_queues {
             let request_id = read.request_id;
             ctx.recorder.observe(&Event::LatestObserved { request_id, latest });
         }
@@ -223,8 +225,8 @@ impl Connection {
     }
 
     /// Returns the start and end offsets of the partitions as this broker knows them, or `None` if the broker refuses
-    /// the CLUSTER command. Reports the end offsets to the test oracle. A broker that cannot reach a majority responds
-    /// from its own data, so the end offsets may be out of date, but they are never too high.
+    /// the CLUSTER command. Reports the end offsets to the oracle. A broker that cannot reach a majority responds from
+    /// its own data, so the end offsets may be stale, but they are never too high.
     pub async fn fetch_offset_ranges(
         &mut self,
         ctx: &ClientContext,
@@ -246,8 +248,8 @@ impl Connection {
         Ok(Some(ends))
     }
 
-    /// Reports the current end offsets of the partitions to the test oracle. To get the offsets, this function
-    /// registers a non-persistent consumer, because such a consumer begins at the current end offsets.
+    /// Reports the current end offsets of the partitions to the oracle. To get the offsets, this function registers a
+    /// non-persistent consumer, because such a consumer begins at the current end offsets.
     pub async fn report_fresh_end_offsets(
         &mut self,
         ctx: &ClientContext,

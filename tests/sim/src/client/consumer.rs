@@ -1,4 +1,4 @@
-//! A simulated consumer. It acknowledges records now and then, sometimes checks whether the acknowledgements are
+//! A simulated consumer. It acknowledges records at random intervals, sometimes checks whether the acknowledgements are
 //! stored, and reconnects to another broker.
 
 use std::collections::BTreeMap;
@@ -30,13 +30,13 @@ struct ConsumerSession {
     ctx: ClientContext,
     connection: Connection,
     /// The last record of each partition that was received and not yet acknowledged.
-    newest: BTreeMap<PartitionId, ObservedRecord>,
+    unacked: BTreeMap<PartitionId, ObservedRecord>,
     /// The acknowledgements that are not yet confirmed as stored. The broker confirms them by responding to a PING
     /// with a PONG.
-    acked: Vec<(PartitionId, Offset)>,
+    unconfirmed: Vec<(PartitionId, Offset)>,
     /// For the token of each outstanding PING, the acknowledgements that its PONG will confirm.
     pings: BTreeMap<u64, Vec<(PartitionId, Offset)>>,
-    tokens: u64,
+    last_token: u64,
 }
 
 /// Consumes records until the simulation ends.
@@ -52,10 +52,10 @@ pub async fn consume(consumer: ConsumerSpec, mut ctx: ClientContext) {
             consumer: consumer.clone(),
             ctx: ctx.clone(),
             connection,
-            newest: BTreeMap::new(),
-            acked: Vec::new(),
+            unacked: BTreeMap::new(),
+            unconfirmed: Vec::new(),
             pings: BTreeMap::new(),
-            tokens: 0,
+            last_token: 0,
         };
         // The error is ignored, because it does not matter why the session ended. However it ends, an ACK counts as
         // confirmed only if the broker has responded to a later PING.
@@ -77,7 +77,7 @@ impl ConsumerSession {
         self.connection.send(&commands).await?;
         let steps = self.ctx.rng.between(20, 1500);
         for _ in 0..steps {
-            match self.connection.line(POLL_TIMEOUT).await? {
+            match self.connection.read_line(POLL_TIMEOUT).await? {
                 Some(line) => self.handle_line(&line).await?,
                 None if self.ctx.rng.one_in(2) => self.acknowledge().await?,
                 None => {}
@@ -98,7 +98,7 @@ impl ConsumerSession {
             let mut delivered = self.ctx.progress.delivered.lock();
             delivered.entry(self.consumer.number).or_insert_with(|| super::ConsumerProgress {
                 topics: self.consumer.topics.clone(),
-                begins: positions.iter().copied().collect(),
+                start_offsets: positions.iter().copied().collect(),
                 highest: BTreeMap::new(),
             });
             drop(delivered);
@@ -111,8 +111,8 @@ impl ConsumerSession {
     async fn handle_line(&mut self, line: &[u8]) -> Result<(), ConnectionLost> {
         match Reply::decode(line) {
             Ok(reply @ Reply::Message { .. }) => {
-                let Some(seen) = observed_record(&reply) else { return Err(ConnectionLost) };
-                self.deliver(seen);
+                let Some(observed) = observed_record(&reply) else { return Err(ConnectionLost) };
+                self.deliver(observed);
                 if self.ctx.rng.one_in(12) {
                     self.acknowledge().await?;
                 }
@@ -124,18 +124,18 @@ impl ConsumerSession {
         Ok(())
     }
 
-    fn deliver(&mut self, seen: ObservedRecord) {
+    fn deliver(&mut self, observed: ObservedRecord) {
         if !self.consumer.persistent {
-            self.ctx.recorder.observe(&Event::Read(seen));
+            self.ctx.recorder.observe(&Event::Read(observed));
             return;
         }
-        self.newest.insert(seen.partition, seen);
+        self.unacked.insert(observed.partition, observed);
         let consumer = self.consumer.number;
-        self.ctx.recorder.observe(&Event::Delivered { consumer, seen });
+        self.ctx.recorder.observe(&Event::Delivered { consumer, observed });
         let mut delivered = self.ctx.progress.delivered.lock();
         let highest = &mut delivered.entry(consumer).or_default().highest;
-        let highest = highest.entry(seen.partition).or_insert(seen.offset);
-        *highest = (*highest).max(seen.offset);
+        let highest = highest.entry(observed.partition).or_insert(observed.offset);
+        *highest = (*highest).max(observed.offset);
     }
 
     /// Acknowledges the records that have arrived. Two times out of three, also sends a PING, whose response confirms
@@ -144,19 +144,20 @@ impl ConsumerSession {
         if !self.consumer.persistent {
             return Ok(());
         }
-        let newest = std::mem::take(&mut self.newest);
-        let names: Vec<_> = newest.values().map(|seen| (topic_name(seen.topic), *seen)).collect();
+        let unacked = std::mem::take(&mut self.unacked);
+        let names: Vec<_> =
+            unacked.values().map(|observed| (topic_name(observed.topic), *observed)).collect();
         let mut commands = Vec::new();
         for (topic, ObservedRecord { partition, offset, .. }) in &names {
             let (consumer, partition, upto) = (self.consumer.number, *partition, *offset);
             self.ctx.recorder.observe(&Event::Acking { consumer, partition, upto });
-            self.acked.push((partition, upto));
+            self.unconfirmed.push((partition, upto));
             commands.push(Command::Ack { topic, offset: upto, partition });
         }
-        let token = (self.tokens + 1).to_string();
-        if !self.acked.is_empty() && self.ctx.rng.below(3) > 0 {
-            self.tokens += 1;
-            self.pings.insert(self.tokens, self.acked.clone());
+        let token = (self.last_token + 1).to_string();
+        if !self.unconfirmed.is_empty() && self.ctx.rng.below(3) > 0 {
+            self.last_token += 1;
+            self.pings.insert(self.last_token, self.unconfirmed.clone());
             commands.push(Command::Ping { token: token.as_bytes() });
         }
         self.connection.send(&commands).await
@@ -165,7 +166,7 @@ impl ConsumerSession {
     fn confirm(&mut self, token: u64) {
         let consumer = self.consumer.number;
         for (partition, upto) in self.pings.remove(&token).into_iter().flatten() {
-            self.acked.retain(|other| *other != (partition, upto));
+            self.unconfirmed.retain(|other| *other != (partition, upto));
             self.ctx.recorder.observe(&Event::Confirmed { consumer, partition, upto });
         }
     }

@@ -19,7 +19,7 @@ pub enum SessionError {
 }
 
 /// Returns [`SessionError::Violation`] with the text from `description` if `condition` is false.
-pub fn expect(condition: bool, description: impl FnOnce() -> String) -> Result<(), SessionError> {
+pub fn ensure(condition: bool, description: impl FnOnce() -> String) -> Result<(), SessionError> {
     if condition { Ok(()) } else { Err(SessionError::Violation(description())) }
 }
 

@@ -1,6 +1,6 @@
 //! A simulated Kafka client. It is an idempotent producer with several batches in flight, and reads its topic back.
 //!
-//! The test oracle checks that each record is stored once, at the acknowledged offset. The client itself checks that it
+//! The oracle checks that each record is stored once, at the acknowledged offset. The client itself checks that it
 //! reads the records in the order in which it sent them, and that a committed offset is not lost.
 
 use std::collections::{HashSet, VecDeque};
@@ -12,7 +12,7 @@ use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer, ProducedBatch};
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
 
-use super::frames::{FramedConnection, SessionError, expect, run_sessions};
+use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
 use super::{ClientContext, parse_number};
 use crate::listeners::Protocol;
 
@@ -30,7 +30,7 @@ struct KafkaClient {
     unacknowledged: VecDeque<(i32, Vec<RecordId>)>,
     /// The records that were sent and not read yet, in their order.
     unread: VecDeque<RecordId>,
-    own: HashSet<RecordId>,
+    produced: HashSet<RecordId>,
     position: i64,
     committed: i64,
 }
@@ -53,18 +53,18 @@ pub async fn run(partition: i32, mut ctx: ClientContext) {
 }
 
 impl KafkaClient {
-    /// Sends a request about the client's partition. `head` writes the fields before the topic, and `tail` those after
-    /// the partition's number.
+    /// Sends a request about the client's partition. `prefix` writes the fields before the topic, and `suffix` those
+    /// after the partition's number.
     async fn send_request(
         &self,
         frames: &mut FramedConnection,
         (key, version): (ApiKey, i16),
-        head: impl FnOnce(&mut Encoder) -> &mut Encoder,
-        tail: impl FnOnce(&mut Encoder) -> &mut Encoder,
+        prefix: impl FnOnce(&mut Encoder) -> &mut Encoder,
+        suffix: impl FnOnce(&mut Encoder) -> &mut Encoder,
     ) -> Result<(), SessionError> {
         let mut out = Encoder::new(version);
-        head(out.i16(key as i16).i16(version).i32(0).string("sim"));
-        tail(out.count(1).string(TOPIC.1).count(1).i32(self.partition));
+        prefix(out.i16(key as i16).i16(version).i32(0).string("sim"));
+        suffix(out.count(1).string(TOPIC.1).count(1).i32(self.partition));
         frames.send(&out.finish().unwrap_or_default()).await
     }
 
@@ -72,12 +72,12 @@ impl KafkaClient {
     /// number.
     async fn read_response<T>(
         frames: &mut FramedConnection,
-        head_bytes: usize,
+        prefix_bytes: usize,
         read: impl FnOnce(&mut Decoder<'_>) -> Option<T>,
     ) -> Result<T, SessionError> {
         let frame = frames.next(frame_length).await?;
         let mut r = Decoder { rest: &frame, version: 0 };
-        let before = r.take(8 + head_bytes + 4).and_then(|_| r.string()).and_then(|_| r.take(8));
+        let before = r.take(8 + prefix_bytes + 4).and_then(|_| r.string()).and_then(|_| r.take(8));
         before
             .and_then(|_| read(&mut r))
             .ok_or_else(|| SessionError::Violation("a Kafka response is not valid".to_owned()))
@@ -92,9 +92,9 @@ impl KafkaClient {
             let producer_sequence = Some(ProducerSequence { producer: 100, sequence: 0 });
             let new = || ctx.recorder.send(frames.number, 0, TOPIC.0, producer_sequence);
             let records: Vec<_> =
-                std::iter::repeat_with(new).take(1 + self.own.len() / 7 % 3).collect();
+                std::iter::repeat_with(new).take(1 + self.produced.len() / 7 % 3).collect();
             self.unread.extend(&records);
-            self.own.extend(&records);
+            self.produced.extend(&records);
             let count = records.len() as i32;
             self.unacknowledged.push_back((self.sequence, records));
             self.sequence += count;
@@ -121,12 +121,13 @@ impl KafkaClient {
             .await?;
         }
         while let Some((sequence, records)) = self.unacknowledged.front() {
-            let (code, first) = Self::read_response(frames, 0, |r| r.i16().zip(r.i64())).await?;
-            // A real client gives up if its oldest batch in flight is refused as out of order (error code 45).
-            expect(code != 45, || {
+            let (error_code, first) =
+                Self::read_response(frames, 0, |r| r.i16().zip(r.i64())).await?;
+            // A real client fails if its oldest batch in flight is refused as out of order (error code 45).
+            ensure(error_code != 45, || {
                 format!("Kafka: the batch with the sequence {sequence} is refused as out of order")
             })?;
-            if code != 0 {
+            if error_code != 0 {
                 return Err(SessionError::Lost);
             }
             let partition = PartitionId(self.partition.cast_unsigned());
@@ -147,16 +148,16 @@ impl KafkaClient {
             |out| out.i64(limits.1).i32(limits.0),
         )
         .await?;
-        let (code, bytes) = Self::read_response(frames, 4, |r| {
+        let (error_code, bytes) = Self::read_response(frames, 4, |r| {
             Some((r.i16()?, r.take(20).and_then(|_| r.bytes())?.to_vec()))
         })
         .await?;
-        expect(code != 1, || format!("Kafka: the offset {} is out of range", self.position))?;
+        ensure(error_code != 1, || format!("Kafka: the offset {} is out of range", self.position))?;
         let (mut rest, mut read) = (&bytes[..], Vec::new());
         while !rest.is_empty() {
             let mut r = Decoder { rest, version: 0 };
-            let mut head = || Some((r.i64()?, r.i32()?, r.take(11).and_then(|_| r.i32())?));
-            let (first, size, last) = head()
+            let mut read_header = || Some((r.i64()?, r.i32()?, r.take(11).and_then(|_| r.i32())?));
+            let (first, size, last) = read_header()
                 .ok_or_else(|| SessionError::Violation("Kafka: a batch is truncated".to_owned()))?;
             let batch =
                 ProducedBatch::parse(rest.split_off(..12 + size as usize).unwrap_or_default(), 0)
@@ -169,9 +170,9 @@ impl KafkaClient {
             batch.map_err(|error| SessionError::Violation(format!("Kafka: {error}")))?;
             self.position = first + i64::from(last) + 1;
         }
-        for record in read.into_iter().filter(|record| self.own.contains(record)) {
+        for record in read.into_iter().filter(|record| self.produced.contains(record)) {
             let next = self.unread.pop_front();
-            expect(next == Some(record), || {
+            ensure(next == Some(record), || {
                 format!("Kafka: {record} is read instead of {next:?}")
             })?;
         }
@@ -183,10 +184,10 @@ impl KafkaClient {
         let group = format!("g{}", self.partition);
         self.send_request(frames, (ApiKey::OffsetFetch, 1), |out| out.string(&group), |out| out)
             .await?;
-        let (offset, code) =
+        let (offset, error_code) =
             Self::read_response(frames, 0, |r| Some((r.i64()?, r.string().and_then(|_| r.i16())?)))
                 .await?;
-        expect(code != 0 || offset >= self.committed, || {
+        ensure(error_code != 0 || offset >= self.committed, || {
             format!("Kafka: {} was committed, and {offset} is stored", self.committed)
         })?;
         self.send_request(

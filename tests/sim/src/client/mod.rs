@@ -59,7 +59,7 @@ pub struct ClientContext {
     pub rng: SimRng,
     pub listeners: SimListeners,
     pub recorder: HistoryRecorder,
-    pub stage: watch::Receiver<RunPhase>,
+    pub phase: watch::Receiver<RunPhase>,
     pub progress: Arc<ClientProgress>,
     /// Whether the run has queues. Retention then deletes records after a few seconds.
     pub has_queues: bool,
@@ -81,8 +81,8 @@ pub struct ClientProgress {
 pub struct ConsumerProgress {
     /// The topics that the consumer reads; `None` for all.
     pub topics: Option<Vec<u16>>,
-    /// The offset at which the consumer began in each partition.
-    pub begins: BTreeMap<PartitionId, Offset>,
+    /// The consumer's start offset in each partition.
+    pub start_offsets: BTreeMap<PartitionId, Offset>,
     /// The highest offset that was sent to the consumer in each partition.
     pub highest: BTreeMap<PartitionId, Offset>,
 }
@@ -96,7 +96,7 @@ impl ClientProgress {
 
 impl ClientContext {
     fn is_draining(&self) -> bool {
-        *self.stage.borrow() >= RunPhase::Drain
+        *self.phase.borrow() >= RunPhase::Drain
     }
 
     async fn pause_ms(&mut self, low: u64, high: u64) {

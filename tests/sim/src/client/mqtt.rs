@@ -11,7 +11,7 @@ use aklight_mqtt::codec::packet::{
 };
 use aklight_oracle::{ProducerSequence, RecordId};
 
-use super::frames::{FramedConnection, SessionError, expect, run_sessions};
+use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
 use super::{ClientContext, parse_number};
 use crate::listeners::Protocol;
 
@@ -35,7 +35,7 @@ struct MqttClient {
     received: BTreeSet<u16>,
     /// The messages that were sent and not received yet, in their order.
     unread: VecDeque<RecordId>,
-    own: HashSet<RecordId>,
+    produced: HashSet<RecordId>,
 }
 
 /// Publishes and receives until the simulation stops the clients.
@@ -53,7 +53,7 @@ pub async fn run(mut ctx: ClientContext) {
                 let record = ctx.recorder.send(frames.number, 0, TOPIC, sequence);
                 client.sent.insert(id, (record, false));
                 client.unread.push_back(record);
-                client.own.insert(record);
+                client.produced.insert(record);
                 frames.send(&publish(id, record)).await?;
             } else {
                 client.receive(&mut frames).await?;
@@ -79,7 +79,7 @@ impl MqttClient {
         let [CONNACK, 2, is_present, 0] = frames.next(packet::frame_length).await?[..] else {
             return Err(SessionError::Lost);
         };
-        expect(is_present == 1 || !self.is_subscribed, || "MQTT: the session is lost".to_owned())?;
+        ensure(is_present == 1 || !self.is_subscribed, || "MQTT: the session is lost".to_owned())?;
         if !self.is_subscribed {
             frames.send(SUBSCRIBE_PACKET).await?;
         }
@@ -97,9 +97,9 @@ impl MqttClient {
         let response = match packet::decode(&frame, false) {
             Ok(Packet::Publish { id, message }) if message.qos == 2 => {
                 let record = RecordId(parse_number(message.payload, "", u64::MAX));
-                if self.received.insert(id) && self.own.contains(&record) {
+                if self.received.insert(id) && self.produced.contains(&record) {
                     let next = self.unread.pop_front();
-                    expect(next == Some(record), || {
+                    ensure(next == Some(record), || {
                         format!("MQTT: {record} arrives instead of {next:?}")
                     })?;
                 }
@@ -120,7 +120,7 @@ impl MqttClient {
             }
             _ => {
                 self.is_subscribed = true;
-                return expect(frame[0] == SUBACK, || {
+                return ensure(frame[0] == SUBACK, || {
                     format!("MQTT: the packet {frame:?} is not expected")
                 });
             }

@@ -1,5 +1,5 @@
 //! A simulated producer. It sends bursts of records with keys, without waiting for each response. With PRODUCE_ONCE, it
-//! repeats records whose result is unknown.
+//! retries records whose outcome is unknown.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ const PIPELINE_MAX: u64 = 24;
 #[derive(Debug, Clone)]
 pub struct ProducerSpec {
     pub number: u32,
-    /// Whether the producer sends records with PRODUCE_ONCE, and repeats them if their result is unknown.
+    /// Whether the producer sends records with PRODUCE_ONCE, and retries them if their outcome is unknown.
     pub is_idempotent: bool,
 }
 
@@ -37,7 +37,7 @@ struct ProducerState {
     sequence: u64,
     /// The records to send again, in order.
     retries: VecDeque<PendingRecord>,
-    /// The last record that was acknowledged. It is sent again now and then, as a deliberate duplicate.
+    /// The last record that was acknowledged. It is occasionally resent, as a deliberate duplicate.
     last_acked: Option<PendingRecord>,
 }
 
@@ -105,13 +105,13 @@ impl ProducerState {
         Ok(())
     }
 
-    /// Returns the next record to send. Records to be repeated come first.
+    /// Returns the next record to send. Retries come first.
     fn next(&mut self, connection: &Connection) -> Option<PendingRecord> {
-        let repeat = match self.retries.pop_front() {
+        let resend = match self.retries.pop_front() {
             None if self.producer.is_idempotent && self.ctx.rng.one_in(50) => self.last_acked,
             retries => retries,
         };
-        if let Some(pending) = repeat {
+        if let Some(pending) = resend {
             self.ctx.recorder.observe(&Event::Sent {
                 record: pending.record,
                 connection: connection.number,
@@ -126,12 +126,12 @@ impl ProducerState {
         }
         let key = u32::try_from(self.ctx.rng.below(u64::from(KEYS) + 1)).unwrap_or(0);
         let topic = u16::try_from(self.ctx.rng.below(u64::from(TOPICS))).unwrap_or(0);
-        let mut once = None;
+        let mut sequence = None;
         if self.producer.is_idempotent {
             self.sequence += 1;
-            once = Some(self.producer_sequence(self.sequence));
+            sequence = Some(self.producer_sequence(self.sequence));
         }
-        let record = self.ctx.recorder.send(connection.number, key, topic, once);
+        let record = self.ctx.recorder.send(connection.number, key, topic, sequence);
         Some(PendingRecord { record, key, topic, sequence: self.sequence })
     }
 

@@ -7,23 +7,25 @@
 use aklight_common::queue::{QueueName, QueueSettings};
 use aklight_store::{StoreError, StoreHandle};
 
-/// A queue of the simulation, with its queue for dead letters.
+/// A queue of the simulation, with its dead-letter queue.
 #[derive(Debug, Clone, Copy)]
 pub struct QueueSpec {
     /// The number by which the oracle knows the queue.
     pub number: u16,
     pub name: &'static str,
-    /// The name of the queue that gets the dead letters.
-    pub dead: &'static str,
+    /// The name of the dead-letter queue.
+    pub dead_letter_queue: &'static str,
     /// The number of attempts after which a message becomes a dead letter.
     pub attempts: u32,
 }
 
 /// A queue with the default settings. It is created automatically when its first message is sent.
-const JOBS: QueueSpec = QueueSpec { number: 0, name: "jobs", dead: "jobs.dead", attempts: 5 };
+const JOBS: QueueSpec =
+    QueueSpec { number: 0, name: "jobs", dead_letter_queue: "jobs.dead", attempts: 5 };
 
 /// A queue that is created with settings. It allows few delivery attempts, so that many messages become dead letters.
-const MAIL: QueueSpec = QueueSpec { number: 1, name: "mail", dead: "bounced", attempts: 2 };
+const MAIL: QueueSpec =
+    QueueSpec { number: 1, name: "mail", dead_letter_queue: "bounced", attempts: 2 };
 
 pub const QUEUES: [QueueSpec; 2] = [JOBS, MAIL];
 
@@ -35,11 +37,11 @@ pub async fn create(store: &StoreHandle) -> Result<(), StoreError> {
     let named = |name: &str| name.parse::<QueueName>().expect("the names above are valid");
     let limited = QueueSettings {
         max_attempts: Some(MAIL.attempts),
-        dead_letter_queue: Some(named(MAIL.dead)),
+        dead_letter_queue: Some(named(MAIL.dead_letter_queue)),
         ..QueueSettings::default()
     };
     let unlimited = QueueSettings { max_attempts: None, ..QueueSettings::default() };
-    store.queue(named(MAIL.dead)).create(unlimited).await?;
+    store.queue(named(MAIL.dead_letter_queue)).create(unlimited).await?;
     store.queue(named(MAIL.name)).create(limited).await?;
     Ok(())
 }
@@ -51,7 +53,7 @@ mod tests {
 
     #[test]
     fn dead_letters_move_within_a_partition_and_between_partitions() {
-        let names = [JOBS.name, JOBS.dead, MAIL.name, MAIL.dead];
+        let names = [JOBS.name, JOBS.dead_letter_queue, MAIL.name, MAIL.dead_letter_queue];
         assert_eq!(names.map(|name| QueueName::partition_of(name, PARTITIONS).0), [1, 1, 0, 1]);
     }
 }

@@ -40,8 +40,8 @@ async fn run_session(
             let (max, wait_ms) = (ctx.rng.between(1, 200), ctx.rng.below(3) * 100);
             let fetched = connection.fetch_checked(ctx, partition, *position, max, wait_ms).await?;
             let Some(fetched) = fetched else { continue };
-            for seen in fetched.seen {
-                ctx.recorder.observe(&Event::Read(seen));
+            for observed in fetched.observed_records {
+                ctx.recorder.observe(&Event::Read(observed));
             }
             *position = fetched.next.unwrap_or(*position);
         }

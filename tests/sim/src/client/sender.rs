@@ -1,4 +1,4 @@
-//! A simulated sender. It sends bursts of messages to one queue with PRODUCE_ONCE, and repeats each message until it is
+//! A simulated sender. It sends bursts of messages to one queue with PRODUCE_ONCE, and retries each message until it is
 //! acknowledged. Half of the messages have a group, and some have a delay.
 
 use std::collections::BTreeMap;

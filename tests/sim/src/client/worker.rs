@@ -2,9 +2,9 @@
 //! workers.
 //!
 //! Most messages are finished at once. Some take long, even longer than their visibility timeout. Some are extended,
-//! returned or forgotten. A poison message is never finished in its own queue, so it must become a dead letter. Now and
-//! then the worker closes its connection while messages are in flight. It continues to use their receipts on the next
-//! connection. When the load ends, the worker stops failing, so that the queue can become empty.
+//! returned or abandoned. A poison message is never finished in its own queue, so it must become a dead letter.
+//! Occasionally the worker closes its connection while messages are in flight. It continues to use their receipts on
+//! the next connection. When the load ends, the worker stops failing, so that the queue can become empty.
 
 use std::sync::atomic::Ordering;
 
@@ -27,16 +27,16 @@ const VISIBILITY_TIMEOUT_MS: (u64, u64) = (200, 6000);
 pub struct WorkerSpec {
     pub queue: QueueSpec,
     /// Whether the worker takes the queue's dead letters instead of its messages.
-    pub is_dead: bool,
+    pub is_dead_letter: bool,
 }
 
 /// A message that the worker works on.
 #[derive(Debug, Clone, Copy)]
 struct InFlightMessage {
-    task: ReceivedMessage,
+    received: ReceivedMessage,
     visibility_timeout_ms: u32,
-    /// When the worker next does something with the message.
-    due_us: u64,
+    /// The time of the worker's next action on the message.
+    action_at_us: u64,
 }
 
 struct WorkerState {
@@ -44,18 +44,20 @@ struct WorkerState {
     /// The name of the queue from which the worker receives.
     queue: &'static str,
     ctx: ClientContext,
-    jobs: Vec<InFlightMessage>,
+    in_flight: Vec<InFlightMessage>,
     /// The messages whose DONE has no response yet.
-    done: Vec<ReceivedMessage>,
+    pending_acks: Vec<ReceivedMessage>,
 }
 
 /// Works until the queues are empty and every DONE has a response.
 pub async fn work(worker: WorkerSpec, ctx: ClientContext) {
-    let queue = if worker.is_dead { worker.queue.dead } else { worker.queue.name };
-    let mut run = WorkerState { worker, queue, ctx, jobs: Vec::new(), done: Vec::new() };
+    let queue =
+        if worker.is_dead_letter { worker.queue.dead_letter_queue } else { worker.queue.name };
+    let mut run =
+        WorkerState { worker, queue, ctx, in_flight: Vec::new(), pending_acks: Vec::new() };
     // The worker for dead letters often starts only when the load ends. This tests that retention does not lose the
     // dead letters while they wait.
-    while worker.is_dead && !run.ctx.is_draining() && !run.ctx.rng.one_in(30) {
+    while worker.is_dead_letter && !run.ctx.is_draining() && !run.ctx.rng.one_in(30) {
         run.ctx.pause_ms(1000, 1000).await;
     }
     let mut last_broker = None;
@@ -70,13 +72,13 @@ pub async fn work(worker: WorkerSpec, ctx: ClientContext) {
     run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
 }
 
-const fn receipt(task: ReceivedMessage) -> Receipt {
-    Receipt::new(task.id, task.attempt)
+const fn receipt(received: ReceivedMessage) -> Receipt {
+    Receipt::new(received.id, received.attempt)
 }
 
 impl WorkerState {
     fn is_done(&self) -> bool {
-        *self.ctx.stage.borrow() >= RunPhase::Audit && self.done.is_empty()
+        *self.ctx.phase.borrow() >= RunPhase::Audit && self.pending_acks.is_empty()
     }
 
     async fn run_session(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
@@ -84,9 +86,11 @@ impl WorkerState {
         while !self.is_done() && (rounds > 0 || self.ctx.is_draining()) {
             rounds = rounds.saturating_sub(1);
             let now_us = self.ctx.recorder.now_us();
-            while let Some(at) = self.jobs.iter().position(|job| job.due_us <= now_us) {
-                let job = self.jobs.remove(at);
-                self.act(connection, job).await?;
+            while let Some(i) =
+                self.in_flight.iter().position(|message| message.action_at_us <= now_us)
+            {
+                let message = self.in_flight.remove(i);
+                self.act(connection, message).await?;
             }
             self.finish(connection).await?;
             self.receive(connection).await?;
@@ -97,8 +101,11 @@ impl WorkerState {
 
     async fn receive(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
         let (rng, requested_us) = (&mut self.ctx.rng, self.ctx.recorder.now_us());
-        let next_ms =
-            self.jobs.iter().map(|job| job.due_us.saturating_sub(requested_us) / 1000).min();
+        let next_ms = self
+            .in_flight
+            .iter()
+            .map(|message| message.action_at_us.saturating_sub(requested_us) / 1000)
+            .min();
         let wait_ms = (rng.below(4) * 300).min(next_ms.unwrap_or(u64::MAX));
         let [max, wait_ms, visibility_timeout_ms] = [
             rng.between(1, 8),
@@ -121,10 +128,10 @@ impl WorkerState {
                 Ok(Reply::End { .. }) => return Ok(()),
                 _ => return self.after_error().await,
             };
-            let task = ReceivedMessage {
+            let received = ReceivedMessage {
                 message: parse_number(&payload, "", u64::MAX),
                 queue: self.worker.queue.number,
-                is_dead: self.worker.is_dead,
+                is_dead_letter: self.worker.is_dead_letter,
                 group: if group.is_empty() { 0 } else { parse_number(&group, "k", u32::MAX) },
                 id: receipt.id,
                 attempt: receipt.attempt,
@@ -133,71 +140,76 @@ impl WorkerState {
                 (connection.number, u64::from(visibility_timeout_ms) * 1000);
             let at_us = self.ctx.recorder.now_us();
             self.ctx.recorder.queue(QueueClientEvent::Received {
-                task,
+                received,
                 connection,
                 requested_us,
                 visibility_timeout_us,
                 at_us,
             });
             let is_slow = !self.ctx.is_draining() && self.ctx.rng.one_in(12);
-            self.schedule(InFlightMessage { task, visibility_timeout_ms, due_us: at_us }, is_slow);
+            self.schedule(
+                InFlightMessage { received, visibility_timeout_ms, action_at_us: at_us },
+                is_slow,
+            );
         }
     }
 
-    /// Simulates work on a message by scheduling the worker's next action on it. The action is due at once or, if
+    /// Simulates work on a message by scheduling the worker's next action on it. The action runs at once or, if
     /// `is_slow` is set, after up to one and a half visibility timeouts.
-    fn schedule(&mut self, job: InFlightMessage, is_slow: bool) {
-        let longest_us = if is_slow { u64::from(job.visibility_timeout_ms) * 1500 } else { 0 };
-        let due_us = self.ctx.recorder.now_us() + self.ctx.rng.below(longest_us);
-        self.jobs.push(InFlightMessage { due_us, ..job });
+    fn schedule(&mut self, message: InFlightMessage, is_slow: bool) {
+        let longest_us = if is_slow { u64::from(message.visibility_timeout_ms) * 1500 } else { 0 };
+        let action_at_us = self.ctx.recorder.now_us() + self.ctx.rng.below(longest_us);
+        self.in_flight.push(InFlightMessage { action_at_us, ..message });
     }
 
-    /// Decides at random whether to finish a message, return it, extend its timeout or forget it.
+    /// Decides at random whether to finish a message, return it, extend its timeout or abandon it.
     async fn act(
         &mut self,
         connection: &mut Connection,
-        job: InFlightMessage,
+        message: InFlightMessage,
     ) -> Result<(), ConnectionLost> {
-        let InFlightMessage { task, visibility_timeout_ms, .. } = job;
-        let (queue, receipt, at_us) = (self.queue, receipt(task), self.ctx.recorder.now_us());
-        let is_poison = !task.is_dead && task.message.is_multiple_of(POISON_EVERY);
-        let mut happens = |once_in| !self.ctx.is_draining() && self.ctx.rng.one_in(once_in);
-        let (forgets, extends, fails, waits) = (happens(40), happens(15), happens(15), happens(3));
-        if forgets {
+        let InFlightMessage { received, visibility_timeout_ms, .. } = message;
+        let (queue, receipt, at_us) = (self.queue, receipt(received), self.ctx.recorder.now_us());
+        let is_poison = !received.is_dead_letter && received.message.is_multiple_of(POISON_EVERY);
+        let mut chance = |once_in| !self.ctx.is_draining() && self.ctx.rng.one_in(once_in);
+        let (abandons, extends, fails, delays) = (chance(40), chance(15), chance(15), chance(3));
+        if abandons {
             return Ok(());
         }
         if extends {
-            self.schedule(job, true);
+            self.schedule(message, true);
             let hold = Command::Hold { queue, receipt, visibility_timeout_ms };
             if self.request(connection, hold).await? == Some(true) {
-                self.ctx.recorder.queue(QueueClientEvent::Extended { task, requested_us: at_us });
+                self.ctx
+                    .recorder
+                    .queue(QueueClientEvent::Extended { received, requested_us: at_us });
             }
         } else if is_poison || fails {
-            self.ctx.recorder.queue(QueueClientEvent::NackSent { task, at_us });
+            self.ctx.recorder.queue(QueueClientEvent::NackSent { received, at_us });
             let (delay_ms, reason) =
-                (if waits { visibility_timeout_ms / 10 } else { 0 }, b"failed"[..].into());
+                (if delays { visibility_timeout_ms / 10 } else { 0 }, b"failed"[..].into());
             self.request(connection, Command::Return { queue, receipt, delay_ms, reason }).await?;
         } else {
-            self.done.push(task);
+            self.pending_acks.push(received);
         }
         Ok(())
     }
 
-    /// Sends a DONE for each finished message, all at once. Messages whose result is unknown stay in `done`.
+    /// Sends a DONE for each finished message, all at once. Messages whose result is unknown stay in `pending_acks`.
     async fn finish(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
-        let (tasks, at_us) = (self.done.clone(), self.ctx.recorder.now_us());
+        let (acks, at_us) = (self.pending_acks.clone(), self.ctx.recorder.now_us());
         let mut commands = Vec::new();
-        for task in &tasks {
-            self.ctx.recorder.queue(QueueClientEvent::AckSent { task: *task, at_us });
-            commands.push(Command::Done { queue: self.queue, receipts: vec![receipt(*task)] });
+        for received in &acks {
+            self.ctx.recorder.queue(QueueClientEvent::AckSent { received: *received, at_us });
+            commands.push(Command::Done { queue: self.queue, receipts: vec![receipt(*received)] });
         }
         connection.send(&commands).await?;
-        for task in tasks {
+        for received in acks {
             let Some(is_done) = self.receive_response(connection, at_us).await? else { continue };
-            self.done.retain(|other| *other != task);
+            self.pending_acks.retain(|other| *other != received);
             if is_done {
                 let at_us = self.ctx.recorder.now_us();
-                self.ctx.recorder.queue(QueueClientEvent::AckConfirmed { task, at_us });
+                self.ctx.recorder.queue(QueueClientEvent::AckConfirmed { received, at_us });
             }
         }
         Ok(())

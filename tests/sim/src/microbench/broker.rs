@@ -12,14 +12,14 @@ use aklight_log::{Log, LogOptions, MemoryDisk, Retention};
 use aklight_net::ClientLimits;
 use aklight_store::transport::{NoPeers, Peer};
 use aklight_store::{
-    AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, OpenLog, PeerRpcHandler, Store,
+    AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, OpenLogFn, PeerRpcHandler, Store,
     StoreConfig, Telemetry,
 };
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
-use super::load::unsynced;
-use crate::frozen_clock::BEGIN_S;
+use super::load::no_fsync_options;
+use crate::frozen_clock::START_S;
 
 const ID: BrokerId = BrokerId(1);
 
@@ -36,7 +36,7 @@ impl InMemoryBroker {
     /// Starts a broker on an empty disk. It keeps the last `tail_cache_bytes` bytes of each log in memory.
     pub fn start(tail_cache_bytes: usize) -> anyhow::Result<Self> {
         let runtime = crate::paused_runtime()?;
-        let clock: SharedClock = ManualClock::at(u64::from(BEGIN_S) * 1_000_000);
+        let clock: SharedClock = ManualClock::at(u64::from(START_S) * 1_000_000);
         let disk = MemoryDisk::new();
         let environment = NodeEnvironment {
             clock: clock.clone(),
@@ -65,7 +65,7 @@ impl InMemoryBroker {
 
 /// Returns a function that opens logs. Each log's writer runs as a tokio task, which is woken as soon as there is data
 /// to write.
-fn open_log(disk: MemoryDisk, clock: SharedClock) -> OpenLog {
+fn open_log(disk: MemoryDisk, clock: SharedClock) -> OpenLogFn {
     Arc::new(move |dir, options| {
         let work = Arc::new(Notify::new());
         let waker = work.clone();
@@ -90,8 +90,8 @@ fn config(tail_cache_bytes: usize) -> StoreConfig {
         data_dir: PathBuf::from("/data"),
         peers: vec![Peer { id: ID, address: "here:7090".into() }],
         partitions: None,
-        log: LogOptions { tail_cache_bytes, ..unsynced() },
-        compresses: false,
+        log: LogOptions { tail_cache_bytes, ..no_fsync_options() },
+        compression_enabled: false,
         retention: Retention::default(),
         consumer_expiry: None,
         disk_bytes: None,

@@ -8,7 +8,7 @@ use aklight_common::{RaftIndex, Term};
 use aklight_log::{Batch, BatchKind, Fsync, LogOptions};
 use bytes::Bytes;
 
-use crate::frozen_clock::BEGIN_S;
+use crate::frozen_clock::START_S;
 
 /// The number of topics. The records use them in turn.
 pub const TOPICS: u64 = 1000;
@@ -16,12 +16,12 @@ pub const TOPICS: u64 = 1000;
 const PAYLOAD_BYTES: usize = 100;
 
 /// The names of the metrics that each simulated container reports.
-const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
+const METRICS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
 /// A topic pattern that matches a quarter of the records. The pattern deliberately matches many topics, to keep the
 /// measured cost stable. The log's index tests its topics one by one until one matches. Their order comes from a hash
 /// table, and differs between builds. With many matching topics, this search ends early in every build.
-pub const QUARTER: &str = "metrics/docker/+/cpu";
+pub const QUARTER_PATTERN: &str = "metrics/docker/+/cpu";
 
 /// The number of records in a batch. For comparison, a real broker gets about ten times as many records per partition
 /// with one read from a busy socket.
@@ -34,13 +34,13 @@ pub fn log_options() -> LogOptions {
 }
 
 /// Returns the options of `log_options`, but without syncs, because a disk in memory would copy the data at each sync.
-pub fn unsynced() -> LogOptions {
+pub fn no_fsync_options() -> LogOptions {
     LogOptions { fsync: Fsync::Never, ..log_options() }
 }
 
 pub fn topic(n: u64) -> String {
     let topic = n % TOPICS;
-    format!("metrics/docker/web{}/{}", topic / 4, KINDS[topic as usize % 4])
+    format!("metrics/docker/web{}/{}", topic / 4, METRICS[topic as usize % 4])
 }
 
 /// Returns the key of record `n`. It is empty if `n` is even. The other records cycle through `web0`, `web1` and so on.
@@ -76,7 +76,7 @@ fn batch(index: u64) -> Batch {
         let (topic, key, payload) = (topic(n), key(n), payload(n));
         // All records get the same timestamp, because the batches are appended repeatedly. Otherwise the time
         // would go back at each repetition, and the log would begin a new segment.
-        let time_us = u64::from(BEGIN_S) * 1_000_000;
+        let time_us = u64::from(START_S) * 1_000_000;
         let (topic, key, payload) = (topic.as_str(), key.as_bytes(), payload.as_bytes());
         builder.push(&Record { time_us, ..Record::new(topic, key, payload) });
     }

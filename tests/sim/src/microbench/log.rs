@@ -14,7 +14,7 @@ use super::load::{self, BATCH_RECORDS, TOPICS};
 const STORED_ROUNDS: u64 = 10;
 
 fn open(disk: &MemoryDisk, options: LogOptions) -> anyhow::Result<(Log, WriterDriver)> {
-    let clock = ManualClock::at(u64::from(crate::frozen_clock::BEGIN_S) * 1_000_000);
+    let clock = ManualClock::at(u64::from(crate::frozen_clock::START_S) * 1_000_000);
     let dir = Path::new("/data/partition_0.log");
     let (log, _, driver) = Log::open_driven(disk.shared(), dir, options, clock, Arc::new(|| {}))?;
     Ok((log, driver))
@@ -40,7 +40,7 @@ fn fill(log: &Log, driver: &mut WriterDriver, rounds: u64) -> anyhow::Result<()>
 
 /// Appends batches, ten in each write.
 pub fn append(rounds: u64) -> anyhow::Result<u64> {
-    let (log, mut driver) = open(&MemoryDisk::new(), load::unsynced())?;
+    let (log, mut driver) = open(&MemoryDisk::new(), load::no_fsync_options())?;
     fill(&log, &mut driver, rounds)?;
     Ok(rounds * TOPICS)
 }

@@ -1,5 +1,5 @@
-//! Measures the cost of a record in the code that runs for every record (the hot paths). The records are the
-//! same in every run, so that a tool that counts instructions gets repeatable results.
+//! Measures the cost of a record in the hot paths. The records are the same in every run, so that a tool that counts
+//! instructions gets repeatable results.
 //!
 //! `tools/bench/scripts/instructions.py` runs a path under callgrind, and then again with twice the rounds. The
 //! difference is the cost of the records, without the cost of the start. The script compares this cost with the
@@ -25,14 +25,14 @@
 
 mod broker;
 mod end_to_end;
+mod fake_connection;
 mod lines;
 mod load;
 mod log;
-mod stream;
 
 use clap::ValueEnum;
 
-/// A part of the broker's code that runs for every record (a hot path).
+/// A part of the broker's code that runs for every record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum HotPath {
     /// Decode received bytes into commands

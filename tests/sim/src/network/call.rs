@@ -6,20 +6,18 @@ use aklight_store::transport::{Envelope, PeerError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{DueDelivery, NetworkState, SimNetwork, trace_message};
+use super::{Arrival, NetworkState, SimNetwork, trace_message};
 use crate::trace::Trace;
 
 type CallResult = Result<Bytes, PeerError>;
 
-/// The calls (requests from one broker to another) that are in progress.
+/// The calls that are in progress.
 #[derive(Default)]
 pub(crate) struct InFlightCalls {
-    /// The messages and responses in transit, ordered by the time when they are due, then by the time when they were
-    /// sent.
+    /// The messages and responses in transit, ordered by arrival time, then by send order.
     packets: BTreeMap<(u64, u64), Packet>,
     waiting: BTreeMap<u64, PendingCall>,
-    /// The last response to each kind of message in each Raft group (a partition or the metadata). Some injected bugs
-    /// send this old response again instead of a new response.
+    /// The last response to each kind of message in each Raft group. Some injected bugs replay it.
     last_responses: BTreeMap<(u32, u32), Bytes>,
 }
 
@@ -38,7 +36,7 @@ enum Packet {
 }
 
 impl NetworkState {
-    /// Sends a call (a request to another broker), and returns a receiver for its response.
+    /// Sends a call, and returns a receiver for its response.
     pub(super) fn send_call(
         &mut self,
         message: Envelope,
@@ -56,40 +54,40 @@ impl NetworkState {
             && self.rng.one_in(4)
             && let Some(response) = self.calls.last_responses.get(&(kind, group)).cloned()
         {
-            let due_us = now_us + self.delay_us(from, to);
-            self.enqueue(due_us, Packet::CallResult { id, response: Ok(response) });
+            let arrival_us = now_us + self.delay_us(from, to);
+            self.enqueue(arrival_us, Packet::CallResult { id, response: Ok(response) });
             return receiver;
         }
-        if link.loses(&mut self.rng) {
+        if link.drops(&mut self.rng) {
             self.stats.lost += 1;
             return receiver;
         }
         if link.duplicates(&mut self.rng) {
             self.stats.duplicated += 1;
-            let due_us = now_us + self.delay_us(from, to);
-            self.enqueue(due_us, Packet::Call { id, message: message.clone() });
+            let arrival_us = now_us + self.delay_us(from, to);
+            self.enqueue(arrival_us, Packet::Call { id, message: message.clone() });
         }
-        let due_us = now_us + self.delay_us(from, to);
-        self.enqueue(due_us, Packet::Call { id, message });
+        let arrival_us = now_us + self.delay_us(from, to);
+        self.enqueue(arrival_us, Packet::Call { id, message });
         receiver
     }
 
-    fn enqueue(&mut self, due_us: u64, packet: Packet) {
+    fn enqueue(&mut self, arrival_us: u64, packet: Packet) {
         let order = self.new_id();
-        self.calls.packets.insert((due_us, order), packet);
+        self.calls.packets.insert((arrival_us, order), packet);
     }
 
-    /// Delivers the responses that are due now, and returns the calls that are due.
-    pub(super) fn step_calls(&mut self, now_us: u64, trace: &Trace) -> Vec<DueDelivery> {
+    /// Delivers the responses that have arrived, and returns the calls that have arrived.
+    pub(super) fn step_calls(&mut self, now_us: u64, trace: &Trace) -> Vec<Arrival> {
         self.calls.waiting.retain(|_, waiting| !waiting.response.is_closed());
         let later = self.calls.packets.split_off(&(now_us + 1, 0));
-        let due = std::mem::replace(&mut self.calls.packets, later);
+        let arrived = std::mem::replace(&mut self.calls.packets, later);
         let mut deliveries = Vec::new();
-        for ((due_us, order), packet) in due {
+        for ((arrival_us, order), packet) in arrived {
             if self.is_paused(self.receiver(&packet)) {
-                // The receiving broker is stopped (SIGSTOP). The message keeps its position in the queue until the
+                // The receiving broker is paused (SIGSTOP). The message keeps its position in the queue until the
                 // broker continues, as it would in the kernel's buffer.
-                self.calls.packets.insert((due_us, order), packet);
+                self.calls.packets.insert((arrival_us, order), packet);
                 continue;
             }
             match packet {
@@ -115,7 +113,7 @@ impl NetworkState {
         message: Envelope,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<DueDelivery> {
+    ) -> Option<Arrival> {
         let (from, to) = (message.from, message.to);
         if self.link(from, to).is_cut {
             self.stats.lost += 1;
@@ -128,7 +126,7 @@ impl NetworkState {
             return None;
         }
         trace_message(trace, "call", &message);
-        Some(DueDelivery::Call { id, to, message })
+        Some(Arrival::Call { id, to, message })
     }
 
     /// Sends the response to call `id` back to the calling broker.
@@ -140,12 +138,12 @@ impl NetworkState {
         {
             self.calls.last_responses.insert(key, bytes.clone());
         }
-        if self.link(to, from).loses(&mut self.rng) {
+        if self.link(to, from).drops(&mut self.rng) {
             self.stats.lost += 1;
             return;
         }
-        let due_us = now_us + self.delay_us(to, from);
-        self.enqueue(due_us, Packet::CallResult { id, response });
+        let arrival_us = now_us + self.delay_us(to, from);
+        self.enqueue(arrival_us, Packet::CallResult { id, response });
     }
 
     fn deliver_response(&mut self, id: u64, response: CallResult, trace: &Trace) {
@@ -166,7 +164,7 @@ impl NetworkState {
 }
 
 impl SimNetwork {
-    /// Gives a call to the broker that receives it.
+    /// Dispatches a call to the receiving broker.
     pub(super) fn dispatch_call(&self, id: u64, to: u64, message: Envelope) {
         let Some((runtime, handler)) = self.endpoint(to) else { return };
         let net = self.clone();

@@ -37,23 +37,23 @@ impl Default for Link {
 
 impl Link {
     pub fn delay_us(&self, rng: &mut SimRng) -> u64 {
-        if happens(self.late_one_in, rng) {
+        if chance(self.late_one_in, rng) {
             return rng.between(self.delay_us_min, self.late_us_max);
         }
         rng.between(self.delay_us_min, self.delay_us_max)
     }
 
     /// Whether the next call is lost.
-    pub fn loses(&self, rng: &mut SimRng) -> bool {
-        happens(self.lost_one_in, rng)
+    pub fn drops(&self, rng: &mut SimRng) -> bool {
+        chance(self.lost_one_in, rng)
     }
 
     /// Decides at random whether the next request is delivered twice.
     pub fn duplicates(&self, rng: &mut SimRng) -> bool {
-        happens(self.duplicated_one_in, rng)
+        chance(self.duplicated_one_in, rng)
     }
 }
 
-fn happens(one_in: u64, rng: &mut SimRng) -> bool {
+fn chance(one_in: u64, rng: &mut SimRng) -> bool {
     one_in > 0 && rng.one_in(one_in)
 }

@@ -1,7 +1,7 @@
 //! The simulated network between brokers.
 //!
-//! A message waits in a queue until it is due. Then the simulation gives it to the receiver, in a task on the
-//! receiver's own runtime. Messages move only when the simulation calls [`SimNetwork::step`].
+//! A message waits in a queue until its arrival time. Then the simulation dispatches it to the receiver, in a task on
+//! the receiver's own runtime. Messages move only when the simulation calls [`SimNetwork::step`].
 //!
 //! ```text
 //! sender ── SimTransport ──▶ NetworkState: in transit ──── step ──▶ receiver's PeerHandler
@@ -12,9 +12,9 @@
 //! A *call* is one message and one response. Either may be lost, duplicated, delayed, or overtaken by another message;
 //! a call that is lost ends when its sender's timeout expires. A *stream* behaves as a TCP connection over the same
 //! links: its messages arrive complete and in order, or the stream breaks. A late message delays the messages after it.
-//! A cut link stalls the stream, and after a while each end decides, at its own time, that the other end is gone.
+//! A cut link stalls the stream, and after a while each end times out independently.
 //!
-//! A broker that is stopped (SIGSTOP) receives nothing: messages wait in the kernel's buffers until the broker
+//! A broker that is paused (SIGSTOP) receives nothing: messages wait in the kernel's buffers until the broker
 //! continues. A dead broker refuses connections. Each link has one direction, so a network partition may also affect
 //! one direction only.
 //!
@@ -47,8 +47,8 @@ use crate::injected_bugs::InjectedBug;
 use crate::rng::SimRng;
 use crate::trace::Trace;
 
-/// The minimum delay of a message, in microseconds. It is one step (tick) of the simulation, so that the order in which
-/// brokers run within a step does not matter.
+/// The minimum delay of a message, in microseconds. It is one tick of the simulation, so that the order in which
+/// brokers run within a tick does not matter.
 const DELAY_US_MIN: u64 = 1000;
 
 /// The network. Clones share it.
@@ -66,7 +66,7 @@ pub(crate) struct Endpoint {
     handler: Arc<dyn PeerHandler>,
 }
 
-/// Counts of what happened in the network.
+/// The counters of the network.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NetworkStats {
     /// The number of calls or responses that were lost.
@@ -89,9 +89,9 @@ pub(crate) struct NetworkState {
     next_id: u64,
 }
 
-/// A message or stream that is due. The simulation delivers it after it has released all locks, because the delivery
+/// A call or stream that has arrived. The simulation delivers it after it has released all locks, because the delivery
 /// may run code of brokers.
-pub(crate) enum DueDelivery {
+pub(crate) enum Arrival {
     Call { id: u64, to: u64, message: Envelope },
     Stream(stream::OpenedStream),
 }
@@ -113,7 +113,7 @@ impl SimNetwork {
         Self { inner: Arc::new(Mutex::new(inner)), trace }
     }
 
-    /// Adds a broker that is up and accepts messages. Returns how many times the broker has been started so far.
+    /// Adds a broker that is up and accepts messages. Returns the broker's incarnation.
     pub fn join(&self, broker: u64, runtime: Handle, handler: Arc<dyn PeerHandler>) -> u32 {
         let mut inner = self.inner.lock();
         let incarnation = inner.incarnations.entry(broker).or_default();
@@ -169,19 +169,19 @@ impl SimNetwork {
         Arc::new(SimTransport { net: self.clone(), from })
     }
 
-    /// Delivers the messages that are due.
+    /// Delivers the messages that have arrived.
     pub fn step(&self) {
         let now_us = self.trace.now_us();
-        let due = {
+        let arrived = {
             let mut inner = self.inner.lock();
-            let mut due = inner.step_calls(now_us, &self.trace);
-            due.extend(inner.step_streams(now_us, &self.trace));
-            due
+            let mut arrived = inner.step_calls(now_us, &self.trace);
+            arrived.extend(inner.step_streams(now_us, &self.trace));
+            arrived
         };
-        for delivery in due {
+        for delivery in arrived {
             match delivery {
-                DueDelivery::Call { id, to, message } => self.dispatch_call(id, to, message),
-                DueDelivery::Stream(opened) => self.serve(opened),
+                Arrival::Call { id, to, message } => self.dispatch_call(id, to, message),
+                Arrival::Stream(opened) => self.serve(opened),
             }
         }
     }
@@ -236,13 +236,13 @@ impl PeerTransport for SimTransport {
         &self,
         to: &Peer,
         message: Envelope,
-        ttl: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
         let net = self.net.clone();
         debug_assert_eq!((message.from, message.to), (self.from, to.id.0), "as addressed");
         async move {
             let waiting = net.inner.lock().send_call(message, net.trace.now_us());
-            match timeout(ttl, waiting).await {
+            match timeout(time_limit, waiting).await {
                 Ok(Ok(response)) => response,
                 Ok(Err(_)) => Err(PeerError::Unreachable("the connection broke".to_owned())),
                 Err(_) => Err(PeerError::Unreachable("no response in time".to_owned())),
@@ -256,10 +256,10 @@ impl PeerTransport for SimTransport {
         to: &Peer,
         kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
-        ttl: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
         let (net, from, to) = (self.net.clone(), self.from, to.id.0);
-        async move { net.open_stream(from, to, kind, messages, ttl).await }.boxed()
+        async move { net.open_stream(from, to, kind, messages, time_limit).await }.boxed()
     }
 }
 

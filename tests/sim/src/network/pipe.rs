@@ -18,19 +18,19 @@ pub(super) enum PipeItem<T> {
 /// The items in transit to one end of a stream.
 pub(super) struct Pipe<T> {
     in_flight: VecDeque<(u64, PipeItem<T>)>,
-    last_due_us: u64,
+    last_arrival_us: u64,
     receiver: Option<mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>>,
 }
 
 impl<T> Pipe<T> {
     pub(super) fn new(receiver: mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>) -> Self {
-        Self { in_flight: VecDeque::new(), last_due_us: 0, receiver: Some(receiver) }
+        Self { in_flight: VecDeque::new(), last_arrival_us: 0, receiver: Some(receiver) }
     }
 
     /// Sends an item. It does not overtake earlier ones.
-    pub(super) fn push(&mut self, due_us: u64, item: PipeItem<T>) {
-        self.last_due_us = self.last_due_us.max(due_us);
-        self.in_flight.push_back((self.last_due_us, item));
+    pub(super) fn push(&mut self, arrival_us: u64, item: PipeItem<T>) {
+        self.last_arrival_us = self.last_arrival_us.max(arrival_us);
+        self.in_flight.push_back((self.last_arrival_us, item));
     }
 
     /// Swaps the last two items that were sent. TCP never does this; it is an injected bug that the simulation must
@@ -39,19 +39,20 @@ impl<T> Pipe<T> {
         let count = self.in_flight.len();
         if count >= 2
             && let Some((_, PipeItem::Data(..))) = self.in_flight.back()
-            && let Some(due_us) = self.in_flight.get(count - 2).map(|(due_us, _)| *due_us)
+            && let Some(arrival_us) =
+                self.in_flight.get(count - 2).map(|(arrival_us, _)| *arrival_us)
         {
             self.in_flight.swap(count - 2, count - 1);
-            self.in_flight.iter_mut().skip(count - 2).for_each(|(due, _)| *due = due_us);
-            if let Some((due, _)) = self.in_flight.back_mut() {
-                *due = self.last_due_us;
+            self.in_flight.iter_mut().skip(count - 2).for_each(|(time, _)| *time = arrival_us);
+            if let Some((time, _)) = self.in_flight.back_mut() {
+                *time = self.last_arrival_us;
             }
         }
     }
 
     /// Returns the messages that [`Self::deliver`] would deliver now.
-    pub(super) fn due(&self, now_us: u64) -> impl Iterator<Item = &T> {
-        self.in_flight.iter().take_while(move |(due_us, _)| *due_us <= now_us).filter_map(
+    pub(super) fn arrived(&self, now_us: u64) -> impl Iterator<Item = &T> {
+        self.in_flight.iter().take_while(move |(arrival_us, _)| *arrival_us <= now_us).filter_map(
             |(_, item)| match item {
                 PipeItem::Data(data, _) => Some(data),
                 PipeItem::End => None,
@@ -59,9 +60,11 @@ impl<T> Pipe<T> {
         )
     }
 
-    /// Delivers the items that are due. Returns `true` if the end of the stream was among them.
+    /// Delivers the items that have arrived. Returns `true` if the end of the stream was among them.
     pub(super) fn deliver(&mut self, now_us: u64) -> bool {
-        while let Some((_, item)) = self.in_flight.pop_front_if(|(due_us, _)| *due_us <= now_us) {
+        while let Some((_, item)) =
+            self.in_flight.pop_front_if(|(arrival_us, _)| *arrival_us <= now_us)
+        {
             let PipeItem::Data(data, permit) = item else {
                 self.close();
                 return true;

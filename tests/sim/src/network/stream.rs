@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::pipe::{Pipe, PipeItem};
-use super::{DueDelivery, NetworkState, SimNetwork, trace_message};
+use super::{Arrival, NetworkState, SimNetwork, trace_message};
 use crate::injected_bugs::{InjectedBug, with_changed_producer};
 use crate::trace::Trace;
 
@@ -98,14 +98,14 @@ impl SimNetwork {
         to: u64,
         kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
-        ttl: Duration,
+        time_limit: Duration,
     ) -> Result<ResponseStream, PeerError> {
         let (responses_tx, responses) = mpsc::unbounded_channel();
         let (connecting, connected) = oneshot::channel();
         let now_us = self.trace.now_us();
         let id = self.inner.lock().new_stream(from, to, kind, now_us, connecting, responses_tx);
         let mut guard = StreamGuard { net: self.clone(), id, pump: None };
-        match timeout(ttl, connected).await {
+        match timeout(time_limit, connected).await {
             Ok(Ok(connected)) => connected?,
             Ok(Err(_)) | Err(_) => {
                 return Err(PeerError::Unreachable("no connection in time".to_owned()));
@@ -180,7 +180,7 @@ impl NetworkState {
     ) -> u64 {
         let id = self.new_id();
         let opens_at_us = now_us + self.delay_us(from, to);
-        let (into, messages) = mpsc::unbounded_channel();
+        let (messages_tx, messages) = mpsc::unbounded_channel();
         let new_end = |inner: &mut Self| {
             StreamEnd::new(inner.rng.between(CUT_TIMEOUT_US.0, CUT_TIMEOUT_US.1))
         };
@@ -192,7 +192,7 @@ impl NetworkState {
             opens_at_us,
             connecting: Some(connecting),
             messages: Some(messages),
-            forward: Pipe::new(into),
+            forward: Pipe::new(messages_tx),
             backward: Pipe::new(responses),
             sender,
             receiver,
@@ -218,10 +218,10 @@ impl NetworkState {
         let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };
-        let due_us = now_us + self.delay_us(from, to);
+        let arrival_us = now_us + self.delay_us(from, to);
         let swaps = self.bug == Some(InjectedBug::ReorderedMessages) && self.rng.one_in(8);
         let Some(stream) = self.streams.get_mut(&id) else { return false };
-        stream.forward.push(due_us, item);
+        stream.forward.push(arrival_us, item);
         if swaps && stream.kind == RpcKind::Produce {
             stream.forward.swap_last();
         }
@@ -237,9 +237,9 @@ impl NetworkState {
         let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };
-        let due_us = now_us + self.delay_us(to, from);
+        let arrival_us = now_us + self.delay_us(to, from);
         let Some(stream) = self.streams.get_mut(&id) else { return false };
-        stream.backward.push(due_us, item);
+        stream.backward.push(arrival_us, item);
         stream.receiver.is_open
     }
 
@@ -269,8 +269,8 @@ impl NetworkState {
         }
     }
 
-    /// Delivers the messages and responses that are due now. Returns the streams that have just opened.
-    pub(super) fn step_streams(&mut self, now_us: u64, trace: &Trace) -> Vec<DueDelivery> {
+    /// Delivers the messages and responses that have arrived. Returns the streams that have just opened.
+    pub(super) fn step_streams(&mut self, now_us: u64, trace: &Trace) -> Vec<Arrival> {
         let mut deliveries = Vec::new();
         for (id, mut stream) in std::mem::take(&mut self.streams) {
             deliveries.extend(self.step_stream(id, &mut stream, now_us, trace));
@@ -287,7 +287,7 @@ impl NetworkState {
         stream: &mut PeerStream,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<DueDelivery> {
+    ) -> Option<Arrival> {
         let (from, to) = (stream.from, stream.to);
         let (forward_cut, backward_cut) = (self.link(from, to).is_cut, self.link(to, from).is_cut);
         // A cut in either direction stops the stream, because TCP sends data in one direction and
@@ -296,13 +296,13 @@ impl NetworkState {
         stream.cut_since_us = is_cut.then(|| stream.cut_since_us.unwrap_or(now_us));
         let opened = self.connect(id, stream, is_cut, now_us, trace);
         if stream.receiver.is_open && !forward_cut && !self.is_paused(to) {
-            for message in stream.forward.due(now_us) {
+            for message in stream.forward.arrived(now_us) {
                 trace_message(trace, "stream", message);
             }
             stream.forward.deliver(now_us);
         }
         if stream.sender.is_open && !backward_cut && !self.is_paused(from) {
-            for response in stream.backward.due(now_us) {
+            for response in stream.backward.arrived(now_us) {
                 let digest = response.as_ref().map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
                 trace.record("stream response", &[from, to, stream.kind as u64, digest]);
             }
@@ -323,7 +323,7 @@ impl NetworkState {
         is_cut: bool,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<DueDelivery> {
+    ) -> Option<Arrival> {
         if stream.opens_at_us > now_us || is_cut || self.is_paused(stream.to) {
             return None;
         }
@@ -338,7 +338,7 @@ impl NetworkState {
         self.stats.snapshots += u64::from(stream.kind == RpcKind::Snapshot);
         let _ = connecting.send(Ok(()));
         let messages = stream.messages.take()?;
-        Some(DueDelivery::Stream(OpenedStream { id, to: stream.to, messages: received(messages) }))
+        Some(Arrival::Stream(OpenedStream { id, to: stream.to, messages: into_stream(messages) }))
     }
 
     /// Checks whether the sender or the receiver detects a failure of the stream now. If so, breaks the stream
@@ -379,7 +379,7 @@ impl NetworkState {
 
 /// Returns the messages as a stream for the receiver. Each message that the receiver takes frees a permit for another
 /// one.
-fn received(
+fn into_stream(
     messages: mpsc::UnboundedReceiver<(Envelope, OwnedSemaphorePermit)>,
 ) -> BoxStream<'static, Envelope> {
     let stream = stream::unfold(messages, |mut messages| async move {
@@ -387,6 +387,6 @@ fn received(
         drop(permit);
         Some((message, messages))
     });
-    debug_assert_eq!(stream.size_hint().0, 0, "nothing has come yet");
+    debug_assert_eq!(stream.size_hint().0, 0, "nothing has arrived yet");
     stream.boxed()
 }

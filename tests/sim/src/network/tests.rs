@@ -51,7 +51,7 @@ impl TwoBrokers {
         Envelope { version, cluster: String::new(), from, to, group: 1, kind, body }
     }
 
-    fn to() -> Peer {
+    fn receiver() -> Peer {
         Peer { id: BrokerId(2), address: "two:1".to_owned() }
     }
 
@@ -66,8 +66,11 @@ impl TwoBrokers {
     }
 
     fn call(&self, body: &str) -> tokio::task::JoinHandle<Result<Bytes, PeerError>> {
-        let call =
-            self.net.transport(1).call(&Self::to(), Self::message(body), Duration::from_secs(1));
+        let call = self.net.transport(1).call(
+            &Self::receiver(),
+            Self::message(body),
+            Duration::from_secs(1),
+        );
         self.runtimes[0].spawn(call)
     }
 
@@ -87,8 +90,9 @@ impl TwoBrokers {
             })
             .boxed();
         self.runtimes[0].spawn(async move {
-            let ttl = Duration::from_secs(1);
-            let opened = transport.stream(&Self::to(), RpcKind::Produce, messages, ttl).await;
+            let time_limit = Duration::from_secs(1);
+            let opened =
+                transport.stream(&Self::receiver(), RpcKind::Produce, messages, time_limit).await;
             let Ok(mut responses) = opened else { return (Vec::new(), true) };
             let mut got = Vec::new();
             while let Some(response) = responses.next().await {
@@ -108,94 +112,94 @@ fn numbers(count: u64) -> Vec<Bytes> {
 
 #[test]
 fn a_call_gets_a_response_and_a_dead_broker_refuses() {
-    let two = TwoBrokers::new(1);
-    let call = two.call("hello");
-    two.advance_ms(20);
-    assert_eq!(two.result(call), Ok(Bytes::from("hello")));
-    two.net.leave(2);
-    let call = two.call("hello");
-    two.advance_ms(20);
-    assert!(matches!(two.result(call), Err(PeerError::Unreachable(_))));
+    let cluster = TwoBrokers::new(1);
+    let call = cluster.call("hello");
+    cluster.advance_ms(20);
+    assert_eq!(cluster.result(call), Ok(Bytes::from("hello")));
+    cluster.net.leave(2);
+    let call = cluster.call("hello");
+    cluster.advance_ms(20);
+    assert!(matches!(cluster.result(call), Err(PeerError::Unreachable(_))));
 }
 
 #[test]
 fn a_call_over_a_cut_link_ends_only_by_timeout() {
     for (from, to) in [(1, 2), (2, 1)] {
-        let two = TwoBrokers::new(1);
-        two.net.set_link(from, to, Link { is_cut: true, ..Link::default() });
-        let call = two.call("hello");
-        two.advance_ms(500);
+        let cluster = TwoBrokers::new(1);
+        cluster.net.set_link(from, to, Link { is_cut: true, ..Link::default() });
+        let call = cluster.call("hello");
+        cluster.advance_ms(500);
         assert!(!call.is_finished());
-        two.advance_ms(600);
-        assert!(matches!(two.result(call), Err(PeerError::Unreachable(_))));
+        cluster.advance_ms(600);
+        assert!(matches!(cluster.result(call), Err(PeerError::Unreachable(_))));
     }
 }
 
 #[test]
-fn a_stream_keeps_its_order_whatever_is_late() {
-    let two = TwoBrokers::new(3);
+fn a_stream_keeps_its_order_despite_delays() {
+    let cluster = TwoBrokers::new(3);
     let link = Link { late_one_in: 3, late_us_max: 50_000, ..Link::default() };
-    two.net.set_link(1, 2, link.clone());
-    two.net.set_link(2, 1, link);
-    let stream = two.stream(200);
-    two.advance_ms(5000);
-    assert_eq!(two.result(stream), (numbers(200), false));
+    cluster.net.set_link(1, 2, link.clone());
+    cluster.net.set_link(2, 1, link);
+    let stream = cluster.stream(200);
+    cluster.advance_ms(5000);
+    assert_eq!(cluster.result(stream), (numbers(200), false));
 }
 
 #[test]
-fn a_paused_broker_gets_everything_later() {
-    let two = TwoBrokers::new(3);
-    two.net.set_paused(2, true);
-    let (call, stream) = (two.call("hello"), two.stream(10));
-    two.advance_ms(500);
+fn a_paused_broker_receives_its_messages_when_it_resumes() {
+    let cluster = TwoBrokers::new(3);
+    cluster.net.set_paused(2, true);
+    let (call, stream) = (cluster.call("hello"), cluster.stream(10));
+    cluster.advance_ms(500);
     assert!(!call.is_finished() && !stream.is_finished());
-    two.net.set_paused(2, false);
-    two.advance_ms(100);
-    assert_eq!(two.result(call), Ok(Bytes::from("hello")));
-    assert_eq!(two.result(stream), (numbers(10), false));
+    cluster.net.set_paused(2, false);
+    cluster.advance_ms(100);
+    assert_eq!(cluster.result(call), Ok(Bytes::from("hello")));
+    assert_eq!(cluster.result(stream), (numbers(10), false));
 }
 
 #[test]
 fn a_short_cut_stalls_a_stream_and_a_long_one_breaks_it() {
     let cut = |ms| {
-        let two = TwoBrokers::new(4);
-        let stream = two.stream(100);
-        two.advance_ms(50);
-        two.net.set_link(2, 1, Link { is_cut: true, ..Link::default() });
-        two.advance_ms(ms);
-        two.net.set_link(2, 1, Link::default());
-        two.advance_ms(2000);
-        two.result(stream)
+        let cluster = TwoBrokers::new(4);
+        let stream = cluster.stream(100);
+        cluster.advance_ms(50);
+        cluster.net.set_link(2, 1, Link { is_cut: true, ..Link::default() });
+        cluster.advance_ms(ms);
+        cluster.net.set_link(2, 1, Link::default());
+        cluster.advance_ms(2000);
+        cluster.result(stream)
     };
     assert_eq!(cut(200), (numbers(100), false));
-    let (some, is_broken) = cut(20_000);
-    assert!(is_broken && some.len() < 100);
-    assert_eq!(some, numbers(some.len() as u64), "the first responses, in order");
+    let (responses, is_broken) = cut(20_000);
+    assert!(is_broken && responses.len() < 100);
+    assert_eq!(responses, numbers(responses.len() as u64), "the first responses, in order");
 }
 
 #[test]
 fn a_stream_to_a_dying_broker_breaks() {
-    let two = TwoBrokers::new(5);
-    let stream = two.stream(1000);
-    two.advance_ms(50);
-    two.net.leave(2);
-    two.advance_ms(50);
-    let (some, is_broken) = two.result(stream);
-    assert!(is_broken && !some.is_empty());
+    let cluster = TwoBrokers::new(5);
+    let stream = cluster.stream(1000);
+    cluster.advance_ms(50);
+    cluster.net.leave(2);
+    cluster.advance_ms(50);
+    let (responses, is_broken) = cluster.result(stream);
+    assert!(is_broken && !responses.is_empty());
 }
 
 #[test]
 fn one_seed_has_one_trace() {
     let digest = |seed| {
-        let two = TwoBrokers::new(seed);
+        let cluster = TwoBrokers::new(seed);
         let link = Link { lost_one_in: 3, duplicated_one_in: 3, ..Link::default() };
-        two.net.set_link(1, 2, link);
-        let calls: Vec<_> = (0..50).map(|n| two.call(&n.to_string())).collect();
-        two.advance_ms(3000);
+        cluster.net.set_link(1, 2, link);
+        let calls: Vec<_> = (0..50).map(|n| cluster.call(&n.to_string())).collect();
+        cluster.advance_ms(3000);
         assert!(calls.iter().all(tokio::task::JoinHandle::is_finished));
-        let stats = two.net.stats();
+        let stats = cluster.net.stats();
         assert!(stats.lost > 0 && stats.duplicated > 0, "{stats:?}");
-        two.trace.digest()
+        cluster.trace.digest()
     };
     assert_eq!(digest(1), digest(1));
     assert_ne!(digest(1), digest(2));

@@ -12,8 +12,8 @@ fn sim(arguments: &[&str]) -> Output {
 }
 
 /// Runs the simulation of one seed. Returns the names and values in the `done` line of its output.
-fn run(seed: u64, more: &[&str]) -> BTreeMap<String, String> {
-    let output = sim(&[&["--seed", &seed.to_string()], more].concat());
+fn run(seed: u64, flags: &[&str]) -> BTreeMap<String, String> {
+    let output = sim(&[&["--seed", &seed.to_string()], flags].concat());
     let text = String::from_utf8(output.stdout).expect("text");
     let done = text.lines().find_map(|line| line.strip_prefix("done ")).unwrap_or_else(|| {
         panic!("seed {seed}: {text} {}", String::from_utf8_lossy(&output.stderr))

@@ -36,24 +36,24 @@ pub(super) enum DirEntryChange {
 impl FileChange {
     pub(super) fn apply(&self, bytes: &mut Vec<u8>) {
         match self {
-            Self::Write(at, written) => write_at(bytes, *at, written),
+            Self::Write(position, data) => write_at(bytes, *position, data),
             Self::Size(size) => bytes.resize(*size, 0),
         }
     }
 
     pub(super) fn apply_torn(&self, bytes: &mut Vec<u8>, rng: &mut SeededRng) {
         match self {
-            Self::Write(at, written) => {
+            Self::Write(position, data) => {
                 // In half of the cases, a write is kept or lost as a whole. In the other half, the write is torn: each
                 // of its sectors is kept or lost independently.
                 let (keep_all, tear) = (rng.below(2) == 0, rng.below(2) == 0);
                 let mut from = 0;
-                while from < written.len() {
-                    let to_sector_end = SECTOR_BYTES - (at + from) % SECTOR_BYTES;
-                    let to = written.len().min(from + to_sector_end);
+                while from < data.len() {
+                    let to_sector_end = SECTOR_BYTES - (position + from) % SECTOR_BYTES;
+                    let to = data.len().min(from + to_sector_end);
                     let keep = if tear { rng.below(2) == 0 } else { keep_all };
                     if keep {
-                        write_at(bytes, at + from, &written[from..to]);
+                        write_at(bytes, position + from, &data[from..to]);
                     }
                     from = to;
                 }
@@ -82,14 +82,14 @@ impl DirEntryChange {
     }
 }
 
-pub(super) fn write_at(bytes: &mut Vec<u8>, at: usize, written: &[u8]) {
-    if at == bytes.len() {
-        return bytes.extend_from_slice(written);
+pub(super) fn write_at(bytes: &mut Vec<u8>, position: usize, data: &[u8]) {
+    if position == bytes.len() {
+        return bytes.extend_from_slice(data);
     }
-    if bytes.len() < at + written.len() {
-        bytes.resize(at + written.len(), 0);
+    if bytes.len() < position + data.len() {
+        bytes.resize(position + data.len(), 0);
     }
-    bytes[at..at + written.len()].copy_from_slice(written);
+    bytes[position..position + data.len()].copy_from_slice(data);
 }
 
 /// A xorshift random number generator. It is good enough to vary crashes, and gives the same numbers on every platform.

@@ -9,11 +9,13 @@ pub(super) struct DeadLetterOnce;
 
 impl Invariant for DeadLetterOnce {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Event::Queue(QueueClientEvent::Received { task, .. }) = event else { return };
-        let Some(message) = history.messages.get(task.message) else { return };
-        let first = message.deliveries.iter().find(|delivery| delivery.task.is_dead);
-        if let Some(first) = first.filter(|first| task.is_dead && first.task.id != task.id) {
-            let text = format!("{task} also arrived with id {}", first.task.id);
+        let Event::Queue(QueueClientEvent::Received { received, .. }) = event else { return };
+        let Some(message) = history.messages.get(received.message) else { return };
+        let first = message.deliveries.iter().find(|delivery| delivery.received.is_dead_letter);
+        if let Some(first) =
+            first.filter(|first| received.is_dead_letter && first.received.id != received.id)
+        {
+            let text = format!("{received} also arrived with id {}", first.received.id);
             violations.add(Rule::DeadLetterOnce, text);
         }
     }
@@ -21,15 +23,15 @@ impl Invariant for DeadLetterOnce {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{dead, messages};
+    use super::super::fixtures::{dead_letter, messages};
     use crate::invariants::fixtures::expect;
     use crate::{ReceivedMessage, Rule};
 
     #[test]
     fn a_second_dead_letter_is_found() {
-        let dead_lettered = || messages(1).received(dead(0, 8), 0, 1);
-        let second_attempt = ReceivedMessage { attempt: 2, ..dead(0, 8) };
+        let dead_lettered = || messages(1).received(dead_letter(0, 8), 0, 1);
+        let second_attempt = ReceivedMessage { attempt: 2, ..dead_letter(0, 8) };
         expect(&[], dead_lettered().received(second_attempt, 200, 201));
-        expect(&[Rule::DeadLetterOnce], dead_lettered().received(dead(0, 9), 200, 201));
+        expect(&[Rule::DeadLetterOnce], dead_lettered().received(dead_letter(0, 9), 200, 201));
     }
 }

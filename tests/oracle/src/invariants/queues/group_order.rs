@@ -1,5 +1,5 @@
-//! Checks the order within a message group, a set of messages that must be processed one after another. A message may
-//! be delivered only when the group's previous message has left the queue.
+//! Checks the order within a message group. A message may be delivered only when the group's previous message has left
+//! the queue.
 //!
 //! The messages of a group are ordered by their ids. A message has left the queue once a worker has sent a DONE for it,
 //! or once it has been moved to the dead-letter queue. No client sees when that move happens, but it cannot happen
@@ -29,7 +29,7 @@ impl Invariant for GroupOrder {
             {
                 let text = format!(
                     "{} was received at {} µs, when message {number} of the same group was still in the queue",
-                    first.task, first.at_us
+                    first.received, first.at_us
                 );
                 violations.add(Rule::GroupOrder, text);
             }
@@ -39,36 +39,44 @@ impl Invariant for GroupOrder {
 
 /// Whether `message` can have left its queue before the delivery `next` arrived.
 fn has_left(messages: &MessageHistory, message: &SentMessage, next: &Delivery) -> bool {
-    let is_done =
-        message.source_deliveries().any(|one| one.ack_sent_us.is_some_and(|us| us <= next.at_us));
-    let is_in_flight =
-        message.source_deliveries().any(|one| messages.in_flight_until_us(one) > next.at_us);
-    let is_redelivered = message.source_deliveries().any(|one| one.requested_us > next.at_us);
-    !is_redelivered && (is_done || (message.is_dead() && !is_in_flight))
+    let is_done = message
+        .source_deliveries()
+        .any(|delivery| delivery.ack_sent_us.is_some_and(|us| us <= next.at_us));
+    let is_in_flight = message
+        .source_deliveries()
+        .any(|delivery| messages.in_flight_until_us(delivery) > next.at_us);
+    let is_redelivered =
+        message.source_deliveries().any(|delivery| delivery.requested_us > next.at_us);
+    !is_redelivered && (is_done || (message.is_dead_letter() && !is_in_flight))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{dead, messages, task};
+    use super::super::fixtures::{attempt, dead_letter, messages};
     use crate::Rule;
     use crate::invariants::fixtures::expect;
 
     #[test]
     fn a_message_that_overtakes_its_group_is_found() {
-        let (first, second) = (task(0, 1), task(1, 1));
-        let in_flight = || messages(2).received(first, 0, 1).open(500);
+        let (first, second) = (attempt(0, 1), attempt(1, 1));
+        let in_flight = || messages(2).received(first, 0, 1).alive_at(500);
         expect(&[], in_flight().ack_sent(first, 10).received(second, 5, 11));
         expect(&[Rule::GroupOrder], in_flight().received(second, 5, 11).ack_sent(first, 12));
         expect(&[Rule::GroupOrder], messages(2).received(second, 5, 11));
         let again = in_flight().ack_sent(first, 10).received(second, 5, 11);
-        expect(&[Rule::GroupOrder], again.received(task(0, 2), 200, 201));
+        expect(&[Rule::GroupOrder], again.received(attempt(0, 2), 200, 201));
     }
 
     #[test]
     fn a_dead_letter_releases_its_group() {
-        let dead_lettered =
-            || messages(2).received(task(0, 1), 0, 1).open(500).received(dead(0, 9), 0, 300);
-        expect(&[], dead_lettered().received(task(1, 1), 5, 110));
-        expect(&[Rule::GroupOrder], dead_lettered().received(task(1, 1), 5, 90));
+        let dead_lettered = || {
+            messages(2).received(attempt(0, 1), 0, 1).alive_at(500).received(
+                dead_letter(0, 9),
+                0,
+                300,
+            )
+        };
+        expect(&[], dead_lettered().received(attempt(1, 1), 5, 110));
+        expect(&[Rule::GroupOrder], dead_lettered().received(attempt(1, 1), 5, 90));
     }
 }

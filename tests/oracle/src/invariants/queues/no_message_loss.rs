@@ -26,18 +26,19 @@ impl Invariant for NoMessageLoss {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{dead, messages, task};
+    use super::super::fixtures::{attempt, dead_letter, messages};
     use crate::invariants::fixtures::expect;
     use crate::{Event, Rule};
 
     #[test]
     fn a_message_that_is_never_finished_is_lost() {
         let converged = || Event::Converged { at_us: 0 };
-        let received = || messages(1).received(task(0, 1), 0, 1);
+        let received = || messages(1).received(attempt(0, 1), 0, 1);
         expect(&[Rule::NoMessageLoss], messages(1).event(converged()));
-        expect(&[Rule::NoMessageLoss], received().ack_sent(task(0, 1), 2).event(converged()));
-        expect(&[], received().finished(task(0, 1), 2).event(converged()));
-        let dead_lettered = received().received(dead(0, 9), 200, 201).finished(dead(0, 9), 202);
+        expect(&[Rule::NoMessageLoss], received().ack_sent(attempt(0, 1), 2).event(converged()));
+        expect(&[], received().finished(attempt(0, 1), 2).event(converged()));
+        let dead_lettered =
+            received().received(dead_letter(0, 9), 200, 201).finished(dead_letter(0, 9), 202);
         expect(&[], dead_lettered.event(converged()));
     }
 }

@@ -17,12 +17,12 @@ impl Invariant for NoRedelivery {
         for (done, other) in messages.iter().flat_map(|(_, message)| message.pairs()) {
             let Some(finished_us) = done.acked_us else { continue };
             let is_requested_later =
-                other.is_same_message(done.task) && other.requested_us > finished_us;
+                other.is_same_message(done.received) && other.requested_us > finished_us;
             let was_in_flight = finished_us < messages.in_flight_until_us(done);
             if is_requested_later || (was_in_flight && other.follows(done)) {
                 let text = format!(
                     "{} was finished at {finished_us} µs, but {} was received at {} µs",
-                    done.task, other.task, other.at_us
+                    done.received, other.received, other.at_us
                 );
                 violations.add(Rule::NoRedelivery, text);
             }
@@ -32,18 +32,20 @@ impl Invariant for NoRedelivery {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::{dead, messages, task};
+    use super::super::fixtures::{attempt, dead_letter, messages};
     use crate::Rule;
     use crate::invariants::fixtures::expect;
 
     #[test]
     fn a_redelivery_after_done_is_found() {
-        let late = || messages(1).received(task(0, 1), 0, 1).finished(task(0, 1), 150).open(150);
-        expect(&[], late().received(task(0, 2), 149, 151));
-        expect(&[], late().received(dead(0, 9), 200, 201));
-        expect(&[Rule::NoRedelivery], late().received(task(0, 2), 151, 152));
-        let prompt = || messages(1).received(task(0, 1), 0, 1).finished(task(0, 1), 50).open(60);
-        expect(&[Rule::NoRedelivery], prompt().received(task(0, 2), 40, 200));
-        expect(&[Rule::NoRedelivery], prompt().received(dead(0, 9), 200, 201));
+        let late =
+            || messages(1).received(attempt(0, 1), 0, 1).finished(attempt(0, 1), 150).alive_at(150);
+        expect(&[], late().received(attempt(0, 2), 149, 151));
+        expect(&[], late().received(dead_letter(0, 9), 200, 201));
+        expect(&[Rule::NoRedelivery], late().received(attempt(0, 2), 151, 152));
+        let prompt =
+            || messages(1).received(attempt(0, 1), 0, 1).finished(attempt(0, 1), 50).alive_at(60);
+        expect(&[Rule::NoRedelivery], prompt().received(attempt(0, 2), 40, 200));
+        expect(&[Rule::NoRedelivery], prompt().received(dead_letter(0, 9), 200, 201));
     }
 }

@@ -26,27 +26,27 @@ pub(super) struct LogEnd {
 
 impl LogRecovery<'_> {
     /// Finds missing entries by comparing the end of each segment with the start of the next.
-    pub(super) fn find_gaps(&mut self, segments_loaded: &mut [LoadedSegment]) {
+    pub(super) fn find_gaps(&mut self, loaded_segments: &mut [LoadedSegment]) {
         let start = self.purged.map(LogPosition::next);
-        if let Some(first) = segments_loaded.first_mut() {
-            let begins = first.summary.start();
+        if let Some(first) = loaded_segments.first_mut() {
+            let next_start = first.summary.start();
             // `start` is where the log should begin. A log that was never purged begins at offset 0, but its first Raft
             // index can be any number. So that index is taken from the segment with which the log was created
             // (`SegmentName::FIRST`). If that segment is lost, the index is assumed to be 0.
-            let is_begin = first.name == SegmentName::FIRST;
-            let first_index = if is_begin { begins.index } else { RaftIndex(0) };
+            let is_first_segment = first.name == SegmentName::FIRST;
+            let first_index = if is_first_segment { next_start.index } else { RaftIndex(0) };
             let start = start.unwrap_or(BatchStart { index: first_index, offset: Offset(0) });
-            if begins.offset > start.offset || begins.index > start.index {
-                let corruption = self.gap(first, 0, start, begins);
+            if next_start.offset > start.offset || next_start.index > start.index {
+                let corruption = self.report_gap(first, 0, start, next_start);
                 self.report.corruptions.push(corruption);
             }
         }
-        for position in 1..segments_loaded.len() {
-            let (before, after) = segments_loaded.split_at_mut(position);
+        for position in 1..loaded_segments.len() {
+            let (before, after) = loaded_segments.split_at_mut(position);
             let (before, after) = (&mut before[position - 1], &after[0]);
-            let (ends, begins) = (before.summary.end(), after.summary.start());
-            if begins.offset > ends.offset || begins.index > ends.index {
-                let corruption = self.gap(before, before.leftover, ends, begins);
+            let (previous_end, next_start) = (before.summary.end(), after.summary.start());
+            if next_start.offset > previous_end.offset || next_start.index > previous_end.index {
+                let corruption = self.report_gap(before, before.leftover, previous_end, next_start);
                 before.corruptions.push(corruption.clone());
                 self.report.corruptions.push(corruption);
             }
@@ -55,7 +55,7 @@ impl LogRecovery<'_> {
 
     /// Returns a `Corruption` for a gap in the log. The missing entries begin at `from`, and the log continues at
     /// `resume`.
-    fn gap(
+    fn report_gap(
         &self,
         segment: &LoadedSegment,
         bytes: u64,
@@ -78,14 +78,14 @@ impl LogRecovery<'_> {
         range.report(bytes, resume)
     }
 
-    /// Returns the term and the index of the log's last entry. The term normally comes from a segment. If
-    /// the entry is purged or lost, the term comes from the file `purged` or the file `committed`.
+    /// Returns the term and the index of the log's last entry. The term normally comes from a segment. If the entry is
+    /// purged or lost, the term comes from the purge mark or the commit hint.
     fn last_before(
         &self,
         next: BatchStart,
-        segments_loaded: &[LoadedSegment],
+        loaded_segments: &[LoadedSegment],
     ) -> Option<(Term, RaftIndex)> {
-        let stored = segments_loaded.iter().rev().find(|loaded| !loaded.is_empty());
+        let stored = loaded_segments.iter().rev().find(|loaded| !loaded.is_empty());
         let stored = stored.map(|l| (l.summary.last_term, l.summary.next_index));
         let known = self.purged.into_iter().chain(self.acknowledged);
         let known = known.map(|pos| (pos.term, pos.index.next()));
@@ -94,18 +94,18 @@ impl LogRecovery<'_> {
         Some((term, RaftIndex(next.index.0.checked_sub(1)?)))
     }
 
-    /// Decides where the log ends. The bytes after the end are truncated, and copied to another file if necessary.
+    /// Decides where the log ends. The bytes after the end are truncated, and quarantined if necessary.
     pub(super) fn resolve_end(
         &mut self,
-        segments_loaded: &mut Vec<LoadedSegment>,
+        loaded_segments: &mut Vec<LoadedSegment>,
     ) -> Result<LogEnd, OpenError> {
         let start = self.purged.map(LogPosition::next).unwrap_or_default();
-        let stored = segments_loaded.last().map_or(start, |tail| tail.summary.end());
+        let stored = loaded_segments.last().map_or(start, |tail| tail.summary.end());
         // A purge may have reached past the end of the last segment (`stored`). The log then continues after the last
         // purged entry (`start`). That needs a new segment, because the old one would have a gap.
         let ends_before_purge = stored.index < start.index;
         let next = if ends_before_purge { start } else { stored };
-        let last = self.last_before(next, segments_loaded);
+        let last = self.last_before(next, loaded_segments);
         // Terms never decrease. So if the log's last entry has a later term than the last acknowledged entry,
         // the log was truncated or repaired after the acknowledgement. In that case nothing is lost.
         let is_lost = |pos: &LogPosition| {
@@ -114,18 +114,18 @@ impl LogRecovery<'_> {
         let lost = self.acknowledged.filter(is_lost);
 
         if let Some(tail) =
-            segments_loaded.last_mut().filter(|tail| tail.leftover > 0 || lost.is_some())
+            loaded_segments.last_mut().filter(|tail| tail.leftover > 0 || lost.is_some())
         {
             let position = tail.summary.size;
             if let Some(lost) = lost {
                 let resume = resume_after_loss(lost, next);
-                let corruption = self.gap(tail, tail.leftover, next, resume);
-                let is_safe = corruption.bytes == 0 || corruption.file != tail.path;
+                let corruption = self.report_gap(tail, tail.leftover, next, resume);
+                let is_quarantined = corruption.bytes == 0 || corruption.file != tail.path;
                 tail.corruptions.push(corruption.clone());
                 self.report.corruptions.push(corruption);
-                if !is_safe {
-                    // The corrupt bytes at the end of the last segment could not be saved in a separate file. To
-                    // preserve them, the log continues in a new segment.
+                if !is_quarantined {
+                    // The corrupt bytes at the end of the last segment could not be quarantined. To preserve them, the
+                    // log continues in a new segment.
                     return Ok(Self::end_after_loss(lost, next));
                 }
             } else {
@@ -149,11 +149,11 @@ impl LogRecovery<'_> {
         }
         // If the segments end before the last purged entry (`ends_before_purge`), they are removed. Otherwise a later
         // truncation would wrongly expect to find that entry in the last segment. The removal destroys no evidence of
-        // corruption, because any corrupt bytes worth examining have already been copied to another file.
+        // corruption, because any corrupt bytes worth examining are already quarantined.
         if ends_before_purge {
-            self.remove(segments_loaded.drain(..))?;
+            self.remove(loaded_segments.drain(..))?;
         }
-        Ok(LogEnd { next, last, new_segment: segments_loaded.is_empty() })
+        Ok(LogEnd { next, last, new_segment: loaded_segments.is_empty() })
     }
 
     /// Returns the end of a log whose last acknowledged entries are lost. The log continues after them, in a new
@@ -170,12 +170,12 @@ impl LogRecovery<'_> {
     /// needed to continue the log.
     pub(super) fn finish(
         mut self,
-        mut segments_loaded: Vec<LoadedSegment>,
+        mut loaded_segments: Vec<LoadedSegment>,
         end: LogEnd,
         mut files: MetadataFiles,
     ) -> Result<RecoveredLog, OpenError> {
         let mut synced = 0;
-        if let Some(tail) = segments_loaded.last() {
+        if let Some(tail) = loaded_segments.last() {
             let size = tail.summary.size;
             // `is_truncated` means that the file ends exactly with its last batch. This recovery, or a process that
             // then died, may have truncated such a file without a sync. The file is synced now, because later steps
@@ -191,11 +191,11 @@ impl LogRecovery<'_> {
         for (file, name) in [(&mut files.vote, "vote"), (&mut files.purge, "purged")] {
             file.rewrite().map_err(io_error("sync", &self.dir.join(name)))?;
         }
-        let before = segments_loaded.last().map(|loaded| loaded.name);
+        let before = loaded_segments.last().map(|loaded| loaded.name);
         let mut allocated = 0;
-        let open_segment = if end.new_segment { None } else { segments_loaded.pop() };
+        let open_segment = if end.new_segment { None } else { loaded_segments.pop() };
         let mut segments = Vec::new();
-        for loaded in segments_loaded {
+        for loaded in loaded_segments {
             if end.new_segment && Some(loaded.name) == before {
                 self.write_index_file(&loaded);
             }

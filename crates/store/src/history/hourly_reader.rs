@@ -3,7 +3,7 @@
 use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 
-use super::month::MonthlyRollup;
+use super::monthly_rollup::MonthlyRollup;
 use super::{HOUR_MS, ROLLUP_30D};
 use crate::error::StoreError;
 use crate::read::latest::read_latest_by_name;

@@ -1,5 +1,5 @@
-//! Tests a log that has no writer thread. Nothing is written before its owner runs the writer, and
-//! no caller waits for ever.
+//! Tests a log that has no writer thread. Nothing is written before its owner runs the writer, and no caller waits
+//! forever.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,10 +21,10 @@ use crate::support::*;
 struct Completions(Arc<Mutex<Vec<(u64, bool)>>>);
 
 impl Completions {
-    fn done(&self, name: u64) -> DoneCallback {
+    fn done(&self, id: u64) -> DoneCallback {
         let completions = self.clone();
         Box::new(move |result: io::Result<()>| {
-            completions.0.lock().expect("unpoisoned").push((name, result.is_ok()));
+            completions.0.lock().expect("unpoisoned").push((id, result.is_ok()));
         })
     }
 
@@ -56,7 +56,7 @@ impl DrivenLog {
     }
 
     fn new() -> Self {
-        Self::open(&MemoryDisk::new(), small()).0
+        Self::open(&MemoryDisk::new(), small_opts()).0
     }
 
     fn append(&self, batches: Vec<Batch>) {
@@ -103,7 +103,7 @@ fn saving_the_commit_position_wakes_the_driver() {
     driven.log.save_committed(b"so far".to_vec());
     assert!(driven.was_woken());
     driven.driver.run_once();
-    let (log, _) = open(&driven.disk.kill(), small());
+    let (log, _) = open(&driven.disk.kill(), small_opts());
     assert_eq!(log.read_committed(), Some(b"so far".to_vec()));
 }
 
@@ -128,13 +128,13 @@ fn blocking_calls_run_the_writer_themselves() {
     driven.log.close();
     assert_eq!(driven.completions.take(), [(21, true)]);
     assert_eq!(read_intact(&driven.log)[0].header.base_offset, Offset(77));
-    let log = open_clean(&driven.disk, small());
+    let log = open_clean(&driven.disk, small_opts());
     assert_eq!(log.bounds().end_offset, Offset(78));
 }
 
 #[test]
 fn an_append_drains_a_full_queue() {
-    let options = LogOptions { queue_ops_max: 4, ..small() };
+    let options = LogOptions { queue_ops_max: 4, ..small_opts() };
     let (mut driven, _) = DrivenLog::open(&MemoryDisk::new(), options);
     for index in 0..5 {
         assert_eq!(driven.completions.take(), [], "the queue is not full yet");
@@ -149,7 +149,7 @@ fn an_append_drains_a_full_queue() {
 
 #[test]
 fn work_beyond_one_group_wakes_the_driver_again() {
-    let options = LogOptions { segment_bytes: 64 << 20, ..small() };
+    let options = LogOptions { segment_bytes: 64 << 20, ..small_opts() };
     let (mut driven, _) = DrivenLog::open(&MemoryDisk::new(), options);
     for index in 0..3 {
         driven.append(vec![records(index, 1, 1, 5 << 20)]);
@@ -183,7 +183,7 @@ fn a_callback_may_append_and_read_and_order_is_preserved() {
 #[test]
 fn interval_syncs_happen_when_the_driver_runs() {
     let fsync = Fsync::Interval(Duration::from_millis(5));
-    let (mut driven, _) = DrivenLog::open(&MemoryDisk::new(), LogOptions { fsync, ..small() });
+    let (mut driven, _) = DrivenLog::open(&MemoryDisk::new(), LogOptions { fsync, ..small_opts() });
     driven.append(vec![records(0, 1, 1, 10)]);
     driven.driver.run_once();
     assert_eq!(driven.completions.take(), [(0, true)], "acknowledged once written");
@@ -216,7 +216,7 @@ fn a_crash_before_the_driver_runs_loses_only_unacknowledged_entries() {
             drop(driver);
         }
         assert_eq!((disk.take_trace(), completions.take()), (vec![], vec![]));
-        let (driven, report) = DrivenLog::open(&crashed, small());
+        let (driven, report) = DrivenLog::open(&crashed, small_opts());
         assert!(report.is_clean() && report.torn.is_none(), "{report:?}");
         let read = read_intact(&driven.log);
         assert_eq!(read.len(), 5);
@@ -243,7 +243,7 @@ fn without_its_driver_a_log_is_read_only() {
     assert!(log.save_checkpoint(RaftIndex(0), Vec::new()).is_err());
     assert!(!log.wait_flushed(RaftIndex(1), Duration::ZERO).expect("no failure"));
     log.close();
-    let (log, _) = open(&disk, small());
+    let (log, _) = open(&disk, small_opts());
     assert_eq!(read_intact(&log).len(), 1, "the directory is unlocked");
 }
 
@@ -253,14 +253,14 @@ fn the_driver_closes_the_log_cleanly_after_the_last_handle_is_dropped() {
     driven.append(vec![records(0, 1, 1, 10)]);
     driven.was_woken();
     let DrivenLog { disk, log, mut driver, completions, woken, clock } = driven;
-    let again = || Log::open(disk.shared(), dir(), small(), clock.clone());
+    let reopen = || Log::open(disk.shared(), dir(), small_opts(), clock.clone());
     drop(log);
     assert!(woken.load(Ordering::SeqCst) > 0, "the driver is woken");
-    assert!(matches!(again(), Err(OpenError::InUse { .. })));
+    assert!(matches!(reopen(), Err(OpenError::InUse { .. })));
     while driver.run_once() {}
     assert!(!driver.run_once(), "the log stays closed");
     assert_eq!(completions.take(), [(0, true)]);
-    assert_eq!(read_intact(&again().expect("the directory is unlocked").0).len(), 1);
+    assert_eq!(read_intact(&reopen().expect("the directory is unlocked").0).len(), 1);
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl MatchRanges {
 
     /// Returns the next offsets that a subscriber at `position` must read. If it need not read any, the range is empty
     /// and begins at the offset to which the subscriber may skip.
-    fn after(&self, position: Offset, scanned: Offset) -> Range<Offset> {
+    fn next_range(&self, position: Offset, scanned: Offset) -> Range<Offset> {
         let next = self.0.iter().find(|range| range.end > position).cloned();
         let next = next.unwrap_or(scanned..scanned);
         next.start.max(position)..next.end.max(position)
@@ -80,7 +80,7 @@ impl MatchRanges {
 
 impl WatchedPattern {
     fn add_range(&self, partition: PartitionId, range: Range<Offset>) {
-        self.ranges.send_modify(|all| all[partition.0 as usize].add(range));
+        self.ranges.send_modify(|ranges| ranges[partition.0 as usize].add(range));
     }
 }
 
@@ -94,7 +94,7 @@ impl WatchRegistry {
     pub fn watch(self: &Arc<Self>, pattern: Pattern) -> PatternWatch {
         let mut patterns = self.patterns.lock();
         if patterns.scanner.is_none() {
-            self.partitions.iter().for_each(|all| self.set_scanned(all.id, all.end()));
+            self.partitions.iter().for_each(|it| self.set_scanned(it.id, it.end()));
             patterns.scanner = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().scan())));
         }
         let ranges = if let Some(entry) = patterns.tree.get(&pattern) {
@@ -126,7 +126,7 @@ impl WatchRegistry {
             commits.mark_unchanged();
             let mut has_more = false;
             for partition in self.partitions.iter() {
-                has_more |= self.scan_some(partition);
+                has_more |= self.scan_next(partition);
             }
             if has_more {
                 tokio::task::yield_now().await;
@@ -137,7 +137,7 @@ impl WatchRegistry {
     }
 
     /// Scans the next batches of a partition. Returns whether there are more.
-    fn scan_some(&self, partition: &Partition) -> bool {
+    fn scan_next(&self, partition: &Partition) -> bool {
         let (id, end) = (partition.id, partition.end());
         let batches = reader::read(partition, self.scanned(id), end).unwrap_or_default();
         let (tree, mut nodes_visited) = (&mut self.patterns.lock().tree, 0);
@@ -154,8 +154,8 @@ impl WatchRegistry {
             from = from.max(upto);
         }
         if !is_complete && from < end {
-            // The unscanned records count as possible matches for every pattern. Each subscriber then reads them
-            // itself, and sees any read error.
+            // The unscanned records count as possible matches for every pattern. Each subscriber then reads them itself,
+            // and sees any read error.
             tree.for_each_mut(&mut |watched| watched.add_range(id, from..end));
             from = end;
         }
@@ -208,28 +208,31 @@ pub(crate) fn push(
 ) -> Result<PushResult, StoreError> {
     watches.iter_mut().for_each(|watch| watch.ranges.mark_unchanged());
     let (mut pushed, nodes_visited) = (PushResult::default(), Cell::new(0));
-    let Some(PatternWatch { watches: all, .. }) = watches.first() else { return Ok(pushed) };
-    for partition in all.partitions.iter() {
-        let next = skip(all, watches, subscriptions, partition.id);
+    let Some(PatternWatch { watches: registry, .. }) = watches.first() else { return Ok(pushed) };
+    for partition in registry.partitions.iter() {
+        let next = skip_to_match(registry, watches, subscriptions, partition.id);
         subscriptions.push_range(partition, next, deliver, &nodes_visited, &mut pushed)?;
-        pushed.more |= !skip(all, watches, subscriptions, partition.id).is_empty();
+        pushed.has_more |=
+            !skip_to_match(registry, watches, subscriptions, partition.id).is_empty();
     }
     Ok(pushed)
 }
 
 /// Moves a subscriber to the next offsets that it must read, and returns them.
-fn skip(
-    all: &WatchRegistry,
-    own: &[PatternWatch],
+fn skip_to_match(
+    registry: &WatchRegistry,
+    watches: &[PatternWatch],
     subscriptions: &mut SubscriptionSet,
     partition: PartitionId,
 ) -> Range<Offset> {
     // `scanned` must be read before the match ranges. The scanner adds a range before it advances `scanned`, so in this
     // order no match is missed.
-    let (scanned, position) = (all.scanned(partition), subscriptions.next(partition));
-    let after =
-        |watch: &PatternWatch| watch.ranges.borrow()[partition.0 as usize].after(position, scanned);
-    let first = own.iter().map(after).filter(|next| !next.is_empty()).min_by_key(|next| next.start);
+    let (scanned, position) = (registry.scanned(partition), subscriptions.next(partition));
+    let after = |watch: &PatternWatch| {
+        watch.ranges.borrow()[partition.0 as usize].next_range(position, scanned)
+    };
+    let first =
+        watches.iter().map(after).filter(|next| !next.is_empty()).min_by_key(|next| next.start);
     // The subscriber must not skip past `scanned`, because its other patterns may have matches there that are not
     // recorded yet.
     let limit = scanned.max(position);
@@ -264,12 +267,12 @@ mod tests {
             start in 0..90_u64,
         ) {
             let mut ranges = MatchRanges(VecDeque::new());
-            let matching = (0..).zip(&matches).filter_map(|(at, is)| is.then_some(at));
-            matching.clone().for_each(|at| ranges.add(Offset(at)..Offset(at + 1)));
+            let matching = (0..).zip(&matches).filter_map(|(offset, is)| is.then_some(offset));
+            matching.clone().for_each(|offset| ranges.add(Offset(offset)..Offset(offset + 1)));
             prop_assert!(ranges.0.len() <= RANGES_MAX);
             let (scanned, mut position, mut read) = (Offset(matches.len() as u64), Offset(start), vec![]);
             loop {
-                let next = ranges.after(position, scanned);
+                let next = ranges.next_range(position, scanned);
                 read.extend(next.start.0..next.end.0);
                 position = next.end;
                 if next.is_empty() {
@@ -277,8 +280,8 @@ mod tests {
                 }
             }
             prop_assert_eq!(position, scanned.max(Offset(start)));
-            let expected: Vec<_> = matching.filter(|at| *at >= start).collect();
-            prop_assert!(expected.iter().all(|at| read.contains(at)));
+            let expected: Vec<_> = matching.filter(|offset| *offset >= start).collect();
+            prop_assert!(expected.iter().all(|offset| read.contains(offset)));
             prop_assert!(expected.len() >= RANGES_MAX - 1 || read == expected);
         }
     }

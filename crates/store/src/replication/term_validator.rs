@@ -2,7 +2,7 @@
 //!
 //! A broker grants a vote in a term only once, and a term never decreases. So a single message with the highest
 //! possible term (2^64 - 1) would prevent all further elections. Terms rise by one with each election, and a broker
-//! that was away misses some elections. Therefore the term of a message may be at most [`TERM_JUMP_MAX`] ahead of this
+//! that was down misses some elections. Therefore the term of a message may be at most [`TERM_JUMP_MAX`] ahead of this
 //! replica's term.
 //!
 //! Older releases accepted every term. If a replica has accepted too high a term, the term of its stored vote is far
@@ -59,15 +59,15 @@ impl TermValidator {
     }
 
     /// Checks the vote that was read from disk and returns the vote to use. If the term of the stored vote is
-    /// impossibly high, the returned vote has a lower term. `logged` is the term of the log's last entry.
-    pub(super) fn sanitize_stored(&self, stored: Vote, logged: u64) -> Vote {
+    /// impossibly high, the returned vote has a lower term. `last_log_term` is the term of the log's last entry.
+    pub(super) fn sanitize_stored(&self, stored: Vote, last_log_term: u64) -> Vote {
         let mut vote = stored;
-        if stored.leader_id.term.saturating_sub(logged) > TERM_JUMP_MAX {
+        if stored.leader_id.term.saturating_sub(last_log_term) > TERM_JUMP_MAX {
             // No broker has the id 0, so this is a vote for nobody.
-            vote = Vote::new(logged + TERM_MARGIN, 0);
+            vote = Vote::new(last_log_term + TERM_MARGIN, 0);
             tracing::warn!(
                 stored = stored.leader_id.term,
-                logged,
+                last_log_term,
                 now = vote.leader_id.term,
                 "the term of the stored vote is impossibly high and is lowered"
             );

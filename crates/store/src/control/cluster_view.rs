@@ -27,19 +27,19 @@ pub fn status(store: &Store) -> ClusterView {
         cluster: short_name(&store.peers.cluster()),
         reported_by: store.broker.0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        brokers: brokers(store, &voters),
-        groups: groups.into_iter().map(group).collect(),
+        brokers: broker_views(store, &voters),
+        groups: groups.into_iter().map(group_view).collect(),
     }
 }
 
-fn brokers(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
+fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
     let heartbeats = store.failure_detector.heartbeats();
     let status_of = |id: BrokerId| {
         if id == store.broker {
             return (BrokerState::Alive, Some(store.failure_detector.local_status()));
         }
         match heartbeats.get(&id) {
-            Some((heartbeats, true)) => (BrokerState::Alive, Some(heartbeats.status.clone())),
+            Some((heartbeat, true)) => (BrokerState::Alive, Some(heartbeat.status.clone())),
             _ => (BrokerState::Dead, None),
         }
     };
@@ -70,7 +70,7 @@ fn brokers(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
     view.collect()
 }
 
-fn group(status: GroupStatus) -> GroupView {
+fn group_view(status: GroupStatus) -> GroupView {
     let last = status.last.unwrap_or(0);
     let mut last_indexes = status.replicas;
     if let (true, Some(leader)) = (status.is_leader, status.leader) {
@@ -108,13 +108,16 @@ mod tests {
             replicas: [(2, Some(80)), (3, Some(70)), (4, None)].into(),
             ..GroupStatus::default()
         };
-        let view = group(leader.clone());
+        let view = group_view(leader.clone());
         assert_eq!(view.group, "partition 0");
         let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
         let json = serde_json::json!(view.replicas[1]);
         assert_eq!(json, serde_json::json!({ "broker": 3, "last": 70, "lag": 20, "behind": 20 }));
         let follower = GroupStatus { is_leader: false, ..leader };
-        assert!(group(follower).replicas.is_empty(), "a follower does not know the other replicas");
+        assert!(
+            group_view(follower).replicas.is_empty(),
+            "a follower does not know the other replicas"
+        );
     }
 }

@@ -13,14 +13,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A reader that returns the same bytes a number of times, and then ends.
 pub struct RepeatReader {
     bytes: Bytes,
-    at: usize,
+    position: usize,
     times: u64,
 }
 
 impl RepeatReader {
     /// Returns a reader that repeats these bytes `times` times.
     pub fn new(bytes: impl Into<Bytes>, times: u64) -> Self {
-        Self { bytes: bytes.into(), at: 0, times }
+        Self { bytes: bytes.into(), position: 0, times }
     }
 }
 
@@ -31,12 +31,12 @@ impl AsyncRead for RepeatReader {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         while self.times > 0 && buffer.remaining() > 0 {
-            let rest = &self.bytes[self.at..];
+            let rest = &self.bytes[self.position..];
             let read = rest.len().min(buffer.remaining());
             buffer.put_slice(&rest[..read]);
-            self.at += read;
-            if self.at == self.bytes.len() {
-                (self.at, self.times) = (0, self.times - 1);
+            self.position += read;
+            if self.position == self.bytes.len() {
+                (self.position, self.times) = (0, self.times - 1);
             }
         }
         Poll::Ready(Ok(()))

@@ -1,6 +1,6 @@
-//! Checks that a record is stored only once. With PRODUCE_ONCE, this must hold however often the record
-//! is sent. With PRODUCE, it must hold because the record is sent only once. The reply to a repeated
-//! record must give the partition and the offset of the first copy.
+//! Checks that a record is stored only once. With PRODUCE_ONCE, this must hold however often the record is sent. With
+//! PRODUCE, it must hold because the record is sent only once. The reply to a retry must give the partition and the
+//! offset of the first copy.
 
 use aklight_common::Offset;
 
@@ -10,9 +10,9 @@ use crate::offset_maps::OffsetSet;
 use crate::violation::{Rule, Violations};
 use crate::{Event, EventHistory};
 
-pub(super) struct StoredOnce;
+pub(super) struct NoDuplicates;
 
-impl Invariant for StoredOnce {
+impl Invariant for NoDuplicates {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
         let Some((id, partition, offset)) = event.acked() else { return };
         let first = history.record(id).and_then(|record| record.acked());
@@ -21,7 +21,7 @@ impl Invariant for StoredOnce {
                 "{id} was acknowledged at offset {} of partition {}, then at offset {offset} of partition {partition}",
                 first.1, first.0
             );
-            violations.add(Rule::StoredOnce, text);
+            violations.add(Rule::NoDuplicates, text);
         }
     }
 
@@ -31,15 +31,15 @@ impl Invariant for StoredOnce {
         for (partition, records) in history.partitions() {
             for (offset, id) in records.iter().filter(|(_, id)| !id.is_foreign()) {
                 if !stored.insert(Offset(id.0)) {
-                    let how = match history.record(id) {
+                    let command = match history.record(id) {
                         Some(record) if record.is_idempotent => "sent by PRODUCE_ONCE",
                         _ => "sent once, by PRODUCE",
                     };
                     let first = first_position(history, id);
                     let text = format!(
-                        "{id} ({how}) is stored at offset {offset} of partition {partition} and at {first}"
+                        "{id} ({command}) is stored at offset {offset} of partition {partition} and at {first}"
                     );
-                    violations.add(Rule::StoredOnce, text);
+                    violations.add(Rule::NoDuplicates, text);
                 }
             }
         }
@@ -67,14 +67,14 @@ mod tests {
             &[],
             HistoryBuilder::new().sent_once(1).unknown(0).resent(0).acked(0, 0).replicas(&[0]),
         );
-        let doubled = HistoryBuilder::new().sent_once(1).unknown(0).resent(0).acked(0, 1);
-        expect(&[Rule::StoredOnce], doubled.replicas(&[0, 0]));
-        expect(&[Rule::StoredOnce], HistoryBuilder::new().sent(1).unknown(0).replicas(&[0, 0]));
+        let duplicated = HistoryBuilder::new().sent_once(1).unknown(0).resent(0).acked(0, 1);
+        expect(&[Rule::NoDuplicates], duplicated.replicas(&[0, 0]));
+        expect(&[Rule::NoDuplicates], HistoryBuilder::new().sent(1).unknown(0).replicas(&[0, 0]));
     }
 
     #[test]
     fn a_retry_acknowledged_at_another_offset_is_found() {
         let history = HistoryBuilder::new().sent_once(1).acked(0, 0).sent_once(1).acked(1, 1);
-        expect(&[Rule::StoredOnce, Rule::Immutability], history.resent(0).acked(0, 1));
+        expect(&[Rule::NoDuplicates, Rule::Immutability], history.resent(0).acked(0, 1));
     }
 }
