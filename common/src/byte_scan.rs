@@ -1,9 +1,8 @@
-//! Tests many bytes at a time, for example whether a text contains a character that must be escaped.
+//! Vectorized byte scans, for example to test whether a text contains a character that must be escaped.
 //!
-//! The loops have no branches and work on bytes only, so the compiler can test sixteen bytes in one
-//! step. If the length is not a multiple of sixteen, the last block overlaps the block before it, and
-//! some bytes are tested twice. This is faster than testing the leftover bytes one by one, which would
-//! take as long as testing all the full blocks.
+//! The loops have no branches and work on bytes only, so the compiler can vectorize them. If the length is not a
+//! multiple of sixteen, the last block overlaps the block before it, and some bytes are tested twice. This is faster
+//! than testing the leftover bytes one by one, which would take as long as testing all the full blocks.
 
 /// The number of bytes that are tested together. Every supported processor can compare 16 bytes with one SIMD
 /// instruction.
@@ -14,8 +13,8 @@ const LANES: usize = 16;
 pub fn has_none(bytes: &[u8], predicate: impl Fn(u8) -> bool + Copy) -> bool {
     let any = |bytes: &[u8]| bytes.iter().fold(0, |any, byte| any | u8::from(predicate(*byte)));
     if let Some(last) = bytes.last_chunk::<LANES>() {
-        let (whole, _) = bytes.as_chunks::<LANES>();
-        return any(whole.as_flattened()) | any(last) == 0;
+        let (blocks, _) = bytes.as_chunks::<LANES>();
+        return any(blocks.as_flattened()) | any(last) == 0;
     }
     match (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
         (Some(first), Some(last)) => any(first) | any(last) == 0,
@@ -33,14 +32,14 @@ pub fn has_no_pair(bytes: &[u8], predicate: impl Fn(u8, u8) -> bool + Copy) -> b
     let (Some((_, seconds)), Some((_, firsts))) = (bytes.split_first(), bytes.split_last()) else {
         return true;
     };
-    let (whole, rest) = firsts.as_chunks::<LANES>();
-    let (seconds_whole, seconds_rest) = seconds.as_chunks::<LANES>();
-    let any_of_whole = any(whole.as_flattened(), seconds_whole.as_flattened());
-    let any_of_last = match (firsts.last_chunk::<LANES>(), seconds.last_chunk::<LANES>()) {
+    let (blocks, rest) = firsts.as_chunks::<LANES>();
+    let (second_blocks, seconds_rest) = seconds.as_chunks::<LANES>();
+    let any_in_blocks = any(blocks.as_flattened(), second_blocks.as_flattened());
+    let any_in_last = match (firsts.last_chunk::<LANES>(), seconds.last_chunk::<LANES>()) {
         (Some(firsts), Some(seconds)) => any(firsts, seconds),
         _ => any(rest, seconds_rest),
     };
-    any_of_whole | any_of_last == 0
+    any_in_blocks | any_in_last == 0
 }
 
 #[cfg(test)]
@@ -52,16 +51,16 @@ mod tests {
         for len in 0..70 {
             let mut bytes = vec![b'a'; len];
             assert!(has_none(&bytes, |byte| byte == b'/'));
-            for at in 0..len {
-                bytes[at] = b'/';
-                assert!(!has_none(&bytes, |byte| byte == b'/'), "{at} of {len}");
+            for index in 0..len {
+                bytes[index] = b'/';
+                assert!(!has_none(&bytes, |byte| byte == b'/'), "{index} of {len}");
                 assert!(has_no_pair(&bytes, |one, other| one == b'/' && other == b'/'));
-                if at > 0 {
-                    bytes[at - 1] = b'/';
+                if index > 0 {
+                    bytes[index - 1] = b'/';
                     assert!(!has_no_pair(&bytes, |one, other| one == b'/' && other == b'/'));
-                    bytes[at - 1] = b'a';
+                    bytes[index - 1] = b'a';
                 }
-                bytes[at] = b'a';
+                bytes[index] = b'a';
             }
         }
     }

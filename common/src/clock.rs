@@ -1,7 +1,6 @@
-//! Clocks, which are passed to every part that needs the time.
+//! The clock abstraction.
 //!
-//! Code that needs the time is given a [`Clock`]. Programs pass the system clock. Tests and simulations can pass a
-//! clock of their own.
+//! Code that needs the time is given a [`Clock`]: the system clock, or a manual one in tests and simulations.
 #![expect(clippy::disallowed_methods, reason = "the clock that is passed to all other code")]
 
 use std::sync::Arc;
@@ -27,7 +26,7 @@ pub trait Clock: Send + Sync + 'static {
     }
 }
 
-/// A clock shared by many parts.
+/// A shared clock.
 pub type SharedClock = Arc<dyn Clock>;
 
 /// The operating system's clock.
@@ -75,7 +74,7 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// Returns a clock that shows the time `wall_us` until it is advanced.
+    /// Returns a clock that stays at `wall_us` until it is advanced.
     #[must_use]
     pub fn at(wall_us: u64) -> Arc<Self> {
         Arc::new(Self { us: AtomicU64::new(wall_us) })

@@ -1,11 +1,11 @@
-//! Numeric ids and positions, each with a type of its own so that they cannot be confused.
+//! Newtypes for numeric ids and positions, so that they cannot be confused.
 //!
 //! The worst error would be to use a Raft index as an offset. They are *not* the same: the Raft log also holds
 //! membership changes and blank entries, which have an index but hold no record.
 
 use std::fmt;
 
-macro_rules! number {
+macro_rules! numeric_id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -17,7 +17,7 @@ macro_rules! number {
                 self.0
             }
 
-            /// The number that follows this one.
+            /// Returns the next value.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -38,23 +38,24 @@ macro_rules! number {
     };
 }
 
-number!(
-    /// The position of a record in its partition. It starts at 0, rises by one with each record, and is never reused.
+numeric_id!(
+    /// The position of a record in its partition. It starts at 0, increases by one with each record, and is never
+    /// reused.
     Offset(u64)
 );
-number!(
+numeric_id!(
     /// The position of an entry in a partition's Raft log.
     RaftIndex(u64)
 );
-number!(
+numeric_id!(
     /// A Raft term. Each term has at most one leader.
     Term(u64)
 );
-number!(
+numeric_id!(
     /// The id of a partition. Ids start at 0.
     PartitionId(u32)
 );
-number!(
+numeric_id!(
     /// The id of a broker in the cluster. Ids start at 1.
     BrokerId(u64)
 );

@@ -12,16 +12,17 @@ pub const LINE_BYTES_MAX: usize = 1 << 20;
 /// the length in one byte.
 pub const TOPIC_BYTES_MAX: usize = 255;
 
-/// The maximum number of levels of a topic or pattern. It bounds the depth of every walk over the topic tree.
+/// The maximum number of levels of a topic or pattern. It bounds the depth of every traversal of the topic tree.
 pub const TOPIC_LEVELS_MAX: usize = 32;
 
 /// The maximum length of the id of a producer or consumer, in bytes. An id is one level of a topic, and
 /// `metrics/docker/{id}/{container}/{metric}` must still fit into a topic.
 pub const CLIENT_ID_BYTES_MAX: usize = 128;
 
-/// The maximum number of sequence numbers that a partition retains for each producer. The lowest numbers are evicted
-/// first. Records with an evicted number are rejected, because they may be duplicates. So a client must not have more
-/// unacknowledged records than this, because it may have to resend all of them. Source: docs/reference/protocol.md.
+/// The maximum number of sequence numbers that a partition retains for each producer (the deduplication window). The
+/// lowest numbers are evicted first. Records with an evicted number are rejected, because they may be duplicates. So a
+/// client must not have more unacknowledged records than this, because it may have to resend all of them. Source:
+/// docs/reference/protocol.md.
 pub const SEQUENCE_WINDOW: u64 = 8192;
 
 /// The maximum number of headers of a record. The limit is low because every reader has to process all

@@ -1,12 +1,12 @@
-//! Patterns that are prepared for matching many topic names, given as bytes.
+//! Patterns compiled for matching many topic names, given as bytes.
 //!
-//! Most patterns match everything, one name, or everything below a name, or contain a single `+`. For
-//! these it is enough to compare the beginning and the end of a name, without splitting it into levels.
-//! All other patterns use the general matching code of `Pattern`.
+//! Most patterns match everything, one name, or everything below a name, or contain a single `+`. For these it is
+//! enough to compare the prefix and the suffix of a name, without splitting it into levels. All other patterns use the
+//! general matching code of `Pattern`.
 
 use crate::Pattern;
 
-/// A prepared pattern. It gives the same results as [`Pattern::matches`].
+/// A compiled pattern. It gives the same results as [`Pattern::matches`].
 #[derive(Debug, Clone)]
 pub struct TopicMatcher(MatcherKind);
 
@@ -27,7 +27,7 @@ enum MatcherKind {
 }
 
 impl TopicMatcher {
-    /// Prepares a pattern for fast matching.
+    /// Compiles a pattern for fast matching.
     #[must_use]
     pub fn new(pattern: &Pattern) -> Self {
         let text = pattern.as_str();

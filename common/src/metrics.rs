@@ -12,15 +12,15 @@
 
 use serde::Serialize;
 
-/// The name of the main field of every sample. Alert rules compare this field with their limits.
+/// The name of the main field of every sample. Alert rules compare this field with their thresholds.
 pub const VALUE: &str = "value";
 
 /// The kinds of measurements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Metric {
-    /// Use of the processors.
+    /// CPU usage.
     Cpu,
-    /// Use of the memory.
+    /// Memory usage.
     Memory,
     /// Bytes read from and written to disks, and how full the file system is.
     Disk,
@@ -28,15 +28,15 @@ pub enum Metric {
     Network,
     /// Processes and threads.
     Pids,
-    /// How often the container was stopped because its quota of CPU time was used up.
+    /// How often the container was throttled by its CPU quota.
     Throttling,
-    /// How long tasks waited for CPU, memory or disks.
+    /// Pressure stall information (PSI): how long tasks waited for CPU, memory or I/O.
     Pressure,
-    /// Memory that was moved to the disk.
+    /// Swap usage.
     Swap,
     /// How often the container engine restarted the container.
     Restarts,
-    /// Whether the container runs, and how it ended.
+    /// Whether the container is running, and how it exited.
     State,
     /// The resources that the producer itself uses.
     Cost,
@@ -57,7 +57,7 @@ pub struct MetricDescriptor {
     /// needed.
     #[serde(rename = "is_seldom")]
     pub is_low_frequency: bool,
-    /// The words that name the measured value in a sentence about a container, such as an alert message.
+    /// The noun phrase for the value in a sentence about a container, such as an alert message.
     #[serde(rename = "words")]
     pub phrase: &'static str,
     /// The heading of the metric's chart.
@@ -263,18 +263,18 @@ pub fn charted_fields() -> impl Iterator<Item = &'static str> {
 /// The rest of the payload is not parsed, because this function runs for every sample.
 #[must_use]
 pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
-    let (mut depth, mut is_in_string, mut escaped_at) = (0_usize, false, None);
-    let value = payload.iter().enumerate().find_map(|(at, byte)| {
+    let (mut depth, mut is_in_string, mut escaped_index) = (0_usize, false, None);
+    let value = payload.iter().enumerate().find_map(|(index, byte)| {
         match (byte, is_in_string) {
-            _ if escaped_at == Some(at) => {}
-            (b'\\', true) => escaped_at = Some(at + 1),
+            _ if escaped_index == Some(index) => {}
+            (b'\\', true) => escaped_index = Some(index + 1),
             (b'"', true) => is_in_string = false,
             (b'{' | b'[', false) => depth += 1,
             (b'}' | b']', false) => depth = depth.saturating_sub(1),
             (b'"', false) => {
                 is_in_string = true;
                 let rest =
-                    payload[at + 1..].strip_prefix(name.as_bytes()).filter(|_| depth == 1)?;
+                    payload[index + 1..].strip_prefix(name.as_bytes()).filter(|_| depth == 1)?;
                 return rest.strip_prefix(b"\"")?.trim_ascii_start().strip_prefix(b":");
             }
             _ => {}

@@ -1,8 +1,8 @@
 //! Assigns records to partitions.
 //!
-//! A key always leads to the same partition, so that the records of one source keep their order. Records without a key
+//! A key always maps to the same partition, so that the records of one source keep their order. Records without a key
 //! are distributed over the partitions round-robin. The hash is DJB2, as the documentation of the protocol defines it:
-//! h = 5381, then h · 33 + byte, in 32 bits that wrap.
+//! h = 5381, then h · 33 + byte, in wrapping 32-bit arithmetic.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,9 +22,9 @@ pub(crate) fn djb2(key: &[u8]) -> u32 {
 /// names a source of records, and a host has at most thousands of sources. The limit prevents a
 /// client that always sends new keys from filling the memory. When the cache is full, new keys are
 /// hashed each time.
-const KEYS_MAX: usize = 65_536;
+const CACHED_KEYS_MAX: usize = 65_536;
 
-/// Assigns records to partitions, and remembers the keys that it has seen with their partitions.
+/// Assigns records to partitions, and caches the partition of each key.
 #[derive(Debug)]
 pub struct Partitioner {
     partitions: u32,
@@ -54,9 +54,8 @@ impl Partitioner {
         self.route_key(key)
     }
 
-    /// Returns the partition for a record of PRODUCE_ONCE. The key determines the partition. If there is no
-    /// key, the sequence number determines it, so that a repeated record goes to the same partition as the
-    /// original.
+    /// Returns the partition for a record of PRODUCE_ONCE. The key determines the partition. If there is no key, the
+    /// sequence number determines it, so that a retried record goes to the same partition as the original.
     pub fn route_idempotent(&self, sequence: u64, key: &[u8]) -> PartitionId {
         if key.is_empty() {
             let index = sequence % u64::from(self.partitions);
@@ -72,13 +71,13 @@ impl Partitioner {
 
     fn route_key(&self, key: &[u8]) -> PartitionId {
         // Most calls need only the read lock, which many threads can hold at once. The write lock is needed only for a
-        // key that is not in the table.
+        // key that is not in the cache.
         if let Some(partition) = self.keys.read().get(key) {
             return *partition;
         }
         let partition = PartitionId(djb2(key) % self.partitions);
         let mut keys = self.keys.write();
-        if keys.len() < KEYS_MAX {
+        if keys.len() < CACHED_KEYS_MAX {
             keys.insert(key.into(), partition);
         }
         partition

@@ -30,12 +30,12 @@ impl From<TopicError> for PatternError {
     }
 }
 
-/// A checked pattern. Cloning shares the text.
+/// A validated pattern. Cloning shares the text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pattern(Arc<str>);
 
 impl Pattern {
-    /// Checks a pattern.
+    /// Validates a pattern.
     ///
     /// # Errors
     /// The reason why the text is not a valid pattern.
@@ -55,7 +55,7 @@ impl Pattern {
         &self.0
     }
 
-    /// The levels, from the root on.
+    /// Returns the levels, starting at the root.
     pub fn levels(&self) -> impl Iterator<Item = &str> {
         self.0.split('/')
     }
@@ -93,11 +93,11 @@ impl Pattern {
         if excludes(self, other) || excludes(other, self) {
             return None;
         }
-        let (mut mine, mut theirs, mut both) = (self.levels(), other.levels(), Vec::new());
+        let (mut left, mut right, mut both) = (self.levels(), other.levels(), Vec::new());
         loop {
-            match (mine.next(), theirs.next()) {
-                (Some("#"), level) => break both.extend(level.into_iter().chain(theirs)),
-                (level, Some("#")) => break both.extend(level.into_iter().chain(mine)),
+            match (left.next(), right.next()) {
+                (Some("#"), level) => break both.extend(level.into_iter().chain(right)),
+                (level, Some("#")) => break both.extend(level.into_iter().chain(left)),
                 (None, None) => break,
                 (Some("+"), Some(level)) | (Some(level), Some("+")) => both.push(level),
                 (Some(level), Some(same)) if level == same => both.push(level),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_covers_another_where_it_matches_all_that_the_other_one_does() {
+    fn a_pattern_covers_another_if_it_matches_a_superset_of_its_topics() {
         for (one, other, expect) in [
             ("metrics/docker/#", "metrics/docker/+/cpu", true),
             ("metrics/docker/#", "metrics/docker", true),
@@ -206,12 +206,12 @@ mod tests {
     #[test]
     fn an_intersection_matches_the_topics_that_both_patterns_match() {
         let texts = |levels: &[&str]| {
-            let mut all = vec![Vec::new()];
-            for at in 0..1 + levels.len() + levels.len().pow(2) {
-                let longer = levels.iter().map(|level| [&all[at][..], &[*level]].concat());
-                all.extend(longer.collect::<Vec<_>>());
+            let mut paths = vec![Vec::new()];
+            for index in 0..1 + levels.len() + levels.len().pow(2) {
+                let longer = levels.iter().map(|level| [&paths[index][..], &[*level]].concat());
+                paths.extend(longer.collect::<Vec<_>>());
             }
-            all.iter().skip(1).map(|levels| levels.join("/")).collect::<Vec<_>>()
+            paths.iter().skip(1).map(|levels| levels.join("/")).collect::<Vec<_>>()
         };
         let patterns = texts(&["a", "$s", "+", "#"]);
         let patterns: Vec<_> = patterns.iter().flat_map(|text| Pattern::new(text)).collect();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn plus_is_one_level() {
+    fn plus_matches_one_level() {
         check("a/+/c", "a/b/c", true);
         check("a/+/c", "a/b/d/c", false);
         check("a/+", "a", false);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn hash_is_its_parent_and_all_below() {
+    fn hash_matches_its_parent_and_all_descendants() {
         check("metrics/#", "metrics", true);
         check("metrics/#", "metrics/a/b", true);
         check("metrics/#", "metricsx", false);

@@ -18,7 +18,7 @@ use crate::partitioner::djb2;
 /// Every topic that belongs to a queue begins with this prefix.
 pub const TOPIC_PREFIX: &str = "$queue/";
 
-/// The beginning of the topics on which workers report their state: `workers/QUEUE/WORKER`.
+/// The prefix of the topics on which workers report their state: `workers/QUEUE/WORKER`.
 pub const WORKERS_PREFIX: &str = "workers/";
 
 /// The maximum length of a queue's name, without a final `.dead`. Amazon SQS has the same limit.
@@ -27,7 +27,7 @@ pub const NAME_BYTES_MAX: usize = 80;
 /// The maximum number of messages that one request receives.
 pub const RECEIVE_MAX: u32 = 10_000;
 
-/// The longest time that a request waits for a message. FETCH has the same limit.
+/// The maximum long-poll wait. FETCH has the same limit.
 pub const WAIT_MS_MAX: u32 = 300_000;
 
 /// The longest visibility timeout: twelve hours, as in Amazon SQS. A worker that needs more time for a message must
@@ -40,7 +40,7 @@ pub const DELAY_MS_MAX: u32 = 30 * 24 * 3_600_000;
 /// The maximum number of in-flight messages (received but not acknowledged) of one queue.
 pub const IN_FLIGHT_MAX: u64 = 100_000;
 
-/// How long a deduplication id is remembered: five minutes, as in Amazon SQS.
+/// The deduplication window: five minutes, as in Amazon SQS.
 pub const DEDUP_MS: u64 = 300_000;
 
 /// The maximum length of a deduplication id.
@@ -98,7 +98,7 @@ impl QueueName {
             && stem.iter().all(is_allowed);
         std::str::from_utf8(name).ok().filter(|_| is_valid).ok_or_else(|| {
             QueueError(format!(
-                "the name of a queue has 1 to {NAME_BYTES_MAX} letters, digits, '_', '-' and '.', and does not begin with '.'"
+                "a queue name must have 1 to {NAME_BYTES_MAX} letters, digits, '_', '-' and '.', and must not begin with '.'"
             ))
         })
     }
@@ -155,7 +155,7 @@ impl std::borrow::Borrow<str> for QueueName {
     }
 }
 
-/// The proof that a worker received a message, or several messages with consecutive ids.
+/// A receipt handle for one received message, or for several with consecutive ids.
 ///
 /// As text it is `17.1`: message 17, first attempt. `17-26.1` stands for ten messages. A receipt is not a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -200,7 +200,7 @@ impl FromStr for Receipt {
     type Err = QueueError;
 
     fn from_str(text: &str) -> Result<Self, QueueError> {
-        let read = || {
+        let parse = || {
             let (ids, attempt) = text.split_once('.').filter(|_| !text.contains('+'))?;
             let (id, last) = ids.split_once('-').unwrap_or((ids, ids));
             let (id, last) = (id.parse::<u64>().ok()?, last.parse::<u64>().ok()?);
@@ -208,7 +208,7 @@ impl FromStr for Receipt {
             let attempt = attempt.parse().ok()?;
             (count > 0 && attempt > 0).then_some(Self { id, count, attempt })
         };
-        read().ok_or_else(|| {
+        parse().ok_or_else(|| {
             QueueError("a receipt looks like 17.1: use the one that came with the message".into())
         })
     }
@@ -223,7 +223,7 @@ impl fmt::Display for Receipt {
     }
 }
 
-macro_rules! as_text {
+macro_rules! impl_string_conversions {
     ($($name:ty),*) => {$(
         impl TryFrom<String> for $name {
             type Error = QueueError;
@@ -241,7 +241,7 @@ macro_rules! as_text {
     )*};
 }
 
-as_text!(QueueName, Receipt);
+impl_string_conversions!(QueueName, Receipt);
 
 /// The settings of a queue. A queue that is created by its first message has the default settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -293,17 +293,17 @@ impl QueueSettings {
     /// When a value is out of its range.
     pub fn check(&self, name: &QueueName) -> Result<(), QueueError> {
         let text = if self.visibility_timeout_ms > VISIBILITY_TIMEOUT_MS_MAX {
-            format!("a visibility timeout is at most {VISIBILITY_TIMEOUT_MS_MAX} ms")
+            format!("a visibility timeout must be at most {VISIBILITY_TIMEOUT_MS_MAX} ms")
         } else if self.delay_ms > DELAY_MS_MAX {
-            format!("a delay is at most {DELAY_MS_MAX} ms")
+            format!("a delay must be at most {DELAY_MS_MAX} ms")
         } else if self.ttl_ms == Some(0) {
-            "a time to live is at least 1 ms".to_owned()
+            "a time to live must be at least 1 ms".to_owned()
         } else if self.max_attempts == Some(0) {
             "a message needs at least one attempt".to_owned()
         } else if self.dead_letter_queue.as_ref() == Some(name) {
-            "a queue cannot be its own dead-letter queue: name another queue".to_owned()
+            "a queue cannot be its own dead-letter queue: specify another queue".to_owned()
         } else if self.labels_bytes() > LABELS_BYTES_MAX {
-            format!("the labels of a queue have at most {LABELS_BYTES_MAX} bytes together")
+            format!("the labels of a queue must have at most {LABELS_BYTES_MAX} bytes in total")
         } else {
             return Ok(());
         };
@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_name_has_a_name_for_its_dead_letters() {
+    fn the_longest_name_has_a_valid_dead_letter_queue() {
         let longest: QueueName = "x".repeat(80).parse().expect("a name");
         let dead_letter_queue: QueueName =
             longest.dead_letter_queue().expect("a name").as_str().parse().expect("a name");
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_needs_messages_and_an_attempt() {
+    fn a_malformed_receipt_is_rejected() {
         let too_high = "18446744073709551615.1";
         for invalid in ["", "17", "17.0", "18-17.1", "+1.1", "0-4294967295.1", "1.1.1", too_high] {
             assert!(invalid.parse::<Receipt>().is_err(), "{invalid}");

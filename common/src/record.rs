@@ -48,12 +48,12 @@ const HAS_ATTRIBUTES: u8 = 16;
 /// names are very long.
 pub const PART_BYTES: usize = 16 << 10;
 
-/// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect repeated records.
+/// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerSequence<'a> {
     /// The producer's id.
     pub producer: &'a str,
-    /// The producer's number for this record, from 1.
+    /// The record's sequence number, starting at 1.
     pub sequence: u64,
 }
 
@@ -63,7 +63,7 @@ pub struct Record<'a> {
     /// The time at which the broker accepted the record, in microseconds since the Unix epoch. It is 0 in a record that
     /// is not stored yet.
     pub time_us: u64,
-    /// A checked topic name.
+    /// A validated topic name.
     pub topic: &'a str,
     /// The key, unescaped; empty when there is none.
     pub key: &'a [u8],
@@ -85,10 +85,10 @@ impl<'a> Record<'a> {
 
 /// The error for the body of a batch that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the body of a batch is cut short or not valid at byte {at}")]
+#[error("the body of a batch is truncated or invalid at byte {position}")]
 pub struct BatchDecodeError {
     /// The position of the error in the body, in bytes.
-    pub at: usize,
+    pub position: usize,
 }
 
 /// Builds the body of a batch.
@@ -98,15 +98,14 @@ pub struct RecordBatchBuilder {
     topics: NameDictionary,
     producers: NameDictionary,
     // The position in `bytes` at which the last part begins. A long body is split into independently decodable parts.
-    part: usize,
+    part_start: usize,
     records: u32,
     first_time_us: u64,
     last_time_us: u64,
 }
 
-/// The maximum number of topic names that get an ordinal: a small number that later records store instead of the name.
-/// Further names are written in full each time. The count restarts after about `PART_BYTES` of a batch's body. The same
-/// limit applies to producer ids.
+/// The maximum number of names in the dictionary of one part, for topics and for producer ids. Further names are
+/// written inline each time.
 const NAMES_MAX: usize = 64;
 
 impl RecordBatchBuilder {
@@ -134,8 +133,8 @@ impl RecordBatchBuilder {
         }
         self.last_time_us = self.last_time_us.max(record.time_us);
         let mut flags = 0;
-        if self.bytes.len() - self.part >= PART_BYTES {
-            self.part = self.bytes.len();
+        if self.bytes.len() - self.part_start >= PART_BYTES {
+            self.part_start = self.bytes.len();
             self.topics.clear();
             self.producers.clear();
             flags |= BEGINS_PART;
@@ -289,9 +288,8 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// A list of the names (topics or producer ids) that were written in full to a batch's body. Later records refer to a
-/// name by its index in this list (its ordinal). A long body is divided into parts, and the list is cleared for each
-/// part.
+/// The dictionary of the names (topics or producer ids) that are inline in the current part of a body. Later records
+/// refer to a name by its index in the dictionary (its ordinal).
 #[derive(Debug, Default)]
 struct NameDictionary {
     // The (start, end) of each name in the body, so that names are not copied.
@@ -312,7 +310,7 @@ struct DictionarySlot {
 /// The result of looking up a topic or a producer id among the names already written to the batch.
 #[derive(Debug, Clone, Copy)]
 enum NameLookup {
-    /// The name was already written. The value is its ordinal: the number by which later records refer to the name.
+    /// The name is in the dictionary. Holds its ordinal.
     Found(usize),
     /// The name was not written before. Holds the name's hash if the search computed it.
     New(Option<u64>),
@@ -341,9 +339,9 @@ impl NameDictionary {
                 .map_or(NameLookup::New(None), NameLookup::Found);
         }
         let hash = hash(name);
-        let mut at = first_slot(hash);
+        let mut index = first_slot(hash);
         loop {
-            let DictionarySlot { tag, ordinal } = self.table[at];
+            let DictionarySlot { tag, ordinal } = self.table[index];
             let Some(ordinal) = usize::from(ordinal).checked_sub(1) else {
                 return NameLookup::New(Some(hash));
             };
@@ -351,12 +349,11 @@ impl NameDictionary {
                 return NameLookup::Found(ordinal);
             }
             // The loop always ends, because at least half of the hash table's entries are free.
-            at = (at + 1) % TABLE_SLOTS;
+            index = (index + 1) % TABLE_SLOTS;
         }
     }
 
-    /// Writes a topic name or a producer id. A name that is already in this list is written as its index in the list
-    /// (its ordinal). Any other name is written in full.
+    /// Writes a topic name or a producer id: as its ordinal if it is in the dictionary, and otherwise inline.
     fn put(&mut self, bytes: &mut Vec<u8>, lookup: NameLookup, name: &[u8]) {
         let hash = match lookup {
             NameLookup::Found(ordinal) => return put_varint(bytes, ordinal as u64),
@@ -384,11 +381,11 @@ impl NameDictionary {
     }
 
     fn insert(&mut self, hash: u64, ordinal: usize) {
-        let mut at = first_slot(hash);
-        while self.table[at].ordinal > 0 {
-            at = (at + 1) % TABLE_SLOTS;
+        let mut index = first_slot(hash);
+        while self.table[index].ordinal > 0 {
+            index = (index + 1) % TABLE_SLOTS;
         }
-        self.table[at] = DictionarySlot { tag: tag_of(hash), ordinal: ordinal as u8 + 1 };
+        self.table[index] = DictionarySlot { tag: tag_of(hash), ordinal: ordinal as u8 + 1 };
     }
 }
 
@@ -396,7 +393,7 @@ fn hash(name: &[u8]) -> u64 {
     FixedState::default().hash_one(name)
 }
 
-/// Returns the index in the hash table at which the search for a name begins.
+/// Returns the index in the hash table at which probing begins.
 const fn first_slot(hash: u64) -> usize {
     hash as usize % TABLE_SLOTS
 }
@@ -453,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn more_names_than_the_table_holds_still_decode() {
+    fn names_that_overflow_the_dictionary_still_decode() {
         let names: Vec<_> = (0..200).map(|n| format!("t/{n}")).collect();
         let mut builder = RecordBatchBuilder::new();
         for round in 0..2 {
@@ -470,8 +467,8 @@ mod tests {
     #[test]
     fn filtered_records_are_skipped_but_keep_their_position() {
         let mut builder = RecordBatchBuilder::new();
-        // The test deliberately uses more topic names than the batch's table of names holds. This covers both ways to
-        // write a name: as its index in the table, and in full.
+        // The test deliberately uses more topic names than the batch's dictionary holds. This covers both ways to write
+        // a name: as its ordinal, and inline.
         for n in 0..400_u64 {
             builder.push(&Record {
                 sequence: Some(ProducerSequence { producer: "p", sequence: n }),
@@ -488,8 +485,8 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_read_without_those_before_it() {
-        // The test covers both cases: 3 topic names fit into the batch's table of names, and 200 names overflow it.
+    fn each_part_decodes_independently() {
+        // The test covers both cases: 3 topic names fit into the batch's dictionary, and 200 names overflow it.
         for names in [3, 200] {
             let mut builder = RecordBatchBuilder::new();
             for n in 0..1_000_u64 {
@@ -511,9 +508,8 @@ mod tests {
                 records.push(record.expect("decodes"));
             }
             assert!((4..8).contains(&starts.len()), "{starts:?}");
-            for (at, before) in starts {
-                let part: RawRecords<'_, &[u8]> = RawRecords::new(&body.bytes[at..], 0);
-                let mut part = part;
+            for (position, before) in starts {
+                let mut part: RawRecords<'_, &[u8]> = RawRecords::new(&body.bytes[position..], 0);
                 for expect in &records[before..] {
                     assert_eq!(part.next(Some), Some(Ok(*expect)));
                 }
@@ -530,9 +526,9 @@ mod tests {
             ..record("a/b", b"payload", 1)
         });
         let body = builder.finish();
-        for cut in 1..body.bytes.len() {
-            let read: Vec<_> = Records::new(&body.bytes[..cut], 1).collect();
-            assert!(read.len() == 1 && read[0].is_err(), "cut at {cut}");
+        for len in 1..body.bytes.len() {
+            let read: Vec<_> = Records::new(&body.bytes[..len], 1).collect();
+            assert!(read.len() == 1 && read[0].is_err(), "truncated to {len} bytes");
         }
     }
 }

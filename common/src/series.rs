@@ -7,8 +7,9 @@
 //! ```
 //!
 //! The topic's levels are the labels `job` and `instance` (together the *source*), the name, and a hash of the name and
-//! all labels. So a series has the same topic whichever protocol delivered it, and a pattern finds it without reading a
-//! record. A long level is truncated, so only the payload has the exact labels. docs/reference/monitoring.md is the reference.
+//! all labels. So a series has the same topic whichever protocol delivered it, and a pattern matches it without reading
+//! a record. A long level is truncated, so only the payload has the exact labels. docs/reference/monitoring.md is the
+//! reference.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::metrics::{VALUE, field};
 use crate::topic::unescape;
 
-/// The beginning of the topics of all series.
+/// The prefix of the topics of all series.
 pub const PREFIX: &str = "metrics/series/";
 
 /// By default, one source (a pair of the labels `job` and `instance`) may have at most this many series. Prometheus's
@@ -35,15 +36,15 @@ pub const DESCRIPTION_BYTES_MAX: usize = 3_600;
 const LEVEL_BYTES_MAX: [usize; 3] = [36, 44, 68];
 
 /// The usual length of the start of a payload (the fields `ts`, `value` and `interval_ms`), rounded up.
-const HEAD_BYTES: usize = 80;
+const PAYLOAD_PREFIX_BYTES: usize = 80;
 
 /// The last character of a topic level that was truncated.
 const TRUNCATION_MARK: char = '~';
 
 /// The topic level that is used if a series has no `job` label or no `instance` label.
-const MISSING: &str = "-";
+const MISSING_LABEL: &str = "-";
 
-/// A payload has this JSON text in its field `value` if the series has ended.
+/// The JSON text in the field `value` of a staleness marker.
 const STALE_MARKER: &str = "\"stale\"";
 
 /// The type of a metric. The buckets, the sum and the count of a histogram are series of their own.
@@ -53,9 +54,9 @@ pub enum MetricType {
     /// The sender has not given the type.
     #[default]
     Unknown,
-    /// The value rises and falls.
+    /// The value can increase and decrease.
     Gauge,
-    /// The value only rises, except when it starts again at 0.
+    /// The value only increases, except when it is reset to 0.
     Counter,
     /// A part of a histogram.
     Histogram,
@@ -81,7 +82,7 @@ pub enum SeriesError {
     #[error("a series needs a name")]
     NoName,
     /// The description is longer than [`DESCRIPTION_BYTES_MAX`].
-    #[error("the name and the labels of a series may have {DESCRIPTION_BYTES_MAX} bytes")]
+    #[error("the name and the labels of a series must have at most {DESCRIPTION_BYTES_MAX} bytes")]
     TooLong,
 }
 
@@ -117,7 +118,7 @@ impl SeriesDescription {
         let this: Self = serde_json::from_slice(payload).ok()?;
         let label = |name| this.labels.get(name).map_or("", String::as_str);
         topic
-            .starts_with(&levels([label("job"), label("instance"), &this.metric].map(Some)))
+            .starts_with(&topic_prefix([label("job"), label("instance"), &this.metric].map(Some)))
             .then_some(this)
     }
 }
@@ -146,7 +147,7 @@ impl Series {
         let mut out = Vec::with_capacity(80 + name.len() + bytes + 6 * labels.len());
         put_text(&mut out, "\"unit\":", unit);
         put_text(&mut out, ",\"metric\":", name);
-        put(&mut out, ",\"type\":", &kind);
+        put_json(&mut out, ",\"type\":", &kind);
         out.extend_from_slice(b",\"labels\":{");
         for (nth, (name, value)) in labels.iter().enumerate() {
             put_text(&mut out, if nth == 0 { "" } else { "," }, name);
@@ -157,7 +158,7 @@ impl Series {
             return Err(SeriesError::TooLong);
         }
         let label = |key| labels.iter().find(|(name, _)| *name == key).map_or("", |it| it.1);
-        let mut topic = levels([label("job"), label("instance"), name].map(Some));
+        let mut topic = topic_prefix([label("job"), label("instance"), name].map(Some));
         let texts =
             [name].into_iter().chain(labels.iter().flat_map(|(name, value)| [*name, *value]));
         // Writing to a string cannot fail.
@@ -174,30 +175,30 @@ impl Series {
     /// Returns about how many bytes a record of this series has.
     #[must_use]
     pub fn record_bytes(&self) -> usize {
-        HEAD_BYTES + 2 * self.topic.len() + self.description.len()
+        PAYLOAD_PREFIX_BYTES + 2 * self.topic.len() + self.description.len()
     }
 
     /// Returns the payload of a sample. If `value` is `None`, the payload is a staleness marker.
     #[must_use]
     pub fn payload(&self, ts_ms: u64, value: Option<f64>, interval_ms: u64) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEAD_BYTES + self.description.len());
+        let mut out = Vec::with_capacity(PAYLOAD_PREFIX_BYTES + self.description.len());
         self.put_payload(&mut out, ts_ms, value, interval_ms);
         out
     }
 
     /// Appends the [payload](Self::payload) of a sample.
     pub fn put_payload(&self, out: &mut Vec<u8>, ts_ms: u64, value: Option<f64>, interval_ms: u64) {
-        put(out, "{\"ts\":", &ts_ms);
+        put_json(out, "{\"ts\":", &ts_ms);
         out.extend_from_slice(b",\"value\":");
         // JSON has no numbers for NaN and the infinities.
         match value {
             None => out.extend_from_slice(STALE_MARKER.as_bytes()),
-            Some(f64::INFINITY) => put(out, "", &"+Inf"),
-            Some(f64::NEG_INFINITY) => put(out, "", &"-Inf"),
-            Some(value) if value.is_nan() => put(out, "", &"NaN"),
-            Some(value) => put(out, "", &value),
+            Some(f64::INFINITY) => put_json(out, "", &"+Inf"),
+            Some(f64::NEG_INFINITY) => put_json(out, "", &"-Inf"),
+            Some(value) if value.is_nan() => put_json(out, "", &"NaN"),
+            Some(value) => put_json(out, "", &value),
         }
-        put(out, ",\"interval_ms\":", &interval_ms);
+        put_json(out, ",\"interval_ms\":", &interval_ms);
         out.push(b',');
         out.extend_from_slice(&self.description);
     }
@@ -214,16 +215,16 @@ pub fn set_flag(out: &mut Vec<u8>, start: usize, name: &str) {
     out.splice(start + 1..start + 1, format!("\"{name}\":true,").into_bytes());
 }
 
-fn put(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
+fn put_json(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
     out.extend_from_slice(prefix.as_bytes());
     // Writing a plain value to memory cannot fail.
     let _ = serde_json::to_writer(out, value);
 }
 
-/// Like [`put`], but faster for a text that needs no escapes.
+/// Like [`put_json`], but faster for a text that needs no escapes.
 fn put_text(out: &mut Vec<u8>, prefix: &str, text: &str) {
     if text.bytes().any(|byte| byte < b' ' || byte == b'"' || byte == b'\\') {
-        return put(out, prefix, &text);
+        return put_json(out, prefix, &text);
     }
     for part in [prefix, "\"", text, "\""] {
         out.extend_from_slice(part.as_bytes());
@@ -238,11 +239,11 @@ fn hash<'a>(texts: impl Iterator<Item = &'a str>) -> u64 {
 }
 
 /// Returns the topic of a series without its last level, the hash. Each `None` becomes the wildcard `+`.
-fn levels(job_instance_name: [Option<&str>; 3]) -> String {
+fn topic_prefix(job_instance_name: [Option<&str>; 3]) -> String {
     let mut out = String::with_capacity(128) + PREFIX;
     for (text, bytes_max) in job_instance_name.into_iter().zip(LEVEL_BYTES_MAX) {
         let end = out.len() + bytes_max;
-        out += text.map_or("+", |text| if text.is_empty() { MISSING } else { "" });
+        out += text.map_or("+", |text| if text.is_empty() { MISSING_LABEL } else { "" });
         let text = text.unwrap_or_default();
         let capacity = (end + 1).saturating_sub(out.len() + "%00~".len());
         let (plain, rest) = text.split_at(text.bytes().take(capacity).take_while(is_plain).count());
@@ -268,10 +269,10 @@ const fn is_plain(byte: &u8) -> bool {
 }
 
 /// Returns a pattern for the series with this job, instance and name. `None` matches any value. Long values are
-/// truncated in topics, so the pattern may also match a series whose value merely has the same beginning.
+/// truncated in topics, so the pattern may also match a series whose value merely has the same prefix.
 #[must_use]
 pub fn pattern(job_instance_name: [Option<&str>; 3]) -> String {
-    levels(job_instance_name) + "+"
+    topic_prefix(job_instance_name) + "+"
 }
 
 /// Returns the levels for the job, the instance, the name and the hash, if this is the topic of a series.
@@ -299,8 +300,9 @@ pub fn plain_name(topic: &str) -> Option<&str> {
 #[must_use]
 pub fn display_name(topic: &str) -> Option<String> {
     let [job, instance, name, _] = parts(topic)?;
-    let present =
-        [("", name), (" of ", job), (" on ", instance)].into_iter().filter(|it| it.1 != MISSING);
+    let present = [("", name), (" of ", job), (" on ", instance)]
+        .into_iter()
+        .filter(|it| it.1 != MISSING_LABEL);
     Some(
         present
             .map(|(word, level)| format!("{word}{}", String::from_utf8_lossy(&unescape(level))))
@@ -380,7 +382,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_series_has_a_topic_that_its_pattern_finds_and_an_exact_payload(
+        fn any_series_matches_its_pattern_and_its_payload_round_trips(
             name in "\\PC{1,90}", job in "(?s).{0,60}", instance in "[a-z/+#-]{0,60}",
             number in proptest::option::of(proptest::num::f64::ANY),
         ) {

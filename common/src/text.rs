@@ -36,9 +36,10 @@ pub fn shorten(text: &str, max_width: usize, width: impl Fn(char) -> usize) -> C
         return Cow::Borrowed(text);
     }
     let Some(remaining) = max_width.checked_sub(width('…')) else { return Cow::Borrowed("") };
-    let head = fitting_len(text.chars(), remaining / 2, &width);
-    let tail = fitting_len(text.chars().rev(), remaining - width_of(&text[..head]), &width);
-    Cow::Owned(format!("{}…{}", &text[..head], &text[text.len() - tail..]))
+    let prefix_len = fitting_len(text.chars(), remaining / 2, &width);
+    let suffix_len =
+        fitting_len(text.chars().rev(), remaining - width_of(&text[..prefix_len]), &width);
+    Cow::Owned(format!("{}…{}", &text[..prefix_len], &text[text.len() - suffix_len..]))
 }
 
 /// Returns the length, in bytes, of the longest run of leading characters whose total width is at most
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_are_replaced_and_letters_stay() {
+    fn only_control_characters_are_replaced() {
         assert_eq!(one_line("a\nb\u{1b}[2J\u{9b}\u{2028}c\u{202e}d"), "a�b�[2J��c�d");
         assert_eq!(one_line("naïve 数据库 ✓"), "naïve 数据库 ✓");
     }

@@ -13,10 +13,10 @@ use crate::limits::{TOPIC_BYTES_MAX, TOPIC_LEVELS_MAX};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TopicError {
     /// Longer than [`TOPIC_BYTES_MAX`].
-    #[error("a topic has at most {TOPIC_BYTES_MAX} bytes, this one has {0}")]
+    #[error("a topic must have at most {TOPIC_BYTES_MAX} bytes, but this one has {0}")]
     TooLong(usize),
     /// More than [`TOPIC_LEVELS_MAX`] levels.
-    #[error("a topic has at most {TOPIC_LEVELS_MAX} levels, this one has {0}")]
+    #[error("a topic must have at most {TOPIC_LEVELS_MAX} levels, but this one has {0}")]
     TooDeep(usize),
     /// An empty name, or an empty level.
     #[error("a topic must not have an empty level: write metrics/docker/web/cpu")]
@@ -29,12 +29,12 @@ pub enum TopicError {
     Forbidden,
 }
 
-/// A checked topic name. Cloning shares the text.
+/// A validated topic name. Cloning shares the text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Topic(Arc<str>);
 
 impl Topic {
-    /// Checks a name.
+    /// Validates a name.
     ///
     /// # Errors
     /// The reason why the name is not a valid topic.
@@ -48,7 +48,7 @@ impl Topic {
         &self.0
     }
 
-    /// The levels, from the root on.
+    /// Returns the levels, starting at the root.
     pub fn levels(&self) -> impl Iterator<Item = &str> {
         self.0.split('/')
     }
@@ -92,13 +92,13 @@ impl std::str::FromStr for Topic {
 /// # Errors
 /// The reason why the bytes are not a valid topic.
 pub fn check_topic(name: &[u8]) -> Result<&str, TopicError> {
-    if is_plain(name) {
+    if is_plain_ascii(name) {
         return std::str::from_utf8(name).map_err(|_| TopicError::NotUtf8);
     }
     check_slow(name)
 }
 
-/// Checks a name that did not pass the quick test for topics in plain ASCII.
+/// The slow path, for a name that the ASCII fast path did not accept.
 #[cold]
 fn check_slow(name: &[u8]) -> Result<&str, TopicError> {
     let text = check_levels(name)?;
@@ -116,10 +116,10 @@ const fn is_forbidden(byte: u8) -> bool {
 
 /// Whether the name is a valid topic in plain ASCII. This is a fast path: it checks many bytes at a
 /// time, and nearly every topic passes it. A name that fails this test may still be a valid topic.
-fn is_plain(name: &[u8]) -> bool {
+fn is_plain_ascii(name: &[u8]) -> bool {
     let (Some(first), Some(last)) = (name.first(), name.last()) else { return false };
     let is_short = name.len() < 2 * TOPIC_LEVELS_MAX
-        || name.len() <= TOPIC_BYTES_MAX && levels(name) <= TOPIC_LEVELS_MAX;
+        || name.len() <= TOPIC_BYTES_MAX && count_levels(name) <= TOPIC_LEVELS_MAX;
     is_short
         && *first != b'/'
         && *last != b'/'
@@ -135,7 +135,7 @@ const fn needs_slow_check(byte: u8) -> bool {
     (byte < 0x20) | (byte >= b'|') | (byte | DIFFERENCE == b'+' | DIFFERENCE)
 }
 
-fn levels(name: &[u8]) -> usize {
+fn count_levels(name: &[u8]) -> usize {
     1 + name.iter().filter(|byte| **byte == b'/').count()
 }
 
@@ -214,25 +214,27 @@ mod tests {
         check(&[b'x'; 256], Err(TopicError::TooLong(256)));
     }
 
-    /// The quick check accepts only names that the slow check accepts too.
     #[test]
-    fn a_plain_name_is_a_topic() {
+    fn the_fast_path_agrees_with_the_slow_path() {
         let slow = |name: &[u8]| {
             check_levels(name).is_ok() && !name.iter().any(|b| is_forbidden(*b)) && !has_c1(name)
         };
         let mut plain = 0;
         for first in 0..=u8::MAX {
             for second in 0..=u8::MAX {
-                for at in [0, 1, 5, 6, 7, 8, 14, 15] {
+                for index in [0, 1, 5, 6, 7, 8, 14, 15] {
                     let mut name = [b'a'; 16];
-                    name[at] = first;
-                    *name.get_mut(at + 1).unwrap_or(&mut 0) = second;
-                    for name in [&name[..], &name[..(at + 2).min(16)]] {
-                        plain += usize::from(is_plain(name));
-                        assert!(!is_plain(name) || slow(name), "{}", name.escape_ascii());
+                    name[index] = first;
+                    *name.get_mut(index + 1).unwrap_or(&mut 0) = second;
+                    for name in [&name[..], &name[..(index + 2).min(16)]] {
+                        plain += usize::from(is_plain_ascii(name));
+                        assert!(!is_plain_ascii(name) || slow(name), "{}", name.escape_ascii());
                         let needs_slow_check = name.iter().any(|byte| matches!(byte, b'}' | b'~'));
                         assert!(
-                            !slow(name) || !name.is_ascii() || needs_slow_check || is_plain(name)
+                            !slow(name)
+                                || !name.is_ascii()
+                                || needs_slow_check
+                                || is_plain_ascii(name)
                         );
                     }
                 }

@@ -1,4 +1,4 @@
-//! Trees of topics and of patterns. They find the topics that match a pattern, and the patterns that match a topic,
+//! Tries of topics and of patterns. They find the topics that match a pattern, and the patterns that match a topic,
 //! without trying each one.
 //!
 //! [`TopicTree`] holds topics and finds those that match a pattern. It visits one child for a plain level, all children
@@ -77,20 +77,20 @@ impl<T> TopicTree<T> {
     /// Sets the value of a topic and returns the previous one.
     ///
     /// # Panics
-    /// When `topic` is deeper than a checked topic can be.
+    /// When `topic` has more than [`TOPIC_LEVELS_MAX`] levels.
     pub fn insert(&mut self, topic: &str, value: T) -> Option<T> {
         let mut node = &mut self.root;
         for (depth, level) in topic.split('/').enumerate() {
-            assert!(depth < TOPIC_LEVELS_MAX, "a checked topic is no deeper: {topic}");
+            assert!(depth < TOPIC_LEVELS_MAX, "the topic has too many levels: {topic}");
             // The level is looked up twice, because `entry` would allocate a key even if the level exists already.
             if !node.children.contains_key(level) {
                 node.children.insert(level.into(), TopicNode::default());
             }
-            node = node.children.get_mut(level).expect("it was put there if it was missing");
+            node = node.children.get_mut(level).expect("inserted above");
         }
-        let before = node.value.replace(value);
-        self.len += usize::from(before.is_none());
-        before
+        let previous = node.value.replace(value);
+        self.len += usize::from(previous.is_none());
+        previous
     }
 
     /// Returns the value of a topic.
@@ -103,11 +103,11 @@ impl<T> TopicTree<T> {
         node.value.as_ref()
     }
 
-    /// Removes a topic, and the nodes that no other topic needs. Returns its value.
+    /// Removes a topic, and prunes empty nodes. Returns its value.
     pub fn remove(&mut self, topic: &str) -> Option<T> {
-        let taken = self.root.remove(topic)?;
+        let removed = self.root.remove(topic)?;
         self.len -= 1;
-        Some(taken)
+        Some(removed)
     }
 
     /// Calls `visit` for every topic that the pattern matches, sorted by the first level of their names, then by the
@@ -155,14 +155,14 @@ impl<T> TopicNode<T> {
     fn remove(&mut self, path: &str) -> Option<T> {
         let (level, rest) = first_level(path);
         let child = self.children.get_mut(level)?;
-        let taken = match rest {
+        let removed = match rest {
             None => child.value.take(),
             Some(rest) => child.remove(rest),
         };
         if child.is_empty() {
             self.children.remove(level);
         }
-        taken
+        removed
     }
 
     /// Visits the matching topics at and below this node. `name` holds the path to this node. A walk may stop early,
@@ -319,9 +319,9 @@ impl<T> PatternTree<T> {
             }
         }
         let slot = if is_multi_level { &mut node.multi_level } else { &mut node.value };
-        let before = slot.replace(value);
-        self.len += usize::from(before.is_none());
-        before
+        let previous = slot.replace(value);
+        self.len += usize::from(previous.is_none());
+        previous
     }
 
     /// Returns the value of exactly this pattern.
@@ -338,16 +338,16 @@ impl<T> PatternTree<T> {
         node.value.as_ref()
     }
 
-    /// Calls `change` for every value.
-    pub fn for_each_mut(&mut self, change: &mut dyn FnMut(&mut T)) {
-        self.root.for_each_mut(change);
+    /// Calls `update` for every value.
+    pub fn for_each_mut(&mut self, update: &mut dyn FnMut(&mut T)) {
+        self.root.for_each_mut(update);
     }
 
-    /// Removes a pattern, and the nodes that no other pattern needs. Returns its value.
+    /// Removes a pattern, and prunes empty nodes. Returns its value.
     pub fn remove(&mut self, pattern: &Pattern) -> Option<T> {
-        let taken = self.root.remove(pattern.as_str())?;
+        let removed = self.root.remove(pattern.as_str())?;
         self.len -= 1;
-        Some(taken)
+        Some(removed)
     }
 
     /// Calls `visit` once for each pattern that matches the topic, with the value of the pattern. Stops when `visit`
@@ -383,12 +383,12 @@ impl<T> PatternNode<T> {
     }
 
     fn child_or_insert(&mut self, level: &str) -> &mut Self {
-        let at = self.search(level).unwrap_or_else(|at| {
+        let index = self.search(level).unwrap_or_else(|index| {
             self.children.reserve_exact(usize::from(self.children.is_empty()));
-            self.children.insert(at, (level.into(), Box::default()));
-            at
+            self.children.insert(index, (level.into(), Box::default()));
+            index
         });
-        &mut self.children[at].1
+        &mut self.children[index].1
     }
 
     fn is_empty(&self) -> bool {
@@ -403,28 +403,28 @@ impl<T> PatternNode<T> {
         if level == "#" {
             return self.multi_level.take();
         }
-        let at = if level == "+" { None } else { Some(self.search(level).ok()?) };
-        let child = match at {
+        let index = if level == "+" { None } else { Some(self.search(level).ok()?) };
+        let child = match index {
             None => self.single_level.as_deref_mut()?,
-            Some(at) => &mut *self.children[at].1,
+            Some(index) => &mut *self.children[index].1,
         };
-        let taken = match rest {
+        let removed = match rest {
             None => child.value.take(),
             Some(rest) => child.remove(rest),
         };
         if child.is_empty() {
-            match at {
+            match index {
                 None => self.single_level = None,
-                Some(at) => drop(self.children.remove(at)),
+                Some(index) => drop(self.children.remove(index)),
             }
         }
-        taken
+        removed
     }
 
-    fn for_each_mut(&mut self, change: &mut dyn FnMut(&mut T)) {
-        self.value.iter_mut().chain(&mut self.multi_level).for_each(&mut *change);
-        self.single_level.iter_mut().for_each(|any| any.for_each_mut(change));
-        self.children.iter_mut().for_each(|(_, child)| child.for_each_mut(change));
+    fn for_each_mut(&mut self, update: &mut dyn FnMut(&mut T)) {
+        self.value.iter_mut().chain(&mut self.multi_level).for_each(&mut *update);
+        self.single_level.iter_mut().for_each(|child| child.for_each_mut(update));
+        self.children.iter_mut().for_each(|(_, child)| child.for_each_mut(update));
     }
 
     fn matches<'a>(
@@ -435,8 +435,8 @@ impl<T> PatternNode<T> {
     ) -> ControlFlow<()> {
         *visited += 1;
         // `a/#` matches `a` too, so a pattern with `#` after this node matches even if the topic ends here.
-        if let Some(below) = &self.multi_level {
-            visit(below)?;
+        if let Some(value) = &self.multi_level {
+            visit(value)?;
         }
         let Some(topic) = topic else {
             return self.value.as_ref().map_or(ControlFlow::Continue(()), visit);
@@ -446,7 +446,7 @@ impl<T> PatternNode<T> {
             child.matches(rest, visited, visit)?;
         }
         match &self.single_level {
-            Some(any) => any.matches(rest, visited, visit),
+            Some(child) => child.matches(rest, visited, visit),
             None => ControlFlow::Continue(()),
         }
     }
@@ -471,14 +471,14 @@ mod tests {
         }
         let mut found = Vec::new();
         tree.matching(&pattern(text), &mut |name, value| {
-            assert_eq!(name, value, "the path shown is the topic's own");
+            assert_eq!(name, value, "the visited path must be the topic");
             found.push(name.to_owned());
         });
         assert_eq!(found, expect, "{text}");
     }
 
     #[test]
-    fn a_pattern_finds_its_topics_in_the_order_of_the_levels() {
+    fn matching_topics_are_visited_in_level_order() {
         let topics = ["m/web/cpu", "m", "m/db/cpu", "m/db/memory", "$SYS/cpu", "x/web/cpu"];
         check(&topics, "m/+/cpu", &["m/db/cpu", "m/web/cpu"]);
         check(&topics, "m/#", &["m", "m/db/cpu", "m/db/memory", "m/web/cpu"]);

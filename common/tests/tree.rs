@@ -36,15 +36,15 @@ proptest! {
     fn a_matcher_agrees_with_its_pattern(pattern in pattern(), topics in vec(topic(), 1..20)) {
         let matcher = TopicMatcher::new(&pattern);
         // The random topics may all fail to match. So the test adds a topic that is built to match the pattern.
-        let own = pattern.as_str().replace('+', "a").replace('#', "b");
-        for topic in topics.iter().chain([&own]) {
+        let matching = pattern.as_str().replace('+', "a").replace('#', "b");
+        for topic in topics.iter().chain([&matching]) {
             let expect = pattern.matches(topic);
             prop_assert_eq!(matcher.matches(topic.as_bytes()), expect, "{} over {}", pattern, topic);
         }
     }
 
     #[test]
-    fn the_topic_tree_finds_what_the_plain_matcher_finds(
+    fn the_topic_tree_agrees_with_pattern_matches(
         topics in vec(topic(), 0..60),
         removed in vec(any::<prop::sample::Index>(), 0..20),
         pattern in pattern(),
@@ -75,14 +75,14 @@ proptest! {
         }
         prop_assert_eq!(&incremental, &found);
         let unique: BTreeSet<String> = found.iter().cloned().collect();
-        prop_assert_eq!(unique.len(), found.len(), "each once");
+        prop_assert_eq!(unique.len(), found.len(), "no duplicates");
         let expect: BTreeSet<String> =
             names.into_iter().filter(|name| pattern.matches(name)).collect();
         prop_assert_eq!(unique, expect);
     }
 
     #[test]
-    fn the_pattern_tree_finds_what_the_plain_matcher_finds(
+    fn the_pattern_tree_agrees_with_pattern_matches(
         patterns in vec(pattern(), 0..60),
         removed in vec(any::<prop::sample::Index>(), 0..20),
         topic in topic(),
@@ -106,7 +106,7 @@ proptest! {
             ControlFlow::Continue(())
         });
         let unique: BTreeSet<Pattern> = found.iter().cloned().collect();
-        prop_assert_eq!(unique.len(), found.len(), "each once");
+        prop_assert_eq!(unique.len(), found.len(), "no duplicates");
         let expect: BTreeSet<Pattern> =
             inserted.into_iter().filter(|pattern| pattern.matches(&topic)).collect();
         prop_assert_eq!(unique, expect);

@@ -96,14 +96,13 @@ pub struct RetryArgs {
     pub channels: ChannelArgs,
 }
 
-/// The maximum time for which an alert waits to be grouped with other alerts into one message. With a longer wait,
-/// users would be notified too late.
+/// The maximum of `--group-wait`. With a longer wait, users would be notified too late.
 const GROUP_WAIT_MAX: Duration = Duration::from_secs(300);
 
 fn parse_group_wait(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(wait) if wait <= GROUP_WAIT_MAX => Ok(wait),
-        Ok(_) => Err(format!("at most {}", humantime::format_duration(GROUP_WAIT_MAX))),
+        Ok(_) => Err(format!("must be at most {}", humantime::format_duration(GROUP_WAIT_MAX))),
         Err(error) => Err(format!("{error}: write 5s or 1m")),
     }
 }
@@ -119,7 +118,9 @@ const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 fn parse_watchdog_timeout(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(if text.is_empty() { WATCHDOG_TIMEOUT } else { text }) {
         Ok(timeout) if timeout >= WATCHDOG_TIMEOUT_MIN => Ok(timeout),
-        Ok(_) => Err(format!("at least {}", humantime::format_duration(WATCHDOG_TIMEOUT_MIN))),
+        Ok(_) => {
+            Err(format!("must be at least {}", humantime::format_duration(WATCHDOG_TIMEOUT_MIN)))
+        }
         Err(error) => Err(format!("{error}: write 30s or 2m")),
     }
 }

@@ -4,14 +4,14 @@
 //! each record arrived. Between records the clock advances in steps, so that missing samples are detected at the time
 //! at which a running consumer would have detected them. This module does no I/O.
 //!
-//! The replay ignores grouping, mutes and acknowledgements, because they affect messages and not rules.
+//! The replay ignores grouping, mutes and acknowledgements, because they affect notifications and not rules.
 
 use aklight_common::Topic;
 
 use crate::alerts::Alert;
 use crate::engine::STATE_REMOVED;
 use crate::engine::alert_context::AlertContext;
-use crate::notify::message::banner;
+use crate::notify::render::banner;
 use crate::rules::container_names::{ContainerNames, ContainerUpdate};
 use crate::rules::evaluator::{ContainerLabels, EvalResult};
 use crate::rules::{
@@ -32,9 +32,8 @@ const STEPS_MAX: u64 = 3_600;
 pub struct BacktestAlert {
     /// The alert.
     pub alert: Alert,
-    /// Whether messages about the alert would have been sent. If false, the alert would only have been
-    /// printed on the console. That happens in quiet hours, and for alerts that are caused by late samples
-    /// (samples that could not be sent when they were measured).
+    /// Whether notifications about the alert would have been sent. If false, the alert would only have been printed on
+    /// the console. That happens in quiet hours, and for late samples.
     pub is_sent: bool,
 }
 
@@ -134,7 +133,7 @@ impl Backtest {
         &self.label_errors
     }
 
-    /// Advances the simulated clock to `at_ms`. Returns the alerts that fire, repeat or end on the way.
+    /// Advances the simulated clock to `at_ms`. Returns the alerts that fire, repeat or resolve meanwhile.
     fn advance_to(&mut self, at_ms: u64) -> Vec<BacktestAlert> {
         if self.now_ms == 0 {
             self.now_ms = at_ms;

@@ -67,11 +67,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of one attempt to acquire or renew the lease.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A consumer writes its lease records under a producer id. That id begins with at most this many characters of the
-/// consumer's id.
+/// The maximum number of characters of the consumer's id in the producer id of its lease records.
 const ID_CHARS_MAX: usize = 24;
 
-/// Why an attempt to acquire or renew the lease failed. The attempt is repeated.
+/// Why an attempt to acquire or renew the lease failed. It is retried.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaseError {
     /// A request failed.
@@ -92,13 +91,12 @@ pub enum LeaseError {
     /// The broker responds to requests, but has not stored the lease record in time.
     #[error("the broker responds but stores no records: is its disk full or failing?")]
     NotStored,
-    /// No response came in time.
+    /// The attempt timed out.
     #[error("no response from a broker within {} s", ATTEMPT_TIMEOUT.as_secs())]
     Timeout,
 }
 
-/// A parsed lease record. For a few seconds, it makes the consumer `instance` the only active one among the consumers
-/// with the same id.
+/// A parsed lease record, which grants the lease to `instance`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LeaseRecord {
     partition: PartitionId,
@@ -138,11 +136,11 @@ pub struct Lease {
     topic: String,
     pattern: Pattern,
     instance: String,
-    /// The newest lease record, which names the active consumer, and the monotonic time at which it was first read.
+    /// The newest lease record, and the monotonic time at which it was first read.
     last_seen: Option<(LeaseRecord, u64)>,
-    /// When this consumer last sent a record to become or remain active, by the monotonic clock.
+    /// When this consumer last sent a lease record, by the monotonic clock.
     sent_ms: Option<u64>,
-    /// The client that sent this consumer's newest lease record, with its epoch. It is reused, because it knows the
+    /// The producer that sent this consumer's newest lease record, with its epoch. It is reused, because it knows the
     /// next sequence number, and so that all lease records are sent over one connection.
     producer: Option<(u64, Producer)>,
     /// The last sequence number that was found taken, and the epoch in which it is.
@@ -172,8 +170,7 @@ impl Lease {
     ) -> Result<Self, aklight_common::PatternError> {
         let topic = format!("consumers/{consumer}");
         let prefix: String = consumer.chars().take(ID_CHARS_MAX).collect();
-        // Lease records are sent under a producer id that holds only the beginning (`prefix`) of the consumer's id. A
-        // hash of the whole id is added, so that two consumers whose ids begin alike get different producer ids.
+        // The hash distinguishes consumers whose ids have the same prefix.
         let hash = crc32c::crc32c(consumer.as_bytes());
         let config = ClientConfig {
             id: format!("{prefix}.turns.{hash:08x}"),
@@ -232,7 +229,7 @@ impl Lease {
             if self.is_storing { LeaseError::NotStored } else { LeaseError::Timeout };
         let outcome = attempt.unwrap_or(Err(timeout_error));
         if outcome.is_err() && !self.config.brokers.is_empty() {
-            // A broker that hangs or is cut off from the others would otherwise fail every attempt.
+            // A broker that hangs or is partitioned from the others would otherwise fail every attempt.
             self.config.brokers.rotate_left(1);
         }
         outcome
@@ -319,9 +316,9 @@ impl Lease {
         Ok(lease_partition.map_or(0, |partition| partition.start.0) + 1)
     }
 
-    /// Tries to store a lease record that makes this consumer the active one. Returns the record that the broker has
-    /// stored under `sequence`. If another consumer used this sequence number first, the result is that consumer's
-    /// record. Returns `None` if the sequence number is used up and there is no lease record under it.
+    /// Tries to store a lease record that acquires or renews the lease. Returns the record that the broker has stored
+    /// under `sequence`. If another consumer used this sequence number first, the result is that consumer's record.
+    /// Returns `None` if the sequence number is used up and there is no lease record under it.
     async fn store(
         &mut self,
         client: &mut Client,
@@ -414,15 +411,14 @@ fn parse_record(message: &Message) -> LeaseRecord {
     LeaseRecord { partition, offset, sequence, epoch, evaluating, instance, attempt, released }
 }
 
-/// Which of several consumers with the same id is active.
+/// Whether this consumer holds the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseStatus {
-    /// It is not known yet which consumer is active.
+    /// The holder is not known yet.
     Unknown,
     Standby,
     Active {
-        /// When this consumer must stop evaluating samples unless it has renewed its lease, in milliseconds of the
-        /// monotonic clock.
+        /// When the lease expires, in milliseconds of the monotonic clock.
         until_ms: u64,
         /// How many times this consumer has taken over from another consumer since this process was started.
         takeovers: u32,
@@ -438,7 +434,7 @@ pub(crate) async fn run_lease_task(
 ) {
     let mut takeovers = 0;
     let mut failing = false;
-    // The last failed login that was logged, and the number of failed logins in a row.
+    // The last failed login that was logged, and the number of consecutive failures.
     let (mut last_login_error, mut login_failures) = (None, 0_u32);
     loop {
         lease.is_ready = progress.ready_ms() >= lease.sent_ms;
@@ -473,7 +469,7 @@ pub(crate) async fn run_lease_task(
             Ok(LeaseOutcome::NotReady) => POLL_INTERVAL,
             Err(LeaseError::Client(ClientError::Login { broker, error })) => {
                 if last_login_error.as_ref() != Some(&error) {
-                    warn!("cannot acquire the lease: {broker}: {error}; trying again");
+                    warn!("cannot acquire the lease: {broker}: {error}; retrying");
                     last_login_error = Some(error);
                 }
                 login_failures = login_failures.saturating_add(1);

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! broker ─▶ Consumer ─▶ engine ─┬─▶ rules (pure): sample → change
-//!    ▲                        │     ├─▶ alerts: one file with offsets, states, unsent messages
+//!    ▲                        │     ├─▶ alerts: one file with offsets, states, notifications
 //!    └── acknowledgements ────┘     └─▶ notify: console, WhatsApp, webhook, e-mail, records
 //!                                        under alerts/ and deliveries/
 //! ```
 //!
 //! [`rules`] evaluates samples, [`alerts`] keeps the state, and [`notify`] sends notifications. [`engine`] connects the
-//! three, and [`run()`] provides sockets, signals and the time. [`alerts`] describes how alerts survive a crash
-//! without being lost or repeated. [`backtest`] tests rules on stored records. [`watchdog`] sends a notification when
-//! no rules are evaluated.
+//! three, and [`run()`] provides sockets, signals and the time. [`alerts`] describes how alerts survive a crash without
+//! being lost or duplicated. [`backtest`] tests rules on stored records. [`watchdog`] sends a notification when no
+//! rules are evaluated.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
 pub mod alerts;

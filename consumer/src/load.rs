@@ -47,7 +47,7 @@ pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
     file::parse(path, &text).map(RuleSet::with_defaults).map_err(LoadError::Invalid)
 }
 
-/// Reads a file that holds one secret, without the blanks and line ends around it.
+/// Reads a file that holds one secret, without surrounding whitespace.
 pub(crate) fn load_secret(path: &Path) -> io::Result<String> {
     std::fs::read_to_string(path).map(|text| text.trim().to_owned())
 }
@@ -63,7 +63,7 @@ pub(crate) fn load_template(path: &Path) -> io::Result<String> {
     std::fs::read_to_string(path)
 }
 
-/// Checks a rules file. Errors are printed to stderr, one a line, and the exit code is then 1.
+/// Checks a rules file. Errors are printed to stderr, one per line, and the exit code is then 1.
 ///
 /// # Errors
 /// When the file cannot be read.

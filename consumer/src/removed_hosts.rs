@@ -2,7 +2,7 @@
 //!
 //! A record `info/docker/{producer}` with the value 0 indicates that a user has removed the host. The record applies
 //! until the host sends another sample. Normally this record and the sample have the same key and are therefore in the
-//! same partition. Their order in the log then shows which is newer, whatever the clocks say. If they are in different
+//! same partition. Their order in the log then shows which is newer, regardless of clock skew. If they are in different
 //! partitions, they are compared by `ts`.
 
 use std::collections::BTreeSet;

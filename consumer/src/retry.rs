@@ -1,10 +1,10 @@
 //! Sends notifications from the command line: `aklight alerts retry` resends dead letters, and `aklight alerts test`
 //! sends a test notification through the channels.
 //!
-//! A delivery service may have accepted a message although the request timed out. So if the service supports look-ups,
-//! the command checks whether the service already has a message before sending it again. Messages that are out of date
-//! are not sent. Otherwise users could be notified that an alert fires although it ended long ago, and no message about
-//! its end would follow.
+//! A delivery service may have accepted a notification although the request timed out. So if the service supports
+//! lookups, the command checks whether the service already has a notification before sending it again. Notifications
+//! that are out of date are not sent. Otherwise users could be notified that an alert fires although it resolved long
+//! ago, and no resolution would follow.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,8 +27,8 @@ use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, Send
 use crate::notify::{ChannelArgs, Notifier};
 use crate::rules::{ChangeKind, Channel};
 
-/// Returns the timeouts and limits for messages that are sent from the command line. They allow only a few attempts and
-/// one check of the delivery status, because a user waits at the terminal.
+/// Returns the timeouts and limits for notifications that are sent from the command line. They allow only a few
+/// attempts and one check of the delivery status, because a user waits at the terminal.
 fn cli_retry_policy() -> RetryPolicy {
     RetryPolicy {
         age_max: Duration::from_secs(10),
@@ -41,7 +41,7 @@ fn cli_retry_policy() -> RetryPolicy {
 /// Resends all dead letters in a consumer's directory. Those that fail again are kept, and the exit code is then 1.
 ///
 /// # Errors
-/// When the messages cannot be read, or no channel is set up.
+/// When the notifications cannot be read, or no channel is configured.
 pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<ExitCode> {
     let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
     let notifiers =
@@ -62,25 +62,25 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let dead_letters = remove_outdated(dead_letters, &args.offsets_dir);
-    let failed = in_runtime(resend(&dead_letters, &notifiers, policy, &dead_letter_file, clock))?;
+    let failed = block_on(resend(&dead_letters, &notifiers, policy, &dead_letter_file, clock))?;
     dead_letter_file.remove_taken()?;
     anstream::println!("{} sent, {failed} kept", dead_letters.len() - failed);
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The result of a test message.
+/// The result of a test notification.
 #[derive(Debug)]
 pub struct ChannelTestResult {
     /// The notification channel that was tested, such as e-mail.
     pub channel: Channel,
     /// The recipient.
     pub to: String,
-    /// Why the message could not be sent, or `None` if it was sent.
+    /// Why the notification could not be sent, or `None` if it was sent.
     pub error: Option<String>,
 }
 
-/// Sends a test message through each configured channel that `filter` selects. This process sends the
-/// messages itself.
+/// Sends a test notification through each configured channel that `filter` selects. This process sends the
+/// notifications itself.
 ///
 /// # Errors
 /// All errors in the settings of the channels.
@@ -93,7 +93,7 @@ pub fn test_channels(
     let notifiers =
         channels.resolve(&policy, &clock).map_err(|errors| anyhow!(errors.join("\n")))?;
     let alert = Alert::test("this command", by, clock.wall_ms());
-    in_runtime(async {
+    block_on(async {
         let mut results = Vec::new();
         for notifier in notifiers.iter().filter(|notifier| filter(notifier.channel())) {
             for destination in notifier.destinations() {
@@ -108,13 +108,13 @@ pub fn test_channels(
     })
 }
 
-fn in_runtime<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("cannot start the runtime")?.block_on(work)
 }
 
-/// Passes one message to the service that delivers it and waits for the result. Returns the reason if the message could
-/// not be sent.
+/// Passes one notification to its delivery service and waits for the result. Returns the reason if the notification
+/// could not be sent.
 async fn send(
     request: SendRequest,
     consumer: &str,
@@ -123,12 +123,12 @@ async fn send(
     clock: &SharedClock,
 ) -> anyhow::Result<Option<String>> {
     let (requests, queue) = mpsc::channel(1);
-    let (events_in, mut events) = mpsc::channel(1);
+    let (events_tx, mut events) = mpsc::channel(1);
     let sender =
         NotificationSender::new(consumer, notifier.clone(), policy.clone(), Arc::clone(clock));
     requests.send(request).await.context("the queue is closed")?;
     drop(requests);
-    let task = tokio::spawn(sender.run(queue, events_in));
+    let task = tokio::spawn(sender.run(queue, events_tx));
     let mut error = None;
     while let Some(event) = events.recv().await {
         if let DeliveryEvent::Failed { reason, .. } = event {
@@ -139,10 +139,10 @@ async fn send(
     Ok(error)
 }
 
-/// Removes outdated alerts from the dead letters, and returns those that still contain an
-/// alert. An alert is outdated if its state (firing or resolved) in the message differs from its current state. The
-/// current state comes from the state file of the consumer that created the message. If there is no such file, the
-/// message is returned unchanged. A test notification has no state, and is never outdated.
+/// Removes outdated alerts from the dead letters, and returns those that still contain an alert. An alert is outdated
+/// if its state (firing or resolved) in the notification differs from its current state. The current state comes from
+/// the state file of the consumer that created the notification. If there is no such file, the notification is returned
+/// unchanged. A test notification has no state, and is never outdated.
 fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter> {
     let mut states: BTreeMap<String, Option<ConsumerState>> = BTreeMap::new();
     let mut remaining = Vec::new();
@@ -174,8 +174,8 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
     remaining
 }
 
-/// Returns the service that delivers a message for `destination`, and the recipient that gets it. If a webhook is no
-/// longer set up, the first webhook gets its messages, as in a running consumer.
+/// Returns the notifier for `destination`, and the recipient that gets it. If a webhook is no longer configured, the
+/// first webhook gets its notifications, as in a running consumer.
 fn route<'a>(
     notifiers: &'a [Notifier],
     destination: &Destination,
@@ -192,7 +192,7 @@ fn route<'a>(
 /// Resends dead letters. Those that fail again are appended to the dead letter file. Returns their number.
 ///
 /// # Errors
-/// When a message that failed cannot be stored. All messages are then kept for the next attempt.
+/// When a notification that failed cannot be stored. All notifications are then kept for the next attempt.
 pub async fn resend(
     dead_letters: &[DeadLetter],
     notifiers: &[Notifier],
@@ -201,8 +201,8 @@ pub async fn resend(
     clock: SharedClock,
 ) -> anyhow::Result<usize> {
     let mut failed = 0;
-    // A message's id is unique only within one consumer. So each message is sent separately, under the name of the
-    // consumer that created it.
+    // A notification's id is unique only within one consumer. So each notification is sent separately, under the name
+    // of the consumer that created it.
     for dead_letter in dead_letters {
         let to = dead_letter.notification.destination.display_name();
         let description = describe(&dead_letter.notification.alert);
@@ -236,7 +236,7 @@ pub async fn resend(
 mod tests {
     use super::*;
     use crate::alerts::state::AlertState;
-    use crate::rules::state_machine::{AlertPhase, TopicState};
+    use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
 
     #[test]
     fn an_outdated_dead_letter_is_not_sent() {
@@ -254,20 +254,20 @@ mod tests {
         test.notification.alert = Alert::test("c", "anna", 1);
         let dead_letters = vec![
             test,
-            dead_letter("lasts", ChangeKind::Fired),
-            dead_letter("over", ChangeKind::Fired),
-            dead_letter("lasts", ChangeKind::Resolved),
-            dead_letter("over", ChangeKind::Resolved),
+            dead_letter("firing", ChangeKind::Fired),
+            dead_letter("resolved", ChangeKind::Fired),
+            dead_letter("firing", ChangeKind::Resolved),
+            dead_letter("resolved", ChangeKind::Resolved),
         ];
         let remaining = remove_outdated(dead_letters.clone(), dir.path());
         assert_eq!(remaining, dead_letters, "all, without a state file");
         let (store, mut state) = state_file::StateFile::open(dir.path(), "c", 1).expect("opened");
         state.alert_states.push(AlertState {
-            rule: "lasts".to_owned(),
+            rule: "firing".to_owned(),
             topic: Alert::example().topic,
-            state: TopicState {
+            state: AlertInstanceState {
                 phase: AlertPhase::Firing { since_ms: 1, notified_ms: 1 },
-                ..TopicState::default()
+                ..AlertInstanceState::default()
             },
         });
         store.write(&state).expect("written");
@@ -280,8 +280,8 @@ mod tests {
             remaining,
             [
                 ("test", ChangeKind::Fired),
-                ("lasts", ChangeKind::Fired),
-                ("over", ChangeKind::Resolved)
+                ("firing", ChangeKind::Fired),
+                ("resolved", ChangeKind::Resolved)
             ]
         );
     }

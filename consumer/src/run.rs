@@ -1,4 +1,4 @@
-//! Runs a consumer: handles signals, time, the connections to brokers and the tasks that send messages.
+//! Runs a consumer: handles signals, time, the connections to brokers and the tasks that send notifications.
 //!
 //! Of several consumers with the same id, only one is active and subscribes (see [`crate::lease`]). While a consumer
 //! does not know whether it is still the active one, it processes no more records (see module `lease_task`). Consumers
@@ -52,7 +52,7 @@ use crate::watchdog::EvalProgress;
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
 /// The number of ticks between two writes of the state file while there is nothing to send. Writes are infrequent
-/// because each one also sends an acknowledgement to the brokers. The price is that up to five seconds of records are
+/// because each one also sends an acknowledgement to the brokers. In return, up to five seconds of records are
 /// processed again after a crash.
 const TICKS_PER_WRITE: u32 = 10;
 /// Before a new alert is written to the state file, up to this many waiting records are processed. If they cause
@@ -91,7 +91,7 @@ impl ConsumerSettings {
                 channels.iter().map(|channel| channel.as_str()).collect::<Vec<_>>().join(","),
             "consumer started"
         );
-        let (events_in, events) = mpsc::channel(NOTIFICATIONS_MAX);
+        let (events_tx, events) = mpsc::channel(NOTIFICATIONS_MAX);
         let mut senders = JoinSet::new();
         let mut handles = Vec::new();
         for notifier in notifiers {
@@ -101,20 +101,26 @@ impl ConsumerSettings {
             let sender =
                 NotificationSender::new(&args.id, notifier, policy.clone(), Arc::clone(&clock));
             let sender = sender.with_ui_url(args.channels.ui_url());
-            senders.spawn(sender.run(queue, events_in.clone()));
+            senders.spawn(sender.run(queue, events_tx.clone()));
         }
         let (alert_events, queue) = mpsc::channel(ALERT_EVENTS_MAX);
-        let (published_in, published) = mpsc::channel(ALERT_EVENTS_MAX);
-        let first = state.alert_events.front().map_or(state.next_sequence, |a| a.sequence);
+        let (published_tx, published) = mpsc::channel(ALERT_EVENTS_MAX);
+        let first_sequence = state.alert_events.front().map_or(state.next_sequence, |a| a.sequence);
         // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
         // adds that prefix.
         let producer =
             ClientConfig { id: state.producer.clone(), prefixes_id: true, ..config.clone() };
         let mut tasks = JoinSet::new();
-        tasks.spawn(publish_alert_events(producer, first, Arc::clone(&clock), queue, published_in));
-        let (brokers_in, brokers) = mpsc::channel(1);
+        tasks.spawn(publish_alert_events(
+            producer,
+            first_sequence,
+            Arc::clone(&clock),
+            queue,
+            published_tx,
+        ));
+        let (brokers_tx, brokers) = mpsc::channel(1);
         let probe = probe::PartitionProbe::new(&args, Arc::clone(&clock));
-        tasks.spawn(cluster::poll(config.clone(), probe, progress.clone(), brokers_in));
+        tasks.spawn(cluster::poll(config.clone(), probe, progress.clone(), brokers_tx));
         if let Some(heartbeat) = heartbeat {
             tasks.spawn(send_heartbeats(heartbeat, progress.clone(), Arc::clone(&clock)));
         }
@@ -171,7 +177,7 @@ impl ConsumerSettings {
             logged_standby: false,
             logged_status: None,
             events,
-            _events_in: events_in,
+            _events_tx: events_tx,
             published,
             ticks: 0,
         };
@@ -189,8 +195,7 @@ struct MainLoop {
     engine: Engine,
     /// `None` if the consumer stores no state, because such a consumer is always active.
     lease_task: Option<LeaseTask>,
-    /// The subscription to the topics. It is opened when this consumer becomes the active one among the consumers with
-    /// the same id.
+    /// The subscription to the topics. It is opened when this consumer acquires the lease.
     subscription: Option<Consumer>,
     /// The patterns of the topics that the consumer has subscribed to.
     subscribed: Vec<Pattern>,
@@ -211,7 +216,7 @@ struct MainLoop {
     is_evaluating: bool,
     events: mpsc::Receiver<DeliveryEvent>,
     /// An unused sender. It keeps the channel `events` open even if no task holds a sender.
-    _events_in: mpsc::Sender<DeliveryEvent>,
+    _events_tx: mpsc::Sender<DeliveryEvent>,
     published: mpsc::Receiver<u64>,
     ticks: u32,
 }
@@ -235,7 +240,7 @@ impl MainLoop {
                 },
                 () = lease_changed(&mut self.lease_task) => {}
                 _ = tick.tick() => self.on_tick(),
-                Some(event) = self.events.recv() => self.on_event(event),
+                Some(event) = self.events.recv() => self.on_delivery_event(event),
                 Some(sequence) = self.published.recv() => self.on_published(sequence),
                 Some(brokers) = self.brokers.recv() => self.on_brokers(&brokers),
                 code = signals.next() => match code {
@@ -268,7 +273,7 @@ impl MainLoop {
         Ok(())
     }
 
-    async fn on_subscription(&mut self, event: ConsumerEvent) -> anyhow::Result<()> {
+    async fn process_event(&mut self, event: ConsumerEvent) -> anyhow::Result<()> {
         match event {
             ConsumerEvent::Message(message) => {
                 let now_ms = self.now_ms();
@@ -296,7 +301,7 @@ impl MainLoop {
             ConsumerEvent::Rejected(error) if error.code == ErrorCode::Forbidden => {
                 self.drop_forbidden_patterns().await;
             }
-            // The subscription itself logs a denial of access once and tries again.
+            // The subscription itself logs a denial of access once and retries.
             ConsumerEvent::Rejected(error) if error.code.is_auth_error() => {}
             ConsumerEvent::Rejected(error) => warn!(%error, "the broker refused"),
         }
@@ -305,20 +310,20 @@ impl MainLoop {
 
     /// Prepares to read the records that were stored while this consumer was not connected. `positions` are the offsets
     /// at which the broker will resume delivery. The consumer may already have processed records beyond such an offset.
-    /// If an acknowledgement did not reach the broker, it is sent again. If the broker's log was replaced by a shorter
-    /// one, the consumer starts again at the broker's offset.
+    /// If an acknowledgement did not reach the broker, it is resent. If the broker's log was replaced by a shorter one,
+    /// the consumer starts again at the broker's offset.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
-        let ends = self.end_offsets().await;
-        self.engine.set_backlog(&ends);
+        let end_offsets = self.end_offsets().await;
+        self.engine.set_backlog(&end_offsets);
         let lagging = self.engine.lagging_partitions(positions);
         if lagging.is_empty() {
             return;
         }
         self.commit();
         for (partition, position, next) in lagging {
-            let end = ends.iter().find(|(p, _)| *p == partition).map(|(_, end)| *end);
+            let end = end_offsets.iter().find(|(p, _)| *p == partition).map(|(_, end)| *end);
             if end.is_some_and(|end| end < next) {
-                warn!(%partition, processed = %next, %position, "the log of this partition ends before the last processed record: was its data removed? Starting again at the position that the broker names");
+                warn!(%partition, processed = %next, %position, "the log of this partition ends before the last processed record: was its data removed? Resetting to the broker's position");
                 self.engine.reset_partition(partition, position);
             } else if let Some((topic, offset, partition)) = self.engine.last_processed(partition) {
                 self.ack(&topic, offset, partition);
@@ -347,7 +352,7 @@ impl MainLoop {
         }
     }
 
-    /// Returns the time of day. If the clock was changed, all stored times are adjusted first.
+    /// Returns the wall-clock time. If the clock has jumped, all stored times are adjusted first.
     fn now_ms(&mut self) -> u64 {
         let (now_ms, jump_ms) = self.clock_jumps.now();
         if let Some(by_ms) = jump_ms {
@@ -356,9 +361,9 @@ impl MainLoop {
         now_ms
     }
 
-    fn on_event(&mut self, event: DeliveryEvent) {
+    fn on_delivery_event(&mut self, event: DeliveryEvent) {
         let now_ms = self.now_ms();
-        self.engine.on_event(event, now_ms);
+        self.engine.on_delivery_event(event, now_ms);
     }
 
     fn on_tick(&mut self) {
@@ -397,12 +402,12 @@ impl MainLoop {
 
     async fn reload(&mut self) {
         let Some(file) = self.args.rules_file() else {
-            info!("SIGHUP: no rules file to read again");
+            info!("SIGHUP: no rules file to reload");
             return;
         };
         match load_rules(file) {
             Ok(rules) => {
-                info!(rules = rules.list.len(), file = %file.display(), "rules read again");
+                info!(rules = rules.list.len(), file = %file.display(), "rules reloaded");
                 self.engine.replace_rules(rules);
                 self.resubscribe().await;
             }
@@ -410,7 +415,7 @@ impl MainLoop {
                 error!(
                     error = with_causes(&error),
                     kept = self.engine.rules().len(),
-                    "the rules cannot be read again: the old ones stay in effect"
+                    "cannot reload the rules: the old ones stay in effect"
                 );
             }
         }
@@ -418,7 +423,7 @@ impl MainLoop {
 
     async fn shutdown(mut self, mut senders: JoinSet<()>) {
         self.commit();
-        // Wait for the messages and records that are being sent, because they may still be delivered.
+        // Wait for the notifications and records that are being sent, because they may still be delivered.
         self.drain_events().await;
         senders.abort_all();
         self.commit();
@@ -436,13 +441,13 @@ impl MainLoop {
             is_confirmed
         };
         if !tokio::time::timeout(CLOSE_GRACE, is_confirmed).await.unwrap_or(false) {
-            info!("the broker may have older positions than the file");
+            info!("the broker's committed offsets may lag the state file");
         }
         self.engine.log_totals();
     }
 
-    /// Waits for the results of the messages and records that are still being sent, and processes them. Stops waiting
-    /// after `DRAIN_GRACE`.
+    /// Waits for the results of the notifications and records that are still being sent, and processes them. Stops
+    /// waiting after `DRAIN_GRACE`.
     async fn drain_events(&mut self) {
         let deadline = tokio::time::sleep(DRAIN_GRACE);
         tokio::pin!(deadline);
@@ -450,7 +455,7 @@ impl MainLoop {
             tokio::select! {
                 () = &mut deadline => return,
                 Some(event) = self.events.recv() => {
-                    self.on_event(event);
+                    self.on_delivery_event(event);
                     self.commit();
                 }
                 Some(sequence) = self.published.recv() => self.on_published(sequence),

@@ -8,14 +8,15 @@ use aklight_common::metrics::is_unix_ms;
 use aklight_common::{Topic, series};
 use serde_json::{Map, Value};
 
-/// The maximum length of a unit, in characters. A channel refuses a message that is too long, together with the alerts
-/// of other sources that are in it.
+/// The maximum length of a unit, in characters. A channel refuses a notification that is too long, together with the
+/// alerts of other sources that are in it.
 const UNIT_CHARS_MAX: usize = 64;
 
 /// The field that a rule compares if the rule names no field. Source: docs/reference/monitoring.md.
 pub(crate) const VALUE: &str = "value";
 
-/// The sampling interval, in milliseconds, that is assumed if a sample does not state one. Source: docs/reference/monitoring.md.
+/// The sampling interval, in milliseconds, that is assumed if a sample does not state one. Source:
+/// docs/reference/monitoring.md.
 pub(crate) const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// The prefixes of the topics whose payloads have the format of docs/reference/monitoring.md.
@@ -59,7 +60,7 @@ pub enum SampleError {
     /// The payload has no number called `value`.
     #[error("the payload has no number called \"value\"")]
     NoValue,
-    /// The payload marks the end of a series.
+    /// The payload is a staleness marker.
     #[error("the series has ended")]
     Stale,
 }
@@ -68,7 +69,7 @@ impl Sample {
     /// Parses the payload of a record from any source.
     ///
     /// # Errors
-    /// When the topic is one of AKLight's own and the payload is invalid, or when the payload ends a series.
+    /// When the topic is one of AKLight's own and the payload is invalid, or when the payload is a staleness marker.
     pub fn from_record(topic: &Topic, payload: &[u8]) -> Result<Self, SampleError> {
         if NATIVE_PREFIXES.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
             return Self::parse(payload);
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_has_a_value_and_perhaps_a_time_and_a_unit() {
+    fn a_sample_has_a_value_and_optional_fields() {
         let sample =
             Sample::parse(br#"{"ts":5,"value":12,"unit":"%","fs_used_percent":3.5,"late":true}"#)
                 .expect("a sample");
@@ -225,11 +226,11 @@ mod tests {
     #[test]
     fn an_invalid_payload_gives_the_reason() {
         assert_eq!(Sample::parse(b" 42").expect("a sample").value, 42.0);
-        for broken in [&b""[..], b"{", b"[1]", b"\xff", b"null"] {
-            assert!(matches!(Sample::parse(broken), Err(SampleError::NotJson(_))));
+        for invalid in [&b""[..], b"{", b"[1]", b"\xff", b"null"] {
+            assert!(matches!(Sample::parse(invalid), Err(SampleError::NotJson(_))));
         }
-        for broken in [&b"{}"[..], br#"{"value":"1"}"#, br#"{"value":null}"#] {
-            assert_eq!(Sample::parse(broken), Err(SampleError::NoValue));
+        for invalid in [&b"{}"[..], br#"{"value":"1"}"#, br#"{"value":null}"#] {
+            assert_eq!(Sample::parse(invalid), Err(SampleError::NoValue));
         }
     }
 }

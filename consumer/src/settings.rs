@@ -14,7 +14,7 @@ use crate::notify::heartbeat::HeartbeatClient;
 use crate::notify::sender::RetryPolicy;
 use crate::rules::{Channel, Rule, RuleSet, defaults};
 
-/// The checked settings of the consumer.
+/// The validated settings of the consumer.
 pub(crate) struct ConsumerSettings {
     pub(crate) args: ConsumerArgs,
     pub(crate) config: ClientConfig,
@@ -59,7 +59,7 @@ impl ConsumerSettings {
     }
 }
 
-/// Warns once about channels that rules use but that are not set up.
+/// Warns once about channels that rules use but that are not configured.
 pub(crate) fn warn_unconfigured_channels(rules: &[Rule], configured: &[Channel]) {
     let hint = [
         (Channel::WhatsApp, "set the TWILIO_ variables"),

@@ -1,6 +1,6 @@
 //! The status that a consumer reports in its records under `consumers/{id}`: the numbers of hosts, containers and
 //! rules, the channels that it notifies, and the mutes. The web UI, `aklight top` and `aklight alerts list` use this
-//! status to show whether a consumer is watching.
+//! status to show whether a consumer is active.
 
 use std::fmt;
 
@@ -12,10 +12,11 @@ use crate::rules::Channel;
 use crate::rules::evaluator::warnings::RuleWarning;
 use crate::rules::runtime_rules::RuntimeRule;
 
-/// The maximum number of mutes that a consumer reports. If there are more, those that end last are reported.
+/// The maximum number of mutes that a consumer reports. If there are more, those that expire last are reported.
 const MUTES_MAX: usize = 100;
 
-/// The maximum length of each text of a reported mute, in characters. The state of an older release may hold longer ones.
+/// The maximum length of each text of a reported mute, in characters. The state of an older release may hold longer
+/// ones.
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The maximum number of rule names that a consumer reports.
@@ -27,7 +28,7 @@ pub struct ConsumerStatus {
     /// The number of hosts whose samples are evaluated.
     #[serde(rename = "machines")]
     pub hosts: usize,
-    /// The number of containers whose samples are checked against rules.
+    /// The number of containers whose samples are evaluated.
     pub containers: usize,
     /// The number of rules in effect.
     pub rules: usize,
@@ -38,7 +39,7 @@ pub struct ConsumerStatus {
     /// The rules that users added on the web UI.
     #[serde(rename = "added")]
     pub runtime_rules: Vec<RuntimeRule>,
-    /// The channels that are set up.
+    /// The channels that are configured.
     pub channels: Vec<Channel>,
     /// The mutes in effect.
     pub mutes: Vec<MuteStatus>,
@@ -80,8 +81,8 @@ pub struct MuteStatus {
     reason: String,
 }
 
-/// Converts mutes for the consumer's status report. If there are more than
-/// `MUTES_MAX`, those that end last are kept.
+/// Converts mutes for the consumer's status report. If there are more than `MUTES_MAX`, those that expire last are
+/// kept.
 pub(crate) fn mute_statuses(mutes: &[Mute]) -> Vec<MuteStatus> {
     let mut mutes: Vec<_> = mutes.iter().collect();
     mutes.sort_by_key(|mute| std::cmp::Reverse(mute.until_ms));

@@ -8,7 +8,7 @@ use aklight_protocol::wire::ErrorCode;
 use crate::alerts::actions;
 use crate::engine::failover::PredecessorState;
 
-/// The reason why the records of another consumer with the same id cannot be read. The caller tries again.
+/// The reason why the records of another consumer with the same id cannot be read. The caller retries.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
     #[error(transparent)]
@@ -20,7 +20,7 @@ pub(crate) enum TakeoverError {
 /// The pattern of the containers' `state` topics. A label on a container can define an alert that fires when samples
 /// stop arriving in that container's `state` topic. To check such alerts, a consumer that takes over from another one
 /// reads the newest record of each `state` topic.
-const STATES: &str = "metrics/docker/+/+/state";
+const STATE_PATTERN: &str = "metrics/docker/+/+/state";
 
 /// Reads the records from which this consumer rebuilds the state of its predecessor, an earlier consumer with the same
 /// name. `absence_patterns` matches the topics that are checked for missing samples. `subscribed` matches the topics
@@ -34,7 +34,7 @@ pub(crate) async fn read_predecessor_state(
     let mut client = Client::connect(config.clone()).await?;
     let infos = client.last(&Pattern::new("info/docker/#")?).await?;
     let mut last_samples = Vec::new();
-    absence_patterns.push(Pattern::new(STATES)?);
+    absence_patterns.push(Pattern::new(STATE_PATTERN)?);
     for pattern in absence_patterns {
         match client.last(&pattern).await {
             // The consumer reports the rule when its subscription is denied.
@@ -44,8 +44,8 @@ pub(crate) async fn read_predecessor_state(
     }
     last_samples.retain(|message| subscribed.iter().any(|it| it.matches(message.topic.as_str())));
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;
-    // Fetches all records about users' actions and about message deliveries. There are few such records, because each
-    // one is either written by a user or describes a notification.
+    // Fetches all records about users' actions and about notification deliveries. There are few such records, because
+    // each one is either written by a user or describes a notification.
     let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
     let deliveries = Pattern::new(&format!("deliveries/{consumer}/#"))?;
     let deliveries = client.fetch_all(&deliveries).await?;

@@ -37,17 +37,17 @@ pub struct ProducerArgs {
         env = "AKLIGHT_BROKERS",
         value_name = "HOST:PORT,…",
         default_value = "127.0.0.1:7000",
-        value_parser = brokers
+        value_parser = parse_broker_list
     )]
     pub brokers: BrokerList,
 
     /// The name of this producer in topics: one level of a topic [default: the hostname; in a container that of
     /// /etc/hostname below --host-root]
-    #[arg(long, env = "AKLIGHT_ID", value_name = "NAME", value_parser = id)]
+    #[arg(long, env = "AKLIGHT_ID", value_name = "NAME", value_parser = parse_id)]
     pub id: Option<String>,
 
     /// How often to measure, as in 500ms, 1s or 1m
-    #[arg(long, env = "AKLIGHT_INTERVAL", value_name = "DURATION", default_value = "1s", value_parser = interval)]
+    #[arg(long, env = "AKLIGHT_INTERVAL", value_name = "DURATION", default_value = "1s", value_parser = parse_interval)]
     pub interval: Duration,
 
     /// Where samples are kept while no broker accepts them [default: spool/NAME in /var/lib/aklight for root, in
@@ -57,7 +57,7 @@ pub struct ProducerArgs {
 
     /// Maximum size of the samples kept in --spool-dir; the oldest are deleted first
     #[arg(long, alias = "spool-bytes", env = "AKLIGHT_SPOOL_SIZE", value_name = "SIZE",
-          default_value_t = SPOOL_SIZE_DEFAULT, value_parser = spool_size)]
+          default_value_t = SPOOL_SIZE_DEFAULT, value_parser = parse_spool_size)]
     pub spool_size: ByteSize,
 
     /// Whether to watch the containers of a Docker or Podman engine; auto watches them if there is an engine
@@ -108,7 +108,7 @@ pub struct ProducerArgs {
     pub scrape: Vec<ScrapeArg>,
 
     /// How often exporters are scraped
-    #[arg(long, env = "AKLIGHT_SCRAPE_INTERVAL", value_name = "DURATION", default_value = "15s", value_parser = interval)]
+    #[arg(long, env = "AKLIGHT_SCRAPE_INTERVAL", value_name = "DURATION", default_value = "15s", value_parser = parse_interval)]
     pub scrape_interval: Duration,
 
     /// Receive StatsD over UDP, as in 127.0.0.1:8125; it has no authentication
@@ -138,7 +138,7 @@ const SPOOL_SIZE_DEFAULT: ByteSize = ByteSize::mib(64);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerList(pub Vec<String>);
 
-fn brokers(list: &str) -> Result<BrokerList, ClientError> {
+fn parse_broker_list(list: &str) -> Result<BrokerList, ClientError> {
     parse_brokers(list).map(BrokerList)
 }
 
@@ -162,22 +162,22 @@ impl clap::builder::TypedValueParser for ScrapeParser {
     }
 }
 
-fn id(text: &str) -> Result<String, String> {
+fn parse_id(text: &str) -> Result<String, String> {
     check_client_id(text.as_bytes()).map(str::to_owned)
 }
 
-fn spool_size(text: &str) -> Result<ByteSize, String> {
+fn parse_spool_size(text: &str) -> Result<ByteSize, String> {
     let (size, min) = (text.parse()?, ByteSize(SPOOL_BYTES_MIN));
-    if size < min { Err(format!("the smallest size is {min}")) } else { Ok(size) }
+    if size < min { Err(format!("the size must be at least {min}")) } else { Ok(size) }
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, String> {
     let interval = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if interval < INTERVAL_MIN {
-        return Err("the shortest interval is 100ms".to_owned());
+        return Err("the interval must be at least 100ms".to_owned());
     }
     if interval > INTERVAL_MAX {
-        return Err("the longest interval is 1d".to_owned());
+        return Err("the interval must be at most 1d".to_owned());
     }
     Ok(interval)
 }
@@ -213,7 +213,7 @@ impl ProducerArgs {
             None => host
                 .host_name()
                 .map_or_else(|| System::host_name().map_err(anyhow::Error::from), Ok)
-                .and_then(|name| id(&name).map_err(anyhow::Error::msg))
+                .and_then(|name| parse_id(&name).map_err(anyhow::Error::msg))
                 .context("the host's name cannot be the producer's name: set one with --id")?,
         };
         let spool_dir = self.spool_dir.unwrap_or_else(|| state_dir().join("spool").join(&id));
@@ -300,13 +300,14 @@ mod tests {
     }
 
     #[test]
-    fn containers_are_chosen_by_flags() {
-        let config = parse_flags(&["--id", "web"]).expect("settings").docker.expect("a watch");
+    fn docker_flags_are_applied() {
+        let config =
+            parse_flags(&["--id", "web"]).expect("settings").docker.expect("a Docker config");
         assert_eq!((config.producer.as_str(), config.address), ("web", None));
         assert_eq!((config.filter, config.host), (ContainerFilter::default(), FsRoot::system()));
         assert_eq!(parse_flags(&["--docker=off"]).expect("settings").docker, None);
         let flags = ["--docker-host=tcp://proxy:2375", "--include=a,image=b", "--include=label=c"];
-        let config = parse_flags(&flags).expect("settings").docker.expect("a watch");
+        let config = parse_flags(&flags).expect("settings").docker.expect("a Docker config");
         assert_eq!(config.address, Some(EngineAddress::Tcp("proxy:2375".to_owned())));
         assert_eq!(config.filter.include.len(), 3);
         let error = parse_flags(&["--exclude=colour=red"]).expect_err("no pattern");

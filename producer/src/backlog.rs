@@ -3,12 +3,12 @@
 //! ```text
 //!  push ──► memory ──► spool (disk) ──a file at a time──► sending ──► pop_oldest
 //!              │                                                          ▲
-//!              └───────────── while the disk accepts no samples ──────────┘
+//!              └───────────── while the spool is not writable ────────────┘
 //! ```
 //!
-//! Normally, a new sample is written to the spool at once. While the disk accepts no samples (it is
-//! full, has failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`]. They are written
-//! as soon as the disk accepts samples again. If the backlog is full, the oldest samples are dropped and counted.
+//! Normally, a new sample is written to the spool at once. While the spool is not writable (the disk is full, has
+//! failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`]. They are written as soon
+//! as it is writable again. If the backlog is full, the oldest samples are dropped and counted.
 //!
 //! Invariant: the samples in `sending` have the lowest sequence numbers. They were read from disk to be
 //! sent next. The other samples on disk come after them, and the samples in `memory` come last.
@@ -85,7 +85,6 @@ impl Backlog {
         self.spool.as_ref().and_then(Spool::last_sequence).unwrap_or(0)
     }
 
-    /// Whether the backlog is empty, so that no sample is waiting for delivery to a broker.
     pub fn is_empty(&self) -> bool {
         self.sending.is_empty()
             && self.memory.is_empty()
@@ -120,8 +119,7 @@ impl Backlog {
         }
     }
 
-    /// Saves the in-flight samples on disk, so that they survive the end of this process. Returns
-    /// whether they are on disk.
+    /// Spools the in-flight samples, so that they survive the end of this process. Returns whether they are on disk.
     pub fn spool_in_flight(&mut self, records: &[OutgoingRecord]) -> bool {
         let Some(spool) = &mut self.spool else { return false };
         let result = spool.save_in_flight(records);
@@ -200,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_come_out_in_order_while_others_come_in() {
+    fn order_is_kept_when_pushes_and_pops_interleave() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut backlog = backlog_in(dir.path());
         (1..=3).for_each(|n| backlog.push(OutgoingRecord::example(n)));
@@ -215,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_disk_memory_keeps_the_newest_and_counts_the_lost() {
+    fn without_a_spool_the_oldest_samples_are_dropped_and_counted() {
         let mut backlog = Backlog::new(None);
         let pushed = MEMORY_RECORDS_MAX as u64 + 10;
         (1..=pushed).for_each(|n| backlog.push(OutgoingRecord::example(n)));
@@ -252,9 +250,9 @@ mod tests {
         (1..=10).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         assert_eq!(backlog.pop_oldest().map(|entry| entry.record.sequence), Some(1));
         (11..=3000).for_each(|n| backlog.push(OutgoingRecord::example(n)));
-        let left = take_all(&mut backlog);
-        assert_eq!(backlog.take_lost() + left.len() as u64, 2999);
-        assert_eq!(left.last(), Some(&(3000, true)));
-        assert!(left.windows(2).all(|pair| pair[0].0 + 1 == pair[1].0));
+        let remaining = take_all(&mut backlog);
+        assert_eq!(backlog.take_lost() + remaining.len() as u64, 2999);
+        assert_eq!(remaining.last(), Some(&(3000, true)));
+        assert!(remaining.windows(2).all(|pair| pair[0].0 + 1 == pair[1].0));
     }
 }

@@ -1,19 +1,18 @@
 //! Collectors: the child processes that measure CPU, memory, disks and containers. This module also has
 //! the code with which the parent reads their pipes.
 //!
-//! A collector is forked and does not execute a new program. So it inherits the parent's code and the
-//! parent's information about control groups. At every tick (once a second by default) it takes one
-//! sample and writes it into its pipe as one line. The collector for containers ([`crate::docker`])
-//! writes records of several kinds and packs several of them into one write. A write of at most
-//! `PIPE_BUF` bytes is atomic (pipe(7)). Both ends of the pipe are `O_NONBLOCK`, so a full pipe never
-//! blocks the collector: the sample is dropped and counted.
+//! A collector is forked without `exec`. So it inherits the parent's code and the parent's information about cgroups.
+//! At every tick (once a second by default) it takes one sample and writes it into its pipe as one line. The collector
+//! for containers ([`crate::docker`]) writes records of several kinds and packs several of them into one write. A write
+//! of at most `PIPE_BUF` bytes is atomic (pipe(7)). Both ends of the pipe are `O_NONBLOCK`, so a full pipe never blocks
+//! the collector: the sample is dropped and counted.
 //!
 //! No collector outlives its parent. When the parent dies, the kernel kills its children (`PR_SET_PDEATHSIG`). If the
 //! parent dies before a new child has set this option, the child notices that its parent process id has changed, and
 //! exits. In addition, a pipe without a reader reports an error. When a child dies, the parent gets end-of-file on the
 //! pipe and receives SIGCHLD.
 //!
-//! Forking duplicates only one thread. A lock held by another thread would stay locked in the child for ever. [`fork`]
+//! Forking duplicates only one thread. A lock held by another thread would stay locked in the child forever. [`fork`]
 //! therefore refuses if the process has more than one thread.
 #![expect(clippy::disallowed_methods, reason = "counts its threads in /proc/self before it forks")]
 
@@ -61,7 +60,7 @@ const PIPE_READ_BYTES: usize = 64 * 1024;
 /// The capacity, in bytes, of the pipes of the container collector and the application collector. It is enough for ten
 /// measurements of fifty running containers, in case a busy host delays the parent. It is also the largest capacity
 /// that an unprivileged process may set (pipe(7)).
-const CONTAINERS_PIPE_BYTES: libc::c_int = 1 << 20;
+const LARGE_PIPE_BYTES: libc::c_int = 1 << 20;
 
 /// The kinds of collector. A collector is a child process that takes measurements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,7 +150,7 @@ pub fn fork(
     collector: CollectorKind,
     config: &CollectorConfig,
 ) -> Result<CollectorProcess, ForkError> {
-    let threads = threads().map_err(ForkError::Status)?;
+    let threads = count_threads().map_err(ForkError::Status)?;
     if threads != 1 {
         return Err(ForkError::Threads(threads));
     }
@@ -177,12 +176,12 @@ fn create_pipe(collector: CollectorKind) -> Result<(OwnedFd, OwnedFd), Errno> {
     let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
     if matches!(collector, CollectorKind::Docker | CollectorKind::Apps) {
         // If the kernel does not allow this capacity, the default one is used.
-        let _ = fcntl(&write_end, FcntlArg::F_SETPIPE_SZ(CONTAINERS_PIPE_BYTES));
+        let _ = fcntl(&write_end, FcntlArg::F_SETPIPE_SZ(LARGE_PIPE_BYTES));
     }
     Ok((read_end, write_end))
 }
 
-fn threads() -> io::Result<usize> {
+fn count_threads() -> io::Result<usize> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let threads =
         status.lines().find_map(|line| line.strip_prefix("Threads:")?.trim().parse().ok());
@@ -217,11 +216,11 @@ fn run_child(
             })
         }
         CollectorKind::Disk => {
-            let mut systems = FileSystemReader::new(config.disks.clone());
+            let mut reader = FileSystemReader::new(config.disks.clone());
             let period_us = round_up_to_ticks(FILE_SYSTEMS_INTERVAL_US, config.interval_us);
             collect(collector, config, pipe, period_us, |wall_ms| {
                 let mut lines = Vec::new();
-                for (topic, sample) in systems.read(wall_ms)? {
+                for (topic, sample) in reader.read(wall_ms)? {
                     let mut line = Vec::new();
                     write_line(&mut line, &topic, &sample.with_interval(period_us).to_json());
                     lines.push(line);
@@ -314,8 +313,8 @@ fn collect(
     let mut ticker = Ticker::new(clock.monotonic_us() + config.interval_us, period_us);
     let mut dropped = 0_u64;
     loop {
-        let due = ticker.is_due(clock.monotonic_us());
-        let lines = due.then(|| failure_log.observe(read(clock.wall_ms()))).flatten();
+        let is_tick = ticker.try_tick(clock.monotonic_us());
+        let lines = is_tick.then(|| failure_log.observe(read(clock.wall_ms()))).flatten();
         for line in lines.into_iter().flatten() {
             match write_atomic(pipe, &line) {
                 Ok(()) => {
@@ -364,7 +363,7 @@ pub struct FailureLog {
 }
 
 impl FailureLog {
-    /// Creates an instance that has seen no failure yet. `name` names the measurement in log messages.
+    /// Creates an instance that has logged no failure yet. `name` names the measurement in log messages.
     pub fn new(name: &'static str) -> Self {
         Self { name, failing: false }
     }
@@ -398,12 +397,12 @@ impl CollectorProcess {
 
     /// Reads the lines that have arrived, without their newlines.
     pub fn take_lines(&mut self) -> Vec<Vec<u8>> {
-        let mut samples = Vec::new();
+        let mut lines = Vec::new();
         let mut buffer = vec![0; PIPE_READ_BYTES];
         while let Some(pipe) = &self.pipe {
             match nix::unistd::read(pipe, &mut buffer) {
                 Ok(0) => self.pipe = None,
-                Ok(n) => self.split_lines(&buffer[..n], &mut samples),
+                Ok(n) => self.split_lines(&buffer[..n], &mut lines),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => break,
                 Err(error) => {
@@ -412,17 +411,17 @@ impl CollectorProcess {
                 }
             }
         }
-        samples
+        lines
     }
 
     /// Splits the received bytes into lines. The bytes after the last newline are kept for the next read.
-    fn split_lines(&mut self, bytes: &[u8], samples: &mut Vec<Vec<u8>>) {
+    fn split_lines(&mut self, bytes: &[u8], lines: &mut Vec<Vec<u8>>) {
         let mut parts = bytes.split(|byte| *byte == b'\n');
         let partial = parts.next_back().unwrap_or_default();
         for part in parts {
             let mut line = std::mem::take(&mut self.partial_line);
             line.extend_from_slice(part);
-            samples.push(line);
+            lines.push(line);
         }
         self.partial_line.extend_from_slice(partial);
     }
@@ -433,7 +432,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_with_several_threads_is_refused() {
+    fn a_process_with_several_threads_cannot_fork() {
         // The test needs a process with several threads. It starts none itself, because the test harness already runs
         // each test on a thread of its own.
         let config = CollectorConfig {
@@ -456,7 +455,7 @@ mod tests {
     #[test]
     fn the_container_pipe_has_capacity_for_several_ticks() {
         let size = |collector| {
-            let (_reading, write_end) = create_pipe(collector).expect("a pipe");
+            let (_read_end, write_end) = create_pipe(collector).expect("a pipe");
             fcntl(&write_end, FcntlArg::F_GETPIPE_SZ).expect("a size")
         };
         assert!(size(CollectorKind::Docker) >= 1 << 20, "{}", size(CollectorKind::Docker));
@@ -469,11 +468,11 @@ mod tests {
         for step in 1..=input.len() {
             let mut child =
                 CollectorProcess { pid: Pid::from_raw(1), pipe: None, partial_line: Vec::new() };
-            let mut samples = Vec::new();
+            let mut lines = Vec::new();
             for part in input.chunks(step) {
-                child.split_lines(part, &mut samples);
+                child.split_lines(part, &mut lines);
             }
-            assert_eq!(samples, [&b"one"[..], b"two", b"three"], "{step} bytes at a time");
+            assert_eq!(lines, [&b"one"[..], b"two", b"three"], "{step} bytes at a time");
             assert_eq!(child.partial_line, b"rest");
         }
     }
@@ -487,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_pipe_takes_no_part_of_a_sample() {
+    fn a_full_pipe_causes_no_partial_write() {
         let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).expect("a pipe");
         let sample = Sample::new(1, 2_u64, "percent");
         let mut written = 0;

@@ -7,10 +7,10 @@
 //! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
 //! own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
 //!
-//! All samples go to the `pipeline`, which adds summary records for every minute and every five minutes
-//! (`rollup`). Every record then goes to the `outbox`. It is sent directly if a broker is connected. Otherwise it
-//! waits in the `backlog` and its [`spool`] on disk. Each record has a unique sequence number (see `producer_id`),
-//! so that it is stored exactly once even if a broker, the connection or the producer fails.
+//! All samples go to the `pipeline`, which adds one-minute and five-minute rollups (`rollup`). Every record then goes
+//! to the `outbox`. It is sent directly if a broker is connected. Otherwise it waits in the `backlog` and its [`spool`]
+//! on disk. Each record has a unique sequence number (see `producer_id`), so that it is stored exactly once even if a
+//! broker, the connection or the producer fails.
 //!
 //! By design, the process that forks has no extra threads and no async runtime. (The collectors for containers and
 //! applications have a runtime, but do not fork.) The producer never changes a container, and does not smooth the

@@ -1,4 +1,4 @@
-//! The outbox: keeps every sample until a broker has stored it or refused it permanently.
+//! The outbox: keeps every sample until a broker has stored it or rejected it permanently.
 //!
 //! If a broker is connected and no older sample waits, a new sample is passed to the link (the connection to the
 //! broker) at once. Otherwise, the sample is marked as late and waits in the [`crate::backlog`]. Samples get their
@@ -11,7 +11,7 @@
 //!
 //! Each process sends under its own producer id ([`crate::producer_id`]). Samples that an earlier process left on disk
 //! are sent under that process's id. The link uses one id at a time, and changes to the next when all records under the
-//! current id are acknowledged. If a broker refuses a record because its sequence number is too old, another process
+//! current id are acknowledged. If a broker rejects a record because its sequence number is too old, another process
 //! must be using the same id. The outbox then resends that id's records under a new id, so that none is lost.
 //!
 //! Invariant: [`SEQUENCE_WINDOW`] ≥ [`SEGMENT_SPAN_MAX`] + [`IN_FLIGHT_SPAN_MAX`]. So if a sample is
@@ -57,9 +57,9 @@ pub struct Outbox {
     registered: Arc<str>,
     backlog: Backlog,
     in_flight: BTreeMap<u64, BacklogEntry>,
-    /// The number of samples that brokers refused permanently.
-    refused: u64,
-    /// The number of samples that were refused because the producer lacks the permission to write to their topic.
+    /// The number of samples that brokers rejected permanently.
+    rejected: u64,
+    /// The number of samples that were rejected because the producer lacks the permission to write to their topic.
     forbidden: u64,
     is_connected: bool,
     /// Whether the number of waiting samples has been logged since a broker last replied.
@@ -80,7 +80,7 @@ impl Outbox {
             next_sequence: backlog.last_sequence() + 1,
             backlog,
             in_flight: BTreeMap::new(),
-            refused: 0,
+            rejected: 0,
             forbidden: 0,
             is_connected: false,
             backlog_logged: false,
@@ -95,10 +95,10 @@ impl Outbox {
         let Record { topic, payload } = record;
         let mut record = OutgoingRecord { producer_id, sequence, topic, key, payload };
         if self.link.is_connected() && self.backlog.is_empty() && self.is_in_window(sequence) {
-            let Some(refused) = self.try_send(BacklogEntry { record, spooled: false }) else {
+            let Some(unsent) = self.try_send(BacklogEntry { record, spooled: false }) else {
                 return;
             };
-            record = refused.record;
+            record = unsent.record;
         }
         mark_late(&mut record.payload);
         self.backlog.push(record);
@@ -120,7 +120,7 @@ impl Outbox {
                     self.rotate_producer_id();
                 }
                 ProducerEvent::Rejected { sequence, error } => {
-                    self.refused += 1;
+                    self.rejected += 1;
                     self.log_rejection(sequence, &error);
                     self.on_response(sequence);
                 }
@@ -135,8 +135,8 @@ impl Outbox {
         &self.producer_id
     }
 
-    pub fn refused(&self) -> u64 {
-        self.refused
+    pub fn rejected(&self) -> u64 {
+        self.rejected
     }
 
     /// Returns the file descriptor of the connection to the broker, and whether to poll it for writing too.
@@ -182,8 +182,8 @@ impl Outbox {
         self.is_connected = true;
     }
 
-    /// Logs a sample that a broker has refused permanently. If the producer may not write to a topic, every sample of
-    /// that topic is refused. Such refusals are therefore logged only each time their count has doubled.
+    /// Logs a sample that a broker has rejected permanently. If the producer may not write to a topic, every sample of
+    /// that topic is rejected. Such rejections are therefore logged only each time their count has doubled.
     fn log_rejection(&mut self, sequence: u64, error: &WireError) {
         if error.code != ErrorCode::Forbidden {
             return warn!("the broker permanently rejected sample {sequence}: {error}");
@@ -227,7 +227,7 @@ impl Outbox {
         }
     }
 
-    /// Gives this process's id to spooled records that a producer of another name has left, after a broker has refused
+    /// Gives this process's id to spooled records that a producer of another name has left, after a broker has rejected
     /// their id. The key may be valid for the present name only, and these records would then block all later ones.
     fn replace_foreign_producer_id(&mut self) {
         let (foreign, own) = (self.registered.clone(), self.producer_id.clone());
@@ -274,13 +274,13 @@ impl Outbox {
         while self.link.is_connected()
             && let Some(entry) = self.backlog.pop_oldest()
         {
-            let refused = if self.is_in_window(entry.record.sequence) {
+            let unsent = if self.is_in_window(entry.record.sequence) {
                 self.try_send(entry)
             } else {
                 Some(entry)
             };
-            if let Some(refused) = refused {
-                self.backlog.push_front(refused);
+            if let Some(unsent) = unsent {
+                self.backlog.push_front(unsent);
                 return;
             }
         }

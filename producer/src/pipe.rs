@@ -90,16 +90,16 @@ impl PipeBuffer {
             }
             self.retained.pop_front();
         }
-        let (mut written, mut begin) = (0, 0);
+        let (mut written, mut start) = (0, 0);
         while written < self.ends.len() {
-            let fits = |end: &&usize| **end - begin <= libc::PIPE_BUF;
+            let fits = |end: &&usize| **end - start <= libc::PIPE_BUF;
             let packed = self.ends[written..].iter().take_while(fits).count().max(1);
             let end = self.ends[written + packed - 1];
-            if !writer.write(&self.samples[begin..end])? {
+            if !writer.write(&self.samples[start..end])? {
                 break;
             }
             written += packed;
-            begin = end;
+            start = end;
         }
         self.drop_samples(written);
         Ok(())
@@ -108,10 +108,10 @@ impl PipeBuffer {
     /// Removes and returns all waiting lines, in the order in which they would be written to the pipe.
     #[cfg(test)]
     pub(crate) fn take_all(&mut self) -> Vec<u8> {
-        let mut all: Vec<u8> = self.retained.drain(..).flatten().collect();
-        all.append(&mut self.samples);
+        let mut lines: Vec<u8> = self.retained.drain(..).flatten().collect();
+        lines.append(&mut self.samples);
         self.ends.clear();
-        all
+        lines
     }
 
     fn drop_samples(&mut self, written: usize) {
@@ -135,12 +135,12 @@ impl DeadlineWriter<'_> {
                 Ok(_) => return Ok(true),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => {
-                    let left_ms = self.deadline_ms.saturating_sub(self.clock.monotonic_ms());
-                    if left_ms == 0 {
+                    let remaining_ms = self.deadline_ms.saturating_sub(self.clock.monotonic_ms());
+                    if remaining_ms == 0 {
                         return Ok(false);
                     }
                     let mut fds = [PollFd::new(self.pipe.as_fd(), PollFlags::POLLOUT)];
-                    let wait = PollTimeout::try_from(left_ms).unwrap_or(PollTimeout::ZERO);
+                    let wait = PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::ZERO);
                     match poll(&mut fds, wait) {
                         Ok(_) | Err(Errno::EINTR) => {}
                         Err(error) => return Err(error),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_parent_loses_counted_samples_but_no_event() {
+    fn if_the_parent_stalls_samples_are_dropped_and_counted_but_events_are_kept() {
         let (read_end, write_end) = new_pipe();
         let clock = SystemClock::shared();
         let mut lines = PipeBuffer::default();
@@ -231,13 +231,13 @@ mod tests {
         let mut lines = PipeBuffer::default();
         fill(&mut lines, 1000);
         let reader = std::thread::spawn(move || {
-            let mut seen = 0;
-            while seen < 1000 {
+            let mut received = 0;
+            while received < 1000 {
                 let mut fds = [PollFd::new(read_end.as_fd(), PollFlags::POLLIN)];
                 poll(&mut fds, PollTimeout::NONE).expect("ready");
                 let mut chunk = [0; 4096];
                 let read = nix::unistd::read(&read_end, &mut chunk).expect("read");
-                seen += chunk[..read].iter().filter(|byte| **byte == b'\n').count();
+                received += chunk[..read].iter().filter(|byte| **byte == b'\n').count();
             }
         });
         lines.write(write_end.as_fd(), &SystemClock::shared()).expect("written");

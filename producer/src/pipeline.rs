@@ -1,8 +1,8 @@
 //! Receives all measurements, from the pipes of the collector processes and from the parent process itself.
 //!
 //! The [`RecordPipeline`] assigns a topic to each record that has none yet. It includes the record in the one-minute
-//! and five-minute summaries ([`crate::rollup`]). Then it passes the record to the outbox for sending.
-//! An invalid line from a collector is logged and discarded.
+//! and five-minute rollups ([`crate::rollup`]). Then it passes the record to the outbox for sending. An invalid line
+//! from a collector is logged and discarded.
 
 use aklight_common::metrics::Metric;
 use tracing::warn;

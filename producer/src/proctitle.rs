@@ -41,8 +41,8 @@ fn argv_range(stat: &str) -> Option<(usize, usize)> {
 }
 
 fn overwrite(start: usize, end: usize, name: &[u8]) {
-    // `name` is cut so that the memory of the arguments (`start..end`) still ends with a NUL. Otherwise the kernel
-    // assumes that the name continues into the environment variables, which follow in memory.
+    // `name` is truncated so that the memory of the arguments (`start..end`) still ends with a NUL. Otherwise the
+    // kernel assumes that the name continues into the environment variables, which follow in memory.
     let length = name.len().min(end - start - 1);
     let arguments: *mut u8 = std::ptr::with_exposed_provenance_mut(start);
     // SAFETY: the kernel put the arguments into [start, end) of our stack, which is writable and stays mapped

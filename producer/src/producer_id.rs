@@ -1,9 +1,9 @@
 //! Producer ids, by which a broker distinguishes the processes that send records.
 //!
-//! A broker recognizes a repeated record by its producer id and its sequence number. The name that a user
-//! gives a producer cannot be that id, because it is not unique. Host names such as `localhost` are common,
-//! and a cloned host has the name, the spool and the clock of its original. If two processes used the same
-//! id, the broker would treat the records of one process as duplicates of the other's records.
+//! A broker deduplicates records by its producer id and its sequence number. The name that a user gives a producer
+//! cannot be that id, because it is not unique. Host names such as `localhost` are common, and a cloned host has the
+//! name, the spool and the clock of its original. If two processes used the same id, the broker would treat the records
+//! of one process as duplicates of the other's records.
 //!
 //! Every process therefore generates a random producer id, `NAME.RANDOM`. This needs no file and no clock. The process
 //! numbers its records from 1, unless records are left in the spool. In that case, it continues after the highest
@@ -21,12 +21,12 @@ use aklight_common::limits::CLIENT_ID_BYTES_MAX;
 
 /// The number of hexadecimal digits in the random part of a producer id. It is large enough that, in practice, two
 /// processes never get the same random part.
-const DIGITS: usize = 16;
+const RANDOM_DIGITS: usize = 16;
 
 /// Returns a new producer id, `NAME.RANDOM`, which identifies one process of the producer `name` to the brokers.
 pub fn generate(name: &str) -> Arc<str> {
-    let head = name.floor_char_boundary(CLIENT_ID_BYTES_MAX - DIGITS - 1);
-    format!("{}.{:0DIGITS$x}", &name[..head], rand::random::<u64>()).into()
+    let name_len = name.floor_char_boundary(CLIENT_ID_BYTES_MAX - RANDOM_DIGITS - 1);
+    format!("{}.{:0RANDOM_DIGITS$x}", &name[..name_len], rand::random::<u64>()).into()
 }
 
 #[cfg(test)]

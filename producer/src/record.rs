@@ -97,8 +97,8 @@ pub(crate) fn stats_line(stats: &CollectorStats) -> Vec<u8> {
 /// Returns `None` if the line is not valid.
 #[must_use]
 pub fn parse_line(line: &[u8]) -> Option<PipeMessage> {
-    let at = line.iter().position(|byte| *byte == b'\t')?;
-    let (topic, payload) = (std::str::from_utf8(&line[..at]).ok()?, &line[at + 1..]);
+    let tab = line.iter().position(|byte| *byte == b'\t')?;
+    let (topic, payload) = (std::str::from_utf8(&line[..tab]).ok()?, &line[tab + 1..]);
     if topic.is_empty() {
         return serde_json::from_slice(payload).ok().map(PipeMessage::Stats);
     }

@@ -17,9 +17,9 @@ use aklight_common::metrics::number;
 /// The value of a field in a sample.
 #[derive(Debug, Clone, PartialEq)]
 pub enum FieldValue {
-    /// A whole number, such as a size in bytes or a count.
+    /// An integer, such as a size in bytes or a count.
     Integer(u64),
-    /// Percentages and shares; written with at most two decimals, as `docker stats` shows them.
+    /// Percentages and ratios; written with at most two decimals, as `docker stats` shows them.
     Float(f64),
     /// Text, such as the state of a container.
     Text(String),
@@ -134,7 +134,7 @@ impl Sample {
     /// producer's other metrics.
     #[must_use]
     pub(crate) fn with_interval(self, interval_us: u64) -> Self {
-        self.with(INTERVAL, interval_us.div_ceil(1000))
+        self.with(INTERVAL_FIELD, interval_us.div_ceil(1000))
     }
 
     /// Returns the main value, which alert rules check.
@@ -189,7 +189,7 @@ pub(crate) struct SampleHeader<'a> {
 }
 
 /// Parses the first three fields of a payload that [`Sample::to_json`] wrote. Their order is fixed. The other fields
-/// are not parsed, because this function runs for every sample.
+/// are not parsed, because this function runs forevery sample.
 pub(crate) fn parse_header(payload: &[u8]) -> Option<SampleHeader<'_>> {
     let text = std::str::from_utf8(payload).ok()?;
     let (ts, rest) = text.strip_prefix("{\"ts\":")?.split_once(",\"value\":")?;
@@ -200,24 +200,24 @@ pub(crate) fn parse_header(payload: &[u8]) -> Option<SampleHeader<'_>> {
 
 /// Adds `"late":true` to the payload of a sample that had to wait for a broker.
 pub(crate) fn mark_late(payload: &mut Vec<u8>) {
-    add(payload, "\"late\":true");
+    append_field(payload, "\"late\":true");
 }
 
 /// The measurement interval that readers assume if a sample does not state its interval. Source: docs/reference/monitoring.md.
 const INTERVAL_US_DEFAULT: u64 = 1_000_000;
 
-const INTERVAL: &str = "interval_ms";
+const INTERVAL_FIELD: &str = "interval_ms";
 
 /// Adds `"interval_ms":…` to the payload of a sample that is measured every `interval_us` microseconds. Does nothing if
 /// that is the default interval or if the sample already contains the field ([`Sample::with_interval`]).
 pub fn mark_interval(payload: &mut Vec<u8>, interval_us: u64) {
-    if interval_us != INTERVAL_US_DEFAULT && number(payload, INTERVAL).is_none() {
-        add(payload, &format!("\"{INTERVAL}\":{}", interval_us.div_ceil(1000)));
+    if interval_us != INTERVAL_US_DEFAULT && number(payload, INTERVAL_FIELD).is_none() {
+        append_field(payload, &format!("\"{INTERVAL_FIELD}\":{}", interval_us.div_ceil(1000)));
     }
 }
 
 /// Appends `field` to a payload. `field` must already be encoded as JSON.
-fn add(payload: &mut Vec<u8>, field: &str) {
+fn append_field(payload: &mut Vec<u8>, field: &str) {
     debug_assert!(is_payload(payload), "{}", payload.escape_ascii());
     payload.pop();
     payload.extend_from_slice(format!(",{field}}}").as_bytes());

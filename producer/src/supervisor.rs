@@ -11,11 +11,10 @@
 //!  own measurements ────────────────────────┘
 //! ```
 //!
-//! The only blocking call in the loop is `poll`. It also returns when a signal arrives and when the next
-//! measurement is due. Signals are blocked and read from a file descriptor (signalfd). The producer therefore
-//! also receives them when it has PID 1 in a container, where the kernel applies no default actions. A process
-//! with PID 1 also inherits orphaned processes, so the parent waits for every child that has ended, including
-//! children that it did not fork.
+//! The only blocking call in the loop is `poll`. It also returns when a signal arrives and at the next tick. Signals
+//! are blocked and read from a file descriptor (signalfd). The producer therefore also receives them when it has PID 1
+//! in a container, where the kernel applies no default actions. A process with PID 1 also inherits orphaned processes,
+//! so the parent reaps every child that has exited, including children that it did not fork.
 //!
 //! A collector that dies is forked again as soon as `RESTART_DELAY_US` has passed since its last fork. Without
 //! this delay, a collector that dies at its start would keep a CPU busy.
@@ -85,7 +84,7 @@ pub enum ProducerError {
 struct CollectorSlot {
     collector: CollectorKind,
     child: Option<CollectorProcess>,
-    not_before_us: u64,
+    restart_at_us: u64,
 }
 
 /// The parent process: it supervises the collectors, and sends their samples.
@@ -117,7 +116,7 @@ impl Supervisor {
         let now_us = config.clock.monotonic_us();
         let fork = |collector| -> Result<CollectorSlot, ForkError> {
             let child = Some(collector::fork(collector, &config)?);
-            Ok(CollectorSlot { collector, child, not_before_us: now_us + RESTART_DELAY_US })
+            Ok(CollectorSlot { collector, child, restart_at_us: now_us + RESTART_DELAY_US })
         };
         // If a later step fails, this process exits and the kernel ends its children.
         let mut slots = vec![
@@ -172,7 +171,7 @@ impl Supervisor {
     fn wait_ms(&self) -> u64 {
         let now_us = self.config.clock.monotonic_us();
         let forks = self.slots.iter().filter(|slot| slot.child.is_none());
-        let forks = forks.map(|slot| slot.not_before_us.saturating_sub(now_us).div_ceil(1000));
+        let forks = forks.map(|slot| slot.restart_at_us.saturating_sub(now_us).div_ceil(1000));
         let link =
             self.pipeline.outbox.next_wake_ms().map(|wake| wake.saturating_sub(now_us / 1000));
         forks.chain(link).fold(self.ticker.wait_ms(now_us), u64::min)
@@ -190,12 +189,12 @@ impl Supervisor {
             fds.push(PollFd::new(socket, PollFlags::POLLIN | writing));
         }
         let wait = PollTimeout::try_from(wait_ms.min(POLL_MS_MAX)).unwrap_or(PollTimeout::MAX);
-        wait_on(&mut fds, wait)?;
-        let is_due = self.ticker.wait_ms(self.config.clock.monotonic_us()) == 0;
-        if is_due || fds[pipes].iter().any(|pipe| pipe.any() == Some(true)) {
+        poll_fds(&mut fds, wait)?;
+        let is_tick = self.ticker.wait_ms(self.config.clock.monotonic_us()) == 0;
+        if is_tick || fds[pipes].iter().any(|pipe| pipe.any() == Some(true)) {
             // Wait briefly, so that the samples of all collectors go into one batch. Only a signal ends this wait
             // early.
-            wait_on(&mut fds[..1], LINGER_MS.into())?;
+            poll_fds(&mut fds[..1], LINGER_MS.into())?;
         }
         Ok(())
     }
@@ -212,7 +211,7 @@ impl Supervisor {
         Ok(None)
     }
 
-    /// Handles every child process that has ended. The kernel may send only one SIGCHLD for several children.
+    /// Reaps every child process that has exited. The kernel may send only one SIGCHLD for several children.
     fn reap_children(&mut self) {
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             let Some(pid) = status.pid() else { return };
@@ -239,10 +238,10 @@ impl Supervisor {
     fn restart_collectors(&mut self) {
         let now_us = self.config.clock.monotonic_us();
         for slot in &mut self.slots {
-            if slot.child.is_some() || now_us < slot.not_before_us {
+            if slot.child.is_some() || now_us < slot.restart_at_us {
                 continue;
             }
-            slot.not_before_us = now_us + RESTART_DELAY_US;
+            slot.restart_at_us = now_us + RESTART_DELAY_US;
             match collector::fork(slot.collector, &self.config) {
                 Ok(child) => {
                     info!("{} is running again ({})", slot.collector.name(), child.pid);
@@ -263,7 +262,7 @@ impl Supervisor {
 
     fn measure(&mut self) {
         let now = ClockReading::now(&self.config.clock);
-        if !self.ticker.is_due(now.monotonic_us) {
+        if !self.ticker.try_tick(now.monotonic_us) {
             return;
         }
         let [disk_log, network_log, usage_log] = &mut self.failure_logs;
@@ -274,7 +273,7 @@ impl Supervisor {
                 self.pipeline.on_sample(metric, &sample);
             }
         }
-        if self.self_usage_ticker.is_due(now.monotonic_us) {
+        if self.self_usage_ticker.try_tick(now.monotonic_us) {
             let children = self.slots.iter().filter_map(|slot| slot.child.as_ref());
             let children = children.map(|child| child.pid.as_raw());
             if let Some(Some(self_usage)) = usage_log.observe(self.self_usage.read(now, children)) {
@@ -292,7 +291,7 @@ impl Supervisor {
                 let self_usage = self_usage
                     .with("containers", stats.containers)
                     .with("dropped", stats.dropped)
-                    .with("refused", outbox.refused())
+                    .with("refused", outbox.rejected())
                     .with("instance", self.instance.as_str())
                     .with_interval(interval_us);
                 self.pipeline.on_sample(Metric::Cost, &self_usage);
@@ -316,7 +315,7 @@ impl Supervisor {
                 // The disk collector may be blocked until the server of a network file system responds, so the parent
                 // does not wait for it.
                 if slot.collector != CollectorKind::Disk {
-                    wait_for(child.pid);
+                    wait_for_exit(child.pid);
                 }
                 drain_pipe(&mut self.pipeline, slot.collector, &mut child);
             }
@@ -326,11 +325,11 @@ impl Supervisor {
         let deadline_ms = clock.monotonic_ms() + SHUTDOWN_TIMEOUT_MS;
         loop {
             self.pipeline.outbox.drive();
-            let left_ms = deadline_ms.saturating_sub(clock.monotonic_ms());
-            if self.pipeline.outbox.is_drained() || left_ms == 0 {
+            let remaining_ms = deadline_ms.saturating_sub(clock.monotonic_ms());
+            if self.pipeline.outbox.is_drained() || remaining_ms == 0 {
                 break;
             }
-            self.wait(left_ms)?;
+            self.wait(remaining_ms)?;
             // Further signals have no effect, but they must be read. Otherwise `wait` would return at once.
             self.take_pending_signals()?;
         }
@@ -341,7 +340,7 @@ impl Supervisor {
 
 /// Calls `poll`. If a signal handler interrupts the call, this function returns `Ok`, and the caller checks
 /// for events as usual.
-fn wait_on(fds: &mut [PollFd<'_>], wait: PollTimeout) -> Result<(), Errno> {
+fn poll_fds(fds: &mut [PollFd<'_>], wait: PollTimeout) -> Result<(), Errno> {
     match poll(fds, wait) {
         Ok(_) | Err(Errno::EINTR) => Ok(()),
         Err(error) => Err(error),
@@ -398,6 +397,6 @@ fn describe_exit(status: WaitStatus) -> String {
     }
 }
 
-fn wait_for(pid: Pid) {
+fn wait_for_exit(pid: Pid) {
     while waitpid(pid, None) == Err(Errno::EINTR) {}
 }

@@ -1,8 +1,7 @@
 //! Determines when to measure next.
 //!
-//! A tick is a time at which the producer measures. Ticks follow the first one at a fixed interval. A process that
-//! was delayed (stopped, or on a suspended host) continues with the next tick in the future and does not make up for
-//! missed ticks.
+//! A tick is a time at which the producer measures. Ticks follow the first one at a fixed interval. A process that was
+//! delayed (stopped, or on a suspended host) skips the missed ticks.
 
 /// Determines when to measure: at a fixed interval of the monotonic clock.
 #[derive(Debug)]
@@ -16,8 +15,8 @@ impl Ticker {
         Self { interval_us: interval_us.max(1), next_us: first_us }
     }
 
-    /// Whether it is time to measure (a tick). Returns true only once for each tick.
-    pub fn is_due(&mut self, now_us: u64) -> bool {
+    /// Consumes the next tick if its time has come, and returns whether it has.
+    pub fn try_tick(&mut self, now_us: u64) -> bool {
         if now_us < self.next_us {
             return false;
         }
@@ -27,7 +26,7 @@ impl Ticker {
     }
 
     /// Returns the time until the next measurement (tick), in milliseconds. It is rounded up, because a `poll` that
-    /// ends too early would find no tick due and would have to be repeated.
+    /// ends too early would have to be repeated.
     pub fn wait_ms(&self, now_us: u64) -> u64 {
         self.next_us.saturating_sub(now_us).div_ceil(1000)
     }
@@ -46,12 +45,12 @@ mod tests {
     #[test]
     fn ticks_do_not_drift() {
         let mut ticker = Ticker::new(500, 1000);
-        assert!(ticker.is_due(500));
-        assert!(!ticker.is_due(1499));
+        assert!(ticker.try_tick(500));
+        assert!(!ticker.try_tick(1499));
         assert_eq!(ticker.wait_ms(1499), 1);
-        assert!(ticker.is_due(1700));
-        assert!(!ticker.is_due(2499));
-        assert!(ticker.is_due(2500));
+        assert!(ticker.try_tick(1700));
+        assert!(!ticker.try_tick(2499));
+        assert!(ticker.try_tick(2500));
     }
 
     #[test]
@@ -64,10 +63,10 @@ mod tests {
     #[test]
     fn missed_ticks_are_skipped() {
         let mut ticker = Ticker::new(0, 1000);
-        assert!(ticker.is_due(0));
-        assert!(ticker.is_due(10_500));
-        assert!(!ticker.is_due(10_999));
-        assert!(ticker.is_due(11_000));
+        assert!(ticker.try_tick(0));
+        assert!(ticker.try_tick(10_500));
+        assert!(!ticker.try_tick(10_999));
+        assert!(ticker.try_tick(11_000));
         assert_eq!(ticker.wait_ms(11_000), 1);
     }
 }

@@ -1,7 +1,7 @@
-//! The shared state that controls all load threads: whether they work or rest, or why the run has ended.
+//! The shared state that controls all load threads: whether they are busy or idle, or why the run has ended.
 //!
 //! A mutex guards the state, and a condition variable wakes the threads that wait for a change. The end of the run is
-//! final: the first reason is kept, and the threads cannot be made to work or rest again.
+//! final: the first reason is kept, and later phase changes have no effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use std::{io, thread};
 use nix::sys::signal::{SigSet, Signal};
 use parking_lot::{Condvar, Mutex};
 
-/// The phase of the threads that load the CPU: they are either working or resting.
+/// The phase of the CPU load threads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CpuPhase {
-    Work,
-    Rest,
+    Busy,
+    Idle,
 }
 
 /// The reason why a run ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopReason {
     /// The run reached its planned duration.
-    Time,
+    Completed,
     /// SIGINT, which is Ctrl-C.
     Interrupted,
     /// SIGTERM.
@@ -33,7 +33,7 @@ pub(crate) enum StopReason {
 #[derive(Debug)]
 struct RunState {
     phase: CpuPhase,
-    end: Option<StopReason>,
+    stop_reason: Option<StopReason>,
 }
 
 #[derive(Debug)]
@@ -44,11 +44,10 @@ pub(crate) struct RunControl {
 
 impl RunControl {
     pub(crate) fn shared() -> Arc<Self> {
-        let state = Mutex::new(RunState { phase: CpuPhase::Work, end: None });
+        let state = Mutex::new(RunState { phase: CpuPhase::Busy, stop_reason: None });
         Arc::new(Self { state, changed: Condvar::new() })
     }
 
-    /// Makes the threads that load the CPU work or rest.
     pub(crate) fn set_phase(&self, phase: CpuPhase) {
         let mut state = self.state.lock();
         if state.phase != phase {
@@ -58,36 +57,37 @@ impl RunControl {
     }
 
     /// Ends the run, unless it has already ended.
-    pub(crate) fn end(&self, reason: StopReason) {
+    pub(crate) fn stop(&self, reason: StopReason) {
         let mut state = self.state.lock();
-        if state.end.is_none() {
-            state.end = Some(reason);
+        if state.stop_reason.is_none() {
+            state.stop_reason = Some(reason);
             self.changed.notify_all();
         }
     }
 
-    pub(crate) fn is_ended(&self) -> bool {
-        self.state.lock().end.is_some()
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.state.lock().stop_reason.is_some()
     }
 
-    /// Waits while the threads that load the CPU must rest. Returns false if the run has ended.
-    pub(crate) fn may_work(&self) -> bool {
+    /// Blocks during the idle phase. Returns false if the run has ended.
+    pub(crate) fn wait_while_idle(&self) -> bool {
         let mut state = self.state.lock();
-        self.changed.wait_while(&mut state, |s| s.end.is_none() && s.phase == CpuPhase::Rest);
-        state.end.is_none()
+        self.changed
+            .wait_while(&mut state, |s| s.stop_reason.is_none() && s.phase == CpuPhase::Idle);
+        state.stop_reason.is_none()
     }
 
     /// Waits for the end of the run, but no longer than `timeout`.
-    pub(crate) fn wait_for_end(&self, timeout: Duration) -> Option<StopReason> {
+    pub(crate) fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |s| s.end.is_none(), timeout);
-        state.end
+        self.changed.wait_while_for(&mut state, |s| s.stop_reason.is_none(), timeout);
+        state.stop_reason
     }
 }
 
 /// Makes SIGINT and SIGTERM end the run. Call this before other threads are started, because they must inherit the
 /// signal mask. The mask blocks both signals, so that only the thread that waits for them receives them.
-pub(crate) fn end_on_signals(control: &Arc<RunControl>) -> io::Result<()> {
+pub(crate) fn stop_on_signals(control: &Arc<RunControl>) -> io::Result<()> {
     let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     signals.thread_block()?;
     let control = Arc::clone(control);
@@ -98,7 +98,7 @@ pub(crate) fn end_on_signals(control: &Arc<RunControl>) -> io::Result<()> {
             Ok(_) => StopReason::Terminated,
             Err(_) => StopReason::Failed,
         };
-        control.end(reason);
+        control.stop(reason);
     })?;
     Ok(())
 }
@@ -110,27 +110,28 @@ mod tests {
     #[test]
     fn the_first_stop_reason_wins() {
         let control = RunControl::shared();
-        assert!(control.may_work());
-        control.end(StopReason::Interrupted);
-        control.end(StopReason::Time);
-        control.set_phase(CpuPhase::Rest);
-        assert!(!control.may_work() && control.is_ended());
-        assert_eq!(control.wait_for_end(Duration::ZERO), Some(StopReason::Interrupted));
+        assert!(control.wait_while_idle());
+        control.stop(StopReason::Interrupted);
+        control.stop(StopReason::Completed);
+        control.set_phase(CpuPhase::Idle);
+        assert!(!control.wait_while_idle() && control.is_stopped());
+        assert_eq!(control.wait_for_stop(Duration::ZERO), Some(StopReason::Interrupted));
     }
 
     #[test]
-    fn a_resting_thread_wakes_for_work_and_for_the_end() {
+    fn an_idle_thread_wakes_on_a_phase_change_and_on_stop() {
         let control = RunControl::shared();
-        for wake in
-            [|s: &RunControl| s.set_phase(CpuPhase::Work), |s: &RunControl| s.end(StopReason::Time)]
-        {
-            control.set_phase(CpuPhase::Rest);
+        for wake in [
+            |s: &RunControl| s.set_phase(CpuPhase::Busy),
+            |s: &RunControl| s.stop(StopReason::Completed),
+        ] {
+            control.set_phase(CpuPhase::Idle);
             let woken = thread::scope(|scope| {
-                let sleeper = scope.spawn(|| control.may_work());
+                let sleeper = scope.spawn(|| control.wait_while_idle());
                 wake(&control);
                 sleeper.join().expect("no panic")
             });
-            assert_eq!(woken, !control.is_ended());
+            assert_eq!(woken, !control.is_stopped());
         }
     }
 }

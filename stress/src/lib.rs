@@ -1,18 +1,19 @@
 //! Creates load on a host, so that alerts can be tested.
 //!
-//! A run lasts a number of seconds. It keeps every core busy with one thread (`cpu`), keeps blocks of memory resident
-//! (`memory`), or does both. `spike` alternates between load and rest. All threads share one run state (`control`). A
-//! CPU thread checks it after each round of computation, and the memory thread after each block. The run ends when the
-//! time is over or a signal arrives. The summary reports what the kernel measured (`host`), not what was intended.
+//! A run lasts a number of seconds. It keeps every core busy with one thread (`cpu_load`), keeps blocks of memory
+//! resident (`memory_load`), or does both. `spike` alternates between load and idle phases. All threads share one run
+//! state (`control`). A CPU thread checks it after each round of computation, and the memory thread after each block.
+//! The run ends when the time is over or a signal arrives. The summary reports what the kernel measured (`host_resources`), not
+//! what was intended.
 //!
 //! Invariant: when [`run`] returns, no CPU thread runs and no block is allocated, however the run ended. The command
 //! puts no load on disks and networks, because that would wear out the disks or disturb other users.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
 mod control;
-mod cpu;
-mod host;
-mod memory;
+mod cpu_load;
+mod host_resources;
+mod memory_load;
 mod progress;
 
 use std::io::Write;
@@ -27,22 +28,22 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 
 use crate::control::{CpuPhase, RunControl, StopReason};
-use crate::host::MIB;
-use crate::memory::MemoryLoad;
+use crate::host_resources::MIB;
+use crate::memory_load::MemoryLoad;
 use crate::progress::Progress;
 
 /// The maximum length of a run in seconds: one day. To load the host for longer, start a new run each day.
 const SECONDS_MAX: u64 = 86_400;
 
-/// The maximum amount of memory in MiB: 1 TiB. A larger number is most likely a typing error.
+/// The maximum amount of memory in MiB: 1 TiB. A larger number is most likely a typo.
 const MIB_MAX: u64 = 1 << 20;
 
 /// The default amount of memory in MiB. It is large enough to be visible in every chart and small enough for a small
 /// container.
 const MIB_DEFAULT: u64 = 256;
 
-/// The length in seconds of a burst of load, and of the pause after it. The default alert rules raise an alert when a
-/// limit is exceeded for five seconds. This value is twice as long, so that each burst raises the alert and each pause
+/// The length in seconds of a burst of load, and of the pause after it. The default alert rules fire when a threshold
+/// is exceeded for five seconds. This value is twice as long, so that each burst fires the alert and each pause
 /// resolves it.
 const BURST_SECONDS: u64 = 10;
 
@@ -120,20 +121,20 @@ struct LoadPlan {
 
 impl LoadPlan {
     fn new(load: &LoadCommand) -> Self {
-        let all = host::cores();
+        let all_cores = host_resources::cores();
         let (seconds, cores, mib, bursts) = match load {
-            LoadCommand::Cpu { time } => (time.seconds, all, 0, false),
+            LoadCommand::Cpu { time } => (time.seconds, all_cores, 0, false),
             LoadCommand::Memory { time, size } => (time.seconds, 0, size.mib, false),
-            LoadCommand::Both { time, size } => (time.seconds, all, size.mib, false),
-            LoadCommand::Spike { time } => (time.seconds, all, 0, true),
+            LoadCommand::Both { time, size } => (time.seconds, all_cores, size.mib, false),
+            LoadCommand::Spike { time } => (time.seconds, all_cores, 0, true),
         };
         Self { seconds, cores, mib, bursts }
     }
 
-    /// Returns whether the threads that load the CPU work or rest after `elapsed_ms` milliseconds.
+    /// Returns whether the threads that load the CPU are busy or idle after `elapsed_ms` milliseconds.
     fn phase(&self, elapsed_ms: u64) -> CpuPhase {
         let burst = elapsed_ms / 1000 / BURST_SECONDS;
-        if self.bursts && burst % 2 == 1 { CpuPhase::Rest } else { CpuPhase::Work }
+        if self.bursts && burst % 2 == 1 { CpuPhase::Idle } else { CpuPhase::Busy }
     }
 }
 
@@ -143,33 +144,29 @@ impl LoadPlan {
 /// When less memory is available than requested.
 pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
     let plan = LoadPlan::new(&args.load);
-    let available = host::memory_available();
+    let available = host_resources::memory_available();
     if plan.mib > available / MIB {
-        bail!(
-            "{} MiB are more than the {} MiB that are available here: request less",
-            plan.mib,
-            available / MIB
-        );
+        bail!("{} MiB were requested, but only {} MiB are available", plan.mib, available / MIB);
     }
     let control = RunControl::shared();
-    control::end_on_signals(&control).context("cannot wait for signals")?;
+    control::stop_on_signals(&control).context("cannot wait for signals")?;
     let clock = SystemClock::new();
-    let cpu_before = host::cpu_seconds();
+    let cpu_before = host_resources::cpu_seconds();
     let memory = MemoryLoad::new(plan.mib);
 
-    let (end, result) = thread::scope(|scope| {
+    let (reason, result) = thread::scope(|scope| {
         for _ in 0..plan.cores {
-            scope.spawn(|| cpu::burn(&control));
+            scope.spawn(|| cpu_load::burn(&control));
         }
         let memory_thread = scope.spawn(|| {
             let result = memory.keep_resident(&control);
             if result.is_err() {
-                control.end(StopReason::Failed);
+                control.stop(StopReason::Failed);
             }
             result
         });
-        let end = drive(&plan, &control, &clock, &memory);
-        (end, memory_thread.join())
+        let reason = drive(&plan, &control, &clock, &memory);
+        (reason, memory_thread.join())
     });
     match result {
         Ok(result) => result?,
@@ -179,9 +176,9 @@ pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
     let touched = memory.touched_mib();
     drop(memory);
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
-    summary(&plan, end, seconds, host::cpu_seconds() - cpu_before, touched);
-    Ok(ExitCode::from(match end {
-        StopReason::Time | StopReason::Terminated => EXIT_SUCCESS,
+    print_summary(&plan, reason, seconds, host_resources::cpu_seconds() - cpu_before, touched);
+    Ok(ExitCode::from(match reason {
+        StopReason::Completed | StopReason::Terminated => EXIT_SUCCESS,
         StopReason::Interrupted => EXIT_INTERRUPTED,
         StopReason::Failed => EXIT_FAILED,
     }))
@@ -198,27 +195,33 @@ fn drive(
     loop {
         let elapsed_ms = clock.monotonic_ms();
         if elapsed_ms >= plan.seconds * 1000 {
-            control.end(StopReason::Time);
+            control.stop(StopReason::Completed);
         } else {
             control.set_phase(plan.phase(elapsed_ms));
         }
         progress.show(elapsed_ms, memory.touched_mib());
-        if let Some(end) = control.wait_for_end(TICK) {
+        if let Some(reason) = control.wait_for_stop(TICK) {
             progress.finish();
-            return end;
+            return reason;
         }
     }
 }
 
-fn summary(plan: &LoadPlan, end: StopReason, seconds: f64, cpu_seconds: f64, touched: u64) {
-    let end = match end {
-        StopReason::Time => "done",
+fn print_summary(
+    plan: &LoadPlan,
+    reason: StopReason,
+    seconds: f64,
+    cpu_seconds: f64,
+    touched: u64,
+) {
+    let reason = match reason {
+        StopReason::Completed => "done",
         StopReason::Interrupted => "interrupted",
         StopReason::Terminated => "terminated",
         StopReason::Failed => "failed",
     };
     let text = format!(
-        "stress        {end}\n\
+        "stress        {reason}\n\
          seconds       {seconds:.1}\n\
          cores         {}\n\
          CPU seconds   {cpu_seconds:.1} ({:.0} % of one CPU)\n\
@@ -226,7 +229,7 @@ fn summary(plan: &LoadPlan, end: StopReason, seconds: f64, cpu_seconds: f64, tou
          MiB peak RSS  {}\n",
         plan.cores,
         100.0 * cpu_seconds / seconds,
-        host::peak_rss() / MIB,
+        host_resources::peak_rss() / MIB,
     );
     // A failed write is ignored, because the run has succeeded even if no program reads the summary.
     let _ = std::io::stdout().write_all(text.as_bytes());
@@ -237,12 +240,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bursts_and_rests_alternate_and_other_loads_never_rest() {
+    fn only_a_spike_alternates_between_busy_and_idle() {
         let steady = LoadPlan { seconds: 60, cores: 1, mib: 0, bursts: false };
         let spike = LoadPlan { bursts: true, ..steady };
-        let at = |plan: &LoadPlan| [0, 9_999, 10_000, 19_999, 20_000].map(|ms| plan.phase(ms));
-        use CpuPhase::{Rest, Work};
-        assert_eq!(at(&steady), [Work; 5]);
-        assert_eq!(at(&spike), [Work, Work, Rest, Rest, Work]);
+        let phases = |plan: &LoadPlan| [0, 9_999, 10_000, 19_999, 20_000].map(|ms| plan.phase(ms));
+        use CpuPhase::{Busy, Idle};
+        assert_eq!(phases(&steady), [Busy; 5]);
+        assert_eq!(phases(&spike), [Busy, Busy, Idle, Idle, Busy]);
     }
 }

@@ -4,21 +4,21 @@ use std::io::IsTerminal;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::host;
+use crate::host_resources;
 
 /// How often a progress line is written if stderr is not a terminal, in milliseconds. This is rare enough for a log and
 /// frequent enough to show that the run continues.
-const LINE_EVERY_MS: u64 = 5_000;
+const LINE_INTERVAL_MS: u64 = 5_000;
 
 /// The minimum time in milliseconds over which the CPU usage is measured. Over shorter times the figure varies too
 /// much.
-const MEASURE_MS: u64 = 1_000;
+const CPU_WINDOW_MS: u64 = 1_000;
 
 pub(crate) struct Progress {
     seconds: u64,
     bar: Option<ProgressBar>,
     next_line_ms: u64,
-    measured: (u64, f64),
+    last_reading: (u64, f64),
     cpu_percent: f64,
 }
 
@@ -31,8 +31,8 @@ impl Progress {
             }
             bar
         });
-        let measured = (0, host::cpu_seconds());
-        Self { seconds, bar, next_line_ms: LINE_EVERY_MS, measured, cpu_percent: 0.0 }
+        let last_reading = (0, host_resources::cpu_seconds());
+        Self { seconds, bar, next_line_ms: LINE_INTERVAL_MS, last_reading, cpu_percent: 0.0 }
     }
 
     pub(crate) fn show(&mut self, elapsed_ms: u64, touched_mib: u64) {
@@ -49,7 +49,7 @@ impl Progress {
                 bar.set_message(text);
             }
             None if elapsed_ms >= self.next_line_ms => {
-                self.next_line_ms += LINE_EVERY_MS;
+                self.next_line_ms += LINE_INTERVAL_MS;
                 eprintln!("stress: {text}");
             }
             None => {}
@@ -64,12 +64,12 @@ impl Progress {
     }
 
     fn measure(&mut self, elapsed_ms: u64) {
-        let (then_ms, then_cpu) = self.measured;
-        let span_ms = elapsed_ms.saturating_sub(then_ms);
-        if span_ms >= MEASURE_MS {
-            let cpu = host::cpu_seconds();
-            self.cpu_percent = (cpu - then_cpu) * 100_000.0 / span_ms as f64;
-            self.measured = (elapsed_ms, cpu);
+        let (last_ms, last_cpu) = self.last_reading;
+        let span_ms = elapsed_ms.saturating_sub(last_ms);
+        if span_ms >= CPU_WINDOW_MS {
+            let cpu = host_resources::cpu_seconds();
+            self.cpu_percent = (cpu - last_cpu) * 100_000.0 / span_ms as f64;
+            self.last_reading = (elapsed_ms, cpu);
         }
     }
 }

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// The longest time that a test waits. It is long, because a busy host shares its cores.
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start(args: &[&str]) -> Child {
     Command::new(cargo_bin("stress"))
@@ -36,7 +36,7 @@ fn stop(child: Child, signal: Signal) -> Output {
 fn wait_until(child: &Child, what: &str, mut condition: impl FnMut(u32) -> bool) {
     let started = Instant::now();
     while !condition(child.id()) {
-        assert!(started.elapsed() < DEADLINE, "never: {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -64,7 +64,7 @@ fn field(output: &Output, name: &str) -> f64 {
 }
 
 #[test]
-fn cpu_is_really_used_and_the_summary_reports_how_much() {
+fn cpu_time_is_used_and_reported() {
     // 600 seconds is deliberately far too long, so that the process is still running when the test stops it, even on a
     // busy host.
     let child = start(&["cpu", "600"]);
@@ -76,14 +76,14 @@ fn cpu_is_really_used_and_the_summary_reports_how_much() {
 }
 
 #[test]
-fn it_ends_when_its_time_is_up() {
+fn a_run_ends_after_its_duration() {
     let output = run(&["cpu", "2"]);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert!(field(&output, "seconds") >= 2.0, "{output:?}");
 }
 
 #[test]
-fn memory_is_really_resident_and_ctrl_c_frees_it() {
+fn memory_is_resident_and_reported_after_sigint() {
     let child = start(&["memory", "600", "64"]);
     wait_until(&child, "64 MiB resident", |pid| resident_mib(pid) >= 64);
     let output = stop(child, Signal::SIGINT);
@@ -93,7 +93,7 @@ fn memory_is_really_resident_and_ctrl_c_frees_it() {
 }
 
 #[test]
-fn both_loads_come_together_and_sigterm_is_a_clean_end() {
+fn both_loads_run_together_and_sigterm_exits_with_0() {
     let child = start(&["both", "600", "16"]);
     wait_until(&child, "CPU and memory", |pid| cpu_ticks(pid) >= 20 && resident_mib(pid) >= 16);
     let output = stop(child, Signal::SIGTERM);
@@ -102,23 +102,23 @@ fn both_loads_come_together_and_sigterm_is_a_clean_end() {
 }
 
 #[test]
-fn a_resting_spike_ends_at_once() {
+fn a_spike_stops_on_sigint() {
     let child = start(&["spike", "600"]);
     wait_until(&child, "a burst", |pid| cpu_ticks(pid) >= 20);
     assert_eq!(stop(child, Signal::SIGINT).status.code(), Some(130));
 }
 
 #[test]
-fn more_memory_than_there_is_is_refused_with_the_figure() {
+fn requesting_more_than_the_available_memory_is_an_error() {
     let output = run(&["memory", "1", "1048576"]);
     assert_eq!(output.status.code(), Some(1));
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains("1048576 MiB are more than the"), "{text}");
-    assert!(text.contains("available here"), "{text}");
+    assert!(text.contains("1048576 MiB were requested"), "{text}");
+    assert!(text.contains("are available"), "{text}");
 }
 
 #[test]
-fn bad_numbers_are_a_usage_error() {
+fn invalid_arguments_are_a_usage_error() {
     for args in [
         &["cpu"][..],
         &["cpu", "0"],

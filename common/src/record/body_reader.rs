@@ -1,4 +1,4 @@
-//! Reads numbers and fields of records, one after another, from the body of a batch.
+//! A cursor that reads varints and fields from the body of a batch.
 
 /// The bytes of a batch's body that are not read yet.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ impl<'a> BodyReader<'a> {
         self.take(len)
     }
 
-    /// Reads a variable-length integer. Nearly all numbers take one byte or two.
+    /// Reads an unsigned LEB128 varint. Nearly all numbers take one byte or two.
     #[inline(always)]
     pub(super) fn varint(&mut self) -> Option<u64> {
         let first = self.byte()?;

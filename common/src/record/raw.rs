@@ -1,9 +1,8 @@
 //! Reads the records in the body of a batch, with no more work than the reader needs.
 //!
-//! The caller chooses how the topic of a record is represented: as the name, as a number that the caller
-//! has assigned to the topic, or as nothing if the topic is filtered out. The caller supplies this value
-//! when a record contains the name in full. Later records refer to the name by its ordinal, and are
-//! returned with the same value.
+//! The caller chooses how the topic of a record is represented: as the name, as a number that the caller has assigned
+//! to the topic, or as nothing if the topic is filtered out. The caller supplies this value when a record contains the
+//! name inline. Later records refer to the name by its ordinal, and are returned with the same value.
 
 use super::body_reader::BodyReader;
 use super::{
@@ -67,26 +66,29 @@ impl<'a, T: Copy> RawRecords<'a, T> {
         self.reader.0.first().is_some_and(|flags| flags & BEGINS_PART != 0)
     }
 
-    /// Returns the next record. `name` converts a topic's name to the caller's representation of the topic.
-    /// If `name` returns `None`, this function returns an error, as it does for a corrupt record.
+    /// Returns the next record. `resolve_topic` converts a topic's name to the caller's representation of the topic. If
+    /// `resolve_topic` returns `None`, this function returns an error, as it does for a corrupt record.
     #[inline]
     pub fn next(
         &mut self,
-        name: impl FnOnce(&'a [u8]) -> Option<T>,
+        resolve_topic: impl FnOnce(&'a [u8]) -> Option<T>,
     ) -> Option<Result<RawRecord<'a, T>, BatchDecodeError>> {
         if self.reader.0.is_empty() {
             return None;
         }
-        let read = self.read(name);
+        let read = self.read(resolve_topic);
         let position = self.position();
         if read.is_none() {
             self.reader = BodyReader(&[]);
         }
-        Some(read.ok_or(BatchDecodeError { at: position }))
+        Some(read.ok_or(BatchDecodeError { position }))
     }
 
     #[inline]
-    fn read(&mut self, name: impl FnOnce(&'a [u8]) -> Option<T>) -> Option<RawRecord<'a, T>> {
+    fn read(
+        &mut self,
+        resolve_topic: impl FnOnce(&'a [u8]) -> Option<T>,
+    ) -> Option<RawRecord<'a, T>> {
         let flags = self.reader.byte()?;
         if flags & !(INLINE_TOPIC | HAS_SEQUENCE | INLINE_PRODUCER | BEGINS_PART | HAS_ATTRIBUTES)
             != 0
@@ -103,7 +105,7 @@ impl<'a, T: Copy> RawRecords<'a, T> {
             *self.topics.get(ordinal)?
         } else {
             let len = usize::from(self.reader.byte()?);
-            let topic = name(self.reader.take(len)?)?;
+            let topic = resolve_topic(self.reader.take(len)?)?;
             add_to_dictionary(&mut self.topics, topic);
             topic
         };

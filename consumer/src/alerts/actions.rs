@@ -1,11 +1,10 @@
 //! The actions of users on alerts: acknowledge, mute, unmute, test, add and remove rules. Each action is a record in
 //! the topic `actions/alerts`.
 //!
-//! No more notifications are sent about an acknowledged alert until it resolves. None are sent about a muted alert
-//! until the mute ends. Changes that happened during a mute are reported when the mute ends, if they still apply. Every
-//! consumer reads the acknowledgements and mutes and keeps them in its state.
+//! An acknowledged alert sends no notifications until it resolves. A muted alert sends none until the mute expires,
+//! when the changes that still apply are reported. Every consumer keeps the acknowledgements and mutes in its state.
 //!
-//! This module does no I/O. An action that cannot be understood is refused with an error that says what to write.
+//! This module does no I/O.
 
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
@@ -13,19 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::rules::runtime_rules::RuntimeRule;
 
-/// The topic of the records that hold the actions of users on alerts.
+/// The topic of the action records.
 pub const TOPIC: &str = "actions/alerts";
 
 /// The record key of all actions. They share one key so that they keep their order.
 pub const KEY: &[u8] = b"alerts";
 
-/// The name that stands for every rule.
+/// The wildcard that matches every rule.
 pub const ALL_RULES: &str = "+";
 
-/// The maximum number of mutes that are active at once. Users who set mutes by hand will not reach this limit.
+/// The maximum number of active mutes.
 pub(crate) const MUTES_MAX: usize = 1_000;
 
-/// A mute: no messages are sent about some alerts until a given time.
+/// Suppresses the notifications of matching alerts until it expires, like a silence in Alertmanager.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Mute {
     /// The rule's name, or `+` for every rule.
@@ -66,7 +65,7 @@ pub(crate) enum Action {
         pattern: Pattern,
         by: String,
     },
-    /// Stops messages about alerts until a given time.
+    /// Mutes the matching alerts.
     Mute(Mute),
     /// Removes the mute that has exactly this `rule` and `pattern`. If `pattern` names a single topic, also removes
     /// every broader mute that covers the alert of `rule` for that topic.
@@ -78,7 +77,7 @@ pub(crate) enum Action {
     RemoveRule {
         rule: String,
     },
-    /// Sends a test message through every channel that is set up.
+    /// Sends a test notification through every channel that is configured.
     Test {
         by: String,
     },
@@ -92,7 +91,7 @@ pub(crate) enum ActionError {
         "it is not a valid action ({0}): write {{\"action\":\"acknowledge\",\"rule\":\"+\",\"match\":\"#\",\"by\":\"me\"}}"
     )]
     Malformed(String),
-    #[error("an action has at most {ACTION_BYTES_MAX} bytes")]
+    #[error("an action must have at most {ACTION_BYTES_MAX} bytes")]
     TooLong,
     #[error("its 'match' is not a valid pattern: {0}")]
     Pattern(String),
@@ -124,7 +123,7 @@ struct ActionRecord {
 }
 
 impl Action {
-    /// Reads an action from the payload of a record. `now_ms` is the current time if the record has just arrived, and
+    /// Parses an action from the payload of a record. `now_ms` is the current time if the record has just arrived, and
     /// `None` if it is older.
     ///
     /// The record of a mute has two times: `ts`, when it was written, and `until`, when the mute ends. Both come
@@ -173,17 +172,17 @@ mod as_text {
 
     pub(super) fn serialize<T: Display, S: Serializer>(
         value: &T,
-        to: S,
+        serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        to.collect_str(value)
+        serializer.collect_str(value)
     }
 
-    pub(super) fn deserialize<'de, T, D>(from: D) -> Result<T, D::Error>
+    pub(super) fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
     where
         T: FromStr<Err: Display>,
         D: Deserializer<'de>,
     {
-        String::deserialize(from)?.parse().map_err(D::Error::custom)
+        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
     }
 }
 
@@ -193,12 +192,12 @@ mod tests {
 
     #[test]
     fn valid_actions_are_parsed_and_others_rejected() {
-        let read = |text: &str| Action::parse(text.as_bytes(), None);
+        let parse = |text: &str| Action::parse(text.as_bytes(), None);
         let bare = |action: &str, pattern: &str| {
-            read(&format!(r#"{{"action":"{action}","rule":"r","match":"{pattern}"}}"#))
+            parse(&format!(r#"{{"action":"{action}","rule":"r","match":"{pattern}"}}"#))
         };
         let mute =
-            read(r#"{"ts":1,"action":"mute","rule":"+","match":"metrics/#","by":"a","until":5}"#);
+            parse(r#"{"ts":1,"action":"mute","rule":"+","match":"metrics/#","by":"a","until":5}"#);
         let Ok(Action::Mute(mute)) = mute else { panic!("{mute:?}") };
         assert!(mute.covers("cpu-high", "metrics/docker/web/cpu") && !mute.covers("x", "a/b"));
         let text = br#"{"ts":1,"action":"mute","rule":"+","match":"a","until":5}"#;
@@ -207,19 +206,20 @@ mod tests {
         let named = Mute { rule: "cpu-high".to_owned(), ..mute };
         assert!(named.covers("cpu-high", "metrics/a") && !named.covers("other", "metrics/a"));
         assert!(matches!(
-            read(r#"{"action":"acknowledge","rule":"r","match":"a/b","by":"me"}"#),
+            parse(r#"{"action":"acknowledge","rule":"r","match":"a/b","by":"me"}"#),
             Ok(Action::Acknowledge { .. })
         ));
         assert!(matches!(bare("unmute", "a/b"), Ok(Action::Unmute { .. })));
-        let test = read(r##"{"action":"test","rule":"+","match":"#","by":"me"}"##);
+        let test = parse(r##"{"action":"test","rule":"+","match":"#","by":"me"}"##);
         assert_eq!(test, Ok(Action::Test { by: "me".to_owned() }));
-        let rule = read(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
+        let rule =
+            parse(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
         let Ok(Action::AddRule(rule)) = rule else { panic!("{rule:?}") };
         assert_eq!((rule.r#match.as_str(), rule.fire.as_str()), ("a/b", "> 2"));
         assert_eq!(bare("add_rule", "a/b"), Err(ActionError::MissingFire));
         assert_eq!(bare("mute", "a"), Err(ActionError::MissingUntil));
         assert!(matches!(bare("mute", "a#"), Err(ActionError::Pattern(_))));
         assert!(matches!(bare("kill", "a"), Err(ActionError::Unknown(_))));
-        assert!(matches!(read("12"), Err(ActionError::Malformed(_))));
+        assert!(matches!(parse("12"), Err(ActionError::Malformed(_))));
     }
 }

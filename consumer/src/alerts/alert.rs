@@ -1,4 +1,4 @@
-//! Describes a change of an alert, such as its start or its end, for notifications and for records at the broker.
+//! A state change of an alert, and its text in notifications and alert events.
 
 use aklight_app::format::{format_duration, format_duration_in_words, format_value};
 use aklight_common::metrics::Metric;
@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::actions;
 use crate::notify::fields::{describe_condition, describe_equality, describe_field};
-use crate::notify::subject::{self, subject};
-use crate::rules::state_machine::TopicState;
+use crate::notify::subject::{self, describe_subject};
+use crate::rules::state_machine::AlertInstanceState;
 use crate::rules::{
     AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, SampleWindow, Severity,
     Threshold, ValueCondition,
@@ -24,17 +24,17 @@ pub enum ValueKind {
     /// The measured value, which crossed a limit.
     #[default]
     Value,
-    /// A value that the rule tests for equality, as in `health == unhealthy`. Messages show only the text
+    /// A value that the rule tests for equality, as in `health == unhealthy`. Notifications show only the text
     /// (`unhealthy`), and not the alert's numeric `value`, which would add nothing.
     Equality,
-    /// The amount by which a counter grew.
+    /// The increase of a counter.
     #[serde(rename = "growth")]
     Increase,
     /// The mean over a time window.
     Mean,
 }
 
-/// A change that may cause a notification: a rule begins to fire for a topic, still fires, or no longer fires.
+/// A change that may cause a notification: an alert fires, is still firing, or resolves.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Alert {
     /// The kind of the change.
@@ -72,8 +72,8 @@ pub struct Alert {
     /// Further details about the container: how it ended, and its samples of the last minute.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub context: String,
-    /// The complete text of the alert. It is set only for test messages and for alerts that were read from
-    /// the record of another consumer. For all other alerts, the text is built from the other fields.
+    /// The complete text of the alert. It is set only for test notifications and for alerts that were read from the
+    /// record of another consumer. For all other alerts, the text is built from the other fields.
     #[serde(default, skip_serializing_if = "String::is_empty", rename = "said")]
     pub custom_text: String,
 }
@@ -104,7 +104,7 @@ impl Alert {
         }
     }
 
-    /// Creates a test message, with which a user checks whether alerts arrive.
+    /// Creates a test notification, with which a user checks whether alerts arrive.
     pub(crate) fn test(consumer: &str, by: &str, now_ms: u64) -> Self {
         let custom_text =
             format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
@@ -113,18 +113,18 @@ impl Alert {
         Self { rule, topic, severity, at_ms, since_ms: None, custom_text, ..Self::example() }
     }
 
-    /// Whether this is a test message. A test message is recognized by its special topic, to which no rule
+    /// Whether this is a test notification. A test notification is recognized by its special topic, to which no rule
     /// applies.
     pub(crate) fn is_test(&self) -> bool {
         self.topic == actions::TOPIC
     }
 
     /// Whether both alerts have the same rule and the same topic.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_identity(&self, other: &Self) -> bool {
         (&self.rule, &self.topic) == (&other.rule, &other.topic)
     }
 
-    /// Combines this change with a later change of the same alert. Call it only if users were not notified of either
+    /// Coalesces this change with a later change of the same alert. Call it only if users were not notified of either
     /// change. Returns the change to notify users of, or `None` if the later change cancels this one.
     #[must_use]
     pub(crate) fn merge(&self, later: &Self) -> Option<Self> {
@@ -156,14 +156,14 @@ impl Alert {
         }
     }
 
-    /// Returns the payload of the record that reports this change of the alert. It is a flat JSON object, like every
-    /// payload that AKLight itself writes. `state` is the state that the rule keeps for the topic. `references` holds
-    /// the references of the unsent notifications about the alert.
+    /// Returns the payload of the record that reports this change of the alert. It is a flat JSON object. `state` is
+    /// the state that the rule keeps for the topic. `references` holds the references of the unsent notifications about
+    /// the alert.
     pub(crate) fn record_payload(
         &self,
         consumer: &str,
         actions: &OperatorActions,
-        state: Option<&TopicState>,
+        state: Option<&AlertInstanceState>,
         references: &[String],
     ) -> String {
         let firing_notified = state.is_some_and(|state| state.firing_notified);
@@ -203,7 +203,7 @@ impl Alert {
         record.to_string()
     }
 
-    /// Returns a made-up alert, with which a template can be tried.
+    /// Returns an example alert, for validating templates.
     #[must_use]
     pub fn example() -> Self {
         Self {
@@ -227,7 +227,7 @@ impl Alert {
     }
 }
 
-/// A rule's comparison as a message describes it: the name of the measured value, its unit and the limit.
+/// A rule's comparison as a notification describes it: the name of the measured value, its unit and the limit.
 struct ConditionText {
     value_kind: ValueKind,
     measure: String,
@@ -239,7 +239,7 @@ impl ConditionText {
     /// Returns the description of what a condition compares. `unit` is the unit of the sample's `value`.
     fn new(topic: &str, condition: &Condition, kind: ChangeKind, unit: &str) -> Self {
         let ValueCondition { field, fire, window, .. } = match condition {
-            Condition::Value(measured) => measured,
+            Condition::Value(condition) => condition,
             Condition::Absent { after_ms } => {
                 let unit = if kind == ChangeKind::Resolved { unit } else { "s" }.to_owned();
                 let (value_kind, measure) = (ValueKind::Value, String::new());
@@ -266,11 +266,11 @@ impl ConditionText {
                 (ValueKind::Value, format_threshold(threshold, unit))
             }
             (Predicate::Number(Threshold { comparison, limit }), None) => {
-                let same = *comparison == Comparison::Equal;
-                (ValueKind::Equality, describe_equality(field, same, &limit.to_string()))
+                let is_equal = *comparison == Comparison::Equal;
+                (ValueKind::Equality, describe_equality(field, is_equal, &limit.to_string()))
             }
-            (Predicate::Text { same, word }, _) => {
-                (ValueKind::Equality, describe_equality(field, *same, word))
+            (Predicate::Text { is_equal, word }, _) => {
+                (ValueKind::Equality, describe_equality(field, *is_equal, word))
             }
         };
         if value_kind == ValueKind::Equality {
@@ -286,19 +286,19 @@ impl ConditionText {
 fn format_threshold(threshold: &Threshold, unit: &str) -> String {
     match unit {
         "bytes" | "bytes/s" | "us" => {
-            format!("{} {}", threshold.comparison.sign(), format_value(threshold.limit, unit))
+            format!("{} {}", threshold.comparison.symbol(), format_value(threshold.limit, unit))
         }
         _ => threshold.to_string(),
     }
 }
 
-/// What users did about an alert.
+/// The acknowledgement, the mute and the fallback channels of an alert.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct OperatorActions {
     pub acknowledged_by: Option<String>,
     /// The time until which the alert is muted, in Unix milliseconds.
     pub muted_until_ms: Option<u64>,
-    /// The fallback channels that have notified users about this alert, but not yet about its end.
+    /// The fallback channels that have notified users about this alert, but not yet of its resolution.
     pub notified_via: Vec<Channel>,
 }
 
@@ -329,7 +329,7 @@ pub fn describe(alert: &Alert) -> String {
 /// Describes what happened in a few words, without the duration and without the container's details in `alert.context`.
 pub(crate) fn summarize(alert: &Alert) -> String {
     let Alert { topic, limit, measure, reason, custom_text, .. } = alert;
-    let name = subject(topic);
+    let name = describe_subject(topic);
     let value = format_value(alert.value, &alert.unit);
     let is_resolved = alert.kind == ChangeKind::Resolved;
     let measured = if measure.is_empty() { name.clone() } else { format!("{name}: {measure}") };
@@ -364,11 +364,11 @@ fn restart_window(alert: &Alert) -> Option<String> {
         .then(|| format_duration_in_words(window))
 }
 
-/// The maximum number of characters that one alert takes in a message. This is enough for the longest topic together
-/// with all details about a container. Every delivery service accepts a text of this length.
+/// The maximum number of characters that one alert takes in a notification. This is enough for the longest topic
+/// together with all details about a container. Every delivery service accepts a text of this length.
 pub(crate) const DESCRIPTION_CHARS_MAX: usize = 800;
 
-/// Returns a text as one line that is short enough for any message.
+/// Returns a text as one line that is short enough for any notification.
 fn truncate_line(text: &str) -> String {
     shorten(&one_line(text), DESCRIPTION_CHARS_MAX, char::len_utf16).into_owned()
 }

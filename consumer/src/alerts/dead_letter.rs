@@ -1,9 +1,9 @@
-//! Dead letters: messages that could not be delivered to users. Each is a JSON line in the file `DIR/alerts.dead`.
+//! Dead letters: notifications that could not be delivered to users. Each is a JSON line in the file `DIR/alerts.dead`.
 //!
 //! A running consumer only appends to this file. `aklight alerts retry` first renames the file to
-//! `alerts.dead.retrying`, so that a running consumer appends to a new file. Messages that still cannot be delivered
-//! are appended to the new file. Only then is the renamed file removed. If a retry is killed, the renamed file stays,
-//! and the next retry begins with it.
+//! `alerts.dead.retrying`, so that a running consumer appends to a new file. Notifications that still cannot be
+//! delivered are appended to the new file. Only then is the renamed file removed. If a retry is killed, the renamed
+//! file stays, and the next retry begins with it.
 //!
 //! The file contains complete phone numbers, because a retry needs them. So only the owner of the file can read it.
 #![expect(clippy::disallowed_methods, reason = "appends to the file of undelivered alerts")]
@@ -17,20 +17,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{Destination, PendingNotification};
 
-/// The maximum size of `alerts.dead`, in bytes. This is enough for about ten thousand messages. The file
-/// fills up only if nobody reads it for weeks, and further messages would then only waste disk space.
+/// The maximum size of `alerts.dead`, in bytes. This is enough for about ten thousand notifications.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// An alert message that could not be delivered.
+/// A notification that could not be delivered.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeadLetter {
-    /// The time at which delivery was given up, in the format of RFC 3339.
+    /// The time at which delivery was abandoned, in RFC 3339 format.
     pub at: String,
-    /// The id of the consumer that gave up the delivery.
+    /// The id of the consumer that abandoned the delivery.
     pub consumer: String,
-    /// Why delivery was given up.
+    /// Why delivery was abandoned.
     pub reason: String,
-    /// The message that was not delivered.
+    /// The notification that was not delivered.
     #[serde(rename = "notice")]
     pub notification: PendingNotification,
 }
@@ -104,26 +103,26 @@ impl DeadLetterFile {
         file.write_all(&line).and_then(|()| file.sync_all()).map_err(error)
     }
 
-    /// Moves the dead letters to the file `alerts.dead.retrying` and returns them, so that they can be sent again. If
-    /// that file still exists because an earlier retry was killed, nothing is moved, and only the dead letters in that
-    /// file are returned. The file stays until [`DeadLetterFile::remove_taken`] is called.
+    /// Moves the dead letters to the file `alerts.dead.retrying` and returns them, so that they can be resent. If that
+    /// file still exists because an earlier retry was killed, nothing is moved, and only the dead letters in that file
+    /// are returned. The file stays until [`DeadLetterFile::remove_taken`] is called.
     ///
     /// # Errors
     /// If the file cannot be moved or read, or has an invalid line. No dead letter is lost then.
     pub fn take(&self) -> Result<Vec<DeadLetter>, DeadLetterError> {
-        let taken = self.taken_path();
-        if !taken.exists() {
-            match std::fs::rename(&self.path, &taken) {
+        let path = self.retry_path();
+        if !path.exists() {
+            match std::fs::rename(&self.path, &path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
                 moved => moved.map_err(|source| io_error("move", &self.path, source))?,
             }
         }
-        let text = std::fs::read_to_string(&taken).map_err(|it| io_error("read", &taken, it))?;
+        let text = std::fs::read_to_string(&path).map_err(|it| io_error("read", &path, it))?;
         let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
         lines
             .map(|(n, line)| {
                 serde_json::from_str(line).map_err(|source| DeadLetterError::Line {
-                    path: taken.clone(),
+                    path: path.clone(),
                     line: n + 1,
                     source,
                 })
@@ -137,11 +136,11 @@ impl DeadLetterFile {
     /// # Errors
     /// If their file cannot be removed.
     pub fn remove_taken(&self) -> Result<(), DeadLetterError> {
-        let path = self.taken_path();
+        let path = self.retry_path();
         std::fs::remove_file(&path).map_err(|source| io_error("remove", &path, source))
     }
 
-    fn taken_path(&self) -> PathBuf {
+    fn retry_path(&self) -> PathBuf {
         self.path.with_extension("dead.retrying")
     }
 }
@@ -168,14 +167,14 @@ mod tests {
         assert_eq!(file.take().expect("none yet"), []);
         file.append(&dead_letter("one")).expect("appended");
         file.append(&dead_letter("two")).expect("appended");
-        let mode = std::fs::metadata(file.path()).expect("there").permissions().mode();
+        let mode = std::fs::metadata(file.path()).expect("metadata").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(file.take().expect("taken"), [dead_letter("one"), dead_letter("two")]);
         // Simulate an `alerts retry` that is killed after taking two dead letters. Its next run
         // must get the same two, although the consumer has appended a third.
         file.append(&dead_letter("three")).expect("appended");
         assert_eq!(file.take().expect("taken again"), [dead_letter("one"), dead_letter("two")]);
-        file.remove_taken().expect("forgotten");
+        file.remove_taken().expect("removed");
         assert_eq!(file.take().expect("the rest"), [dead_letter("three")]);
     }
 

@@ -1,13 +1,13 @@
 //! Encodes and decodes the state file, a text file in which a consumer keeps its state between runs.
 //!
-//! Each line begins with a word that says what it holds. The fields after it are separated by `|`, which no topic
-//! contains. In some lines, a JSON object takes the whole rest of the line.
+//! Each line begins with a tag that gives its type. The fields after it are separated by `|`, which no topic contains.
+//! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
 //! AKLIGHT-CONSUMER|2
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
-//! producer|consumer1.alerts.1795229527000|next sequence number of a record|next id of a message
+//! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
 //! partition|number|next offset
 //! topic|name of the topic|partition|last processed offset
 //! labels|{JSON}         the labels of a container that define rules
@@ -16,9 +16,9 @@
 //! rule|{JSON}           a rule that a user added
 //! mute|{JSON}           a mute that a user set
 //! acknowledged|{JSON}   an alert that a user acknowledged
-//! stand-in|{JSON}       a channel that sent the message about an alert because another channel had failed
+//! stand-in|{JSON}       a fallback channel that reported an alert
 //! notice|{JSON}         a notification that is not delivered yet
-//! announcement|{JSON}   a record about an alert that the broker has not stored yet
+//! announcement|{JSON}   an alert event that the broker has not stored yet
 //! end|CRC-32C of all bytes before this line, in hexadecimal digits
 //! ```
 //!
@@ -42,7 +42,7 @@ const COMMENT: &str = "\
 # topic|name|partition|last offset processed
 # To edit this file, stop the consumer first, and replace the last line with 'end|edited'.
 ";
-/// The word that a user writes in place of the checksum after editing the file.
+/// The marker that a user writes in place of the checksum after editing the file.
 const EDITED: &str = "edited";
 
 /// Why a text is not a valid state file.
@@ -76,21 +76,21 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     for ((topic, partition), offset) in &state.processed {
         let _ = writeln!(text, "topic|{topic}|{partition}|{offset}");
     }
-    json_lines(&mut text, "labels", &state.labels);
-    json_lines(&mut text, "name", &state.names);
-    json_lines(&mut text, "state", &state.alert_states);
-    json_lines(&mut text, "rule", &state.runtime_rules);
-    json_lines(&mut text, "mute", &state.mutes);
-    json_lines(&mut text, "acknowledged", &state.acknowledged);
-    json_lines(&mut text, "stand-in", &state.fallbacks);
-    json_lines(&mut text, "notice", &state.notifications);
-    json_lines(&mut text, "announcement", &state.alert_events);
+    write_json_lines(&mut text, "labels", &state.labels);
+    write_json_lines(&mut text, "name", &state.names);
+    write_json_lines(&mut text, "state", &state.alert_states);
+    write_json_lines(&mut text, "rule", &state.runtime_rules);
+    write_json_lines(&mut text, "mute", &state.mutes);
+    write_json_lines(&mut text, "acknowledged", &state.acknowledged);
+    write_json_lines(&mut text, "stand-in", &state.fallbacks);
+    write_json_lines(&mut text, "notice", &state.notifications);
+    write_json_lines(&mut text, "announcement", &state.alert_events);
     let checksum = crc32c::crc32c(text.as_bytes());
     let _ = writeln!(text, "end|{checksum:08x}");
     text.into_bytes()
 }
 
-fn json_lines<'a, T: serde::Serialize + 'a>(
+fn write_json_lines<'a, T: serde::Serialize + 'a>(
     text: &mut String,
     kind: &str,
     values: impl IntoIterator<Item = &'a T>,
@@ -119,13 +119,13 @@ pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
     let mut state = ConsumerState::new("", 0);
     for (n, line) in body.lines().enumerate().skip(1) {
         if !line.is_empty() && !line.starts_with('#') {
-            read_line(&mut state, line).ok_or(DecodeError::Line(n + 1))?;
+            parse_line(&mut state, line).ok_or(DecodeError::Line(n + 1))?;
         }
     }
     Ok(state)
 }
 
-fn read_line(state: &mut ConsumerState, line: &str) -> Option<()> {
+fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
     let (kind, rest) = line.split_once('|')?;
     let mut fields = rest.split('|');
     match kind {
@@ -169,12 +169,12 @@ pub(super) mod tests {
         AlertEvent, AlertState, Destination, FallbackDelivery, PendingNotification,
     };
     use crate::alerts::{Alert, ValueKind};
-    use crate::notify::message::tests::alert;
+    use crate::notify::render::tests::alert;
     use crate::rules::condition::{CounterIncrease, WindowMean};
     use crate::rules::container_names::ContainerNames;
     use crate::rules::evaluator::ContainerLabels;
     use crate::rules::runtime_rules::RuntimeRule;
-    use crate::rules::state_machine::{AlertPhase, TopicState};
+    use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
     use crate::rules::{ChangeKind, Channel, Container};
     use crate::sample::Sample;
 
@@ -192,7 +192,7 @@ pub(super) mod tests {
         state.alert_states.push(AlertState {
             rule: "cpu-high".to_owned(),
             topic: topic.to_string(),
-            state: TopicState {
+            state: AlertInstanceState {
                 phase: AlertPhase::Firing { since_ms: 7, notified_ms: 9 },
                 firing_notified: true,
                 sample_ms: 8,
@@ -221,7 +221,7 @@ pub(super) mod tests {
         state.add_notification(PendingNotification::new(0, Destination::Console, alert.clone()));
         let anna = Destination::WhatsApp { to: "whatsapp:+34600000089".to_owned() };
         state.add_notification(PendingNotification {
-            more: vec![alert.clone()],
+            other_alerts: vec![alert.clone()],
             due_ms: 12,
             fallback: vec![Channel::Email],
             reference: "[consumer1-2 x]".to_owned(),
@@ -306,14 +306,13 @@ pub(super) mod tests {
     #[test]
     fn every_bit_flip_and_truncation_is_detected() {
         let good = encode(&example_state());
-        for at in 0..good.len() {
-            // The test skips the last byte on purpose: it is only the final newline, and the file stays valid if that
-            // is changed.
+        for index in 0..good.len() {
+            // The last byte is skipped, because the file is valid without its final newline.
             let mut bad = good.clone();
-            bad[at] ^= 1 << (at % 8);
-            if at + 1 < good.len() {
-                assert!(decode(&bad).is_err(), "bit flipped in byte {at}");
-                assert!(decode(&good[..at]).is_err(), "cut at {at}");
+            bad[index] ^= 1 << (index % 8);
+            if index + 1 < good.len() {
+                assert!(decode(&bad).is_err(), "bit flipped in byte {index}");
+                assert!(decode(&good[..index]).is_err(), "truncated at {index}");
             }
         }
     }

@@ -1,6 +1,6 @@
-//! Alerts, the unsent messages about them, and the state file that stores both.
+//! Alerts, their pending notifications, and the state file that stores both.
 //!
-//! # The order of steps that protects messages from `kill -9`
+//! # Crash safety
 //!
 //! 1. A record changes the state of a rule's state machine. The new state and the record's offset are put into one
 //!    [`ConsumerState`], together with every [`PendingNotification`] and [`AlertEvent`] that the change causes.
@@ -10,35 +10,31 @@
 //! 4. Delivered notifications and stored alert events are removed from the state, and the file is written again. The
 //!    incoming record of step 1 is acknowledged only after the broker has stored the alert events that it caused.
 //!
-//! If the consumer is killed before step 2, no message was sent. The broker sends the record again, and the consumer
-//! evaluates it again from the old state. If the consumer is killed between steps 2 and 4, it skips the record after
-//! the restart, finds the message in the file and sends it. The message may have been delivered before the kill. The
-//! table shows for each destination how a repeat is avoided or recognized:
+//! If the consumer is killed before step 2, no notification was sent. The broker sends the record again, and the
+//! consumer evaluates it again from the old state. If the consumer is killed between steps 2 and 4, it skips the record
+//! after the restart, finds the notification in the file and sends it. The notification may have been delivered before
+//! the kill. The table shows for each destination how a duplicate is avoided or recognized:
 //!
-//! | destination | if the consumer is killed after sending the message but before removing it from the file |
+//! | destination | after a crash between sending a notification and removing it from the file |
 //! |---|---|
-//! | a record at the broker | sent again under the same sequence number (PRODUCE_ONCE): stored once |
+//! | an alert event | sent again under the same sequence number (PRODUCE_ONCE): stored once |
 //! | WhatsApp | looked up at Twilio before it is sent again: delivered once |
-//! | a webhook | sent again under the same `Idempotency-Key`: at least once, and the receiver can detect the repeat |
-//! | e-mail | sent again under the same `Message-ID`: at least once, and mail programs can detect the repeat |
-//! | the console | printed again: at least once, but only a kill within a few milliseconds can cause a repeat |
+//! | a webhook | sent again under the same `Idempotency-Key`: at least once, and the receiver can deduplicate |
+//! | e-mail | sent again under the same `Message-ID`: at least once, and mail clients can deduplicate |
+//! | the console | printed again: at least once, but only a kill within a few milliseconds can cause a duplicate |
 //!
 //! # Two consumers with the same id
 //!
-//! Of several consumers with the same id, on any hosts, only one is active at a time: see [`crate::lease`]. When the
-//! first consumer stops, a second one continues its work. The second consumer gets the offsets from the broker, and the
-//! states of the alerts from the alert records (`engine::failover`). It also sends the messages that the first consumer
-//! left unsent. It does not need the first consumer's state file for this, because the record of an
-//! alert lists the unsent messages about that alert. This record is stored before the sample that caused it is
-//! acknowledged to the broker. The second consumer sends each message under the same reference as the first consumer
-//! would have used. So repeats are avoided or recognized in the same way as after a kill (the table above).
+//! Of several consumers with the same id, only one is active at a time: see [`crate::lease`]. At a takeover, the
+//! successor gets the offsets from the broker, and the alert states from the alert events (`engine::failover`). It also
+//! sends its predecessor's pending notifications. It needs no state file for this, because an alert event lists them,
+//! and is stored before the sample that caused it is acknowledged. The successor reuses their references, so duplicates
+//! are avoided or detected as after a crash (see the table above).
 //!
-//! A message can still be sent twice in two cases. In the first case, a host dies after it has passed a message to a
-//! delivery service, but before it has recorded the alert at the broker. The next consumer then sends the message
-//! again. `--group-wait` makes this unlikely, because the alert is normally recorded while the message waits. In the
-//! second case, a consumer is cut off from the brokers but still reaches a delivery service, so it keeps sending its
-//! messages. If the next consumer looks a message up at the service just as the first consumer sends it, both consumers
-//! send the message.
+//! Duplicates remain possible in two cases. First, a host fails after it has passed a notification to a delivery
+//! service, but before the alert event is stored. `--group-wait` makes this unlikely, because the event is normally
+//! stored while the notification waits. Second, a consumer is partitioned from the brokers but still reaches a delivery
+//! service. If its successor looks a notification up just as it is being sent, both consumers send it.
 
 pub mod actions;
 pub(crate) mod alert;

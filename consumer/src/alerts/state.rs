@@ -1,8 +1,8 @@
 //! The state that a consumer keeps from one run to the next.
 //!
-//! Invariants: in each partition, the next offset to read (`next`) is greater than every processed
-//! offset (`processed`). The alert records that wait for the broker (`alert_events`) have consecutive
-//! sequence numbers in ascending order, and the last one is `next_sequence` minus one.
+//! Invariants: in each partition, the next offset to read (`next_offsets`) is greater than every processed offset
+//! (`processed`). The alert events that wait for the broker (`alert_events`) have consecutive sequence numbers in
+//! ascending order, and the last one is `next_sequence` minus one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,29 +12,28 @@ use serde::{Deserialize, Serialize};
 
 use super::Alert;
 use super::actions::{Acknowledgement, Mute};
-use crate::notify::whatsapp::masked;
+use crate::notify::whatsapp::mask_number;
 use crate::rules::Channel;
 use crate::rules::container_names::NamedContainer;
 use crate::rules::evaluator::ContainerLabels;
 use crate::rules::runtime_rules::RuntimeRule;
-use crate::rules::state_machine::TopicState;
+use crate::rules::state_machine::AlertInstanceState;
 
 /// The maximum number of pending notifications of one channel. Further ones become dead letters, because nobody would
 /// read that many. Each channel is counted separately, so that an unreachable channel cannot use up the capacity of the
 /// others.
 pub(crate) const NOTIFICATIONS_MAX: usize = 256;
 
-/// The maximum number of alerts in one message. The limit keeps a message short enough to read on a phone. Further
-/// alerts go into another message.
+/// The maximum number of alerts in one notification. The limit keeps a notification short enough to read on a phone.
+/// Further alerts go into another notification.
 pub(crate) const GROUP_MAX: usize = 50;
 
-/// The maximum number of alert events that wait for a broker. When this limit is reached, the consumer evaluates no
-/// samples until half of them are stored. At the limit, they take a few megabytes of the state file.
+/// The maximum number of alert events that wait for a broker. At this limit, the consumer evaluates no samples until
+/// half of them are stored. They then take a few megabytes of the state file.
 ///
-/// After a crash, the waiting records are sent again. The broker detects the duplicates only if it still remembers
-/// their sequence numbers. It remembers twice as many as this limit, which leaves a margin because the limit can be
-/// exceeded. The consumer checks the limit before it evaluates a sample or looks for missing samples, and either step
-/// can then add one record for each pair of topic and rule.
+/// After a crash, the events are resent, so they must fit into the broker's deduplication window. The window is twice
+/// this limit, because the limit is checked only before a sample or a tick, which can add one event for each alert
+/// instance.
 pub(crate) const ALERT_EVENTS_MAX: usize = 4_096;
 
 /// The maximum number of fallback deliveries that are tracked. When the limit is exceeded, the oldest is removed.
@@ -43,10 +42,10 @@ pub(crate) const FALLBACKS_MAX: usize = 1_000;
 
 /// The maximum number of topics whose offsets are listed in the state file. The list is meant for humans who read the
 /// file. Without a limit, short-lived topics would fill the file, which is written every few seconds. The topics that
-/// have been silent for the longest time are removed first.
+/// were least recently written are evicted first.
 pub(crate) const TOPICS_MAX: usize = 10_000;
 
-/// Where a message about alerts is sent.
+/// Where a notification about alerts is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "channel")]
 pub enum Destination {
@@ -64,7 +63,7 @@ pub enum Destination {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         to: String,
     },
-    /// A recipient of mails.
+    /// An e-mail recipient.
     Email {
         /// The address as in the settings: `anna@example.org` or `Anna <anna@example.org>`. It is empty if the
         /// state file comes from an earlier version that sent one mail to all recipients: see
@@ -86,11 +85,10 @@ impl Destination {
         }
     }
 
-    /// Returns the recipient in the form in which logs and records may show it; `None` if the name of the channel is
-    /// enough.
+    /// Returns the recipient, masked for logs and records; `None` if the name of the channel is enough.
     pub(crate) fn recipient(&self) -> Option<String> {
         match self {
-            Self::WhatsApp { to } => Some(masked(to)),
+            Self::WhatsApp { to } => Some(mask_number(to)),
             Self::Email { to } | Self::Webhook { to } => {
                 Some(to.clone()).filter(|to| !to.is_empty())
             }
@@ -98,7 +96,7 @@ impl Destination {
         }
     }
 
-    /// Returns the destination in the form in which logs may show it.
+    /// Returns the destination, masked for logs.
     #[must_use]
     pub fn display_name(&self) -> String {
         self.recipient().unwrap_or_else(|| self.channel().as_str().to_owned())
@@ -108,50 +106,50 @@ impl Destination {
 /// A notification to one destination, kept until it is delivered.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PendingNotification {
-    /// A number that no other message of this consumer has.
+    /// An id that is unique within the consumer.
     pub id: u64,
     /// The destination.
     pub destination: Destination,
     /// The alert, or the first one of several.
     pub alert: Alert,
-    /// The other alerts in the same message.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub more: Vec<Alert>,
-    /// The earliest time at which the message is sent, in Unix milliseconds. Until then more alerts may be added.
+    /// The other alerts in the same notification.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", rename = "more")]
+    pub other_alerts: Vec<Alert>,
+    /// The earliest time at which the notification is sent, in Unix milliseconds. Until then more alerts may be added.
     #[serde(default)]
     pub due_ms: u64,
-    /// Whether the message is certainly unsent, so that its content may still change. It is true until the message is
-    /// passed to a delivery service. It is false if a state file of an earlier version lacks this field, because such a
-    /// message may already have been sent.
+    /// Whether the notification is certainly unsent, so that its content may still change. It is true until the
+    /// notification is passed to a delivery service. It is false if a state file of an earlier version lacks this
+    /// field, because such a notification may already have been sent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsent: bool,
-    /// The channels to try, in this order, if the message cannot be delivered.
+    /// The channels to try, in this order, if the notification cannot be delivered.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback: Vec<Channel>,
     /// Whether the alerts were already reported through a fallback channel or on the console. They are reported there
-    /// when this message cannot be delivered for a while.
+    /// when this notification cannot be delivered for a while.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fell_back: bool,
-    /// The unique name of the notification, which must never change. Normally this field is empty, and
-    /// [`Self::reference`] computes the name from the id and the time of the first alert. That time may change when
-    /// another consumer takes over, or when the alerts are updated before sending. In these cases, the name is saved
+    /// The idempotency key of the notification, which must never change. Normally this field is empty, and
+    /// [`Self::reference`] computes the key from the id and the time of the first alert. That time may change when
+    /// another consumer takes over, or when the alerts are updated before sending. In these cases, the key is saved
     /// here first.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reference: String,
-    /// The id that Twilio gave the message when it accepted it.
+    /// The id that Twilio gave the notification when it accepted it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sid: Option<String>,
 }
 
 impl PendingNotification {
-    /// Creates a message about one alert to one destination. It is due at once.
+    /// Creates a notification about one alert to one destination. It is due at once.
     #[must_use]
     pub fn new(id: u64, destination: Destination, alert: Alert) -> Self {
         Self {
             id,
             destination,
             alert,
-            more: Vec::new(),
+            other_alerts: Vec::new(),
             due_ms: 0,
             unsent: false,
             fallback: Vec::new(),
@@ -161,8 +159,8 @@ impl PendingNotification {
         }
     }
 
-    /// Returns the unique name of this notification. `consumer` is the id of the consumer that sends it. The reference
-    /// is used to look the message up at Twilio, and lets receivers detect a duplicate.
+    /// Returns the idempotency key of this notification, which is also used to look it up at Twilio. `consumer` is the
+    /// id of the sending consumer.
     #[must_use]
     pub fn reference(&self, consumer: &str) -> String {
         match self.reference.as_str() {
@@ -171,8 +169,8 @@ impl PendingNotification {
         }
     }
 
-    /// Splits an e-mail that is addressed to all recipients together into one message for each of `recipients`. Only
-    /// earlier versions created such e-mails. Any other message is returned unchanged.
+    /// Splits an e-mail that is addressed to all recipients together into one notification for each of `recipients`.
+    /// Only earlier versions created such e-mails. Any other notification is returned unchanged.
     #[must_use]
     pub(crate) fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
         let for_all = matches!(&self.destination, Destination::Email { to } if to.is_empty());
@@ -184,21 +182,21 @@ impl PendingNotification {
         recipients.iter().map(to).collect()
     }
 
-    /// Returns all alerts of the message.
+    /// Returns all alerts of the notification.
     pub fn alerts(&self) -> impl Iterator<Item = &Alert> {
-        std::iter::once(&self.alert).chain(&self.more)
+        std::iter::once(&self.alert).chain(&self.other_alerts)
     }
 
-    /// Whether the message has an alert with the same rule and topic as `alert`.
+    /// Whether the notification has an alert with the same rule and topic as `alert`.
     pub(crate) fn contains(&self, alert: &Alert) -> bool {
-        self.alerts().any(|other| other.is_same(alert))
+        self.alerts().any(|other| other.has_same_identity(alert))
     }
 
-    /// Returns a copy of the message's alerts, updated with `later`, which is a newer state of one of them. Returns
-    /// `None` if the message does not contain that alert.
+    /// Returns a copy of the notification's alerts, updated with `later`, which is a newer state of one of them.
+    /// Returns `None` if the notification does not contain that alert.
     #[must_use]
-    pub(crate) fn alerts_after(&self, later: &Alert) -> Option<Vec<Alert>> {
-        let after = |alert: &Alert| match alert.is_same(later) {
+    pub(crate) fn merged_alerts(&self, later: &Alert) -> Option<Vec<Alert>> {
+        let after = |alert: &Alert| match alert.has_same_identity(later) {
             true => alert.merge(later),
             false => Some(alert.clone()),
         };
@@ -210,16 +208,15 @@ impl PendingNotification {
     #[must_use]
     pub(crate) fn with_alerts(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
-        let (alert, more) = (alerts.next()?, alerts.collect());
-        Some(Self { alert, more, reference: self.reference(consumer), ..self.clone() })
+        let (alert, other_alerts) = (alerts.next()?, alerts.collect());
+        Some(Self { alert, other_alerts, reference: self.reference(consumer), ..self.clone() })
     }
 }
 
 /// A record of an alert's change, kept until the broker has stored it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlertEvent {
-    /// The sequence number with which the record is sent. The broker stores only one record for each sequence number,
-    /// even if the record is sent again.
+    /// The producer sequence number, by which the broker deduplicates retries.
     pub sequence: u64,
     /// The topic of the record.
     pub topic: String,
@@ -227,13 +224,13 @@ pub struct AlertEvent {
     pub payload: String,
 }
 
-/// The state of one topic under one rule (`firing`, for example), as the state file holds it.
+/// The state of an alert instance, as the state file holds it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AlertState {
     pub rule: String,
     pub topic: String,
     #[serde(flatten)]
-    pub state: TopicState,
+    pub state: AlertInstanceState,
 }
 
 /// Records that a fallback channel reported an alert because the usual notification channel had failed.
@@ -251,7 +248,7 @@ pub(crate) struct FallbackDelivery {
 
 impl FallbackDelivery {
     /// Whether this entry belongs to `alert`, which means that both have the same rule and topic.
-    pub(crate) fn is_for(&self, alert: &Alert) -> bool {
+    pub(crate) fn matches(&self, alert: &Alert) -> bool {
         (&self.rule, &self.topic) == (&alert.rule, &alert.topic)
     }
 }
@@ -264,7 +261,7 @@ pub struct ConsumerState {
     /// The producer id under which this consumer stores alert events. Each new state file gets a new id, because the
     /// sequence numbers start at 1 again. Under the old id, the broker would treat the new records as duplicates.
     pub(crate) producer: String,
-    /// The sequence number of the next record about an alert.
+    /// The sequence number of the next alert event.
     pub next_sequence: u64,
     pub(crate) next_notification_id: u64,
     /// The next offset to be processed, for each partition.
@@ -275,7 +272,7 @@ pub struct ConsumerState {
     pub(crate) labels: Vec<ContainerLabels>,
     /// The last known name of each container.
     pub(crate) names: Vec<NamedContainer>,
-    /// The alert state for each pair of a topic and a rule that applies to it.
+    /// The state of each alert instance.
     pub(crate) alert_states: Vec<AlertState>,
     /// The rules that users added.
     pub(crate) runtime_rules: Vec<RuntimeRule>,
@@ -283,14 +280,14 @@ pub struct ConsumerState {
     pub(crate) acknowledged: Vec<Acknowledgement>,
     /// The channels that notified users of alerts because another channel had failed.
     pub(crate) fallbacks: VecDeque<FallbackDelivery>,
-    /// The messages that are not delivered yet.
+    /// The pending notifications.
     pub(crate) notifications: Vec<PendingNotification>,
-    /// The records about alerts that the broker has not stored yet.
+    /// The alert events that the broker has not stored yet.
     pub alert_events: VecDeque<AlertEvent>,
 }
 
 impl ConsumerState {
-    /// Creates the state of a consumer that has processed no record. The consumer writes its alert records under a
+    /// Creates the state of a consumer that has processed no record. The consumer writes its alert events under a
     /// producer id that contains `now_ms`, so each new state file has a new producer id.
     #[must_use]
     pub fn new(consumer: &str, now_ms: u64) -> Self {
@@ -329,14 +326,14 @@ impl ConsumerState {
         }
     }
 
-    /// Removes a tenth of the entries of `processed` (the last processed offset of each topic). The removed offsets are
-    /// those furthest behind the read position of their partition.
+    /// Evicts the tenth of `processed` that lags furthest behind the read positions.
     fn evict_stale_topics(&mut self) {
         let lag = |partition: &PartitionId, offset: &Offset| {
             self.next_offsets.get(partition).map_or(u64::MAX, |next| next.0 - offset.0)
         };
-        let mut all: Vec<_> = self.processed.iter().map(|((_, p), at)| lag(p, at)).collect();
-        let (_, max_lag, _) = all.select_nth_unstable(TOPICS_MAX / 10 * 9);
+        let mut lags: Vec<_> =
+            self.processed.iter().map(|((_, p), offset)| lag(p, offset)).collect();
+        let (_, max_lag, _) = lags.select_nth_unstable(TOPICS_MAX / 10 * 9);
         self.processed.retain(|(_, partition), offset| lag(partition, offset) < *max_lag);
     }
 
@@ -347,7 +344,7 @@ impl ConsumerState {
         self.processed.retain(|(_, other), _| *other != partition);
     }
 
-    /// Adds a message to the list of undelivered messages. Gives the message a new id, and returns that id.
+    /// Adds a pending notification under a new id, and returns that id.
     pub fn add_notification(&mut self, notification: PendingNotification) -> u64 {
         let id = self.next_notification_id;
         self.next_notification_id += 1;
@@ -373,7 +370,7 @@ mod tests {
     use super::*;
 
     /// With a new state file, sequence numbers begin with 1 again, so the consumer needs a new producer id. Under the
-    /// old id, the broker would treat the new records as repeats and not store them.
+    /// old id, the broker would treat the new records as duplicates and not store them.
     #[test]
     fn a_new_state_has_a_unique_and_valid_producer_id() {
         let (one, two) = (ConsumerState::new("c", 5), ConsumerState::new("c", 6));

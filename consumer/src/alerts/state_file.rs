@@ -35,8 +35,8 @@ pub enum StateFileError {
 }
 
 /// Whether the file `name` in `dir` was created by a consumer. A consumer creates a state file (which is renamed if it
-/// is found corrupt), a lock file, and a file of undelivered messages. Other programs have files named `*.lock` too, so
-/// a lock file is accepted only if the matching state file is in the directory.
+/// is found corrupt), a lock file, and a dead letter file. Other programs have files named `*.lock` too, so a lock file
+/// is accepted only if the matching state file is in the directory.
 pub(crate) fn is_consumer_file(dir: &Path, name: &str) -> bool {
     let consumer = name.strip_suffix(".lock");
     name.starts_with("alerts.dead")
@@ -184,7 +184,7 @@ mod tests {
         let text = error.to_string();
         assert!(text.contains("c.offsets.damaged-77") && text.contains("Start again"), "{text}");
         assert!(dir.path().join("c.offsets.damaged-77").exists());
-        StateFile::open(dir.path(), "c", 78).expect("goes on");
+        StateFile::open(dir.path(), "c", 78).expect("opened");
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! Collects details about containers that are added to an alert: how the container ended, and its CPU and memory use in
-//! the last minute.
+//! Collects details about containers that are added to an alert: how the container exited, and its CPU and memory use
+//! in the last minute.
 //!
-//! Every sample and event is noted, and the details are read when users are notified of an alert. In a partition, the
-//! event of a container comes before the `state` sample of the same time, so the event is known when the rule fires.
-//! The details are kept in memory only: after a restart, an alert contains only the details that arrived since. If no
-//! event is known, the `state` sample itself says how the container ended.
+//! Every sample and event is recorded, and the details are read when users are notified of an alert. In a partition,
+//! the event of a container comes before the `state` sample of the same time, so the event is known when the rule
+//! fires. The details are kept in memory only: after a restart, an alert contains only the details that arrived since.
+//! If no event is known, the `state` sample itself says how the container exited.
 //!
 //! Limits: [`CONTAINERS_MAX`] containers, with a minute of samples each.
 
@@ -25,13 +25,13 @@ const CONTAINERS_MAX: usize = 10_000;
 /// The maximum number of samples that are kept of a container's CPU or memory use: a minute, at one sample a second.
 const SAMPLES_MAX: usize = 60;
 
-/// The maximum number of lines and of characters of a container's output that are included in a message. The web UI
-/// shows the whole output.
+/// The maximum number of lines and of characters of a container's output that are included in a notification. The web
+/// UI shows the whole output.
 const OUTPUT_LINES_MAX: usize = 3;
 const OUTPUT_CHARS_MAX: usize = 240;
 
-/// The percentage that a container's CPU or memory use must reach before an alert shows a small graph of that use.
-/// Lower values do not help to explain the alert.
+/// The percentage that a container's CPU or memory use must reach before an alert shows a sparkline. Lower values do
+/// not help to explain the alert.
 const SPARKLINE_MIN_PERCENT: f64 = 10.0;
 
 /// The maximum age of an event that is added to an alert. Older events have nothing to do with the alert.
@@ -80,7 +80,7 @@ struct ExitEvent {
 /// What is known about a container, as text to add to an alert.
 #[derive(Debug, Default, PartialEq)]
 struct ContainerDetails {
-    /// How the container ended.
+    /// How the container exited.
     exit: Option<String>,
     /// The restarts of the container, and its CPU and memory use in the last minute.
     extra: Vec<String>,
@@ -127,8 +127,8 @@ impl AlertContext {
         }
     }
 
-    /// Keeps an event of a container, to be added to later alerts. An event that does not say how a container ended
-    /// (`start`, for example) does not change what is known about its end.
+    /// Keeps an event of a container, to be added to later alerts. An event that does not say how a container exited
+    /// (`start`, for example) does not change what is known about its exit.
     pub fn record_event(&mut self, container: Container, event: &Sample, now_ms: u64) {
         let kind = event.text("event").unwrap_or_default();
         if !matches!(kind, "die" | "oom" | "restart" | "health") {
@@ -201,10 +201,10 @@ impl AlertContext {
         let Some(history) = self.containers.get(container) else {
             return ContainerDetails::default();
         };
-        let fresh = |event: &&ExitEvent| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
+        let is_recent = |event: &&ExitEvent| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
         // There is no event if the container exited before this consumer began to watch it. In that case, its last
         // `state` sample (`history.failed`) says how it exited.
-        let event = history.event.as_ref().filter(fresh).or(history.failed.as_ref());
+        let event = history.event.as_ref().filter(is_recent).or(history.failed.as_ref());
         let event = history.failed_exit.as_ref().filter(|_| alert.measure == FAILED).or(event);
         let (mut exit, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());
@@ -235,15 +235,16 @@ impl AlertContext {
             memory = history.memory.iter().copied().collect();
         }
         // The last measurement may have been taken after the exit had freed the memory.
-        let minute = [graph("cpu", &cpu, false), graph("memory", &memory, exit.is_some())];
-        let minute: Vec<_> = minute.into_iter().flatten().collect();
-        let minute = (!minute.is_empty()).then(|| minute.join(", "));
+        let usage =
+            [format_usage("cpu", &cpu, false), format_usage("memory", &memory, exit.is_some())];
+        let usage: Vec<_> = usage.into_iter().flatten().collect();
+        let usage = (!usage.is_empty()).then(|| usage.join(", "));
         let output = output.map(|output| format!("last log lines: {output}"));
         let health = (alert.limit == UNHEALTHY && !history.health_output.is_empty())
             .then(|| format!("health check: {}", history.health_output));
         ContainerDetails {
             exit,
-            extra: [health, restarts, output, minute].into_iter().flatten().collect(),
+            extra: [health, restarts, output, usage].into_iter().flatten().collect(),
         }
     }
 
@@ -257,15 +258,14 @@ impl AlertContext {
 
 /// Draws percentages of the container's limit or of one CPU, followed by the last value or by the peak. Returns `None`
 /// if they stay near zero, because that does not help to explain an alert.
-fn graph(name: &str, series: &[f64], with_peak: bool) -> Option<String> {
+fn format_usage(name: &str, series: &[f64], with_peak: bool) -> Option<String> {
     let peak =
         series.iter().copied().reduce(f64::max).filter(|peak| *peak >= SPARKLINE_MIN_PERCENT)?;
-    let (value, remark) = if with_peak { (peak, " (peak)") } else { (*series.last()?, "") };
-    Some(format!("{name} {} {value:.1} %{remark}", sparkline(series, 100.0)))
+    let (value, suffix) = if with_peak { (peak, " (peak)") } else { (*series.last()?, "") };
+    Some(format!("{name} {} {value:.1} %{suffix}", sparkline(series, 100.0)))
 }
 
-/// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a
-/// message.
+/// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a notification.
 fn last_lines(lines: &str) -> String {
     let mut tail = Vec::new();
     let mut chars = 0;
@@ -325,7 +325,7 @@ mod tests {
             pair(FAILED, "cpu ▅ 50.0 %"),
             "too long ago"
         );
-        context.remove(|details| *details == web());
+        context.remove(|container| *container == web());
         assert_eq!(enriched(&context, FAILED, 9), pair(FAILED, ""));
     }
 

@@ -120,7 +120,7 @@ impl Checkpointer {
             // Alerts are still sent, because the most important alert may be about a full disk.
             (false, Err(cause)) => {
                 let source = std::error::Error::source(&cause).map(ToString::to_string);
-                error!(at = format_time(now_ms), error = %cause, cause = source, "the state file cannot be written; the consumer tries again every few seconds, and still sends alerts");
+                error!(at = format_time(now_ms), error = %cause, cause = source, "the state file cannot be written; retrying every few seconds; alerts are still sent");
             }
             _ => {}
         }
@@ -145,7 +145,7 @@ impl Checkpointer {
     /// Returns the records that may now be acknowledged. The broker has stored all alert events with a sequence number
     /// below `first_unpublished`.
     pub(super) fn take_ackable(&mut self, first_unpublished: u64) -> Vec<ProcessedRecord> {
-        let ackable = self.awaiting_publish.take_if(|(before, _)| first_unpublished >= *before);
+        let ackable = self.awaiting_publish.take_if(|(sequence, _)| first_unpublished >= *sequence);
         let ackable = ackable.into_iter().flat_map(|(_, processed)| processed);
         ackable.map(|(p, (topic, offset))| (topic, offset, p)).collect()
     }

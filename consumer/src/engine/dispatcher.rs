@@ -6,10 +6,10 @@
 //! destination are added to it. The console does not wait.
 //!
 //! **Coalescing.** A notification describes the state at the time when it is sent. If its alerts change while it waits,
-//! it changes too. An alert that fired and ended in that time is removed from it. An alert that ended and fires again
-//! is removed as well, because users already know that it fires. An alert that was muted or acknowledged is not sent. A
-//! notification that is no longer needed is recorded as *withdrawn*, so that a consumer that takes over does not send
-//! it. A notification that the delivery service may already have is never changed.
+//! it changes too. An alert that fired and resolved in that time is removed from it. An alert that resolved and fires
+//! again is removed as well, because users already know that it fires. An alert that was muted or acknowledged is not
+//! sent. A notification that is no longer needed is recorded as *withdrawn*, so that a consumer that takes over does
+//! not send it. A notification that the delivery service may already have is never changed.
 //!
 //! **Fallback.** If a channel does not deliver an alert, another channel reports it. That channel also reports the
 //! resolution, even if the rule's own channel works again by then. The alert's record lists these channels, so that
@@ -38,9 +38,9 @@ use crate::alerts::{
     PendingNotification, describe,
 };
 use crate::notify::console::Console;
-use crate::notify::message::banner;
+use crate::notify::render::banner;
 use crate::notify::sender::{DeliveryEvent, SendRequest};
-use crate::rules::state_machine::TopicState;
+use crate::rules::state_machine::AlertInstanceState;
 use crate::rules::{
     AlertTransition, ChangeKind, Channel, Container, NotifyScope, QuietHours, Rule,
 };
@@ -76,11 +76,11 @@ pub(super) struct Dispatcher {
     group_wait_ms: u64,
     notifications: Vec<PendingNotification>,
     next_notification_id: u64,
-    /// The ids of the messages that were passed to a sending task and are neither delivered nor given up yet.
+    /// The ids of the notifications that were passed to a sender task and are neither delivered nor abandoned yet.
     in_flight: HashSet<u64>,
-    /// The ids of the messages that an earlier run, or another consumer with the same id, may already have sent.
+    /// The ids of the notifications that an earlier run, or another consumer with the same id, may already have sent.
     in_doubt: HashSet<u64>,
-    /// The channels that notified users of alerts because another channel had failed.
+    /// The fallback channels that have reported alerts.
     fallbacks: VecDeque<FallbackDelivery>,
     /// False while another consumer with the same id may be active. Nothing is sent then.
     is_active: bool,
@@ -132,7 +132,7 @@ impl Dispatcher {
         let was_active = std::mem::replace(&mut self.is_active, true);
         let notifications = self.notifications.len();
         if !was_active && notifications > 0 {
-            info!(notifications, "sending the messages that the last run did not send");
+            info!(notifications, "sending the pending notifications of the previous run");
         }
         !was_active
     }
@@ -141,7 +141,7 @@ impl Dispatcher {
         &self.consumer
     }
 
-    /// Returns the channels that are set up.
+    /// Returns the channels that are configured.
     pub(super) fn channels(&self) -> Vec<Channel> {
         let notifiers = self.notifiers.iter().map(|notifier| notifier.channel);
         std::iter::once(Channel::Console).chain(notifiers).collect()
@@ -172,7 +172,7 @@ impl Dispatcher {
         std::mem::replace(&mut self.dirty, DirtyState::Clean) != DirtyState::Clean
     }
 
-    fn mark(&mut self, dirty: DirtyState) {
+    fn mark_dirty(&mut self, dirty: DirtyState) {
         self.dirty = self.dirty.max(dirty);
     }
 
@@ -193,9 +193,9 @@ impl Dispatcher {
         now_ms: u64,
     ) {
         let AlertTransition { rule, topic, change } = transition;
-        let alert = evaluator.alert(transition, now_ms);
-        // Once an alert is acknowledged, users get no reminders of it. They also get no `Fired` message that was
-        // delayed by a mute or by quiet hours. Such a message has the scope `AllButConsole`.
+        let alert = evaluator.build_alert(transition, now_ms);
+        // Once an alert is acknowledged, users get no reminders of it. They also get no `Fired` notification that was
+        // delayed by a mute or by quiet hours. Such a notification has the scope `AllButConsole`.
         let is_repeat = alert.kind == ChangeKind::Reminder
             || (alert.kind == ChangeKind::Fired && change.scope == NotifyScope::AllButConsole);
         if is_repeat && self.suppressions.acknowledged_by(&alert).is_some() {
@@ -206,12 +206,12 @@ impl Dispatcher {
         }
         let is_notifiable = banner(alert.kind).is_some();
         let mut should_send = is_notifiable && change.scope != NotifyScope::ConsoleOnly;
-        let mut from_ms = now_ms;
+        let mut not_before_ms = now_ms;
         if should_send && let Some(until_ms) = self.suppressions.until_ms(&alert, now_ms) {
             if change.reason.is_some() {
-                // The alert ended because its rule was removed or its samples stopped. No later sample will trigger
-                // the message again, so it is delayed instead of dropped.
-                from_ms = until_ms;
+                // The alert ended because its rule was removed or its samples stopped. No later sample will trigger the
+                // notification again, so it is delayed instead of dropped.
+                not_before_ms = until_ms;
             } else {
                 should_send = false;
                 evaluator.mark_suppressed(&alert);
@@ -223,16 +223,16 @@ impl Dispatcher {
         }
         if alert.kind == ChangeKind::Fired && !is_repeat {
             // A fallback channel that has not reported the previous resolution yet is kept.
-            self.fallbacks.retain(|it| !it.is_for(&alert) || !it.ended);
+            self.fallbacks.retain(|it| !it.matches(&alert) || !it.ended);
         }
         if should_send {
-            self.notify_channels(evaluator, rule, &alert, from_ms, now_ms);
+            self.notify_channels(evaluator, rule, &alert, not_before_ms, now_ms);
             if alert.kind == ChangeKind::Resolved {
-                self.resolve_via_fallbacks(evaluator, rule, &alert, from_ms, now_ms);
+                self.resolve_via_fallbacks(evaluator, rule, &alert, not_before_ms, now_ms);
             }
         }
-        let ends_silently = alert.kind == ChangeKind::Cancelled && change.reason.is_some();
-        if ends_silently {
+        let is_cancelled = alert.kind == ChangeKind::Cancelled && change.reason.is_some();
+        if is_cancelled {
             self.withdraw(&alert, now_ms);
         }
         // For a delayed notification (`NotifyScope::AllButConsole`), the alert is already stored at the broker. It is
@@ -242,14 +242,18 @@ impl Dispatcher {
         {
             self.publish_alert(evaluator, &alert, now_ms);
         }
-        if ends_silently || alert.kind == ChangeKind::Resolved {
+        if is_cancelled || alert.kind == ChangeKind::Resolved {
             self.suppressions.remove_acknowledgement(&rule.name, topic);
         }
-        self.mark(if should_print || should_send { DirtyState::Urgent } else { DirtyState::Dirty });
+        self.mark_dirty(if should_print || should_send {
+            DirtyState::Urgent
+        } else {
+            DirtyState::Dirty
+        });
     }
 
-    /// Sends a test message by every channel that is set up. Its status is recorded like that of any other message. It
-    /// is not grouped with alerts, because a user is waiting for it.
+    /// Sends a test notification by every channel that is configured. Its status is recorded like that of any other
+    /// notification. It is not grouped with alerts, because a user is waiting for it.
     pub(super) fn test_channels(&mut self, by: &str, now_ms: u64) {
         let alert = Alert::test(&self.consumer, by, now_ms);
         self.add_immediate(Destination::Console, &alert);
@@ -257,10 +261,10 @@ impl Dispatcher {
             let id = self.add_immediate(destination, &alert);
             self.publish_delivery(id, "queued", json!({}), now_ms);
         }
-        self.mark(DirtyState::Urgent);
+        self.mark_dirty(DirtyState::Urgent);
     }
 
-    /// Moves what is remembered about a container's alerts to the container's new name.
+    /// Moves the state of a container's alerts to the container's new name.
     pub(super) fn rename(&mut self, from: &Container, to: &Container) {
         self.suppressions.rename(from, to);
         for fallback in &mut self.fallbacks {
@@ -281,8 +285,8 @@ impl Dispatcher {
         self.notifications.iter().find(|notification| notification.id == id)
     }
 
-    /// Returns the messages that may still be changed, because no delivery service can have them.
-    fn changeable(&self) -> impl Iterator<Item = &PendingNotification> {
+    /// Returns the notifications that may still be changed, because no delivery service can have them.
+    fn mutable_notifications(&self) -> impl Iterator<Item = &PendingNotification> {
         self.notifications.iter().filter(|it| {
             it.destination != Destination::Console
                 && !self.in_flight.contains(&it.id)
@@ -290,7 +294,7 @@ impl Dispatcher {
         })
     }
 
-    /// Adds a message under a new id, and returns that id.
+    /// Adds a notification under a new id, and returns that id.
     fn add(&mut self, notification: PendingNotification) -> u64 {
         let id = self.next_notification_id;
         self.next_notification_id += 1;
@@ -298,7 +302,7 @@ impl Dispatcher {
         id
     }
 
-    /// Adds a message that is sent with the next dispatch, and returns its id.
+    /// Adds a notification that is sent with the next dispatch, and returns its id.
     fn add_immediate(&mut self, destination: Destination, alert: &Alert) -> u64 {
         self.add(PendingNotification::new(0, destination, alert.clone()))
     }
@@ -308,23 +312,24 @@ impl Dispatcher {
         self.notifications.retain(|notification| notification.id != id);
     }
 
-    /// Queues one message about `alert` for each recipient of `rule`. The messages are not sent before `from_ms`.
+    /// Queues one notification about `alert` for each recipient of `rule`. The notifications are not sent before
+    /// `not_before_ms`.
     fn notify_channels(
         &mut self,
         evaluator: &AlertEvaluator,
         rule: &Rule,
         alert: &Alert,
-        from_ms: u64,
+        not_before_ms: u64,
         now_ms: u64,
     ) {
-        let due_ms = from_ms.saturating_add(self.group_wait_ms);
+        let due_ms = not_before_ms.saturating_add(self.group_wait_ms);
         for destination in self.destinations(|channel| rule.notifies(channel)) {
             self.enqueue(evaluator, destination, alert, rule.fallback.clone(), due_ms, now_ms);
         }
     }
 
-    /// Adds an alert to a message that is still waiting to be sent, or creates a new message. Returns the reference of
-    /// the message.
+    /// Adds an alert to a notification that is still waiting to be sent, or creates a new notification. Returns the
+    /// reference of the notification.
     fn enqueue(
         &mut self,
         evaluator: &AlertEvaluator,
@@ -337,7 +342,7 @@ impl Dispatcher {
         if let Some(reference) = self.coalesce(&destination, alert, now_ms) {
             return reference;
         }
-        let group = self.changeable().find(|notification| {
+        let group = self.mutable_notifications().find(|notification| {
             notification.destination == destination
                 && notification.fallback == fallback
                 && !notification.fell_back
@@ -345,12 +350,12 @@ impl Dispatcher {
                 // Alerts share a notification only if they are due at about the same time. So an alert that waits
                 // for the end of quiet hours is not grouped with one that is sent now.
                 && notification.due_ms.abs_diff(due_ms) <= self.group_wait_ms
-                && notification.more.len() + 1 < GROUP_MAX
+                && notification.other_alerts.len() + 1 < GROUP_MAX
         });
         let group_id = group.map(|notification| notification.id);
         if let Some(notification) = self.notifications.iter_mut().find(|it| Some(it.id) == group_id)
         {
-            notification.more.push(alert.clone());
+            notification.other_alerts.push(alert.clone());
             return notification.reference(&self.consumer);
         }
         let channel = destination.channel();
@@ -361,38 +366,40 @@ impl Dispatcher {
         let id = self.add(PendingNotification { due_ms, fallback, unsent: true, ..new });
         self.publish_delivery(id, "queued", json!({}), now_ms);
         if is_full {
-            self.dead_letter(evaluator, id, "too many messages wait to be sent", now_ms);
+            self.dead_letter(evaluator, id, "too many notifications are pending", now_ms);
         }
         reference
     }
 
-    /// Looks for an unsent message to `destination` that already contains this alert, and writes the alert's new state
-    /// into that message. Returns the reference of that message, or `None` if there is no such message.
+    /// Updates the unsent notification to `destination` that contains this alert, if there is one. Returns its
+    /// reference.
     fn coalesce(
         &mut self,
         destination: &Destination,
         alert: &Alert,
         now_ms: u64,
     ) -> Option<String> {
-        let (id, reference, alerts) =
-            self.changeable().filter(|it| it.destination == *destination).find_map(|it| {
-                let alerts = it.alerts_after(alert)?;
+        let (id, reference, alerts) = self
+            .mutable_notifications()
+            .filter(|it| it.destination == *destination)
+            .find_map(|it| {
+                let alerts = it.merged_alerts(alert)?;
                 Some((it.id, it.reference(&self.consumer), alerts))
             })?;
         self.update_notification(id, alerts, now_ms);
         Some(reference)
     }
 
-    /// Removes an alert from the messages that wait to be sent, so that users are not notified of it.
+    /// Removes an alert from the notifications that wait to be sent, so that users are not notified of it.
     fn withdraw(&mut self, alert: &Alert, now_ms: u64) {
-        let affected = self.changeable().filter(|it| it.contains(alert));
+        let affected = self.mutable_notifications().filter(|it| it.contains(alert));
         for notification in affected.cloned().collect::<Vec<_>>() {
-            let others = notification.alerts().filter(|other| !other.is_same(alert));
+            let others = notification.alerts().filter(|other| !other.has_same_identity(alert));
             self.update_notification(notification.id, others.cloned().collect(), now_ms);
         }
     }
 
-    /// Replaces the alerts of a message that was not sent yet. Withdraws the message if `alerts` is empty.
+    /// Replaces the alerts of a notification that was not sent yet. Withdraws the notification if `alerts` is empty.
     fn update_notification(&mut self, id: u64, alerts: Vec<Alert>, now_ms: u64) {
         let Some(notification) = self.notifications.iter_mut().find(|it| it.id == id) else {
             return;
@@ -403,11 +410,10 @@ impl Dispatcher {
             self.publish_delivery(id, "withdrawn", json!({}), now_ms);
             self.remove(id);
         }
-        self.mark(DirtyState::Dirty);
+        self.mark_dirty(DirtyState::Dirty);
     }
 
-    /// Gives waiting messages an earlier due time if they no longer have to wait as long. This happens when a mute
-    /// is removed, the quiet hours are changed, or the clock is set back.
+    /// Brings deferred notifications forward after a mute is removed, the quiet hours change, or the clock jumps back.
     pub(super) fn reschedule(&mut self, now_ms: u64) {
         let deferred =
             self.notifications.iter_mut().filter(|it| it.due_ms > now_ms + self.group_wait_ms);
@@ -422,11 +428,11 @@ impl Dispatcher {
         }
     }
 
-    /// Checks the messages that are due. Removes an alert from its message if the alert was acknowledged or muted while
-    /// the message waited, or if quiet hours now apply to the alert. When the mute or the quiet hours end, the alert is
-    /// sent if it is still current.
+    /// Removes from the due notifications the alerts that were acknowledged or muted meanwhile, or that quiet hours now
+    /// suppress. Such an alert is sent after the mute or the quiet hours if it is still current.
     pub(super) fn suppress_due(&mut self, evaluator: &mut AlertEvaluator, now_ms: u64) {
-        let due: Vec<_> = self.changeable().filter(|it| it.due_ms <= now_ms).cloned().collect();
+        let due: Vec<_> =
+            self.mutable_notifications().filter(|it| it.due_ms <= now_ms).cloned().collect();
         let mut suppressed_alerts: Vec<Alert> = Vec::new();
         for notification in due {
             let (allowed, suppressed): (Vec<_>, Vec<_>) = notification
@@ -438,14 +444,14 @@ impl Dispatcher {
             }
             self.update_notification(notification.id, allowed, now_ms);
             for alert in suppressed {
-                // The topic of such an alert gets no more samples that would trigger the message again.
+                // The topic of such an alert gets no more samples that would trigger the notification again.
                 if !alert.reason.is_empty() {
                     let until_ms = self.suppressions.until_ms(&alert, now_ms).unwrap_or(now_ms);
                     let due_ms = until_ms.saturating_add(self.group_wait_ms);
                     let PendingNotification { destination, fallback, .. } = notification.clone();
                     self.enqueue(evaluator, destination, &alert, fallback, due_ms, now_ms);
                 }
-                if !suppressed_alerts.iter().any(|existing| existing.is_same(&alert)) {
+                if !suppressed_alerts.iter().any(|existing| existing.has_same_identity(&alert)) {
                     suppressed_alerts.push(alert);
                 }
             }
@@ -460,8 +466,8 @@ impl Dispatcher {
         }
     }
 
-    /// Clears the flag `unsent` of the messages that are about to be sent. The change is saved in the state file before
-    /// they are sent. So after a restart, a message that still has the flag was certainly not sent.
+    /// Clears the flag `unsent` of the notifications that are about to be sent. The change is saved in the state file
+    /// before they are sent. So after a restart, a notification that still has the flag was certainly not sent.
     pub(super) fn mark_due_as_sending(&mut self, now_ms: u64) {
         for notification in &mut self.notifications {
             if self.is_active && notification.unsent && notification.due_ms <= now_ms {
@@ -471,7 +477,7 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the notifier that serves a destination. If the destination is no longer set up, returns the first
+    /// Returns the notifier that serves a destination. If the destination is no longer configured, returns the first
     /// notifier of the same channel.
     fn notifier(&self, destination: &Destination) -> Option<&NotifierHandle> {
         let is_same_channel =
@@ -481,8 +487,8 @@ impl Dispatcher {
         notifiers.find(|notifier| notifier.destinations.contains(destination)).or(first)
     }
 
-    /// Passes the alert events, and the messages that [`Self::mark_due_as_sending`] has marked, to their sending tasks.
-    /// Each is passed only once. Messages for the console are printed directly.
+    /// Passes the alert events, and the notifications that [`Self::mark_due_as_sending`] has marked, to their sender
+    /// tasks. Each is passed only once. Notifications for the console are printed directly.
     pub(super) fn dispatch(&mut self, evaluator: &AlertEvaluator, now_ms: u64) {
         if !self.is_active {
             return;
@@ -495,33 +501,35 @@ impl Dispatcher {
         for notification in due {
             let (id, maybe_sent) = (notification.id, self.in_doubt.contains(&notification.id));
             if notification.destination == Destination::Console {
-                self.print(|console| console.alert(&notification.alert));
+                self.print(|console| console.print_alert(&notification.alert));
                 self.remove(id);
-                self.mark(DirtyState::Urgent);
+                self.mark_dirty(DirtyState::Urgent);
             } else if let Some(notifier) = self.notifier(&notification.destination) {
-                // `try_send` fails only if the sending task has stopped, which happens when the consumer stops.
+                // `try_send` fails only if the sender task has stopped, which happens when the consumer stops.
                 if notifier.requests.try_send(SendRequest { notification, maybe_sent }).is_ok() {
                     self.in_flight.insert(id);
                     self.in_doubt.remove(&id);
                 }
             } else {
-                let reason =
-                    format!("{} is no longer set up", notification.destination.channel().as_str());
+                let reason = format!(
+                    "{} is no longer configured",
+                    notification.destination.channel().as_str()
+                );
                 self.dead_letter(evaluator, id, &reason, now_ms);
-                self.mark(DirtyState::Dirty);
+                self.mark_dirty(DirtyState::Dirty);
             }
         }
         self.events.dispatch();
     }
 
-    /// Processes the report of a sending task about a message.
-    pub(super) fn on_event(
+    /// Processes a delivery event of a sender task.
+    pub(super) fn on_delivery_event(
         &mut self,
         evaluator: &AlertEvaluator,
         event: DeliveryEvent,
         now_ms: u64,
     ) {
-        self.mark(DirtyState::Urgent);
+        self.mark_dirty(DirtyState::Urgent);
         match event {
             DeliveryEvent::Accepted { id, sid } => {
                 if let Some(notification) = self.notifications.iter_mut().find(|it| it.id == id) {
@@ -557,20 +565,20 @@ impl Dispatcher {
         }
     }
 
-    /// Gives up a message that cannot be delivered, and keeps it in `alerts.dead`.
+    /// Moves an undeliverable notification to the dead letter file.
     fn dead_letter(&mut self, evaluator: &AlertEvaluator, id: u64, reason: &str, now_ms: u64) {
         if let Some(notification) = self.notification(id).cloned() {
             let (at, consumer) = (format_time(now_ms), self.consumer.clone());
             let dead_letter = DeadLetter { at, consumer, reason: reason.to_owned(), notification };
             if let Err(cause) = self.dead_letter_file.append(&dead_letter) {
-                error!(error = %cause, "a message that failed cannot be kept in alerts.dead");
+                error!(error = %cause, "cannot append a dead letter to alerts.dead");
             }
         }
         self.on_failure(evaluator, id, "failed", reason, now_ms);
         self.remove(id);
     }
 
-    /// Reports on the console and to the broker that a message has the status `delayed` or `failed`, and sends its
+    /// Reports on the console and to the broker that a notification has the status `delayed` or `failed`, and sends its
     /// alerts through the next fallback channel.
     fn on_failure(
         &mut self,
@@ -590,7 +598,7 @@ impl Dispatcher {
         let to = destination.recipient().map(|to| format!(" to {to}")).unwrap_or_default();
         let (rule, text) = (&alert.rule, describe(alert));
         let note = format!("{channel}{to} {outcome} ({reason}): [{rule}] {text}. {next_step}");
-        self.print(|console| console.note(&note));
+        self.print(|console| console.print_note(&note));
         let mut fields = json!({ "reason": reason });
         let fallback_references = self.fall_back(evaluator, &notification, now_ms);
         if !fallback_references.is_empty() {
@@ -599,10 +607,10 @@ impl Dispatcher {
         self.publish_delivery(id, status, fields, now_ms);
     }
 
-    /// Reports the alerts of an undelivered message through a fallback channel, and returns the references of the new
-    /// messages. Uses the first channel in `notification.fallback` that is set up, or else the console. Channels that
-    /// the alert's rule notifies anyway are skipped. If several undelivered messages have the same alerts and the same
-    /// fallback channels, the alerts are reported only once.
+    /// Reports the alerts of an undelivered notification through a fallback channel, and returns the references of the
+    /// new notifications. Uses the first channel in `notification.fallback` that is configured, or else the console.
+    /// Channels that the alert's rule notifies anyway are skipped. If several undelivered notifications have the same
+    /// alerts and the same fallback channels, the alerts are reported only once.
     fn fall_back(
         &mut self,
         evaluator: &AlertEvaluator,
@@ -628,16 +636,16 @@ impl Dispatcher {
                 let is_next = !destinations.is_empty() && !is_notified(*channel);
                 is_next.then(|| (*channel, destinations, notification.fallback[n + 1..].to_vec()))
             });
-            let (channel, destinations, rest) =
+            let (channel, destinations, remaining) =
                 next.unwrap_or((Channel::Console, Vec::new(), Vec::new()));
             if is_notified(channel) || !self.track_fallback(alert, channel) {
                 continue;
             }
             if channel == Channel::Console {
-                self.print(|console| console.alert(alert));
+                self.print(|console| console.print_alert(alert));
             }
             for destination in destinations {
-                // Another message to this destination may already contain the alert.
+                // Another notification to this destination may already contain the alert.
                 let mut waiting =
                     self.notifications.iter().filter(|it| it.destination == destination);
                 if !waiting.any(|other| other.alerts().any(|it| it == alert)) {
@@ -645,7 +653,7 @@ impl Dispatcher {
                         evaluator,
                         destination,
                         alert,
-                        rest.clone(),
+                        remaining.clone(),
                         now_ms + 1,
                         now_ms,
                     );
@@ -657,13 +665,13 @@ impl Dispatcher {
         for alert in notification.alerts() {
             self.republish_alert(evaluator, alert, now_ms);
         }
-        self.mark(DirtyState::Urgent);
+        self.mark_dirty(DirtyState::Urgent);
         references
     }
 
-    /// Whether a fallback channel must report `alert`. `notification` is the message about the alert that could not be
-    /// delivered. The start of an alert, or a reminder, is reported only if the alert still fires. The end of an alert
-    /// is reported unless an earlier message about that alert is still queued for the same recipient.
+    /// Whether a fallback channel must report `alert`. `notification` is the notification about the alert that could
+    /// not be delivered. A firing alert or a reminder is reported only if the alert still fires. A resolution is
+    /// reported unless an earlier notification about that alert is still queued for the same recipient.
     fn needs_fallback(
         &self,
         evaluator: &AlertEvaluator,
@@ -671,7 +679,7 @@ impl Dispatcher {
         alert: &Alert,
     ) -> bool {
         if alert.kind != ChangeKind::Resolved {
-            return evaluator.state_of(alert).is_some_and(TopicState::is_firing);
+            return evaluator.state_of(alert).is_some_and(AlertInstanceState::is_firing);
         }
         !self.notifications.iter().any(|it| {
             it.destination == notification.destination
@@ -680,13 +688,12 @@ impl Dispatcher {
         })
     }
 
-    /// Returns whether the fallback channel `channel` must report `alert`. The result is false only if the alert has
-    /// ended and this channel has already reported the end. If the alert is firing, the channel is remembered, so that
-    /// it can report the alert's end later.
+    /// Returns whether the fallback `channel` must report `alert`, which is so unless it has already reported the
+    /// resolution. For a firing alert, the channel is recorded so that it also gets the resolution.
     fn track_fallback(&mut self, alert: &Alert, channel: Channel) -> bool {
         let is_resolved = alert.kind == ChangeKind::Resolved;
         if let Some(existing) =
-            self.fallbacks.iter_mut().find(|it| it.is_for(alert) && it.channel == channel)
+            self.fallbacks.iter_mut().find(|it| it.matches(alert) && it.channel == channel)
         {
             return !std::mem::replace(&mut existing.ended, is_resolved) || !is_resolved;
         }
@@ -704,18 +711,18 @@ impl Dispatcher {
         }
     }
 
-    /// Reports the end of an alert through each fallback channel that reported the beginning of the alert.
+    /// Sends the resolution to each fallback channel that reported the alert as firing.
     fn resolve_via_fallbacks(
         &mut self,
         evaluator: &AlertEvaluator,
         rule: &Rule,
         alert: &Alert,
-        from_ms: u64,
+        not_before_ms: u64,
         now_ms: u64,
     ) {
-        let due_ms = from_ms.saturating_add(self.group_wait_ms);
+        let due_ms = not_before_ms.saturating_add(self.group_wait_ms);
         let mut channels = Vec::new();
-        for it in self.fallbacks.iter_mut().filter(|it| it.is_for(alert) && !it.ended) {
+        for it in self.fallbacks.iter_mut().filter(|it| it.matches(alert) && !it.ended) {
             it.ended = true;
             channels.push(it.channel);
         }
@@ -731,7 +738,7 @@ impl Dispatcher {
 
     /// Queues an alert event with the current state of an alert.
     fn publish_alert(&mut self, evaluator: &AlertEvaluator, alert: &Alert, now_ms: u64) {
-        let fallbacks = self.fallbacks.iter().filter(|it| it.is_for(alert) && !it.ended);
+        let fallbacks = self.fallbacks.iter().filter(|it| it.matches(alert) && !it.ended);
         let actions = OperatorActions {
             acknowledged_by: self.suppressions.acknowledged_by(alert).map(str::to_owned),
             muted_until_ms: self.suppressions.muted_until_ms(alert, now_ms),
@@ -773,7 +780,7 @@ impl Dispatcher {
         }
     }
 
-    /// Queues an alert event with the delivery status of an alert message, such as `queued`.
+    /// Queues an alert event with the delivery status of a notification, such as `queued`.
     fn publish_delivery(&mut self, id: u64, status: &str, extra: Value, now_ms: u64) {
         let Some(notification) = self.notification(id) else { return };
         let PendingNotification { alert, destination, .. } = notification;
@@ -819,8 +826,8 @@ impl Dispatcher {
         self.fallbacks.clear();
     }
 
-    /// Restores the acknowledgements, the fallback channels and the unsent messages of the previously active consumer.
-    /// Returns the number of added messages.
+    /// Restores the acknowledgements, the fallback channels and the unsent notifications of the predecessor. Returns
+    /// the number of added notifications.
     pub(super) fn restore(
         &mut self,
         evaluator: &AlertEvaluator,
@@ -836,7 +843,7 @@ impl Dispatcher {
                 self.suppressions.acknowledge(&record.rule, topic, by);
             }
         }
-        // No id of the previously active consumer is used again.
+        // No id of the predecessor is reused.
         self.next_notification_id = self.next_notification_id.max(deliveries.highest_id + 1);
         let before = self.notifications.len();
         let mut restored: BTreeMap<&str, PendingNotification> = BTreeMap::new();
@@ -845,7 +852,7 @@ impl Dispatcher {
             let due_ms = self.suppressions.until_ms(&alert, now_ms).unwrap_or(now_ms);
             let rule = evaluator.rule_of(&alert);
             let Some(latest) = deliveries.latest_per_recipient(&record.messages) else {
-                // Users must be notified of the alert, but the broker's log has no record of a message about it.
+                // Users must be notified of the alert, but the broker's log has no record of a notification about it.
                 if let Some(rule) = rule {
                     self.notify_channels(evaluator, rule, &alert, due_ms, now_ms);
                 }
@@ -857,7 +864,7 @@ impl Dispatcher {
                     continue;
                 };
                 if let Some(notification) = restored.get_mut(reference) {
-                    notification.more.push(alert.clone());
+                    notification.other_alerts.push(alert.clone());
                     notification.due_ms = notification.due_ms.max(due_ms);
                 } else {
                     let new = PendingNotification {
@@ -873,9 +880,9 @@ impl Dispatcher {
         }
         for (reference, notification) in restored {
             let mut id = notification.id;
-            match self.notification(id).map(|own| own.reference(&self.consumer)) {
+            match self.notification(id).map(|it| it.reference(&self.consumer)) {
                 // This consumer already has the notification, from when it was last active.
-                Some(own) if own == reference => continue,
+                Some(existing) if existing == reference => continue,
                 Some(_) => id = self.add(notification),
                 None => self.notifications.push(notification),
             }

@@ -19,15 +19,15 @@ use crate::rules::container_names::ContainerNames;
 use crate::rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
 use crate::rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
 use crate::rules::runtime_rules::{RUNTIME_RULES_MAX, RuntimeRule};
-use crate::rules::state_machine::TopicState;
+use crate::rules::state_machine::AlertInstanceState;
 use crate::rules::{
     AlertTransition, ChangeKind, Channel, Container, DUPLICATES_FIELD, NotifyScope, Rule,
     RuleEvaluator, StateChange, TopicSubject,
 };
 use crate::sample::{Sample, SampleError};
 
-/// The maximum number of topics for which invalid payloads are counted. One warning is logged for each
-/// such topic. The limit prevents a client from filling the memory by inventing topics.
+/// The maximum number of topics for which invalid payloads are counted. One warning is logged for each such topic. The
+/// limit prevents a client from filling the memory with arbitrary topics.
 const INVALID_TOPICS_MAX: usize = 10_000;
 
 /// The explanation and advice that are added to an alert when several producers use the same name.
@@ -103,7 +103,7 @@ impl AlertEvaluator {
         state.runtime_rules.clone_from(&self.runtime_rules);
     }
 
-    /// Notes what a sample says about its host or container. Returns false if the sample must not be evaluated.
+    /// Updates the context of the sample's host or container. Returns false if the sample must not be evaluated.
     pub(super) fn admit(
         &mut self,
         topic: &Topic,
@@ -135,7 +135,7 @@ impl AlertEvaluator {
         true
     }
 
-    /// Checks a sample against the rules of its topic.
+    /// Evaluates a sample against the rules of its topic.
     pub(super) fn evaluate(
         &mut self,
         topic: &Topic,
@@ -189,9 +189,8 @@ impl AlertEvaluator {
         self.receiving_since_ms = self.receiving_since_ms.map(|ms| ms.saturating_add_signed(by_ms));
     }
 
-    /// Creates the alert for a change that a rule reports, such as beginning to fire. Adds details of the affected
-    /// container.
-    pub(super) fn alert(&self, transition: &AlertTransition, now_ms: u64) -> Alert {
+    /// Creates the alert for a transition, with the details of its container.
+    pub(super) fn build_alert(&self, transition: &AlertTransition, now_ms: u64) -> Alert {
         let unit = self.units.get(&transition.topic).map_or("", String::as_str);
         let mut alert = Alert::new(transition, unit);
         self.context.enrich(&mut alert, now_ms);
@@ -206,7 +205,7 @@ impl AlertEvaluator {
         &'a self,
         rule: &'a str,
         pattern: &'a Pattern,
-    ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a TopicState)> {
+    ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a AlertInstanceState)> {
         self.rules.firing().filter(move |(candidate, topic, _)| {
             (rule == ALL_RULES || candidate.name == rule) && pattern.matches(topic.as_str())
         })
@@ -224,7 +223,7 @@ impl AlertEvaluator {
                 late: false,
                 reason: None,
             };
-            self.alert(&AlertTransition::new(rule, topic, change), now_ms)
+            self.build_alert(&AlertTransition::new(rule, topic, change), now_ms)
         });
         alerts.collect()
     }
@@ -234,11 +233,11 @@ impl AlertEvaluator {
         self.rules.rule(&alert.rule, &Topic::new(&alert.topic).ok()?)
     }
 
-    pub(super) fn state_of(&self, alert: &Alert) -> Option<&TopicState> {
+    pub(super) fn state_of(&self, alert: &Alert) -> Option<&AlertInstanceState> {
         self.rules.state(&alert.rule, &Topic::new(&alert.topic).ok()?)
     }
 
-    /// Notes that users were not notified of this change of an alert, so that its rule reports the change again.
+    /// Marks this change of an alert as not notified, so that its rule reports the change again.
     pub(super) fn mark_suppressed(&mut self, alert: &Alert) {
         let Ok(topic) = Topic::new(&alert.topic) else { return };
         match alert.kind {
@@ -308,13 +307,14 @@ impl AlertEvaluator {
         patterns.filter(|pattern| !self.forbidden.contains(pattern))
     }
 
-    /// Notes that the consumer's key may not read the topics of a rule. This lasts until the rules change.
+    /// Marks the topics of a rule as forbidden to the consumer's key. This lasts until the rules change.
     pub(super) fn mark_forbidden(&mut self, pattern: Pattern) {
         warn!(%pattern, "the consumer's key may not read these topics, so their rules cannot fire");
         self.forbidden.push(pattern);
     }
 
-    /// Returns the warnings about rules that cannot fire, errors first. `channels` are the channels that are set up.
+    /// Returns the warnings about rules that cannot fire, errors first. `channels` are the channels that are
+    /// configured.
     pub(super) fn rule_warnings(&self, channels: &[Channel]) -> Vec<RuleWarning> {
         let forbidden =
             self.rules.rules().iter().filter(|rule| self.forbidden.contains(&rule.pattern));
@@ -324,13 +324,13 @@ impl AlertEvaluator {
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or grant the key that permission and restart the consumer"
             )
         });
-        let silent =
+        let without_channel =
             self.rules.rules().iter().filter(|rule| !channels.iter().any(|it| rule.notifies(*it)));
-        let silent = silent.map(|rule| {
+        let without_channel = without_channel.map(|rule| {
             format!("rule {} notifies nobody: set up a channel of its 'notify'", rule.name)
         });
         let errors = forbidden
-            .chain(silent)
+            .chain(without_channel)
             .chain(self.rejection.clone())
             .map(|text| RuleWarning::new(&text, true));
         errors.chain(self.rules.warnings()).take(WARNINGS_MAX).collect()
@@ -359,7 +359,7 @@ impl AlertEvaluator {
             return;
         }
         self.runtime_rules.retain(|other| other.rule != added.rule);
-        info!(rule = added.rule, fire = added.fire, by = added.by, "a rule is added");
+        info!(rule = added.rule, fire = added.fire, by = added.by, "rule added");
         self.runtime_rules.push(added);
         self.rules_changed = true;
         self.apply_rules();
@@ -369,7 +369,7 @@ impl AlertEvaluator {
     pub(super) fn remove_rule(&mut self, rule: &str) {
         self.rejection = None;
         self.runtime_rules.retain(|other| other.rule != rule);
-        info!(rule, "a rule is removed");
+        info!(rule, "rule removed");
         self.rules_changed = true;
         self.apply_rules();
     }

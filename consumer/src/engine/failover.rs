@@ -1,20 +1,20 @@
 //! Reads the state of another consumer with the same id from the records that it stored at the broker. This is needed
 //! for a takeover, because its state file is on another host or lost.
 //!
-//! **Alerts.** The records of alerts do not say which topics were receiving samples. So a rule that fires on missing samples
-//! watches every matching topic that has a stored sample. The time without samples is counted from the takeover. State
-//! that is not in the records is lost: the increase of counters within a window, and the CPU and memory use of
-//! containers in the last minute.
+//! **Alerts.** The records of alerts do not say which topics were receiving samples. So a rule that fires on missing
+//! samples watches every matching topic that has a stored sample. The time without samples is counted from the
+//! takeover. State that is not in the records is lost: the increase of counters within a window, and the CPU and memory
+//! use of containers in the last minute.
 //!
 //! **The predecessor's notifications.** The newest record of an alert lists the references of its notifications in the
 //! JSON field "messages". The records of each notification give its status. If it never got beyond `queued` or
 //! `delayed`, it is created again with its old id and reference, and describes the current state of the alert. The
-//! reference is used to look it up at the delivery service, and lets a receiver detect a duplicate. If several messages
-//! about one alert wait for the same recipient, only the last is sent.
+//! reference is used to look it up at the delivery service, and lets a receiver detect a duplicate. If several
+//! notifications about one alert wait for the same recipient, only the last is sent.
 //!
 //! **This consumer's own notifications**, from when it was last active, are sent only if the log shows them as pending.
-//! The predecessor did not know of a message that is not in the log, but evaluated the same samples again and sent its
-//! own message if one was needed.
+//! The predecessor did not know of a notification that is not in the log, but evaluated the same samples again and sent
+//! its own notification if one was needed.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -24,9 +24,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::alerts::{Alert, AlertEvent, ValueKind};
-use crate::notify::subject::subject;
+use crate::notify::subject::describe_subject;
 use crate::removed_hosts::RemovedHosts;
-use crate::rules::state_machine::{AlertPhase, TopicState};
+use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
 use crate::rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
 use crate::sample::Sample;
 
@@ -110,8 +110,9 @@ fn record_key(topic: &str, payload: &str) -> Option<String> {
     record["reference"].as_str().map(str::to_owned)
 }
 
-/// Returns a new payload for an unsent record about an alert or a message. The new payload reports the alert as ended
-/// (`ok`), or the waiting message as `failed`. Used when the broker's log has no record of that alert or message.
+/// Returns a new payload for an unsent record about an alert or a notification. The new payload reports the alert as
+/// resolved (`ok`), or the waiting notification as `failed`. Used when the broker's log has no record of that alert or
+/// notification.
 fn cancelled_payload(alert_event: &AlertEvent) -> String {
     let Ok(mut record) = serde_json::from_str::<Value>(&alert_event.payload) else {
         return alert_event.payload.clone();
@@ -181,7 +182,7 @@ impl AlertRecord {
     }
 
     /// Returns the state with which the alert's rule continues. `interval_ms` is the interval of the topic's samples.
-    pub(super) fn topic_state(&self, interval_ms: u64, now_ms: u64) -> TopicState {
+    pub(super) fn instance_state(&self, interval_ms: u64, now_ms: u64) -> AlertInstanceState {
         // The record may come from a consumer on another host, whose clock may be ahead.
         let at_ms = self.ts.min(now_ms);
         let since_ms = self.since.unwrap_or(at_ms).min(at_ms);
@@ -197,7 +198,7 @@ impl AlertRecord {
         };
         let firing_notified = self.firing_notified.or(self.legacy_firing_notified);
         let maybe_notified = self.is_firing() && !self.late && self.muted_until.is_none();
-        TopicState {
+        AlertInstanceState {
             phase,
             firing_notified: firing_notified.unwrap_or(maybe_notified),
             // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker sends
@@ -206,16 +207,16 @@ impl AlertRecord {
             last_seen_ms: now_ms,
             interval_ms,
             value: self.value,
-            ..TopicState::default()
+            ..AlertInstanceState::default()
         }
     }
 
     /// Converts the record to an alert, so that users can be notified of it.
     pub(super) fn alert(&self) -> Alert {
         let kind = if self.is_firing() { ChangeKind::Fired } else { ChangeKind::Resolved };
-        // Here, `pending` means that an alert has ended and that the value has since crossed the limit again. The next
-        // alert has not fired yet, so users are notified only that the previous one has ended. The message omits the
-        // record's value and times, because they describe the next alert.
+        // Here, `pending` means that an alert has resolved and that the value has since crossed the limit again. The
+        // next alert has not fired yet, so users are notified only that the previous one has resolved. The notification
+        // omits the record's value and times, because they describe the next alert.
         let is_pending_again = self.state == "pending";
         Alert {
             kind,
@@ -234,7 +235,7 @@ impl AlertRecord {
             reason: String::new(),
             context: String::new(),
             custom_text: if is_pending_again {
-                format!("{}: the previous alert is over", subject(&self.topic))
+                format!("{}: the previous alert is over", describe_subject(&self.topic))
             } else {
                 self.text.clone()
             },
@@ -254,13 +255,13 @@ struct DeliveryRecord {
     fallback_references: Vec<String>,
 }
 
-/// The delivery state of a message, rebuilt from the delivery records that are stored at the broker.
+/// The delivery state of a notification, rebuilt from the delivery records that are stored at the broker.
 pub(super) struct DeliveryState {
     pub(super) id: u64,
     pub(super) channel: Channel,
     pub(super) recipient: usize,
     pub(super) done: bool,
-    /// Whether this message's alerts were reported by a fallback channel or on the console instead.
+    /// Whether this notification's alerts were reported by a fallback channel or on the console instead.
     pub(super) fell_back: bool,
     /// The references of the notifications that fallback channels sent instead of this one.
     fallback_references: Vec<String>,
@@ -273,13 +274,13 @@ pub(super) struct DeliveryLog {
 }
 
 impl DeliveryLog {
-    /// Reads the records about the delivery of a consumer's messages (`deliveries/{consumer}/…`), in any order.
+    /// Reads the records about the delivery of a consumer's notifications (`deliveries/{consumer}/…`), in any order.
     pub(super) fn from_records(consumer: &str, records: &[Message]) -> Self {
         let mut log = Self { by_reference: BTreeMap::new(), highest_id: 0 };
         for Message { topic, payload, .. } in records {
             let Ok(record) = serde_json::from_slice::<DeliveryRecord>(payload) else { continue };
-            let number = record.id.strip_prefix(consumer).and_then(|rest| rest.strip_prefix('-'));
-            let Some(id) = number.and_then(|number| number.parse().ok()) else { continue };
+            let id_text = record.id.strip_prefix(consumer).and_then(|rest| rest.strip_prefix('-'));
+            let Some(id) = id_text.and_then(|text| text.parse().ok()) else { continue };
             log.highest_id = log.highest_id.max(id);
             let last = topic.as_str().rsplit('/').next().unwrap_or_default();
             let by_name = Channel::BY_NAME.iter().find(|(name, _)| *name == last);
@@ -300,7 +301,7 @@ impl DeliveryLog {
         log
     }
 
-    /// Returns whether a message is known and not finished: neither sent nor given up.
+    /// Returns whether a notification is in the log, and neither sent nor failed.
     pub(super) fn is_pending(&self, reference: &str) -> bool {
         self.by_reference.get(reference).is_some_and(|delivery| !delivery.done)
     }
@@ -312,13 +313,13 @@ impl DeliveryLog {
         references: &[String],
     ) -> Option<impl Iterator<Item = (&str, &DeliveryState)>> {
         let mut last = BTreeMap::new();
-        let mut rest = VecDeque::from(references.to_vec());
-        while let Some(reference) = rest.pop_front() {
+        let mut queue = VecDeque::from(references.to_vec());
+        while let Some(reference) = queue.pop_front() {
             let Some((reference, delivery)) = self.by_reference.get_key_value(&reference) else {
                 continue;
             };
             last.insert((delivery.channel, delivery.recipient), (reference.as_str(), delivery));
-            rest.extend(delivery.fallback_references.iter().cloned());
+            queue.extend(delivery.fallback_references.iter().cloned());
         }
         (!last.is_empty()).then(|| last.into_values())
     }

@@ -8,12 +8,12 @@
 //! - The `Checkpointer` writes the state file, and decides which records may be acknowledged to the broker.
 //!
 //! The engine has one owner and no lock. It waits only for the disk and the console. The queues to the tasks that send
-//! messages and records are filled without waiting. Module `run` provides the events and the time.
+//! notifications and records are filled without waiting. Module `run` provides the events and the time.
 //!
 //! Module `alerts` defines the order in which changes are written to the state file and reported to users.
 
 pub(crate) mod alert_context;
-mod backlog;
+mod catch_up;
 mod checkpointer;
 mod dispatcher;
 mod evaluator;
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use aklight_client::{BrokerInfo, Message};
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
-use backlog::Backlog;
+use catch_up::CatchUpTracker;
 use checkpointer::Checkpointer;
 use dispatcher::Dispatcher;
 use evaluator::AlertEvaluator;
@@ -49,9 +49,9 @@ use crate::status::{ConsumerStatus, NAMES_MAX, mute_statuses};
 /// monitoring.
 pub(crate) const STATE_REMOVED: &str = "forgotten";
 
-/// The smallest jump of the system clock, in milliseconds, that the consumer detects as somebody setting
-/// the clock. Normal drift and its correction stay below one second between two checks. Smaller jumps
-/// can be ignored, because hardly any rule uses such a short duration.
+/// The smallest jump of the system clock, in milliseconds, that is treated as a step. Normal drift and its correction
+/// stay below one second between two checks. Smaller jumps can be ignored, because hardly any rule uses such a short
+/// duration.
 pub(crate) const CLOCK_JUMP_MS_MIN: u64 = 1_000;
 
 /// How often the states of the brokers are sampled. This is also the progress of a consumer without a lease, so it is
@@ -66,7 +66,7 @@ pub struct EngineParts {
     pub state: ConsumerState,
     /// The file that the state is written to; `None` if the consumer keeps no state.
     pub store: Option<StateFile>,
-    /// The file of the messages that could not be delivered.
+    /// The dead letter file.
     pub dead_letter_file: DeadLetterFile,
     /// The console output.
     pub console: Console,
@@ -74,22 +74,20 @@ pub struct EngineParts {
     pub quiet_hours: Option<QuietHours>,
     /// How long an alert waits to be grouped with other alerts for the same destination, in milliseconds.
     pub group_wait_ms: u64,
-    /// The channels that are set up.
+    /// The channels that are configured.
     pub notifiers: Vec<NotifierHandle>,
-    /// The queue to the task that stores records about alerts at the broker. It has capacity for
-    /// `ALERT_EVENTS_MAX` records.
+    /// The queue to the task that stores alert events at the broker. It has capacity for `ALERT_EVENTS_MAX` records.
     pub alert_events: mpsc::Sender<AlertEvent>,
 }
 
-/// A handle to the sending task of a notification channel, with its recipients.
+/// A handle to the sender task of a notification channel, with its recipients.
 #[derive(Debug)]
 pub struct NotifierHandle {
     /// The kind of notification channel, such as e-mail.
     pub channel: Channel,
-    /// The recipients. Each gets a message of its own.
+    /// The recipients. Each gets a notification of its own.
     pub destinations: Vec<Destination>,
-    /// The queue to the task that sends the messages. It has capacity for
-    /// `NOTIFICATIONS_MAX` messages.
+    /// The queue to the sender task. It has capacity for `NOTIFICATIONS_MAX` notifications.
     pub requests: mpsc::Sender<SendRequest>,
 }
 
@@ -101,7 +99,7 @@ pub struct Engine {
     evaluator: AlertEvaluator,
     dispatcher: Dispatcher,
     checkpointer: Checkpointer,
-    backlog: Backlog,
+    catch_up: CatchUpTracker,
 }
 
 impl Engine {
@@ -119,7 +117,7 @@ impl Engine {
             evaluator: AlertEvaluator::new(parts.evaluator, &mut state, now_ms),
             dispatcher: Dispatcher::new(outputs, quiet_hours, group_wait_ms, &mut state),
             checkpointer: Checkpointer::new(parts.store, state),
-            backlog: Backlog::default(),
+            catch_up: CatchUpTracker::default(),
         };
         // If a stored time is in the future, it was written while the clock was ahead. All stored times are moved back,
         // so that the newest of them is the current time.
@@ -130,8 +128,8 @@ impl Engine {
         engine
     }
 
-    /// Starts to send messages. Call it when no other consumer with the same id is active. Messages left over from this
-    /// consumer's previous run are sent first. Further calls do nothing.
+    /// Starts to send notifications. Call it when no other consumer with the same id is active. Notifications left over
+    /// from this consumer's previous run are sent first. Further calls do nothing.
     pub fn activate(&mut self, now_ms: u64) {
         if self.dispatcher.activate() {
             self.dispatcher.dispatch(&self.evaluator, now_ms);
@@ -139,7 +137,7 @@ impl Engine {
         }
     }
 
-    /// Continues where another consumer with the same id stopped: see module [`failover`].
+    /// Takes over from another consumer with the same id: see module [`failover`].
     pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
         let deliveries =
             DeliveryLog::from_records(self.dispatcher.consumer(), &predecessor.deliveries);
@@ -162,7 +160,7 @@ impl Engine {
         let records = predecessor.alert_records(self.dispatcher.consumer());
         for (topic, record) in &records {
             let interval_ms = intervals.get(topic).copied().unwrap_or_default();
-            let state = record.topic_state(interval_ms, now_ms);
+            let state = record.instance_state(interval_ms, now_ms);
             self.evaluator.rules.restore(&record.rule, topic, state);
         }
         let firing = records.iter().filter(|(_, record)| record.is_firing()).count();
@@ -176,12 +174,12 @@ impl Engine {
         if !self.checkpointer.mark_processed(topic, *partition, *offset) {
             return;
         }
-        let delayed = self.backlog.on_record(*partition, *offset);
+        let delayed = self.catch_up.on_record(*partition, *offset);
         let mut sample = Sample::from_record(topic, payload);
         if let Ok(sample) = &mut sample {
             sample.delayed |= delayed;
         }
-        self.dispatcher.print(|console| console.record(message, sample.as_ref().ok()));
+        self.dispatcher.print(|console| console.print_record(message, sample.as_ref().ok()));
         self.evaluator.context.record_error(topic, sample.as_ref().ok());
         match (sample, TopicSubject::from_topic(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
@@ -231,7 +229,7 @@ impl Engine {
         self.on_transitions(&transitions, now_ms);
     }
 
-    /// Called every half second. Ends expired mutes. While a broker is connected, also checks the conditions that
+    /// Called every half second. Removes expired mutes. While a broker is connected, also checks the conditions that
     /// become true just as time passes, such as a host that has stopped sending samples.
     pub fn on_tick(&mut self, now_ms: u64) {
         if self.dispatcher.suppressions.expire_mutes(now_ms) {
@@ -241,36 +239,36 @@ impl Engine {
         self.on_transitions(&transitions, now_ms);
     }
 
-    /// Moves all stored times by `by_ms` after the clock of this host was set, so that durations stay the same.
+    /// Moves all stored times by `by_ms` after the system clock has jumped, so that durations stay the same.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
         warn!(by_ms, "the system clock jumped: durations and timeouts are unaffected");
         self.evaluator.on_clock_jump(by_ms);
         self.checkpointer.mark_dirty();
     }
 
-    /// Processes the report of a sending task about a message, for example that it was delivered.
-    pub fn on_event(&mut self, event: DeliveryEvent, now_ms: u64) {
-        self.dispatcher.on_event(&self.evaluator, event, now_ms);
+    /// Processes a delivery event of a sender task.
+    pub fn on_delivery_event(&mut self, event: DeliveryEvent, now_ms: u64) {
+        self.dispatcher.on_delivery_event(&self.evaluator, event, now_ms);
     }
 
-    /// Called when the broker has replied to all alert records up to the sequence number `sequence`.
+    /// Called when the broker has replied to all alert events up to the sequence number `sequence`.
     pub fn on_published(&mut self, sequence: u64) {
         self.dispatcher.events.on_published(sequence);
-        // This is not urgent. After a crash, the alert records are sent again, but the broker stores each only once.
+        // This is not urgent. After a crash, the alert events are resent, but the broker stores each only once.
         self.checkpointer.mark_dirty();
     }
 
-    /// Writes the state file if the state has changed. Then sends the due notifications, and the alert records to the
+    /// Writes the state file if the state has changed. Then sends the due notifications, and the alert events to the
     /// broker. Returns the processed records that may now be acknowledged to the broker.
     pub fn commit(&mut self, now_ms: u64) -> Vec<ProcessedRecord> {
         self.dispatcher.reschedule(now_ms);
         self.dispatcher.suppress_due(&mut self.evaluator, now_ms);
-        if self.backlog.is_drained() {
+        if self.catch_up.is_caught_up() {
             self.dispatcher.mark_due_as_sending(now_ms);
         }
         self.checkpoint(now_ms);
         self.dispatcher.dispatch(&self.evaluator, now_ms);
-        // Messages that were just printed on the console must no longer be listed as unsent.
+        // Notifications that were just printed on the console must no longer be listed as unsent.
         if self.is_urgent() {
             self.checkpoint(now_ms);
         }
@@ -285,8 +283,8 @@ impl Engine {
     }
 
     /// Returns the last processed record of a partition, which can then be acknowledged. Returns `None` until the state
-    /// file is written and the broker has stored all records about alerts. This ensures that a record is acknowledged
-    /// only when the results of processing it would survive the loss of this host.
+    /// file is written and the broker has stored all alert events. This ensures that a record is acknowledged only when
+    /// the results of processing it would survive the loss of this host.
     pub(crate) fn last_processed(&self, partition: PartitionId) -> Option<ProcessedRecord> {
         let is_pending = self.dispatcher.is_dirty() || !self.dispatcher.events.is_empty();
         if is_pending { None } else { self.checkpointer.last_processed(partition) }
@@ -313,20 +311,20 @@ impl Engine {
         self.checkpointer.reset_partition(partition, position);
     }
 
-    /// Sets the backlog: the records that were already stored when the consumer connected. `ends` holds the backlog's
-    /// end offset in each partition. Notifications wait until the whole backlog is read.
-    pub fn set_backlog(&mut self, ends: &[(PartitionId, Offset)]) {
-        self.backlog = Backlog::new(ends);
+    /// Sets the backlog: the records that were already stored when the consumer connected. `end_offsets` holds the
+    /// backlog's end offset in each partition. Notifications wait until the whole backlog is read.
+    pub fn set_backlog(&mut self, end_offsets: &[(PartitionId, Offset)]) {
+        self.catch_up = CatchUpTracker::new(end_offsets);
     }
 
     /// Defers notifications until the backlog is read, because the backlog may change their content.
     pub fn await_backlog(&mut self) {
-        self.backlog = Backlog::awaiting_ends();
+        self.catch_up = CatchUpTracker::awaiting_end_offsets();
     }
 
     /// Checks whether the backlog has been read. Called every half second, even on a standby consumer.
     pub(crate) fn tick_backlog(&mut self) {
-        self.backlog.tick();
+        self.catch_up.tick();
     }
 
     /// Sets the time at which the consumer became able to receive samples; `None` if no broker is connected. Rules that
@@ -353,7 +351,7 @@ impl Engine {
         absence_rules.map(|rule| rule.pattern.clone()).collect()
     }
 
-    /// Notes that the consumer's key may not read the topics of a rule. This lasts until the rules change.
+    /// Marks the topics of a rule as forbidden to the consumer's key. This lasts until the rules change.
     pub(crate) fn mark_forbidden(&mut self, pattern: Pattern) {
         self.evaluator.mark_forbidden(pattern);
     }
@@ -394,14 +392,14 @@ impl Engine {
         self.dispatcher.is_urgent()
     }
 
-    /// Returns whether the consumer must pause evaluating samples, because too many alert records wait for a broker.
-    /// The records cannot be dropped, because every change of an alert must be recorded. The pause loses no samples,
+    /// Returns whether the consumer must pause evaluating samples, because too many alert events wait for a broker. The
+    /// records cannot be dropped, because every change of an alert must be recorded. The pause loses no samples,
     /// because the broker keeps them.
     pub(crate) fn is_full(&self) -> bool {
         self.dispatcher.events.is_full()
     }
 
-    /// Returns whether a notification is due but has not yet been passed to the task that sends it.
+    /// Returns whether a notification is due but has not yet been passed to the sender task.
     #[must_use]
     pub fn has_due(&self, now_ms: u64) -> bool {
         self.dispatcher.has_due(now_ms)
@@ -415,8 +413,8 @@ impl Engine {
     /// Logs totals, such as the number of invalid payloads, when the consumer stops.
     pub(crate) fn log_totals(&self) {
         info!(
-            repeats_skipped = self.checkpointer.duplicates(),
-            broken_payloads = self.evaluator.invalid_payloads(),
+            duplicates_skipped = self.checkpointer.duplicates(),
+            invalid_payloads = self.evaluator.invalid_payloads(),
             pending = self.dispatcher.pending_count(),
             "consumer stopping"
         );
@@ -425,9 +423,9 @@ impl Engine {
     fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) {
         let transitions = self.evaluator.evaluate(topic, sample, now_ms);
         self.on_transitions(&transitions, now_ms);
-        // If a related topic, such as another metric of this container, has fallen silent, its alerts end. The check is
-        // skipped for a delayed sample: while the consumer catches up on stored records, a topic may seem
-        // silent only because it lags behind.
+        // If a related topic, such as another metric of this container, has become stale, its alerts end. The check is
+        // skipped for a delayed sample: while the consumer catches up on stored records, a topic may seem stale only
+        // because of consumer lag.
         if !sample.delayed {
             let transitions = self.evaluator.rules.resolve_stale(topic, now_ms);
             self.on_transitions(&transitions, now_ms);
@@ -444,7 +442,7 @@ impl Engine {
     fn on_action(&mut self, payload: &[u8], delayed: bool, now_ms: u64) {
         match Action::parse(payload, (!delayed).then_some(now_ms)) {
             Err(error) => warn!(%error, "a record of {} is ignored", actions::TOPIC),
-            // The user is no longer waiting for the test message.
+            // The user is no longer waiting for the test notification.
             Ok(Action::Test { .. }) if delayed => {}
             Ok(Action::Test { by }) => self.dispatcher.test_channels(&by, now_ms),
             Ok(Action::Acknowledge { rule, pattern, by }) => {

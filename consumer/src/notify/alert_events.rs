@@ -3,12 +3,11 @@
 //! The key of a record is its topic, so that the changes of one alert keep their order.
 //!
 //! One task sends the records in the order of their sequence numbers, each with PRODUCE_ONCE. A record that was not
-//! removed from the state file before a crash is sent again under its old sequence number, and the broker stores it
-//! once.
+//! removed from the state file before a crash is resent under its old sequence number, and the broker stores it once.
 //!
 //! Many records are in flight at once, because thousands of alerts may fire together. But each topic has only one
 //! record in flight. If it had two, a briefly overloaded broker could store them in the wrong order. The records are
-//! reported as done in the order of their sequence numbers.
+//! reported as published in the order of their sequence numbers.
 
 use std::collections::HashSet;
 
@@ -60,7 +59,7 @@ pub async fn publish_alert_events(
                     Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
                         forbidden += 1;
                         if forbidden.is_power_of_two() {
-                            warn!(%topic, %error, so_far = forbidden, "the broker refused to record an alert");
+                            warn!(%topic, %error, count = forbidden, "the broker refused to record an alert");
                         }
                     }
                     Err(error) => warn!(%topic, %error, "the broker refused to record an alert"),

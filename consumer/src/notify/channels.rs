@@ -1,4 +1,4 @@
-//! Sets up the notification channels. The settings of all channels are checked, and all errors are reported at once.
+//! Configures the notification channels. The settings of all channels are checked, and all errors are reported at once.
 
 use std::sync::Arc;
 
@@ -29,19 +29,19 @@ pub struct ChannelArgs {
     pub public_url: Option<String>,
 }
 
-fn list<T>(clients: impl IntoIterator<Item = T>, wrap: fn(T) -> Notifier) -> Vec<Notifier> {
+fn wrap_all<T>(clients: impl IntoIterator<Item = T>, wrap: fn(T) -> Notifier) -> Vec<Notifier> {
     clients.into_iter().map(wrap).collect()
 }
 
 impl ChannelArgs {
-    /// Returns the address of AKLight's web UI (`--public-url`), if it is set.
+    /// Returns the URL of the web UI (`--public-url`), if it is set.
     pub(crate) fn ui_url(&self) -> Option<String> {
         non_empty(&self.public_url)
     }
 
     /// Whether any channel has a setting. The settings are not checked.
     #[must_use]
-    pub fn is_any_set(&self) -> bool {
+    pub fn is_any_configured(&self) -> bool {
         let Self { twilio, webhook, email, .. } = self;
         let texts = [&twilio.twilio_account_sid, &webhook.webhook_url_file, &email.smtp_url_file];
         let mut urls = webhook.webhook_url.iter().chain(&email.smtp_url);
@@ -49,10 +49,10 @@ impl ChannelArgs {
             || urls.any(|url| !url.expose().trim().is_empty())
     }
 
-    /// Returns the delivery services that are set up.
+    /// Returns the delivery services that are configured.
     ///
     /// # Errors
-    /// When the settings are invalid. The error holds one message for each invalid setting.
+    /// When the settings are invalid. The error holds one entry for each invalid setting.
     pub fn resolve(
         &self,
         policy: &RetryPolicy,
@@ -62,7 +62,7 @@ impl ChannelArgs {
         if errors.is_empty() { Ok(notifiers) } else { Err(errors) }
     }
 
-    /// Returns the delivery services whose settings are valid, and one message for each error in the others.
+    /// Returns the delivery services whose settings are valid, and the errors of the others.
     pub(crate) fn resolve_each(
         &self,
         policy: &RetryPolicy,
@@ -74,9 +74,9 @@ impl ChannelArgs {
         let webhooks = self.webhook.resolve(policy, clock);
         let email = self.email.resolve(policy);
         let notifiers = [
-            twilio.map(|it| list(it, Notifier::Twilio)).map_err(|error| with_causes(&error)),
-            webhooks.map(|it| list(it, Notifier::Webhook)).map_err(|error| with_causes(&error)),
-            email.map(|it| list(it, Notifier::Email)).map_err(|error| with_causes(&error)),
+            twilio.map(|it| wrap_all(it, Notifier::Twilio)).map_err(|error| with_causes(&error)),
+            webhooks.map(|it| wrap_all(it, Notifier::Webhook)).map_err(|error| with_causes(&error)),
+            email.map(|it| wrap_all(it, Notifier::Email)).map_err(|error| with_causes(&error)),
         ];
         let errors: Vec<String> =
             notifiers.iter().filter_map(|notifier| notifier.as_ref().err().cloned()).collect();

@@ -1,7 +1,7 @@
 //! The consumer's console output: one line for each sample, and highlighted lines for alerts.
 //!
-//! The output is text for humans, with colour on a terminal (`NO_COLOR` is respected), or one JSON object a line for
-//! programs. Text from outside is printed without its control characters, so that no payload can control a terminal.
+//! The output is text for humans, with colour on a terminal (`NO_COLOR` is respected), or one JSON object per line for
+//! programs. Untrusted text is printed without its control characters, so that no payload can inject escape sequences.
 
 use std::io::{self, Write};
 
@@ -11,7 +11,7 @@ use aklight_common::text::{one_line, shorten};
 use anstyle::{AnsiColor, Style};
 use serde_json::json;
 
-use super::message::banner;
+use super::render::banner;
 use crate::alerts::{Alert, describe};
 use crate::rules::{ChangeKind, Severity, TopicSubject};
 use crate::sample::{Sample, VALUE};
@@ -29,15 +29,15 @@ pub enum OutputFormat {
 
 /// The maximum number of characters that are printed from an untrusted text, such as a field of a
 /// payload.
-const SHOWN_CHARS_MAX: usize = 80;
+const PRINTED_CHARS_MAX: usize = 80;
 
 const DIM: Style = Style::new().dimmed();
 const CRITICAL_STYLE: Style = AnsiColor::Red.on_default().bold();
 const WARNING_STYLE: Style = AnsiColor::Yellow.on_default().bold();
 const RESOLVED_STYLE: Style = AnsiColor::Green.on_default().bold();
 
-/// Writes the lines for samples and alerts. The lines contain colour codes, which the output stream may remove (see the
-/// crate `anstream`).
+/// Writes the lines for samples and alerts. The lines contain colour codes, which the output stream may remove (see
+/// `anstream`).
 pub struct Console {
     out: Box<dyn Write + Send>,
     output: OutputFormat,
@@ -52,8 +52,12 @@ impl Console {
     }
 
     /// Prints the line of a record. `sample` is the content of the record, if the record is a sample. Records that
-    /// describe containers or consumers are not printed, because they are repeated again and again.
-    pub(crate) fn record(&mut self, message: &Message, sample: Option<&Sample>) -> io::Result<()> {
+    /// describe containers or consumers are not printed, because they are repeated periodically.
+    pub(crate) fn print_record(
+        &mut self,
+        message: &Message,
+        sample: Option<&Sample>,
+    ) -> io::Result<()> {
         let Message { topic, offset, partition, payload, .. } = message;
         let subject = TopicSubject::from_topic(topic);
         if !self.samples
@@ -88,11 +92,11 @@ impl Console {
     }
 
     /// Prints the line of an alert. Prints nothing for changes that users are not notified of.
-    pub(crate) fn alert(&mut self, alert: &Alert) -> io::Result<()> {
-        let Some(mark) = banner(alert.kind) else { return Ok(()) };
+    pub(crate) fn print_alert(&mut self, alert: &Alert) -> io::Result<()> {
+        let Some(banner_text) = banner(alert.kind) else { return Ok(()) };
         if self.output == OutputFormat::Json {
             let mut line =
-                json!({ "type": "alert", "text": format!("{mark} {}", describe(alert)) });
+                json!({ "type": "alert", "text": format!("{banner_text} {}", describe(alert)) });
             if let (Some(line), Ok(serde_json::Value::Object(alert))) =
                 (line.as_object_mut(), serde_json::to_value(alert))
             {
@@ -110,14 +114,14 @@ impl Console {
                 (one_line(&alert.rule), describe(alert), format_time(alert.at_ms));
             writeln!(
                 self.out,
-                "{style}{mark}{style:#} [{severity}] {rule}: {description} {DIM}at {at}{DIM:#}"
+                "{style}{banner_text}{style:#} [{severity}] {rule}: {description} {DIM}at {at}{DIM:#}"
             )?;
         }
         self.out.flush()
     }
 
     /// Prints `text` as a line that is marked as a note.
-    pub(crate) fn note(&mut self, text: &str) -> io::Result<()> {
+    pub(crate) fn print_note(&mut self, text: &str) -> io::Result<()> {
         match self.output {
             // The text may contain the response of a delivery service, so it is reduced to one line.
             OutputFormat::Text => {
@@ -148,7 +152,7 @@ fn describe_event(event: &Sample) -> String {
 
 /// Makes an untrusted text safe to print as a part of a line, and shortens it.
 fn sanitize(text: &str) -> String {
-    shorten(&one_line(text), SHOWN_CHARS_MAX, |_| 1).into_owned()
+    shorten(&one_line(text), PRINTED_CHARS_MAX, |_| 1).into_owned()
 }
 
 #[cfg(test)]
@@ -158,7 +162,7 @@ mod tests {
     use aklight_common::{Offset, PartitionId, Topic};
 
     use super::*;
-    use crate::notify::message::tests::alert;
+    use crate::notify::render::tests::alert;
 
     #[derive(Clone, Default)]
     struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
@@ -195,9 +199,9 @@ mod tests {
     fn a_sample_is_one_short_line() {
         let message = message(br#"{"ts":1,"value":12.34,"unit":"percent"}"#);
         let sample = Sample::parse(&message.payload).expect("a sample");
-        let line = printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)));
+        let line = printed(OutputFormat::Text, |c| c.print_record(&message, Some(&sample)));
         assert_eq!(line, "metrics/docker/producer1/cpu 12.3 % (p0@1234)\n");
-        let line = printed(OutputFormat::Json, |c| c.record(&message, Some(&sample)));
+        let line = printed(OutputFormat::Json, |c| c.print_record(&message, Some(&sample)));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((json["offset"].as_u64(), json["value"].as_f64()), (Some(1234), Some(12.34)));
     }
@@ -208,7 +212,7 @@ mod tests {
             let message =
                 Message { topic: Topic::new(topic).expect("a topic"), ..message(payload) };
             let sample = Sample::parse(payload).expect("a sample");
-            printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)))
+            printed(OutputFormat::Text, |c| c.print_record(&message, Some(&sample)))
         };
         let die = br#"{"ts":1,"value":1,"unit":"event","event":"die","exit_code":137,"oom_killed":1,"last_cpu":[1,2]}"#;
         assert_eq!(
@@ -226,7 +230,7 @@ mod tests {
     #[test]
     fn a_payload_cannot_inject_control_characters() {
         let message = message(b"\x1b[2Jgone\r\n\xff");
-        let line = printed(OutputFormat::Text, |c| c.record(&message, None));
+        let line = printed(OutputFormat::Text, |c| c.print_record(&message, None));
         assert_eq!(
             line,
             "metrics/docker/producer1/cpu \u{fffd}[2Jgone\u{fffd}\u{fffd}\u{fffd} (p0@1234)\n"
@@ -235,16 +239,16 @@ mod tests {
 
     #[test]
     fn an_alert_names_rule_topic_value_and_limit() {
-        let line = printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Fired)));
+        let line = printed(OutputFormat::Text, |c| c.print_alert(&alert(ChangeKind::Fired)));
         assert_eq!(
             line,
             "*** THRESHOLD EXCEEDED *** [critical] cpu-high: web: CPU use is 93.1 %, \
              limit > 80, for 5s at 2026-11-21T02:52:12Z\n"
         );
-        let line = printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Resolved)));
+        let line = printed(OutputFormat::Text, |c| c.print_alert(&alert(ChangeKind::Resolved)));
         assert!(line.starts_with("--- RESOLVED --- [critical] cpu-high: "), "{line}");
-        assert_eq!(printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Pending))), "");
-        let line = printed(OutputFormat::Json, |c| c.alert(&alert(ChangeKind::Fired)));
+        assert_eq!(printed(OutputFormat::Text, |c| c.print_alert(&alert(ChangeKind::Pending))), "");
+        let line = printed(OutputFormat::Json, |c| c.print_alert(&alert(ChangeKind::Fired)));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!(
             (json["type"].as_str(), json["rule"].as_str()),

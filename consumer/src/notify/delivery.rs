@@ -1,22 +1,22 @@
-//! A message that is ready to be sent, and the result of sending it.
+//! A notification that is ready to be sent, and the result of sending it.
 
 use std::time::Duration;
 
 use crate::alerts::PendingNotification;
 
-/// A message that a delivery service has accepted.
+/// A notification that a delivery service has accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeliveryReceipt {
-    /// The delivery service's id of the message; `None` if the service gives no id or supports no look-up.
+    /// The delivery service's id of the notification; `None` if the service gives no id or supports no lookup.
     pub sid: Option<String>,
-    /// Whether the message is known to have arrived.
+    /// Whether the notification is known to have arrived.
     pub confirmed: bool,
 }
 
-/// Why a message did not reach its recipient, as far as is known.
+/// Why a notification did not reach its recipient, as far as is known.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeliveryError {
-    /// The delivery service did not accept the message, but may accept it later.
+    /// The delivery service did not accept the notification, but may accept it later.
     #[error("{reason}")]
     Transient {
         reason: String,
@@ -25,26 +25,26 @@ pub enum DeliveryError {
         /// Whether the delivery service is failing. False if it only throttles the sender.
         outage: bool,
     },
-    /// It is unknown whether the delivery service accepted the message.
+    /// It is unknown whether the delivery service accepted the notification.
     #[error("{reason}")]
     Unknown { reason: String },
     /// WhatsApp allows only a template message, because the recipient has sent no message in the last 24 hours.
     #[error("{reason}")]
     OutsideWindow { reason: String },
-    /// The delivery service will never accept the message.
+    /// The delivery service will never accept the notification.
     #[error("{reason}")]
     Permanent { reason: String },
 }
 
-/// A message that is ready to be sent.
+/// A notification that is ready to be sent.
 #[derive(Debug, Clone, Copy)]
 pub struct OutgoingMessage<'a> {
-    /// The alerts and the recipient of the message.
+    /// The alerts and the recipient of the notification.
     pub notification: &'a PendingNotification,
-    /// The id of the consumer that sends the message.
+    /// The id of the consumer that sends the notification.
     pub consumer: &'a str,
-    /// A text that identifies the message. No other message has the same one.
+    /// The idempotency key.
     pub reference: &'a str,
-    /// A link to the web UI, where the recipient can see more about the alerts.
+    /// A link to the web UI.
     pub link: Option<&'a str>,
 }

@@ -1,23 +1,21 @@
-//! Sends messages by e-mail: each recipient gets a mail of its own, which is passed to a mail server by SMTP.
+//! Sends notifications by SMTP, with a separate e-mail for each recipient.
 //!
-//! The mails are separate because nobody would get a shared mail if the server refused one of its
-//! recipients.
+//! The e-mails are separate because nobody would get a shared e-mail if the server refused one of its recipients.
 //!
-//! The server's address defines how the connection is protected. `smtps://` is TLS from the beginning. `smtp://` with a
-//! password or with `?tls=required` is STARTTLS. With `?tls=opportunistic`, STARTTLS is used only if the server offers
-//! it, which is the only way to send a password in clear text. `smtp://` alone is not protected. The certificate must
-//! be signed by an authority that the host trusts, or by one in the file that `SSL_CERT_FILE` names.
+//! The server's URL defines how the connection is protected. `smtps://` is implicit TLS. `smtp://` with a password or
+//! with `?tls=required` is STARTTLS. With `?tls=opportunistic`, STARTTLS is used only if the server offers it, which is
+//! the only way to send a password in clear text. `smtp://` alone is not protected. The certificate must be signed by a
+//! CA that the host trusts, or by one in the file that `SSL_CERT_FILE` names.
 //!
-//! Every attempt to send a mail carries the same `Message-ID`. If a server accepted a mail but its response was lost,
-//! the mail is sent again. Delivery is therefore at least once, but mail programs show mails with the same Message-ID
-//! only once.
+//! Delivery is at least once: if the server's response is lost, the e-mail is resent. Every attempt has the same
+//! `Message-ID`, by which mail clients deduplicate.
 //!
-//! Many servers refuse a client whose greeting (EHLO) has no full host name. Containers and many hosts have no such
-//! name, so the domain of the sender's address is used instead. If that domain is not a full host name either
-//! (`root@localhost`), an IP address is used, as RFC 5321, section 4.1.4, asks.
+//! Many servers reject an EHLO without a fully qualified domain name (FQDN). Containers and many hosts have none, so
+//! the domain of the sender's address is used instead. If that is no FQDN either (`root@localhost`), an address literal
+//! is used (RFC 5321, section 4.1.4).
 //!
-//! A mail that the server accepted has the status `sent` and not `delivered`, because the consumer does not learn what
-//! the next server does with the mail.
+//! An e-mail that the server accepted has the status `sent` and not `delivered`, because the consumer does not learn
+//! what the next server does with the e-mail.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -29,21 +27,21 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
-use super::http::{ROOT_CERTS_HINT, untrusted_certificate};
-use super::message::{lines, title};
-use super::secret::{Secret, SecretFileError, all_or_none, non_empty, secret};
+use super::http::{ROOT_CERTS_HINT, describe_certificate_error};
+use super::render::{format_lines, format_title};
+use super::secret::{RedactedString, SecretFileError, all_or_none, non_empty, read_secret};
 use super::sender::RetryPolicy;
 use crate::alerts::Destination;
 
 type MailError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The maximum number of mails per minute to each recipient. Nobody would read more mails, and mail
-/// servers may treat a higher rate as spam.
-const PER_MINUTE: u32 = 20;
+/// The maximum number of e-mails per minute to each recipient. Nobody would read more e-mails, and mail servers may
+/// treat a higher rate as spam.
+const EMAILS_PER_MINUTE: u32 = 20;
 
 /// The timeout for a mail server, as a multiple of the timeout for other delivery services. The timeout covers the time
-/// from connecting until the response. Mail servers get more time, because many check a mail for spam and viruses
-/// before they respond. A timeout that is too short causes duplicates: the server still accepts the mail, but the
+/// from connecting until the response. Mail servers get more time, because many check an e-mail for spam and viruses
+/// before they respond. A timeout that is too short causes duplicates: the server still accepts the e-mail, but the
 /// consumer sends it again.
 const TIMEOUT_FACTOR: u32 = 6;
 
@@ -54,7 +52,7 @@ pub struct EmailArgs {
     /// The mail server: smtps://user:password@host (TLS), smtp://user:password@host:587 (STARTTLS), or smtp://host
     /// (neither); e-mail is off if this and the addresses are not set
     #[arg(long, env = "AKLIGHT_SMTP_URL", value_name = "URL", hide_env_values = true)]
-    pub smtp_url: Option<Secret>,
+    pub smtp_url: Option<RedactedString>,
     /// A file that holds the mail server's address; takes precedence over --smtp-url
     #[arg(long, env = "AKLIGHT_SMTP_URL_FILE", value_name = "FILE")]
     pub smtp_url_file: Option<String>,
@@ -70,14 +68,14 @@ pub struct EmailArgs {
     pub smtp_hello: Option<String>,
 }
 
-/// Why e-mail cannot be used as it is set up.
+/// Why e-mail cannot be used as it is configured.
 #[derive(Debug, thiserror::Error)]
 pub enum EmailError {
     #[error("e-mail is only partly set up: set {0} too, or none of the AKLIGHT_SMTP_ variables")]
     Missing(String),
     #[error(transparent)]
     SecretFile(#[from] SecretFileError),
-    /// The value is not a server's address. It is not shown, because it contains a password.
+    /// The value is not an SMTP URL. It is not shown, because it contains a password.
     #[error(
         "AKLIGHT_SMTP_URL is not a mail server's address: write smtps://user:password@host, smtp://user:password@host:587, or smtp://host"
     )]
@@ -97,9 +95,9 @@ pub enum EmailError {
 }
 
 impl EmailArgs {
-    /// Returns the client for the mail server, or `None` if e-mail is not set up.
+    /// Returns the client for the mail server, or `None` if e-mail is not configured.
     pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<EmailClient>, EmailError> {
-        let url = secret("the mail server's address", &self.smtp_url, &self.smtp_url_file)?;
+        let url = read_secret("the mail server's address", &self.smtp_url, &self.smtp_url_file)?;
         let required = [
             ("AKLIGHT_SMTP_URL", url.map(|url| url.expose().to_owned())),
             ("AKLIGHT_SMTP_FROM", non_empty(&self.smtp_from)),
@@ -108,7 +106,7 @@ impl EmailArgs {
         let Some([url, from, to]) = all_or_none(required).map_err(EmailError::Missing)? else {
             return Ok(None);
         };
-        let from = address("AKLIGHT_SMTP_FROM", &from)?;
+        let from = parse_mailbox("AKLIGHT_SMTP_FROM", &from)?;
         let url = with_starttls(url)?;
         let mut transport = AsyncSmtpTransport::<Tokio1Executor>::from_url(&url)
             .map_err(|error| match error.is_tls() {
@@ -122,7 +120,7 @@ impl EmailArgs {
         let transport = transport.build();
         let mut recipients = Vec::new();
         for to in to.split(',') {
-            let to = address("AKLIGHT_SMTP_TO", to)?;
+            let to = parse_mailbox("AKLIGHT_SMTP_TO", to)?;
             if !recipients.contains(&to) {
                 recipients.push(to);
             }
@@ -131,8 +129,8 @@ impl EmailArgs {
         Ok(Some(EmailClient { transport, from, recipients, timeout }))
     }
 
-    /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the URL contains the name
-    /// (`smtp://server/name`), because the mail library then takes the name from the URL.
+    /// Returns the EHLO name. Returns `None` if the URL contains the name (`smtp://server/name`), because lettre then
+    /// takes the name from the URL.
     fn ehlo_name(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
         if let Some(name) = non_empty(&self.smtp_hello) {
             let name = name.trim().to_owned();
@@ -146,14 +144,14 @@ impl EmailArgs {
         if reqwest::Url::parse(url).is_ok_and(|url| url.path().len() > 1) {
             return Ok(None);
         }
-        Ok(Some(greeting([&ClientId::default().to_string(), from.email.domain()])))
+        Ok(Some(choose_ehlo_name([&ClientId::default().to_string(), from.email.domain()])))
     }
 }
 
-/// Makes STARTTLS mandatory for an `smtp://` URL that has a password and no `tls` parameter. The mail library would send
-/// the password in clear text.
+/// Makes STARTTLS mandatory for an `smtp://` URL that has a password and no `tls` parameter. lettre would send the
+/// password in clear text.
 fn with_starttls(text: String) -> Result<String, EmailError> {
-    // The mail library reports a URL that cannot be parsed.
+    // lettre reports a URL that cannot be parsed.
     let Ok(mut url) = reqwest::Url::parse(&text) else { return Ok(text) };
     if [Some(url.path()), url.query(), url.fragment()].iter().flatten().any(|it| it.contains('@')) {
         return Err(EmailError::Password);
@@ -168,15 +166,14 @@ fn with_starttls(text: String) -> Result<String, EmailError> {
     Ok(url.into())
 }
 
-/// Returns the name by which this client introduces itself to the mail server (EHLO). It is the first fully qualified
-/// host name in `names`, or 127.0.0.1 if there is none.
-fn greeting(names: [&str; 2]) -> ClientId {
-    let full = names.into_iter().find(|name| is_fqdn(name));
-    full.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| ClientId::Domain(name.to_owned()))
+/// Returns the first FQDN in `names`, or 127.0.0.1 if there is none.
+fn choose_ehlo_name(names: [&str; 2]) -> ClientId {
+    let fqdn = names.into_iter().find(|name| is_fqdn(name));
+    fqdn.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| ClientId::Domain(name.to_owned()))
 }
 
-/// Returns whether `name` is a fully qualified host name, as many mail servers require. A name that ends
-/// in `.localdomain` is rejected, because that is only a default on some systems.
+/// Returns whether `name` is an FQDN. A name that ends in `.localdomain` is rejected, because that is only a default on
+/// some systems.
 fn is_fqdn(name: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
@@ -184,7 +181,7 @@ fn is_fqdn(name: &str) -> bool {
     name.contains('.') && name.split('.').all(is_label) && !name.ends_with(".localdomain")
 }
 
-fn address(variable: &'static str, text: &str) -> Result<Mailbox, EmailError> {
+fn parse_mailbox(variable: &'static str, text: &str) -> Result<Mailbox, EmailError> {
     let value = text.trim();
     value.parse().map_err(|_| EmailError::Address { variable, value: value.to_owned() })
 }
@@ -201,7 +198,7 @@ pub struct EmailClient {
 impl EmailClient {
     pub fn per_minute(&self) -> u32 {
         let recipients = u32::try_from(self.recipients.len()).unwrap_or(u32::MAX);
-        PER_MINUTE.saturating_mul(recipients)
+        EMAILS_PER_MINUTE.saturating_mul(recipients)
     }
 
     pub fn recipients(&self) -> &[Mailbox] {
@@ -212,7 +209,7 @@ impl EmailClient {
         &self,
         outgoing: OutgoingMessage<'_>,
     ) -> Result<DeliveryReceipt, DeliveryError> {
-        let mail = self.mail(outgoing).map_err(|error| DeliveryError::Permanent {
+        let mail = self.build_email(outgoing).map_err(|error| DeliveryError::Permanent {
             reason: format!("the mail cannot be created: {error}"),
         })?;
         // The whole send gets a timeout here, because the transport's own timeout covers only connecting.
@@ -223,24 +220,24 @@ impl EmailClient {
         }
     }
 
-    fn mail(&self, outgoing: OutgoingMessage<'_>) -> Result<Message, MailError> {
+    fn build_email(&self, outgoing: OutgoingMessage<'_>) -> Result<Message, MailError> {
         let Destination::Email { to } = &outgoing.notification.destination else {
             return Err("this message has no mail address".into());
         };
-        let lines = lines(outgoing.notification).replace('\n', "\r\n");
+        let lines = format_lines(outgoing.notification).replace('\n', "\r\n");
         let link = outgoing.link.map(|link| format!("{link}\r\n\r\n")).unwrap_or_default();
         let body = format!("{lines}\r\n\r\n{link}{}\r\n", outgoing.reference);
         let mail = Message::builder()
             .from(self.from.clone())
             .to(to.parse()?)
-            .subject(title(outgoing.notification))
+            .subject(format_title(outgoing.notification))
             .message_id(Some(message_id(outgoing.reference)))
             .header(ContentType::TEXT_PLAIN);
         Ok(mail.body(body)?)
     }
 }
 
-/// Returns the Message-ID for a message with the reference `reference`: `<c1-7-2026-11-21T02-52-12Z@aklight>`.
+/// Returns the Message-ID for a notification with the reference `reference`: `<c1-7-2026-11-21T02-52-12Z@aklight>`.
 /// Characters that a Message-ID may not contain are replaced.
 fn message_id(reference: &str) -> String {
     let id: String = reference
@@ -259,7 +256,7 @@ fn classify_error(error: &lettre::transport::smtp::Error) -> DeliveryError {
     let source = std::error::Error::source(error);
     let cause = source.map_or_else(|| error.to_string(), ToString::to_string);
     let cause = error.status().map_or(cause.clone(), |code| format!("{code} {cause}"));
-    if let Some(reason) = untrusted_certificate("the mail server", &cause) {
+    if let Some(reason) = describe_certificate_error("the mail server", &cause) {
         DeliveryError::Permanent { reason }
     } else if cause.contains("corrupt message") {
         // This is how rustls reports a greeting in clear text.
@@ -303,18 +300,20 @@ mod tests {
 
     #[test]
     fn ehlo_uses_a_fully_qualified_name() {
-        for full in ["mon.example.org", "raspberrypi.lan"] {
-            assert!(is_fqdn(full), "{full}");
+        for fqdn in ["mon.example.org", "raspberrypi.lan"] {
+            assert!(is_fqdn(fqdn), "{fqdn}");
         }
-        for part in ["vm", "3f2a9c", "localhost.localdomain", "my_vm.example.org", "vm.", "[::1]"] {
-            assert!(!is_fqdn(part), "{part}");
+        for invalid in
+            ["vm", "3f2a9c", "localhost.localdomain", "my_vm.example.org", "vm.", "[::1]"]
+        {
+            assert!(!is_fqdn(invalid), "{invalid}");
         }
         for (names, expect) in [
             (["mon.example.org", "example.com"], "mon.example.org"),
             (["vm", "example.com"], "example.com"),
             (["vm", "localhost"], "[127.0.0.1]"),
         ] {
-            assert_eq!(greeting(names).to_string(), expect);
+            assert_eq!(choose_ehlo_name(names).to_string(), expect);
         }
         let from = "AKLight <alerts@example.org>".parse().expect("an address");
         let mut args = args("", "", "");
@@ -331,10 +330,10 @@ mod tests {
     async fn no_settings_disable_email_and_partial_settings_are_an_error() {
         let resolve = |args: EmailArgs| args.resolve(&RetryPolicy::default());
         assert!(resolve(args("", "", "")).expect("off").is_none());
-        let part = resolve(args("smtp://localhost", "", "a@b.c")).err().expect("a part");
-        assert!(part.to_string().contains("set AKLIGHT_SMTP_FROM too"), "{part}");
-        let url = resolve(args("http://u:geheim@h", "a@b.c", "a@b.c")).err().expect("no server");
-        assert!(!url.to_string().contains("geheim"), "{url}");
+        let invalid = resolve(args("smtp://localhost", "", "a@b.c")).err().expect("a part");
+        assert!(invalid.to_string().contains("set AKLIGHT_SMTP_FROM too"), "{invalid}");
+        let url = resolve(args("http://u:s3cret@h", "a@b.c", "a@b.c")).err().expect("no server");
+        assert!(!url.to_string().contains("s3cret"), "{url}");
         let address = resolve(args("smtp://h", "a@b.c", "a@b.c, nobody")).err().expect("nobody");
         assert!(address.to_string().contains("'nobody'"), "{address}");
         for url in [

@@ -2,8 +2,9 @@
 //! is 95`.
 //!
 //! The unit in a payload belongs to `value`. The unit of any other field follows from its name. The fields that
-//! AKLight's producers write have descriptions of their own (docs/reference/monitoring.md lists them). Any other field is described by
-//! its name: `queue_length` is the queue length, and a field whose name ends in `_percent` is in percent.
+//! AKLight's producers write have descriptions of their own (docs/reference/monitoring.md lists them). Any other field
+//! is described by its name: `queue_length` is the queue length, and a field whose name ends in `_percent` is in
+//! percent.
 
 /// The known fields, each with its description and its unit. The units are written in the form that
 /// [`aklight_app::format::format_value`] expects.
@@ -63,20 +64,20 @@ pub fn describe_field(field: &str) -> (String, &'static str) {
     (name.replace('_', " "), unit)
 }
 
-/// Returns a phrase which indicates that a field equals `expected` or, if `same` is false, that it does not. Examples
-/// are `failed`, `not healthy` and `exit code 137`.
-pub fn describe_equality(field: &str, same: bool, expected: &str) -> String {
-    let not = |is: bool| if is { "" } else { "not " };
+/// Returns a phrase which indicates that a field equals `expected` or, if `is_equal` is false, that it does not.
+/// Examples are `failed`, `not healthy` and `exit code 137`.
+pub fn describe_equality(field: &str, is_equal: bool, expected: &str) -> String {
+    let not = |holds: bool| if holds { "" } else { "not " };
     let flag = match expected {
-        "1" | "true" => Some(same),
-        "0" | "false" => Some(!same),
+        "1" | "true" => Some(is_equal),
+        "0" | "false" => Some(!is_equal),
         _ => None,
     };
     match (field, flag) {
-        ("failed", Some(is)) => format!("{}failed", not(is)),
-        ("oom_killed", Some(is)) => format!("{}OOM-killed", not(is)),
-        ("health" | "state", _) => format!("{}{expected}", not(same)),
-        _ => format!("{} {}{expected}", describe_field(field).0, not(same)),
+        ("failed", Some(holds)) => format!("{}failed", not(holds)),
+        ("oom_killed", Some(holds)) => format!("{}OOM-killed", not(holds)),
+        ("health" | "state", _) => format!("{}{expected}", not(is_equal)),
+        _ => format!("{} {}{expected}", describe_field(field).0, not(is_equal)),
     }
 }
 
@@ -128,8 +129,8 @@ mod tests {
             ("exit_code", true, "137", "exit code 137"),
             ("value", false, "0", "value not 0"),
         ];
-        for (field, same, expected, description) in cases {
-            assert_eq!(describe_equality(field, same, expected), description);
+        for (field, is_equal, expected, description) in cases {
+            assert_eq!(describe_equality(field, is_equal, expected), description);
         }
     }
 }

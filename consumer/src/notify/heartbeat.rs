@@ -1,7 +1,7 @@
 //! The outgoing heartbeat: a GET request to a URL, repeated for as long as rules are evaluated.
 //!
-//! A service such as Healthchecks.io or Uptime Kuma raises an alarm when the requests stop. This covers what the
-//! watchdog cannot report: the loss of the consumer's process, its host or its network.
+//! A service such as Healthchecks.io or Uptime Kuma acts as a dead man's switch: it alerts when the requests stop. This
+//! covers what the watchdog cannot report: the loss of the consumer's process, its host or its network.
 //!
 //! Whoever knows the URL can hide such a loss, so the URL is never logged, and redirects are not followed.
 
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use reqwest::Url;
 
-use super::http::{HttpClientError, client, parse_url, root_cause};
-use super::secret::{Secret, SecretFileError, secret};
+use super::http::{HttpClientError, build_client, parse_url, root_cause};
+use super::secret::{RedactedString, SecretFileError, read_secret};
 use super::sender::RetryPolicy;
 
 /// The settings of the heartbeat, as given on the command line or in the environment.
@@ -18,7 +18,7 @@ use super::sender::RetryPolicy;
 pub struct HeartbeatArgs {
     /// A URL to request every 50 s while rules are evaluated, so that another service notices when this host is lost
     #[arg(long, env = "AKLIGHT_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
-    pub heartbeat_url: Option<Secret>,
+    pub heartbeat_url: Option<RedactedString>,
     /// A file that holds the heartbeat URL; takes precedence over --heartbeat-url
     #[arg(long, env = "AKLIGHT_HEARTBEAT_URL_FILE", value_name = "FILE")]
     pub heartbeat_url_file: Option<String>,
@@ -38,10 +38,10 @@ pub enum HeartbeatError {
 impl HeartbeatArgs {
     /// Returns the client for the heartbeat URL, or `None` if the URL is unset or empty.
     pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<HeartbeatClient>, HeartbeatError> {
-        let url = secret("the heartbeat URL", &self.heartbeat_url, &self.heartbeat_url_file)?;
+        let url = read_secret("the heartbeat URL", &self.heartbeat_url, &self.heartbeat_url_file)?;
         let Some(url) = url else { return Ok(None) };
         let url = parse_url(url.expose()).ok_or(HeartbeatError::Url)?;
-        Ok(Some(HeartbeatClient { http: client(policy)?, url }))
+        Ok(Some(HeartbeatClient { http: build_client(policy)?, url }))
     }
 }
 

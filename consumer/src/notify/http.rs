@@ -9,8 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::sender::RetryPolicy;
 
-/// The maximum pause that a `Retry-After` header can cause. If a service requests a longer pause, the sender waits only
-/// for this maximum, because an alert that arrives much later is of no use.
+/// The cap on `Retry-After`, because an alert that arrives much later is of no use.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum length of an HTTP response, in bytes. This is four times the size of Twilio's response
@@ -30,7 +29,7 @@ pub(super) fn parse_url(text: &str) -> Option<Url> {
 }
 
 /// Creates an HTTP client that has timeouts and does not follow redirects.
-pub(super) fn client(policy: &RetryPolicy) -> Result<reqwest::Client, HttpClientError> {
+pub(super) fn build_client(policy: &RetryPolicy) -> Result<reqwest::Client, HttpClientError> {
     reqwest::Client::builder()
         .connect_timeout(policy.connect_timeout)
         .timeout(policy.request_timeout)
@@ -41,17 +40,17 @@ pub(super) fn client(policy: &RetryPolicy) -> Result<reqwest::Client, HttpClient
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
 /// Callers treat an untrusted certificate as a permanent failure.
-pub(super) fn untrusted_certificate(service: &str, cause: &str) -> Option<String> {
+pub(super) fn describe_certificate_error(service: &str, cause: &str) -> Option<String> {
     // The error is recognized by the message text that rustls produces, because neither lettre nor reqwest
     // exposes the error types of rustls.
     let (_, reason) = cause.split_once("invalid peer certificate: ")?;
     Some(format!(
-        "{service} shows a certificate that is not trusted ({reason}): if your own authority signed it, name the authority's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
+        "{service} presents an untrusted certificate ({reason}): if a private CA signed it, name the CA's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
     ))
 }
 
 /// Reads the JSON of a response, unless it is too long.
-pub(super) async fn json<T: DeserializeOwned>(
+pub(super) async fn read_json<T: DeserializeOwned>(
     mut response: reqwest::Response,
 ) -> Result<T, String> {
     let mut body = Vec::new();
@@ -75,7 +74,7 @@ pub(super) fn root_cause(error: &reqwest::Error) -> String {
 
 /// Returns the delay from `Retry-After`. The header holds seconds or a date. A date is compared with the `Date` header
 /// of the same response, or with the local clock if there is no such header.
-pub(super) fn retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
+pub(super) fn parse_retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
@@ -101,7 +100,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(RETRY_AFTER, value.parse().expect("a header"));
             headers.insert(DATE, "Sat, 21 Nov 2026 02:52:07 GMT".parse().expect("a header"));
-            assert_eq!(retry_after(&headers, 0), expect.map(Duration::from_secs), "{value}");
+            assert_eq!(parse_retry_after(&headers, 0), expect.map(Duration::from_secs), "{value}");
         };
         check("3", Some(3));
         check("Sat, 21 Nov 2026 02:52:37 GMT", Some(30));

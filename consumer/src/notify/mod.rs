@@ -1,10 +1,10 @@
 //! Notifies users and programs of alerts. Users are notified on the console, or by WhatsApp, webhook or e-mail.
-//! Programs can subscribe to the records about alerts.
+//! Programs can subscribe to the alert events.
 //!
-//! [`message`] writes the texts. [`subject`] describes topics, `fields` describes the fields of payloads, and
+//! [`render`] formats the texts. [`subject`] describes topics, `fields` describes the fields of payloads, and
 //! `truncate` and `sanitize` adapt the texts to a service. [`console`] prints them. For each other channel, a
-//! [`sender`] passes them to a delivery service (`notifier`): `whatsapp`, `webhook` or `email`.
-//! [`alert_events`] records every change under `alerts/` and every delivery under `deliveries/`.
+//! [`sender`] passes them to a delivery service (`notifier`): `whatsapp`, `webhook` or `email`. [`alert_events`]
+//! records every change under `alerts/` and every delivery under `deliveries/`.
 //!
 //! The console is written at once. The other channels run in the background with bounded queues, and report what they
 //! delivered.
@@ -17,8 +17,8 @@ mod email;
 pub(crate) mod fields;
 pub(crate) mod heartbeat;
 mod http;
-pub mod message;
 mod notifier;
+pub mod render;
 mod sanitize;
 mod secret;
 pub mod sender;

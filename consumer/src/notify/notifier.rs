@@ -1,22 +1,21 @@
-//! The services that deliver messages: Twilio, a webhook, a mail server. The task that sends messages uses all of them
-//! in the same way.
+//! A common interface to the delivery services: Twilio, a webhook, a mail server.
 //!
 //! Each service has its own client, which converts the responses of the service to a [`DeliveryReceipt`] or a
-//! [`DeliveryError`]. Only Twilio supports looking up a message and its delivery status. With the other services, a
-//! message is sent again if the result of an attempt is unknown, so it may arrive twice. To let the receiver detect the
-//! duplicate, every attempt carries the same message id (`Idempotency-Key`, `Message-ID`).
+//! [`DeliveryError`]. Only Twilio supports looking up a notification and its delivery status. With the other services,
+//! a notification is resent if the result of an attempt is unknown, so it may arrive twice. Every attempt carries the
+//! same idempotency key (`Idempotency-Key`, `Message-ID`).
 
 use aklight_app::format::format_time;
 
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use super::email::EmailClient;
-use super::message;
+use super::render;
 use super::webhook::{self, WebhookClient};
 use super::whatsapp::{MessageContent, TwilioClient};
 use crate::alerts::{Destination, PendingNotification};
 use crate::rules::Channel;
 
-/// A service that delivers messages.
+/// The client of a delivery service.
 #[derive(Clone)]
 pub enum Notifier {
     /// WhatsApp.
@@ -28,7 +27,7 @@ pub enum Notifier {
 }
 
 impl Notifier {
-    /// Returns the channel for which this service delivers messages.
+    /// Returns the channel for which this service delivers notifications.
     #[must_use]
     pub const fn channel(&self) -> Channel {
         match self {
@@ -48,7 +47,7 @@ impl Notifier {
         }
     }
 
-    /// Returns the recipients. Each gets a message of its own.
+    /// Returns the recipients. Each gets a notification of its own.
     #[must_use]
     pub fn destinations(&self) -> Vec<Destination> {
         match self {
@@ -66,7 +65,7 @@ impl Notifier {
         }
     }
 
-    /// Returns the maximum number of messages a minute.
+    /// Returns the maximum number of notifications per minute.
     pub(crate) fn per_minute(&self) -> u32 {
         match self {
             Self::Twilio(twilio) => twilio.settings().per_minute,
@@ -75,18 +74,19 @@ impl Notifier {
         }
     }
 
-    /// Returns whether the delivery service supports looking up a message.
+    /// Returns whether the delivery service supports looking up a notification.
     pub(crate) const fn supports_lookup(&self) -> bool {
         matches!(self, Self::Twilio(_))
     }
 
-    /// Returns whether a message template is set up. WhatsApp requires a template if the recipient has sent
-    /// no message in the last 24 hours.
+    /// Returns whether a message template is configured. WhatsApp requires a template if the recipient has sent no
+    /// message in the last 24 hours.
     pub(crate) fn has_template(&self) -> bool {
         matches!(self, Self::Twilio(twilio) if twilio.settings().content_sid.is_some())
     }
 
-    /// Sends a message. If `template` is true and a WhatsApp message template is configured, that template is used.
+    /// Sends a notification. If `template` is true and a WhatsApp message template is configured, that template is
+    /// used.
     pub(crate) async fn send(
         &self,
         outgoing: OutgoingMessage<'_>,
@@ -94,15 +94,15 @@ impl Notifier {
     ) -> Result<DeliveryReceipt, DeliveryError> {
         match self {
             Self::Twilio(twilio) => {
-                let to = recipient(outgoing.notification)?;
+                let to = phone_number(outgoing.notification)?;
                 let template = twilio.settings().content_sid.clone().filter(|_| template);
                 let content = match template {
                     Some(sid) => {
                         let variables =
-                            message::variables(outgoing.notification, outgoing.reference);
+                            render::whatsapp_variables(outgoing.notification, outgoing.reference);
                         MessageContent::Template { sid, variables }
                     }
-                    None => MessageContent::Body(message::body(outgoing)),
+                    None => MessageContent::Body(render::whatsapp_body(outgoing)),
                 };
                 twilio.send(to, &content).await
             }
@@ -111,32 +111,32 @@ impl Notifier {
         }
     }
 
-    /// Looks up whether the delivery service has already accepted a message. The outer error means that this request
-    /// failed. The inner error means that the service has the message but failed to deliver it.
-    pub(crate) async fn find(
+    /// Looks up whether the delivery service has already accepted a notification. The outer error means that this
+    /// request failed. The inner error means that the service has the notification but failed to deliver it.
+    pub(crate) async fn lookup(
         &self,
         outgoing: OutgoingMessage<'_>,
     ) -> Result<Option<Result<DeliveryReceipt, DeliveryError>>, DeliveryError> {
         let Self::Twilio(twilio) = self else { return Ok(None) };
         let sent_at = format_time(outgoing.notification.alert.at_ms);
         let day = sent_at.split('T').next().unwrap_or_default();
-        twilio.find(recipient(outgoing.notification)?, outgoing.reference, day).await
+        twilio.lookup(phone_number(outgoing.notification)?, outgoing.reference, day).await
     }
 
-    /// Requests the status of a message that the delivery service accepted. The inner error means that the service
-    /// could not deliver the message.
-    pub(crate) async fn status(
+    /// Requests the status of a notification that the delivery service accepted. The inner error means that the service
+    /// could not deliver the notification.
+    pub(crate) async fn poll_status(
         &self,
         sid: &str,
     ) -> Result<Result<DeliveryReceipt, DeliveryError>, DeliveryError> {
         match self {
-            Self::Twilio(twilio) => twilio.status(sid).await,
+            Self::Twilio(twilio) => twilio.poll_status(sid).await,
             _ => Ok(Ok(DeliveryReceipt { sid: None, confirmed: false })),
         }
     }
 }
 
-fn recipient(notification: &PendingNotification) -> Result<&str, DeliveryError> {
+fn phone_number(notification: &PendingNotification) -> Result<&str, DeliveryError> {
     match &notification.destination {
         Destination::WhatsApp { to } => Ok(to),
         _ => {

@@ -3,11 +3,11 @@
 use std::str::FromStr;
 use std::{fmt, io};
 
-/// A text that is never shown.
+/// A string whose `Debug` output is redacted.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(String);
+pub struct RedactedString(String);
 
-impl Secret {
+impl RedactedString {
     pub fn new(text: String) -> Self {
         Self(text)
     }
@@ -18,7 +18,7 @@ impl Secret {
     }
 }
 
-impl FromStr for Secret {
+impl FromStr for RedactedString {
     type Err = std::convert::Infallible;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -26,9 +26,9 @@ impl FromStr for Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for RedactedString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(…)")
+        f.write_str("RedactedString(…)")
     }
 }
 
@@ -61,15 +61,15 @@ pub struct SecretFileError {
 }
 
 /// Returns a secret that was given directly or in a file. The file takes precedence. The error names it `what`.
-pub(super) fn secret(
+pub(super) fn read_secret(
     what: &'static str,
-    inline: &Option<Secret>,
+    inline: &Option<RedactedString>,
     file: &Option<String>,
-) -> Result<Option<Secret>, SecretFileError> {
+) -> Result<Option<RedactedString>, SecretFileError> {
     let secret = match non_empty(file) {
         Some(path) => {
             let read = crate::load::load_secret(path.as_ref());
-            Some(Secret(read.map_err(|source| SecretFileError { what, path, source })?))
+            Some(RedactedString(read.map_err(|source| SecretFileError { what, path, source })?))
         }
         None => inline.clone(),
     };

@@ -12,7 +12,7 @@ use crate::rules::container::{BROKERS, host_of};
 /// Names the container, file system, host, consumer or series that a topic is about, for example `web on host1`. Any
 /// other topic is returned unchanged.
 #[must_use]
-pub fn subject(topic: &str) -> String {
+pub fn describe_subject(topic: &str) -> String {
     let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();
     if let Some(id) = topic.strip_prefix(BROKERS) {
         return format!("broker {}", text(id));
@@ -67,7 +67,7 @@ mod tests {
         ];
         for (topic, name, description) in cases {
             assert_eq!(
-                (subject(topic).as_str(), value_description(topic)),
+                (describe_subject(topic).as_str(), value_description(topic)),
                 (name, description),
                 "{topic}"
             );

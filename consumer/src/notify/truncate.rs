@@ -1,5 +1,4 @@
-//! Shortens texts to the length limit of a delivery service. Whole parts are left out, and the text says
-//! how many.
+//! Truncates texts to the length limit of a delivery service. Whole parts are omitted, and the text says how many.
 //!
 //! If a finished message were simply cut at the limit, it would end inside a word and would not show
 //! that something is missing. So the limit is applied while the text is assembled. The length is
@@ -30,29 +29,29 @@ impl LengthUnit {
     }
 }
 
-/// Returns as many whole parts of a text as fit into `max`, followed by the number of parts that were left out. The
+/// Returns as many whole parts of a text as fit into `max`, followed by the number of parts that were omitted. The
 /// parts are divided by `separator`. The first part is shortened if it is too long by itself.
 pub fn truncate_parts(text: &str, separator: &str, max: usize, unit: LengthUnit) -> String {
     if unit.text_len(text) <= max {
         return text.to_owned();
     }
     let parts: Vec<&str> = text.split(separator).collect();
-    let more = |number: usize| format!("{separator}… and {number} more");
+    let suffix = |number: usize| format!("{separator}… and {number} more");
     let budget =
-        max.saturating_sub(if parts.len() > 1 { unit.text_len(&more(parts.len())) } else { 0 });
+        max.saturating_sub(if parts.len() > 1 { unit.text_len(&suffix(parts.len())) } else { 0 });
     let mut truncated = shorten(parts[0], budget, |c| unit.char_len(c)).into_owned();
     let mut used = unit.text_len(&truncated);
-    let mut shown = 1;
+    let mut kept = 1;
     for part in &parts[1..] {
         used += unit.text_len(separator) + unit.text_len(part);
         if used > budget {
             break;
         }
         truncated = truncated + separator + part;
-        shown += 1;
+        kept += 1;
     }
-    if shown < parts.len() {
-        truncated += &more(parts.len() - shown);
+    if kept < parts.len() {
+        truncated += &suffix(parts.len() - kept);
     }
     truncated
 }
@@ -67,16 +66,16 @@ mod tests {
         let text = lines.join("\n");
         assert_eq!(truncate_parts(&text, "\n", text.len(), LengthUnit::Characters), text);
         for max in 24..text.len() {
-            let cut = truncate_parts(&text, "\n", max, LengthUnit::Bytes);
-            let shown: Vec<&str> = cut.lines().collect();
-            let more = format!("… and {} more", 41 - shown.len());
-            assert!(cut.len() <= max && cut.ends_with(&more), "{max}: {cut}");
-            assert_eq!(shown[..shown.len() - 1], lines[..shown.len() - 1]);
+            let truncated = truncate_parts(&text, "\n", max, LengthUnit::Bytes);
+            let kept: Vec<&str> = truncated.lines().collect();
+            let suffix = format!("… and {} more", 41 - kept.len());
+            assert!(truncated.len() <= max && truncated.ends_with(&suffix), "{max}: {truncated}");
+            assert_eq!(kept[..kept.len() - 1], lines[..kept.len() - 1]);
         }
     }
 
     #[test]
-    fn a_limit_counts_as_the_service_does() {
+    fn length_is_counted_in_the_given_unit() {
         let text = "🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀";
         assert_eq!(text.chars().count(), 23);
         assert_eq!(truncate_parts(text, ", ", 38, LengthUnit::Characters), text);

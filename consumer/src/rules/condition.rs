@@ -17,14 +17,13 @@ use serde::{Deserialize, Serialize};
 use super::threshold::{Comparison, Threshold};
 use crate::sample::Sample;
 
-/// The number of parts into which the window of a counter is divided. The increases within one part are stored as one,
-/// so an increase leaves the window up to one part late.
+/// The number of buckets in the window of a counter. An increase leaves the window up to one bucket late.
 const INCREASE_BUCKETS: u64 = 64;
 
 /// The condition under which a rule fires.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Condition {
-    /// A field of the sample meets a test.
+    /// A field of the sample matches a predicate.
     Value(ValueCondition),
     /// No sample arrived.
     Absent {
@@ -38,13 +37,13 @@ pub enum Condition {
 pub struct ValueCondition {
     /// The name of the field in the payload.
     pub field: String,
-    /// The test that makes the rule fire.
+    /// The predicate that makes the rule fire.
     pub fire: Predicate,
-    /// The test that ends the alert. It never holds together with `fire`.
+    /// The predicate that resolves the alert. It never holds together with `fire`.
     pub clear: Predicate,
     /// How long `fire` must hold before the rule fires, in milliseconds.
     pub for_ms: u64,
-    /// How long `clear` must hold before the alert ends, in milliseconds.
+    /// How long `clear` must hold before the alert resolves, in milliseconds.
     pub clear_for_ms: u64,
     /// If set, the rule compares the increase or the mean within this time window, instead of the value of each sample.
     pub window: Option<SampleWindow>,
@@ -68,7 +67,7 @@ pub enum Predicate {
     /// A comparison with a word, such as `== unhealthy` or `!= true`.
     Text {
         /// Whether the value must equal the word (`==`) or differ from it (`!=`).
-        same: bool,
+        is_equal: bool,
         word: String,
     },
 }
@@ -82,12 +81,14 @@ pub enum FieldValue<'a> {
 }
 
 impl Predicate {
-    /// Whether the test holds for a value. A test of numbers never holds for a word, and a test of words never for a
-    /// number.
+    /// Whether the predicate holds for a value. A predicate of numbers never holds for a word, and a predicate of words
+    /// never for a number.
     pub fn matches(&self, field_value: FieldValue<'_>) -> bool {
         match (self, field_value) {
             (Self::Number(threshold), FieldValue::Number(value)) => threshold.matches(value),
-            (Self::Text { same, word }, FieldValue::Text(actual)) => (word == actual) == *same,
+            (Self::Text { is_equal, word }, FieldValue::Text(actual)) => {
+                (word == actual) == *is_equal
+            }
             _ => false,
         }
     }
@@ -96,21 +97,23 @@ impl Predicate {
     pub fn negate(&self) -> Self {
         match self {
             Self::Number(threshold) => Self::Number(threshold.negate()),
-            Self::Text { same, word } => Self::Text { same: !same, word: word.clone() },
+            Self::Text { is_equal, word } => Self::Text { is_equal: !is_equal, word: word.clone() },
         }
     }
 
-    /// Finds a value for which both `self` and `other` hold. Returns the value as text for a message, or
-    /// `None` if there is no such value.
+    /// Finds a value for which both `self` and `other` hold. Returns the value as text for an error, or `None` if there
+    /// is no such value.
     pub fn overlap(&self, other: &Self) -> Option<String> {
         match (self, other) {
             (Self::Number(one), Self::Number(two)) => {
                 one.overlap(two).map(|value| value.to_string())
             }
-            (Self::Text { same: true, word }, Self::Text { .. }) => {
+            (Self::Text { is_equal: true, word }, Self::Text { .. }) => {
                 other.matches(FieldValue::Text(word)).then(|| word.clone())
             }
-            (Self::Text { same: false, .. }, Self::Text { same: true, .. }) => other.overlap(self),
+            (Self::Text { is_equal: false, .. }, Self::Text { is_equal: true, .. }) => {
+                other.overlap(self)
+            }
             (Self::Text { word, .. }, Self::Text { word: another, .. }) => {
                 Some(format!("neither {word} nor {another}"))
             }
@@ -118,7 +121,7 @@ impl Predicate {
         }
     }
 
-    /// Whether both tests compare numbers, or both compare words.
+    /// Whether both predicates compare numbers, or both compare words.
     pub const fn has_same_type(&self, other: &Self) -> bool {
         matches!(
             (self, other),
@@ -126,7 +129,7 @@ impl Predicate {
         )
     }
 
-    /// Whether the test compares with a single value and not with a range.
+    /// Whether the predicate compares with a single value and not with a range.
     pub const fn is_equality(&self) -> bool {
         match self {
             Self::Number(threshold) => {
@@ -154,9 +157,9 @@ impl FromStr for Predicate {
         let trimmed = text.trim();
         [("==", true), ("!=", false)]
             .into_iter()
-            .find_map(|(sign, same)| Some((trimmed.strip_prefix(sign)?.trim(), same)))
+            .find_map(|(symbol, is_equal)| Some((trimmed.strip_prefix(symbol)?.trim(), is_equal)))
             .filter(|(word, _)| is_word(word))
-            .map(|(word, same)| Self::Text { same, word: word.to_owned() })
+            .map(|(word, is_equal)| Self::Text { is_equal, word: word.to_owned() })
             .ok_or_else(|| PredicateError(text.to_owned()))
     }
 }
@@ -172,14 +175,16 @@ impl fmt::Display for Predicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Number(threshold) => threshold.fmt(f),
-            Self::Text { same, word } => write!(f, "{} {word}", if *same { "==" } else { "!=" }),
+            Self::Text { is_equal, word } => {
+                write!(f, "{} {word}", if *is_equal { "==" } else { "!=" })
+            }
         }
     }
 }
 
 impl ValueCondition {
     /// Returns the sample's value for the field that this condition tests. Returns `None` if the field is missing, or
-    /// if its type does not suit the test.
+    /// if its type does not suit the predicate.
     pub fn field_value<'a>(&self, sample: &'a Sample) -> Option<FieldValue<'a>> {
         match &self.fire {
             Predicate::Number(_) => sample.coerced_number(&self.field).map(FieldValue::Number),
@@ -214,7 +219,7 @@ impl CounterIncrease {
             Some(last) if value > last => {
                 let bucket_ms = window_ms.div_ceil(INCREASE_BUCKETS).max(1);
                 let merged = self.steps.pop_if(|(ms, _)| *ms / bucket_ms == at_ms / bucket_ms);
-                let before = merged.map_or(0.0, |(_, by)| by);
+                let before = merged.map_or(0.0, |(_, delta)| delta);
                 self.steps.push((at_ms, saturating_add(before, saturating_add(value, -last))));
             }
             Some(_) => {}
@@ -227,7 +232,7 @@ impl CounterIncrease {
     /// Returns the increase within the `window_ms` before `at_ms`.
     pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
         let recent = self.steps.iter().filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
-        recent.fold(0.0, |sum, (_, by)| saturating_add(sum, *by))
+        recent.fold(0.0, |sum, (_, delta)| saturating_add(sum, *delta))
     }
 
     /// Whether the counter has been observed for the whole window before `at_ms`.
@@ -236,12 +241,12 @@ impl CounterIncrease {
     }
 
     /// Moves the baseline to 0 if `value` is below it. Call it before [`Self::push`] for a series of the type counter,
-    /// which falls only when it starts again at 0.
+    /// which decreases only at a reset.
     pub fn detect_reset(&mut self, value: f64) {
         self.last = self.last.map(|last| if value < last { 0.0 } else { last });
     }
 
-    /// Adjusts the stored times after the source host's clock was changed by `by_ms`.
+    /// Adjusts the stored times after the source host's clock has jumped by `by_ms`.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.started_ms = self.started_ms.saturating_add_signed(by_ms);
         for (step_ms, _) in &mut self.steps {
@@ -254,14 +259,13 @@ impl CounterIncrease {
     }
 }
 
-/// The number of parts into which the time window of a mean is divided. The window moves by one part at a time.
+/// The number of buckets in the window of a mean. The window slides by one bucket at a time.
 const MEAN_BUCKETS: u64 = 30;
 
 /// The mean of the samples in a time window. The mean is unknown until samples cover the whole window,
 /// so that a short peak after a start is not mistaken for the average.
 ///
-/// Invariant: the window is divided into parts, which are stored in time order. At most `MEAN_BUCKETS` + 1
-/// parts are stored.
+/// Invariant: the buckets are in time order, and there are at most `MEAN_BUCKETS` + 1.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WindowMean {
     started_ms: u64,
@@ -296,7 +300,7 @@ impl WindowMean {
         (at_ms.saturating_sub(self.started_ms) >= window_ms).then(|| sum / count)
     }
 
-    /// Adjusts the stored times after the source host's clock was changed by `by_ms`.
+    /// Adjusts the stored times after the source host's clock has jumped by `by_ms`.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.started_ms = self.started_ms.saturating_add_signed(by_ms);
         for bucket in &mut self.buckets {
@@ -319,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_stays_readable_after_huge_values() {
+    fn huge_values_keep_the_state_finite_and_serializable() {
         let (mut increase, mut mean) = (CounterIncrease::default(), WindowMean::default());
         for (at_ms, value) in [(1, -1e308), (2, 1.7e308), (3, 1.7e308), (4, 1.7e308)] {
             assert!(increase.push(at_ms, value, 60_000).is_finite());
@@ -369,13 +373,13 @@ mod tests {
     #[test]
     fn the_mean_is_unknown_until_its_window_is_full() {
         let mut mean = WindowMean::default();
-        let mut take = |seconds: std::ops::RangeInclusive<u64>, value: f64| {
+        let mut push_all = |seconds: std::ops::RangeInclusive<u64>, value: f64| {
             seconds.map(|second| mean.push(second * 1000, value, 60_000)).last().flatten()
         };
-        assert_eq!(take(1..=60, 100.0), None);
-        assert_eq!(take(61..=61, 100.0), Some(100.0));
-        assert_eq!(take(62..=91, 0.0).map(f64::round), Some(49.0), "precise to two seconds");
-        assert_eq!(take(92..=121, 0.0), Some(0.0));
+        assert_eq!(push_all(1..=60, 100.0), None);
+        assert_eq!(push_all(61..=61, 100.0), Some(100.0));
+        assert_eq!(push_all(62..=91, 0.0).map(f64::round), Some(49.0), "precise to two seconds");
+        assert_eq!(push_all(92..=121, 0.0), Some(0.0));
         assert!(mean.buckets.len() <= 31);
     }
 

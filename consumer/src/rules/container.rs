@@ -10,10 +10,10 @@ use std::fmt;
 use aklight_common::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
-const SAMPLES: &str = "metrics/docker/";
-const INFO: &str = "info/docker/";
-const EVENTS: &str = "events/docker/";
-const CONSUMERS: &str = "consumers/";
+const SAMPLES_PREFIX: &str = "metrics/docker/";
+const INFO_PREFIX: &str = "info/docker/";
+const EVENTS_PREFIX: &str = "events/docker/";
+const CONSUMERS_PREFIX: &str = "consumers/";
 /// The prefix of the topics of the brokers' states. The consumer creates their samples itself.
 pub(crate) const BROKERS: &str = "cluster/brokers/";
 
@@ -47,18 +47,18 @@ impl<'a> TopicSubject<'a> {
     #[must_use]
     pub fn from_topic(topic: &'a Topic) -> Option<Self> {
         let text = topic.as_str();
-        if let Some(rest) = text.strip_prefix(SAMPLES) {
+        if let Some(rest) = text.strip_prefix(SAMPLES_PREFIX) {
             let mut levels = rest.split('/');
             let (producer, name, metric) = (levels.next()?, levels.next()?, levels.next()?);
             let is_last = levels.next().is_none();
             return is_last.then(|| Self::Sample(Container::new(producer, name), metric));
         }
-        if let Some(id) = text.strip_prefix(CONSUMERS) {
+        if let Some(id) = text.strip_prefix(CONSUMERS_PREFIX) {
             return (!id.contains('/')).then_some(Self::Consumer(id));
         }
-        let (rest, is_info) = match text.strip_prefix(INFO) {
+        let (rest, is_info) = match text.strip_prefix(INFO_PREFIX) {
             Some(rest) => (rest, true),
-            None => (text.strip_prefix(EVENTS)?, false),
+            None => (text.strip_prefix(EVENTS_PREFIX)?, false),
         };
         let Some((producer, name)) = rest.split_once('/') else {
             return is_info.then_some(Self::Host(rest));
@@ -77,12 +77,16 @@ impl<'a> TopicSubject<'a> {
 pub(crate) fn source_prefix(topic: &Topic) -> &str {
     let text = topic.as_str();
     match text.rsplit_once('/') {
-        Some((source, _)) if text.starts_with(SAMPLES) && source.len() > SAMPLES.len() => source,
+        Some((source, _))
+            if text.starts_with(SAMPLES_PREFIX) && source.len() > SAMPLES_PREFIX.len() =>
+        {
+            source
+        }
         _ => text,
     }
 }
 
-/// Returns the prefix of the topics that may fall silent while `topic` still receives samples, or `None` if there are
+/// Returns the prefix of the topics that may become stale while `topic` still receives samples, or `None` if there are
 /// no such topics. If `topic` is a container's `state`, the prefix covers the container's other metrics, because a
 /// stopped container reports only `state` and `restarts`. If `topic` is a host's `disk`, the prefix covers the host's
 /// file systems, because an unmounted file system is no longer measured.
@@ -91,13 +95,14 @@ pub(crate) fn dependent_prefix(topic: &Topic) -> Option<String> {
         let TopicSubject::Sample(container, "state") = subject else { return None };
         return Some(container.topic_of(""));
     }
-    let producer = topic.as_str().strip_prefix(SAMPLES)?.strip_suffix("/disk")?;
+    let producer = topic.as_str().strip_prefix(SAMPLES_PREFIX)?.strip_suffix("/disk")?;
     (!producer.contains('/')).then(|| format!("{topic}/fs/"))
 }
 
 /// Whether a topic holds samples of a host or of one of its containers.
 pub(crate) fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
-    let rest = topic.as_str().strip_prefix(SAMPLES).and_then(|rest| rest.strip_prefix(producer));
+    let rest =
+        topic.as_str().strip_prefix(SAMPLES_PREFIX).and_then(|rest| rest.strip_prefix(producer));
     rest.is_some_and(|rest| rest.starts_with('/'))
 }
 
@@ -106,8 +111,10 @@ pub(crate) fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
 #[must_use]
 pub fn host_of(topic: &str) -> Option<&str> {
     let samples = match topic.strip_prefix("alerts/") {
-        Some(alert) => alert.split_once('/')?.1.strip_prefix(SAMPLES),
-        None => [SAMPLES, INFO, EVENTS].iter().find_map(|kind| topic.strip_prefix(kind)),
+        Some(alert) => alert.split_once('/')?.1.strip_prefix(SAMPLES_PREFIX),
+        None => [SAMPLES_PREFIX, INFO_PREFIX, EVENTS_PREFIX]
+            .iter()
+            .find_map(|kind| topic.strip_prefix(kind)),
     };
     samples?.split('/').next()
 }
@@ -116,7 +123,7 @@ pub fn host_of(topic: &str) -> Option<&str> {
 #[must_use]
 pub fn container_of(topic: &Topic) -> Option<&str> {
     let (source, _) = topic.as_str().rsplit_once('/')?;
-    let names = source.strip_prefix(SAMPLES)?;
+    let names = source.strip_prefix(SAMPLES_PREFIX)?;
     (names.matches('/').count() == 1).then_some(source)
 }
 
@@ -127,7 +134,7 @@ impl Container {
 
     /// Whether a topic holds samples of this container.
     pub(crate) fn owns(&self, topic: &Topic) -> bool {
-        let rest = topic.as_str().strip_prefix(SAMPLES);
+        let rest = topic.as_str().strip_prefix(SAMPLES_PREFIX);
         let rest = rest.and_then(|rest| rest.strip_prefix(&self.producer)?.strip_prefix('/'));
         rest.and_then(|rest| rest.strip_prefix(&self.name))
             .is_some_and(|end| end.strip_prefix('/').is_some_and(|metric| !metric.contains('/')))
@@ -140,20 +147,20 @@ impl Container {
         Topic::new(&to.topic_of(metric)).ok()
     }
 
-    /// Returns `pattern` with the container's old name (`before`) replaced by its current name (`self`). Returns `None`
+    /// Returns `pattern` with the container's old name replaced by its current name (`self`). Returns `None`
     /// if the pattern does not contain the old name.
     #[must_use]
-    pub(crate) fn rename_in_pattern(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
-        const NAME_AT: usize = 3;
+    pub(crate) fn rename_in_pattern(&self, pattern: &Pattern, old: &Self) -> Option<Pattern> {
+        const NAME_LEVEL: usize = 3;
         let mut levels: Vec<&str> = pattern.levels().collect();
-        let name = levels.get_mut(NAME_AT).filter(|name| **name == before.name)?;
+        let name = levels.get_mut(NAME_LEVEL).filter(|name| **name == old.name)?;
         *name = &self.name;
         Pattern::new(&levels.join("/")).ok()
     }
 
     /// Returns the topic of one of the container's metrics.
     pub(crate) fn topic_of(&self, metric: &str) -> String {
-        format!("{SAMPLES}{self}/{metric}")
+        format!("{SAMPLES_PREFIX}{self}/{metric}")
     }
 }
 

@@ -42,34 +42,35 @@ struct ProducerInstances {
     /// recently is last.
     last_seen: Vec<(String, u64)>,
     /// The last time at which two processes were seen to send samples alternately. This shows that both are running.
-    shared_ms: Option<u64>,
+    interleaved_ms: Option<u64>,
 }
 
 impl DuplicateIdDetector {
     /// Counts the other producers that have the same name as the sample's sender. Returns the sample with that count as
     /// an extra field, or `None` if the count is not known.
     pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
-        // A sample that is marked `late` may have been buffered on disk by an earlier process of the producer. So it
-        // does not prove that the process that measured it is still running.
+        // A sample that is marked `late` may have been spooled by an earlier process of the producer. So it does not
+        // prove that the process that measured it is still running.
         let instance = sample.text("instance").filter(|_| sample.flag("late") != Some(true))?;
         if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
             return None;
         }
-        let new = || ProducerInstances { since_ms: now_ms, last_seen: Vec::new(), shared_ms: None };
+        let new =
+            || ProducerInstances { since_ms: now_ms, last_seen: Vec::new(), interleaved_ms: None };
         let name = self.names.entry(topic.clone()).or_insert_with(new);
         let expiry_ms = sample.interval_ms.saturating_mul(EXPIRY_INTERVALS);
         let is_recent = |last_seen_ms: u64| now_ms.saturating_sub(last_seen_ms) < expiry_ms;
         name.last_seen.retain(|(_, last_seen_ms)| is_recent(*last_seen_ms));
-        if let Some(at) = name.last_seen.iter().position(|(other, _)| other == instance) {
-            if at + 1 < name.last_seen.len() {
-                name.shared_ms = Some(now_ms);
+        if let Some(index) = name.last_seen.iter().position(|(other, _)| other == instance) {
+            if index + 1 < name.last_seen.len() {
+                name.interleaved_ms = Some(now_ms);
             }
-            name.last_seen.remove(at);
+            name.last_seen.remove(index);
         } else if name.last_seen.len() == INSTANCES_MAX {
             name.last_seen.remove(0);
         }
         name.last_seen.push((instance.to_owned(), now_ms));
-        let others = if name.shared_ms.is_some_and(is_recent) {
+        let others = if name.interleaved_ms.is_some_and(is_recent) {
             (name.last_seen.len() - 1).max(1)
         } else if is_recent(name.since_ms) {
             return None;
@@ -87,13 +88,13 @@ mod tests {
     /// Passes one sample to the detector for each character of `instances`, which identifies the producer process that
     /// sent it. For each sample, returns how many other processes were found to use the same producer name. Also checks
     /// that the result does not depend on the sampling interval.
-    fn counted(instances: &str) -> Vec<Option<f64>> {
-        let slow = counted_every(300_000, instances);
-        assert_eq!(slow, counted_every(10_000, instances));
+    fn count_duplicates(instances: &str) -> Vec<Option<f64>> {
+        let slow = count_with_interval(300_000, instances);
+        assert_eq!(slow, count_with_interval(10_000, instances));
         slow
     }
 
-    fn counted_every(interval_ms: usize, instances: &str) -> Vec<Option<f64>> {
+    fn count_with_interval(interval_ms: usize, instances: &str) -> Vec<Option<f64>> {
         let topic = Topic::new("metrics/docker/localhost/cost").expect("a topic");
         let mut detector = DuplicateIdDetector::default();
         let times = (0..).step_by(interval_ms);
@@ -113,14 +114,14 @@ mod tests {
     #[test]
     fn alternating_instances_are_duplicates_until_one_stops() {
         let (none, one) = (None, Some(1.0));
-        assert_eq!(counted("abab"), [none, none, one, one]);
-        assert_eq!(counted("abcabc").last(), Some(&Some(2.0)));
-        assert_eq!(counted("ababbbbbbbb").last(), Some(&Some(0.0)));
+        assert_eq!(count_duplicates("abab"), [none, none, one, one]);
+        assert_eq!(count_duplicates("abcabc").last(), Some(&Some(2.0)));
+        assert_eq!(count_duplicates("ababbbbbbbb").last(), Some(&Some(0.0)));
     }
 
     #[test]
     fn a_restarting_producer_is_not_a_duplicate() {
-        let counted = counted("aaabbcdefghhhhh");
+        let counted = count_duplicates("aaabbcdefghhhhh");
         assert_eq!(counted[..6], [None; 6]);
         assert!(counted[6..].iter().all(|others| *others == Some(0.0)), "{counted:?}");
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use aklight_app::settings::nearest;
 
-/// All errors of a rules file, one `file:line:column: text` a line, in the order of the file. There is at least one.
+/// All errors of a rules file, one `file:line:column: text` per line, in the order of the file. There is at least one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RuleErrors(String);
@@ -22,13 +22,13 @@ impl<'a> ErrorCollector<'a> {
     }
 
     /// Adds an error at a byte position of the input.
-    pub(super) fn add(&mut self, at: usize, text: impl Into<String>) {
-        self.errors.push((at, text.into()));
+    pub(super) fn add(&mut self, position: usize, text: impl Into<String>) {
+        self.errors.push((position, text.into()));
     }
 
     /// Returns the line number of a byte position of the input, from 1.
-    pub(super) fn line(&self, at: usize) -> usize {
-        self.before(at).matches('\n').count() + 1
+    pub(super) fn line(&self, position: usize) -> usize {
+        self.before(position).matches('\n').count() + 1
     }
 
     /// Returns `value` if the rules file has no errors. Otherwise returns the errors as an error.
@@ -36,16 +36,17 @@ impl<'a> ErrorCollector<'a> {
         if self.errors.is_empty() {
             return Ok(value);
         }
-        self.errors.sort_by_key(|(at, _)| *at);
-        let describe = |(at, text): &(usize, String)| {
-            let column = self.before(*at).chars().rev().take_while(|c| *c != '\n').count() + 1;
-            format!("{}:{}:{column}: {text}", file.display(), self.line(*at))
+        self.errors.sort_by_key(|(position, _)| *position);
+        let describe = |(position, text): &(usize, String)| {
+            let column =
+                self.before(*position).chars().rev().take_while(|c| *c != '\n').count() + 1;
+            format!("{}:{}:{column}: {text}", file.display(), self.line(*position))
         };
         Err(RuleErrors(self.errors.iter().map(describe).collect::<Vec<_>>().join("\n")))
     }
 
-    fn before(&self, at: usize) -> &'a str {
-        &self.input[..self.input.floor_char_boundary(at)]
+    fn before(&self, position: usize) -> &'a str {
+        &self.input[..self.input.floor_char_boundary(position)]
     }
 }
 

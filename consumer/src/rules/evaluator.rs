@@ -1,8 +1,7 @@
-//! Keeps one state for each pair of a topic and a rule that matches the topic.
+//! Keeps the state of each *alert instance*: a pair of a rule and a topic that it matches.
 //!
-//! A topic is matched against the rules once, when it is first seen. After that, a sample costs one look-up and one
-//! step of each of the topic's state machines. When the rules are replaced, rules that keep their names keep their
-//! state.
+//! A topic is matched against the rules once, when it is first seen. After that, a sample costs one lookup and one step
+//! of each of the topic's state machines. When the rules are replaced, rules that keep their names keep their state.
 //!
 //! Containers may define their own rules in labels ([`super::labels`]). These rules are added when the record that
 //! describes the container arrives (`info/docker/…`), and removed with the container. When a rule or a container is
@@ -12,7 +11,7 @@
 //! Labels are kept for at most [`CONTAINERS_MAX`] containers.
 
 mod inhibition;
-mod removal;
+mod removed_containers;
 mod staleness;
 pub mod warnings;
 
@@ -27,8 +26,8 @@ use super::container::{BROKERS, belongs_to_host, container_of, host_of};
 use super::duplicate_ids::DuplicateIdDetector;
 use super::labels::{self, LabelRules};
 use super::state_machine::{
-    AlertPhase, ChangeKind, NotifyScope, RuleInput, StateChange, TopicState, end, on_sample,
-    on_tick,
+    AlertInstanceState, AlertPhase, ChangeKind, NotifyScope, RuleInput, StateChange, end_alert,
+    on_sample, on_tick,
 };
 use super::{Condition, Container, Rule, Severity};
 use crate::sample::Sample;
@@ -45,7 +44,7 @@ pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 /// about an alert would cause an endless chain of alerts.
 const INTERNAL_PREFIXES: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
 
-// The reasons why an alert ends, as messages show them.
+// The reasons why an alert ends, as notifications show them.
 const RENAMED: &str = "the container was renamed";
 const HOST_REMOVED: &str = "the host was removed";
 const CONSUMER_REMOVED: &str = "the consumer was removed";
@@ -54,7 +53,7 @@ const RULE_REMOVED: &str = "its rule was removed";
 /// The maximum size of the labels of one container. The producer sends no more. Source: docs/reference/monitoring.md.
 const LABEL_BYTES_MAX: usize = 2_400;
 
-/// A change that a rule reports about a topic: for example, the rule begins to fire.
+/// A state change of an alert instance.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AlertTransition {
     pub rule: Arc<Rule>,
@@ -96,16 +95,16 @@ struct ContainerRules {
     settings: LabelRules,
 }
 
-/// The rules, and the state of every topic under each rule that matches it.
+/// The rules, and the state of every alert instance.
 #[derive(Debug, Default)]
 pub struct RuleEvaluator {
     rules: Vec<Arc<Rule>>,
     containers: BTreeMap<Container, ContainerRules>,
-    topics: BTreeMap<Topic, Vec<(Arc<Rule>, TopicState)>>,
+    topics: BTreeMap<Topic, Vec<(Arc<Rule>, AlertInstanceState)>>,
     duplicate_ids: DuplicateIdDetector,
     /// The alert states of rules that were removed, each with its topic and its rule. The next call of `tick` ends
     /// these alerts.
-    orphaned: Vec<(Topic, Arc<Rule>, TopicState)>,
+    orphaned: Vec<(Topic, Arc<Rule>, AlertInstanceState)>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -113,7 +112,7 @@ pub enum EvalResult {
     /// The changes that the sample caused. The list is often empty.
     Changed(Vec<AlertTransition>),
     NoRule,
-    /// The sample was not checked, because its topic is new and the maximum number of topics is reached.
+    /// The sample was not evaluated, because its topic is new and the maximum number of topics is reached.
     TooManyTopics,
 }
 
@@ -155,8 +154,8 @@ impl RuleEvaluator {
             if sample.repeated && rule.is_absence() && state.last_seen_ms > 0 {
                 continue;
             }
-            let Some(reading) = RuleInput::new(rule, sample, now_ms) else { continue };
-            let (after, change) = on_sample(rule, state, reading, now_ms);
+            let Some(input) = RuleInput::new(rule, sample, now_ms) else { continue };
+            let (after, change) = on_sample(rule, state, input, now_ms);
             *state = after;
             transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
         }
@@ -169,12 +168,17 @@ impl RuleEvaluator {
     pub(crate) fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = Vec::new();
         for (topic, rule, state) in std::mem::take(&mut self.orphaned) {
-            let change = end_silently(&state, RULE_REMOVED, now_ms);
+            let change = cancel_alert(&state, RULE_REMOVED, now_ms);
             transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
         }
         self.topics.retain(|topic, states| {
-            if removal::is_removed(states) {
-                return removal::end_after_grace(topic, states, now_ms, &mut transitions);
+            if removed_containers::is_removed(states) {
+                return removed_containers::end_after_grace(
+                    topic,
+                    states,
+                    now_ms,
+                    &mut transitions,
+                );
             }
             for (rule, state) in states {
                 (state.absent_ms, state.checked_ms) =
@@ -185,7 +189,7 @@ impl RuleEvaluator {
             }
             true
         });
-        self.resolve_silent_sources(now_ms, receiving_since_ms, &mut transitions);
+        self.resolve_absent_sources(now_ms, receiving_since_ms, &mut transitions);
         self.resolve_stale_series(now_ms, receiving_since_ms, &mut transitions);
         transitions
     }
@@ -206,8 +210,8 @@ impl RuleEvaluator {
             return (Vec::new(), vec![error]);
         }
         let existing = self.containers.get(&container);
-        let same = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
-        if same || (existing.is_none() && self.containers.len() >= CONTAINERS_MAX) {
+        let is_unchanged = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
+        if is_unchanged || (existing.is_none() && self.containers.len() >= CONTAINERS_MAX) {
             return (Vec::new(), Vec::new());
         }
         let mut settings = labels::parse(&container, &labels);
@@ -220,15 +224,15 @@ impl RuleEvaluator {
         }
         let mut transitions = Vec::new();
         for topic in self.topics_of(&container) {
-            let fresh = self.new_states(&topic);
+            let initial = self.new_states(&topic);
             let Some(states) = self.topics.get_mut(&topic) else { continue };
-            let before = std::mem::replace(states, fresh);
+            let before = std::mem::replace(states, initial);
             set_last_seen(states, last_seen(&before));
             for (rule, state) in before {
                 match states.iter_mut().find(|(target, _)| target.name == rule.name) {
                     Some((_, target)) => *target = state,
                     None => {
-                        let change = end_silently(&state, RULE_REMOVED, now_ms);
+                        let change = cancel_alert(&state, RULE_REMOVED, now_ms);
                         transitions
                             .extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
                     }
@@ -258,11 +262,11 @@ impl RuleEvaluator {
             for (rule, state) in states {
                 let change = match self.state_mut(&rule.name, &renamed) {
                     Some(target) => {
-                        let change = end_silently(&state, RENAMED, now_ms);
+                        let change = cancel_alert(&state, RENAMED, now_ms);
                         *target = state;
                         change
                     }
-                    None => end_silently(&state, RULE_REMOVED, now_ms),
+                    None => cancel_alert(&state, RULE_REMOVED, now_ms),
                 };
                 transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
             }
@@ -283,8 +287,8 @@ impl RuleEvaluator {
         self.end_all(&removed, "it was removed from the cluster", now_ms)
     }
 
-    /// Removes a host that users no longer want to watch, with its containers and all their states. Returns the alerts
-    /// that end because of that.
+    /// Removes a host from monitoring, with its containers and all their states. Returns the alerts that end because of
+    /// that.
     pub(crate) fn remove_host(&mut self, producer: &str, now_ms: u64) -> Vec<AlertTransition> {
         self.containers.retain(|container, _| container.producer != producer);
         let topics = self.topics.keys().filter(|topic| belongs_to_host(topic, producer));
@@ -297,12 +301,14 @@ impl RuleEvaluator {
         self.end_all(std::slice::from_ref(topic), CONSUMER_REMOVED, now_ms)
     }
 
-    /// Returns the number of hosts and the number of containers whose samples are checked against the rules.
+    /// Returns the number of hosts and the number of containers whose samples are evaluated.
     pub(crate) fn monitored_counts(&self) -> (usize, usize) {
         // The topics are sorted, so those of one host, and those of one container, are adjacent.
         let (mut hosts, mut containers) = (0, 0);
         let (mut host, mut container) = (None, None);
-        for (topic, _) in self.topics.iter().filter(|(_, states)| !removal::is_removed(states)) {
+        for (topic, _) in
+            self.topics.iter().filter(|(_, states)| !removed_containers::is_removed(states))
+        {
             let (this_host, this_container) = (host_of(topic.as_str()), container_of(topic));
             hosts += usize::from(this_host.is_some() && this_host != host);
             containers += usize::from(this_container.is_some() && this_container != container);
@@ -320,31 +326,31 @@ impl RuleEvaluator {
         let mut transitions = Vec::new();
         for topic in topics {
             for (rule, state) in self.topics.remove(topic).into_iter().flatten() {
-                let change = end(&state, reason, now_ms);
+                let change = end_alert(&state, reason, now_ms);
                 transitions.extend(change.map(|it| AlertTransition::new(&rule, topic, it)));
             }
         }
         transitions
     }
 
-    /// Records that an alert has changed but the message about it was suppressed, for example by a mute. The message is
-    /// sent as soon as messages are allowed again, unless the alert has changed back by then.
+    /// Records that an alert has changed but the notification about it was suppressed, for example by a mute. The
+    /// notification is sent as soon as notifications are allowed again, unless the alert has changed back by then.
     pub(crate) fn mark_suppressed(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.firing_notified = !state.is_firing();
         }
     }
 
-    /// Notes that a reminder of an alert was suppressed, for example because the alert is muted. The reminder is sent
-    /// as soon as messages are allowed again.
+    /// Records that a reminder of an alert was suppressed, for example because the alert is muted. The reminder is sent
+    /// as soon as notifications are allowed again.
     pub(crate) fn defer_reminder(&mut self, rule: &str, topic: &Topic) {
         if let Some(state) = self.state_mut(rule, topic) {
             state.reminder_pending = true;
         }
     }
 
-    /// Adjusts the timestamps in the states of all topics after the consumer's clock was changed by `by_ms`: see
-    /// [`TopicState::on_clock_jump`].
+    /// Adjusts the timestamps in the states of all topics after the consumer's clock has jumped by `by_ms`: see
+    /// [`AlertInstanceState::on_clock_jump`].
     pub(crate) fn on_clock_jump(&mut self, by_ms: i64) {
         let states = self.topics.values_mut().flatten().map(|(_, state)| state);
         for state in states.chain(self.orphaned.iter_mut().map(|(_, _, state)| state)) {
@@ -359,7 +365,7 @@ impl RuleEvaluator {
     }
 
     /// Returns the alert state that the rule called `rule` has for `topic`.
-    pub(crate) fn state(&self, rule: &str, topic: &Topic) -> Option<&TopicState> {
+    pub(crate) fn state(&self, rule: &str, topic: &Topic) -> Option<&AlertInstanceState> {
         let mut states = self.topics.get(topic)?.iter();
         states.find(|(candidate, _)| candidate.name == rule).map(|(_, state)| state)
     }
@@ -379,7 +385,7 @@ impl RuleEvaluator {
             set_last_seen(&mut states, last_seen(&previous));
             for (rule, state) in previous {
                 match states.iter_mut().find(|(new, _)| new.name == rule.name) {
-                    Some((_, fresh)) => *fresh = state,
+                    Some((_, initial)) => *initial = state,
                     None if state.phase == AlertPhase::Ok => {}
                     None => self.orphaned.push((topic.clone(), rule, state)),
                 }
@@ -397,18 +403,18 @@ impl RuleEvaluator {
     }
 
     /// Returns every topic that is firing, with its rule and state.
-    pub(crate) fn firing(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
+    pub(crate) fn firing(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &AlertInstanceState)> {
         self.states().filter(|(_, _, state)| state.is_firing())
     }
 
     /// Restores the saved alert state of a rule for a topic. If the rule was removed or no longer matches the topic,
     /// the next call of `tick` ends the alert.
-    pub(crate) fn restore(&mut self, rule: &str, topic: &Topic, state: TopicState) {
+    pub(crate) fn restore(&mut self, rule: &str, topic: &Topic, state: AlertInstanceState) {
         if !self.topics.contains_key(topic) {
-            let mut fresh = self.new_states(topic);
-            set_last_seen(&mut fresh, (state.last_seen_ms, state.interval_ms));
-            if !fresh.is_empty() {
-                self.topics.insert(topic.clone(), fresh);
+            let mut initial = self.new_states(topic);
+            set_last_seen(&mut initial, (state.last_seen_ms, state.interval_ms));
+            if !initial.is_empty() {
+                self.topics.insert(topic.clone(), initial);
             }
         }
         if let Some(previous) = self.state_mut(rule, topic) {
@@ -420,24 +426,26 @@ impl RuleEvaluator {
         }
     }
 
-    /// Records that a topic is in use, because another consumer has received samples of it. `interval_ms` is
-    /// the topic's sampling interval. Rules that fire on missing samples start to count the silence at
-    /// `now_ms`.
+    /// Records that a topic is in use, because another consumer has received samples of it. `interval_ms` is the
+    /// topic's sampling interval. Rules that fire on missing samples start to count the absence at `now_ms`.
     pub(crate) fn mark_seen(&mut self, topic: &Topic, interval_ms: u64, now_ms: u64) {
         if self.topics.len() >= TOPICS_MAX {
             return;
         }
         for (rule, _) in self.new_states(topic) {
             if rule.is_absence() {
-                let state =
-                    TopicState { last_seen_ms: now_ms, interval_ms, ..TopicState::default() };
+                let state = AlertInstanceState {
+                    last_seen_ms: now_ms,
+                    interval_ms,
+                    ..AlertInstanceState::default()
+                };
                 self.restore(&rule.name, topic, state);
             }
         }
     }
 
     /// Returns the alert states that are still needed after a restart. They are written to the state file.
-    pub(crate) fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
+    pub(crate) fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &AlertInstanceState)> {
         let orphaned = self.orphaned.iter().map(|(topic, rule, state)| (rule, topic, state));
         orphaned.chain(self.topics.iter().flat_map(move |(topic, states)| {
             states.iter().map(move |(rule, state)| (rule, topic, state)).filter(
@@ -460,7 +468,7 @@ impl RuleEvaluator {
         })
     }
 
-    fn state_mut(&mut self, rule: &str, topic: &Topic) -> Option<&mut TopicState> {
+    fn state_mut(&mut self, rule: &str, topic: &Topic) -> Option<&mut AlertInstanceState> {
         let states = self.topics.get_mut(topic)?;
         states.iter_mut().find(|(candidate, _)| candidate.name == rule).map(|(_, state)| state)
     }
@@ -470,10 +478,10 @@ impl RuleEvaluator {
     }
 
     /// Returns the rules that apply to a topic, each with a new state. A container's labels can add rules of their own.
-    /// A label's rule replaces any general rule about the same thing, such as memory use. Labels can also change the
+    /// A label's rule replaces any general rule on the same aspect, such as memory use. Labels can also change the
     /// severity and the channels of the general rules.
-    fn new_states(&self, topic: &Topic) -> Vec<(Arc<Rule>, TopicState)> {
-        if INTERNAL_PREFIXES.iter().any(|own| topic.as_str().starts_with(own)) {
+    fn new_states(&self, topic: &Topic) -> Vec<(Arc<Rule>, AlertInstanceState)> {
+        if INTERNAL_PREFIXES.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
             return Vec::new();
         }
         let entry = match super::TopicSubject::from_topic(topic) {
@@ -481,11 +489,11 @@ impl RuleEvaluator {
             _ => None,
         };
         let general = self.rules.iter().filter(|rule| {
-            let own = entry.is_some_and(|entry| {
+            let is_overridden = entry.is_some_and(|entry| {
                 labels::aspect(rule, topic)
                     .is_some_and(|aspect| entry.settings.overridden.contains(aspect))
             });
-            !own
+            !is_overridden
         });
         let matches = |rule: &&Arc<Rule>| rule.pattern.matches(topic.as_str());
         let general = general.filter(matches).map(|rule| match entry {
@@ -495,14 +503,18 @@ impl RuleEvaluator {
             _ => Arc::clone(rule),
         });
         let labelled = entry.iter().flat_map(|entry| &entry.rules).filter(matches).cloned();
-        general.chain(labelled).map(|rule| (rule, TopicState::default())).collect()
+        general.chain(labelled).map(|rule| (rule, AlertInstanceState::default())).collect()
     }
 }
 
-/// Ends a topic's pending or firing alert without notifying anybody. This is used when the topic was renamed or the
-/// rule was removed. The problem may still exist, so a "resolved" message would be misleading.
-fn end_silently(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<StateChange> {
-    let change = end(state, reason, now_ms)?;
+/// Cancels a pending or firing alert without notifying anybody. This is used when the topic was renamed or the rule was
+/// removed. The problem may still exist, so a "resolved" notification would be misleading.
+fn cancel_alert(
+    state: &AlertInstanceState,
+    reason: &'static str,
+    now_ms: u64,
+) -> Option<StateChange> {
+    let change = end_alert(state, reason, now_ms)?;
     Some(StateChange { kind: ChangeKind::Cancelled, scope: NotifyScope::ConsoleOnly, ..change })
 }
 
@@ -521,14 +533,17 @@ fn placeholder_rule(name: &str, topic: &Topic) -> Option<Rule> {
 
 /// Returns when the last sample of a topic arrived, and how often the topic is measured. The topic has one state per
 /// rule, and the values are taken from the state with the latest sample.
-fn last_seen(states: &[(Arc<Rule>, TopicState)]) -> (u64, u64) {
+fn last_seen(states: &[(Arc<Rule>, AlertInstanceState)]) -> (u64, u64) {
     let times = states.iter().map(|(_, state)| (state.last_seen_ms, state.interval_ms));
     times.max().unwrap_or_default()
 }
 
 /// Copies the arrival time of a topic's last sample, and the topic's sampling interval, into the states of new rules.
 /// Otherwise a new rule would treat the samples of the topic as missing.
-fn set_last_seen(states: &mut [(Arc<Rule>, TopicState)], (last_seen_ms, interval_ms): (u64, u64)) {
+fn set_last_seen(
+    states: &mut [(Arc<Rule>, AlertInstanceState)],
+    (last_seen_ms, interval_ms): (u64, u64),
+) {
     for (_, state) in states {
         (state.last_seen_ms, state.interval_ms) = (last_seen_ms, interval_ms);
     }

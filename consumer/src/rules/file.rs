@@ -1,9 +1,9 @@
 //! Parses the rules file: turns a TOML text into rules and quiet hours, or into a list of all its errors.
 //!
 //! The text is parsed into TOML values with their positions, and each rule is then read key by key. An unknown key is
-//! an error. An error does not stop the parser: it is recorded and a harmless value is used instead, so that one run
-//! reports all errors. If the text is not valid TOML, its rules are not read, because an incomplete table would cause
-//! false reports.
+//! an error. An error does not stop the parser: it is recorded and a default is used instead, so that one run reports
+//! all errors. If the text is not valid TOML, its rules are not read, because an incomplete table would cause false
+//! reports.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -80,13 +80,13 @@ impl RuleSet {
     #[must_use]
     pub fn with_defaults(self) -> Self {
         let Self { mut list, disabled, quiet_hours: quiet } = self;
-        let mut all: Vec<Rule> = Vec::new();
+        let mut merged: Vec<Rule> = Vec::new();
         for built_in in defaults().list.into_iter().filter(|rule| !disabled.contains(&rule.name)) {
-            let own = list.iter().position(|rule| rule.name == built_in.name);
-            all.push(own.map_or(built_in, |own| list.remove(own)));
+            let index = list.iter().position(|rule| rule.name == built_in.name);
+            merged.push(index.map_or(built_in, |index| list.remove(index)));
         }
-        all.extend(list);
-        Self { list: all, disabled, quiet_hours: quiet }
+        merged.extend(list);
+        Self { list: merged, disabled, quiet_hours: quiet }
     }
 }
 
@@ -98,8 +98,8 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     let mut errors = ErrorCollector::new(text);
     let (table, syntax_errors) = DeTable::parse_recoverable(text);
     for error in &syntax_errors {
-        let at = error.span().map_or(0, |span| span.start);
-        errors.add(at, format!("not valid TOML: {}", error.message().replace('\n', ", ")));
+        let position = error.span().map_or(0, |span| span.start);
+        errors.add(position, format!("not valid TOML: {}", error.message().replace('\n', ", ")));
     }
     if !syntax_errors.is_empty() {
         return errors.finish(file, RuleSet::default());
@@ -117,14 +117,14 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                     };
                     let mut parser = TableParser::new(table, entry.span(), &mut errors);
                     if parser.is_disabled() {
-                        disabled.extend(parser.disabled());
+                        disabled.extend(parser.disabled_name());
                     } else {
-                        rules.extend(parser.rule().map(|rule| (rule, entry.span().start)));
+                        rules.extend(parser.parse_rule().map(|rule| (rule, entry.span().start)));
                     }
                 }
             }
             ("quiet", DeValue::Table(table)) => {
-                quiet = TableParser::new(table, key.span(), &mut errors).quiet_hours();
+                quiet = TableParser::new(table, key.span(), &mut errors).parse_quiet_hours();
             }
             ("rule", _) => {
                 errors.add(key.span().start, "write [[rule]], with two brackets, before each rule");
@@ -148,31 +148,31 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
 /// Checks for errors that concern several rules: too many rules, and duplicate names.
 fn check_rule_set(rules: &[(Rule, usize)], errors: &mut ErrorCollector<'_>) {
     let mut first: HashMap<&str, usize> = HashMap::new();
-    for (n, (rule, at)) in rules.iter().enumerate() {
+    for (n, (rule, position)) in rules.iter().enumerate() {
         if n == RULES_MAX {
-            errors.add(*at, format!("more than {RULES_MAX} rules: join some with wildcards"));
+            errors.add(*position, format!("more than {RULES_MAX} rules: join some with wildcards"));
         }
         if let Some(earlier) = first.get(rule.name.as_str()) {
             let line = errors.line(*earlier);
             errors.add(
-                *at,
+                *position,
                 format!("this rule and the one in line {line} are both called '{}': give each its own name", rule.name),
             );
         }
-        first.entry(&rule.name).or_insert(*at);
+        first.entry(&rule.name).or_insert(*position);
     }
 }
 
 /// Reads the keys of one table of the rules file.
 struct TableParser<'a, 'i, 'm> {
     table: &'a DeTable<'i>,
-    at: Range<usize>,
+    span: Range<usize>,
     errors: &'a mut ErrorCollector<'m>,
 }
 
 impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
-    fn new(table: &'a DeTable<'i>, at: Range<usize>, errors: &'a mut ErrorCollector<'m>) -> Self {
-        Self { table, at, errors }
+    fn new(table: &'a DeTable<'i>, span: Range<usize>, errors: &'a mut ErrorCollector<'m>) -> Self {
+        Self { table, span, errors }
     }
 
     fn is_disabled(&mut self) -> bool {
@@ -185,11 +185,11 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         enabled == Some(false)
     }
 
-    /// Returns the name of a rule that is switched off. Its TOML table may hold a complete rule, or just the name of a
+    /// Returns the name of a rule that is disabled. Its TOML table may hold a complete rule, or just the name of a
     /// built-in rule.
-    fn disabled(&mut self) -> Option<String> {
+    fn disabled_name(&mut self) -> Option<String> {
         if self.table.contains_key("match") {
-            return self.rule().map(|rule| rule.name);
+            return self.parse_rule().map(|rule| rule.name);
         }
         self.check_keys(&KEYS, suggest_key);
         self.required("a rule", "name", "name = \"cpu-high\"", |name| {
@@ -204,20 +204,20 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         })
     }
 
-    fn rule(&mut self) -> Option<Rule> {
+    fn parse_rule(&mut self) -> Option<Rule> {
         self.check_keys(&KEYS, suggest_key);
         let name = self.required("a rule", "name", "name = \"cpu-high\"", check_name);
         let pattern =
             self.required("a rule", "match", "match = \"metrics/docker/+/cpu\"", |text| {
                 Pattern::new(text).map_err(|error| format!("'{text}' is not a pattern: {error}"))
             });
-        let condition = self.condition();
+        let condition = self.parse_condition();
         let repeat_ms = self.optional("repeat", parse_duration_ms);
         let severity =
             self.optional("severity", |text| by_name(&Severity::BY_NAME, "severity", text));
         let channels = "[\"console\", \"whatsapp\"]";
-        let notify = self.names("notify", channels, "channel", &Channel::BY_NAME);
-        let fallback = self.names("fallback", "[\"email\"]", "channel", &Channel::BY_NAME);
+        let notify = self.parse_names("notify", channels, "channel", &Channel::BY_NAME);
+        let fallback = self.parse_names("fallback", "[\"email\"]", "channel", &Channel::BY_NAME);
         Some(Rule {
             name: name?,
             pattern: pattern?,
@@ -229,12 +229,12 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         })
     }
 
-    fn quiet_hours(&mut self) -> Option<QuietHours> {
+    fn parse_quiet_hours(&mut self) -> Option<QuietHours> {
         self.check_keys(&QUIET_KEYS, |name| suggest(name, &QUIET_KEYS));
         let from = self.required("[quiet]", "from", "from = \"22:00\"", quiet_hours::parse_time);
         let to = self.required("[quiet]", "to", "to = \"07:00\"", quiet_hours::parse_time);
         let zone = self.required("[quiet]", "zone", "zone = \"UTC\"", quiet_hours::parse_zone);
-        let except = self.names("except", "[\"critical\"]", "severity", &Severity::BY_NAME);
+        let except = self.parse_names("except", "[\"critical\"]", "severity", &Severity::BY_NAME);
         let except = except.unwrap_or_default();
         Some(QuietHours { from: from?, to: to?, zone: zone?, except })
     }
@@ -248,7 +248,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         }
     }
 
-    fn condition(&mut self) -> Option<Condition> {
+    fn parse_condition(&mut self) -> Option<Condition> {
         let has = |key: &str| self.table.contains_key(key);
         match (has("fire"), has("absent")) {
             (true, true) => {
@@ -257,7 +257,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             }
             (false, false) => {
                 let text = "a rule needs a condition: fire = \"> 80\" or absent = \"30s\"";
-                self.errors.add(self.at.start, text);
+                self.errors.add(self.span.start, text);
                 None
             }
             (false, true) => {
@@ -272,11 +272,11 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 let after_ms = self.optional("absent", parse_duration_ms)?;
                 Some(Condition::Absent { after_ms })
             }
-            (true, false) => self.value_condition().map(Condition::Value),
+            (true, false) => self.parse_value_condition().map(Condition::Value),
         }
     }
 
-    fn value_condition(&mut self) -> Option<ValueCondition> {
+    fn parse_value_condition(&mut self) -> Option<ValueCondition> {
         let fire = self.optional("fire", parse_predicate);
         let clear = self.optional("clear", parse_predicate);
         let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
@@ -311,7 +311,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
     }
 
     /// Reads a key whose value is a list of names, such as `notify`.
-    fn names<T: Copy>(
+    fn parse_names<T: Copy>(
         &mut self,
         key: &str,
         example: &str,
@@ -322,7 +322,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let Some(entries) = value.get_ref().as_array() else {
             let text = format!(
                 "'{key}' must be a list of texts, not {}: write {key} = {example}",
-                article(value.get_ref())
+                describe_type(value.get_ref())
             );
             self.errors.add(value.span().start, text);
             return None;
@@ -331,9 +331,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         for entry in entries.iter() {
             let name = match entry.get_ref().as_str() {
                 Some(name) => by_name(valid, what, name),
-                None => {
-                    Err(format!("a {what} must be quoted text, not {}", article(entry.get_ref())))
-                }
+                None => Err(format!(
+                    "a {what} must be quoted text, not {}",
+                    describe_type(entry.get_ref())
+                )),
             };
             match name {
                 Ok(name) => names.push(name),
@@ -351,7 +352,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         read: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
         if !self.table.contains_key(key) {
-            self.errors.add(self.at.start, format!("{what} needs '{key}': write {example}"));
+            self.errors.add(self.span.start, format!("{what} needs '{key}': write {example}"));
         }
         self.optional(key, read)
     }
@@ -364,14 +365,16 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let value = self.table.get(key)?;
         let read = match value.get_ref().as_str() {
             Some(text) => read(text),
-            None => Err(format!("'{key}' must be quoted text, not {}", article(value.get_ref()))),
+            None => {
+                Err(format!("'{key}' must be quoted text, not {}", describe_type(value.get_ref())))
+            }
         };
         read.map_err(|text| self.errors.add(value.span().start, text)).ok()
     }
 
     fn error_at(&mut self, key: &str, text: impl Into<String>) {
-        let at = self.table.get(key).map_or(self.at.start, |value| value.span().start);
-        self.errors.add(at, text);
+        let position = self.table.get(key).map_or(self.span.start, |value| value.span().start);
+        self.errors.add(position, text);
     }
 }
 
@@ -389,14 +392,14 @@ fn suggest_key(key: &str) -> String {
 
 fn check_name(name: &str) -> Result<String, String> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(format!("a rule's name has at most {NAME_BYTES_MAX} bytes"));
+        return Err(format!("a rule's name must have at most {NAME_BYTES_MAX} bytes"));
     }
     check_client_id(name.as_bytes()).map(str::to_owned).map_err(|_| {
         format!("'{name}' is not a valid name for a rule: the name is one level of the topic alerts/{{rule}}/…, so it has no '/', '+', '#' or '|'")
     })
 }
 
-fn article(value: &DeValue<'_>) -> String {
+fn describe_type(value: &DeValue<'_>) -> String {
     let kind = value.type_str();
     let article = if kind.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" };
     format!("{article} {kind}")

@@ -14,7 +14,7 @@ use super::values::{overlap_error, parse_duration_ms, parse_predicate};
 const KEYWORDS: [(&str, &str); 4] =
     [("for", "for 2m"), ("clear", "clear < 80"), ("in", "in 10m"), ("repeat", "repeat 30m")];
 
-const SIGNS: &[char] = &['<', '>', '=', '!'];
+const OPERATOR_CHARS: &[char] = &['<', '>', '=', '!'];
 
 /// The parts of an inline rule, such as `> 90 for 2m`.
 #[derive(Debug, Default, PartialEq)]
@@ -34,8 +34,8 @@ impl InlineRule {
         let mut words = text.split_whitespace().peekable();
         let mut rule = Self::default();
         match words.peek() {
-            Some(word) if word.starts_with(SIGNS) => {
-                rule.fire = Some(parse_predicate(&comparison(&mut words))?);
+            Some(word) if word.starts_with(OPERATOR_CHARS) => {
+                rule.fire = Some(parse_predicate(&take_comparison(&mut words))?);
             }
             Some(word) if is_keyword(word) => {}
             Some(word) if word.starts_with(char::is_alphabetic) => {
@@ -56,10 +56,10 @@ impl InlineRule {
                 return Err(format!("'{word}' needs a value: write {example}"));
             }
             match word {
-                "clear" => rule.clear = Some(parse_predicate(&comparison(&mut words))?),
-                "for" => rule.for_ms = duration(&mut words)?,
-                "in" => rule.window_ms = Some(duration(&mut words)?),
-                _ => rule.repeat_ms = Some(duration(&mut words)?),
+                "clear" => rule.clear = Some(parse_predicate(&take_comparison(&mut words))?),
+                "for" => rule.for_ms = take_duration(&mut words)?,
+                "in" => rule.window_ms = Some(take_duration(&mut words)?),
+                _ => rule.repeat_ms = Some(take_duration(&mut words)?),
             }
         }
         Ok(rule)
@@ -81,7 +81,7 @@ impl InlineRule {
     }
 
     /// Converts this rule to a condition that fires when samples are missing. `example` is shown in the error message.
-    pub(super) fn absent(&self, example: &str) -> Result<Condition, String> {
+    pub(super) fn to_absence_condition(&self, example: &str) -> Result<Condition, String> {
         match self {
             Self { for_ms: after_ms @ 1.., clear: None, window_ms: None, .. } => {
                 Ok(Condition::Absent { after_ms: *after_ms })
@@ -96,20 +96,20 @@ fn is_keyword(word: &str) -> bool {
 }
 
 /// Reads a comparison, which may be one word or two: `>90` or `> 90`.
-fn comparison<'a>(words: &mut std::iter::Peekable<impl Iterator<Item = &'a str>>) -> String {
+fn take_comparison<'a>(words: &mut std::iter::Peekable<impl Iterator<Item = &'a str>>) -> String {
     let first = words.next().unwrap_or_default();
-    let is_operator_only = first.chars().all(|c| SIGNS.contains(&c));
+    let is_operator_only = first.chars().all(|c| OPERATOR_CHARS.contains(&c));
     let second = if is_operator_only { words.next().unwrap_or_default() } else { "" };
     format!("{first} {second}").trim_end().to_owned()
 }
 
 /// Reads a duration, which may have several words: `1h 30m`.
-fn duration<'a>(
+fn take_duration<'a>(
     words: &mut std::iter::Peekable<impl Iterator<Item = &'a str>>,
 ) -> Result<u64, String> {
     let mut text = words.next().unwrap_or_default().to_owned();
-    while let Some(more) = words.next_if(|word| word.starts_with(|c: char| c.is_ascii_digit())) {
-        text = format!("{text} {more}");
+    while let Some(word) = words.next_if(|word| word.starts_with(|c: char| c.is_ascii_digit())) {
+        text = format!("{text} {word}");
     }
     parse_duration_ms(&text)
 }

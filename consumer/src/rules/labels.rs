@@ -122,14 +122,14 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
             .ok()
     });
     parsed.notify = label_value("notify")
-        .and_then(|text| channels(text).map_err(|error| add_error("notify", error)).ok());
+        .and_then(|text| parse_channels(text).map_err(|error| add_error("notify", error)).ok());
     for (label, text) in labels {
         let Some(label) = label.strip_prefix(PREFIX) else { continue };
         if matches!(label, "severity" | "notify") {
             continue;
         }
         let aspect = label.split('.').next().unwrap_or_default();
-        match rule(container, label, text) {
+        match parse_rule(container, label, text) {
             Ok(rule) => {
                 parsed.overridden.insert(aspect.to_owned());
                 let rule = rule.map(|rule| parsed.applied_to(&rule));
@@ -143,7 +143,7 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
 
 /// Returns the fields that the samples of `aspect` have besides `value`. `aspect` names a metric or another property of
 /// a container, such as `health`. Returns `None` if the name is unknown.
-fn fields(aspect: &str) -> Option<&'static [&'static str]> {
+fn fields_of(aspect: &str) -> Option<&'static [&'static str]> {
     if [STATE, HEALTH, RESTARTS, ABSENT].contains(&aspect) {
         return Some(&[]);
     }
@@ -151,14 +151,14 @@ fn fields(aspect: &str) -> Option<&'static [&'static str]> {
     Some(metric.descriptor().fields)
 }
 
-fn channels(text: &str) -> Result<Vec<Channel>, String> {
+fn parse_channels(text: &str) -> Result<Vec<Channel>, String> {
     text.split(',').map(|name| by_name(&Channel::BY_NAME, "channel", name.trim())).collect()
 }
 
-/// Returns the rule that a label defines, or `None` if the label only switches other rules off.
-fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, String> {
+/// Returns the rule that a label defines, or `None` if the label only disables other rules.
+fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, String> {
     let (aspect, field) = label.split_once('.').unwrap_or((label, VALUE));
-    let Some(fields) = fields(aspect) else {
+    let Some(fields) = fields_of(aspect) else {
         let mut valid = Metric::CONTAINER_METRICS.map(Metric::name).to_vec();
         valid.retain(|name| ![STATE, RESTARTS].contains(name));
         let valid = valid.join(", ");
@@ -182,7 +182,7 @@ fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, 
             // A rule can detect missing samples only in a topic that has had samples before. So this rule watches the
             // container's `state` topic, which gets samples even if the container is not running.
             let inline = InlineRule::parse(&format!("for {text}")).map_err(with_label_text)?;
-            (inline.absent("\"30s\"").map_err(with_label_text)?, inline.repeat_ms)
+            (inline.to_absence_condition("\"30s\"").map_err(with_label_text)?, inline.repeat_ms)
         }
         STATE | HEALTH => {
             let inline = InlineRule::parse(text).map_err(with_label_text)?;
@@ -237,7 +237,7 @@ fn state_condition(aspect: &str, inline: &InlineRule) -> Result<Condition, Strin
     let number = |comparison, limit| Predicate::Number(Threshold { comparison, limit });
     let (field, fire) = match (aspect, word.as_str()) {
         (STATE, "failed") => ("failed", number(Comparison::Equal, 1.0)),
-        _ => (aspect, Predicate::Text { same: true, word: word.clone() }),
+        _ => (aspect, Predicate::Text { is_equal: true, word: word.clone() }),
     };
     let clear = fire.negate();
     Ok(Condition::Value(ValueCondition {

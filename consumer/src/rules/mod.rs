@@ -1,10 +1,10 @@
 //! Rules: they define which samples cause an alert. This module uses no files, clocks or sockets.
 //!
-//! A rule selects topics by a pattern and has a condition: a field of a topic's samples meets a `condition`, or no
-//! more samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all errors at once. `labels`
-//! does the same with a container's labels. The rules of `defaults` are built in. [`state_machine`] is the state
-//! machine of one topic under one rule. `evaluator` keeps the state of every such pair and passes samples to the
-//! state machines. `quiet_hours` defines the quiet hours.
+//! A rule selects topics by a pattern and has a condition: a field of a topic's samples meets a `condition`, or no more
+//! samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all errors at once. `labels` does the
+//! same with a container's labels. The rules of `defaults` are built in. [`state_machine`] is the state machine of one
+//! alert instance (a rule and a topic). `evaluator` keeps the state of every instance and passes samples to the state
+//! machines. `quiet_hours` defines the quiet hours.
 //!
 //! Invariants: the names of rules are unique, and contain no slash and no wildcard, because they are parts of topics.
 //! No value meets both the `fire` condition and the `clear` condition of a rule.
@@ -48,9 +48,9 @@ pub(crate) use threshold::{Comparison, Threshold};
 pub struct RuleSet {
     /// The rules.
     pub list: Vec<Rule>,
-    /// The names of rules that are switched off.
+    /// The names of rules that are disabled.
     pub disabled: BTreeSet<String>,
-    /// The quiet hours: the time of day during which messages about alerts are suppressed.
+    /// The quiet hours: the time of day during which notifications about alerts are suppressed.
     pub quiet_hours: Option<QuietHours>,
 }
 
@@ -88,7 +88,7 @@ impl Channel {
     }
 }
 
-/// A rule.
+/// An alerting rule.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rule {
     /// The name of the rule. It contains no slash and no wildcard, because it is part of topics.
@@ -101,11 +101,11 @@ pub struct Rule {
     pub repeat_ms: Option<u64>,
     /// The severity of the rule's alerts.
     pub severity: Severity,
-    /// The channels that are notified. `None` means the default: the console and all channels that are set up.
+    /// The channels that are notified. `None` means the default: the console and all channels that are configured.
     pub notify: Option<Vec<Channel>>,
-    /// The channels to use when a regular channel (`notify`) fails to deliver a message, temporarily or permanently.
-    /// The consumer uses the first configured channel of this list that is not in `notify`. Without such a channel, it
-    /// uses the console.
+    /// The channels to use when a regular channel (`notify`) fails to deliver a notification, temporarily or
+    /// permanently. The consumer uses the first configured channel of this list that is not in `notify`. Without such a
+    /// channel, it uses the console.
     pub fallback: Vec<Channel>,
 }
 

@@ -1,8 +1,7 @@
-//! Quiet hours: a daily period, in a given time zone, during which messages about alerts are suppressed.
+//! Quiet hours: a daily period, in a given time zone, during which notifications about alerts are suppressed.
 //!
-//! This module does no I/O. When the quiet hours end, a message that was suppressed is sent if what it reports is still
-//! true (see `engine::dispatcher`). The quiet hours may span midnight, and follow the zone's changes to and from summer
-//! time.
+//! This module does no I/O. When the quiet hours end, a notification that was suppressed is sent if what it reports is
+//! still true (see `engine::dispatcher`). The quiet hours may span midnight, and follow daylight saving time.
 
 use jiff::Timestamp;
 use jiff::civil::{Date, Time};
@@ -10,7 +9,7 @@ use jiff::tz::TimeZone;
 
 use super::Severity;
 
-/// The quiet hours: the time of day during which messages about alerts are suppressed.
+/// The quiet hours: the time of day during which notifications about alerts are suppressed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QuietHours {
     /// The time of day at which the quiet hours begin.
@@ -73,7 +72,7 @@ pub(super) fn parse_zone(text: &str) -> Result<TimeZone, String> {
 mod tests {
     use super::*;
 
-    fn quiet(from: &str, to: &str, zone_name: &str) -> QuietHours {
+    fn quiet_hours(from: &str, to: &str, zone_name: &str) -> QuietHours {
         let except = vec![Severity::Critical];
         QuietHours {
             from: parse_time(from).expect(from),
@@ -83,31 +82,31 @@ mod tests {
         }
     }
 
-    fn at(text: &str) -> u64 {
+    fn unix_ms(text: &str) -> u64 {
         u64::try_from(text.parse::<Timestamp>().expect(text).as_millisecond()).expect("after 1970")
     }
 
     #[test]
     fn quiet_hours_span_midnight_and_follow_the_time_zone() {
-        let night = quiet("22:00", "07:00", "Europe/Berlin");
-        let is_suppressed = |text| night.suppresses(Severity::Warning, at(text));
+        let night = quiet_hours("22:00", "07:00", "Europe/Berlin");
+        let is_suppressed = |text| night.suppresses(Severity::Warning, unix_ms(text));
         // In winter, local time is one hour ahead of UTC.
         assert!(!is_suppressed("2026-11-26T20:59:59Z") && is_suppressed("2026-11-26T21:00:00Z"));
         assert!(is_suppressed("2026-11-27T05:59:59Z") && !is_suppressed("2026-11-27T06:00:00Z"));
         // The quiet hours must follow daylight saving time. In summer, local time is two hours ahead of UTC.
         assert!(is_suppressed("2026-07-01T20:00:00Z") && !is_suppressed("2026-07-02T05:00:00Z"));
         for evening in ["2026-11-26T21:00:00Z", "2026-11-27T05:59:59Z"] {
-            let morning = at("2026-11-27T06:00:00Z");
-            assert_eq!(night.until_ms(Severity::Warning, at(evening)), Some(morning));
+            let morning = unix_ms("2026-11-27T06:00:00Z");
+            assert_eq!(night.until_ms(Severity::Warning, unix_ms(evening)), Some(morning));
         }
-        assert_eq!(night.until_ms(Severity::Warning, at("2026-11-26T20:00:00Z")), None);
-        assert!(!night.suppresses(Severity::Critical, at("2026-11-26T23:00:00Z")));
+        assert_eq!(night.until_ms(Severity::Warning, unix_ms("2026-11-26T20:00:00Z")), None);
+        assert!(!night.suppresses(Severity::Critical, unix_ms("2026-11-26T23:00:00Z")));
     }
 
     #[test]
     fn quiet_hours_within_a_day_do_not_wrap() {
-        let noon = quiet("12:00", "13:00", "UTC");
-        let is_suppressed = |text| noon.suppresses(Severity::Info, at(text));
+        let noon = quiet_hours("12:00", "13:00", "UTC");
+        let is_suppressed = |text| noon.suppresses(Severity::Info, unix_ms(text));
         assert!(is_suppressed("2026-11-26T12:30:00Z"));
         assert!(!is_suppressed("2026-11-26T11:59:00Z") && !is_suppressed("2026-11-26T13:00:00Z"));
     }

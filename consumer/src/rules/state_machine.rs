@@ -1,4 +1,4 @@
-//! The state machine of one topic under one rule: ok → pending → firing → ok.
+//! The state machine of an alert instance (a rule and a topic): ok → pending → firing → ok.
 //!
 //! ```text
 //! ok      ─▶ pending   `fire` holds, and the rule has `for`
@@ -8,28 +8,28 @@
 //! firing  ─▶ ok        `clear` holds
 //! ```
 //!
-//! `fire`, `for` and `clear` are keys of the rule. While neither `fire` nor `clear` holds, an alert goes on
-//! (hysteresis). A rule with the key `absent` fires when samples are missing, and the next sample ends its alert.
+//! `fire`, `for` and `clear` are keys of the rule. While neither `fire` nor `clear` holds, an alert keeps firing
+//! (hysteresis). A rule with the key `absent` fires when samples are missing, and the next sample resolves its alert.
 //!
 //! The functions do no I/O. They take a state, a sample (or none, if only time has passed) and the time, and return the
-//! new state and at most one [`StateChange`]. If a rule has `clear_for`, an alert ends only when `clear` has held for
-//! that time. If such a rule fires again soon afterwards, the second alert is harder to end: `clear` must hold twice as
-//! long as it held between the two failures. So if a problem returns every hour, the second alert keeps firing between
-//! the failures, and users are not notified every hour.
+//! new state and at most one [`StateChange`]. If a rule has `clear_for`, an alert resolves only when `clear` has held
+//! for that time. If such a rule fires again soon afterwards, the second alert resolves later: `clear` must hold twice
+//! as long as it held between the two failures. So if a problem returns every hour, the second alert keeps firing
+//! between the failures, and users are not notified every hour.
 //!
-//! # Which clock is used
+//! # Clocks
 //!
 //! The clock of a source (the host that measures) may be wrong by minutes or years, and may be changed at any time. So
 //! that clock is used only for the time between two samples of the same source: how long a threshold held, and how much
-//! a counter grew within a window. As a result, a backlog that is read in one second is evaluated as if its samples had
-//! arrived in real time. Silence, and all times in notifications, are measured by the consumer's clock.
+//! a counter increased within a window. As a result, a backlog that is read in one second is evaluated as if its
+//! samples had arrived in real time. Absence, and all times in notifications, are measured by the consumer's clock.
 //!
 //! A source marks a sample as late if it could not send the sample when it was measured. A late sample changes the
-//! state, but causes no notification, only a line on the console. [`TopicState::firing_notified`] stores whether the
-//! last notification reported the rule as firing. If late samples have made that notification wrong, the next sample
-//! that arrives on time causes a new one.
+//! state, but causes no notification, only a line on the console. [`AlertInstanceState::firing_notified`] stores
+//! whether the last notification reported the rule as firing. If late samples have made that notification wrong, the
+//! next sample that arrives on time causes a new one.
 //!
-//! # How often a source measures
+//! # Sampling intervals
 //!
 //! A sample contains the interval at which it is measured (`interval_ms`). No rule reports missing samples before
 //! three intervals have passed, even if the rule specifies a shorter time. If two samples are at most three intervals
@@ -63,12 +63,12 @@ const STALENESS_MS: u64 = 120_000;
 
 /// The number of sampling intervals that must pass without a sample before a rule can report missing
 /// samples. This tolerates one lost sample followed by one late sample.
-const INTERVALS_MISSED: u64 = 3;
+const MISSED_INTERVALS_MIN: u64 = 3;
 
 /// If two consecutive samples meet a rule's condition and are at most this many milliseconds apart, the condition is
 /// assumed to hold between them too. A longer gap interrupts the condition, because the values within it are unknown. A
 /// minute is usually enough, because samples are much closer together. The allowed gap is raised to the rule's duration
-/// `for`, or to `INTERVALS_MISSED` sampling intervals, if either is longer.
+/// `for`, or to `MISSED_INTERVALS_MIN` sampling intervals, if either is longer.
 const GAP_MS_MAX: u64 = 60_000;
 
 /// Whether a rule fires for a topic.
@@ -93,9 +93,9 @@ pub enum AlertPhase {
     },
 }
 
-/// The state of a topic under a rule. Times are Unix milliseconds, by the clock of the source or of the consumer.
+/// The state of an alert instance. Times are Unix milliseconds, by the clock of the source or of the consumer.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct TopicState {
+pub struct AlertInstanceState {
     /// Whether the rule fires for the topic.
     #[serde(flatten)]
     pub phase: AlertPhase,
@@ -129,9 +129,8 @@ pub struct TopicState {
     /// The value that the rule compared last. This is the value of the newest sample, unless the rule compares an
     /// increase or a mean.
     pub value: f64,
-    /// The time since which all samples have met the condition that ends the alert, or 0 if the last sample did not
-    /// meet it. The time is by the clock of the source host. The alert ends when the condition has held for long
-    /// enough.
+    /// The time since which all samples have met the `clear` condition, or 0 if the last sample did not meet it. The
+    /// time is by the clock of the source host. The alert ends when the condition has held for long enough.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub clear_since_ms: u64,
     /// The time since which `clear` had held when the last alert ended, by the clock of the host that measured it. It
@@ -156,7 +155,7 @@ pub struct TopicState {
     pub mean: WindowMean,
 }
 
-impl TopicState {
+impl AlertInstanceState {
     /// Returns the latest of this state's timestamps that come from the consumer's own clock.
     pub(crate) fn latest_ms(&self) -> u64 {
         match self.phase {
@@ -165,7 +164,7 @@ impl TopicState {
         }
     }
 
-    /// Shifts the timestamps that were taken from the consumer's clock, after that clock was changed by `by_ms`.
+    /// Shifts the timestamps that were taken from the consumer's clock, after that clock has jumped by `by_ms`.
     pub(crate) fn on_clock_jump(&mut self, by_ms: i64) {
         self.last_seen_ms = self.last_seen_ms.saturating_add_signed(by_ms);
         self.checked_ms = self.checked_ms.saturating_add_signed(by_ms);
@@ -178,7 +177,7 @@ impl TopicState {
         }
     }
 
-    /// Adjusts the times of samples after the source host's clock was changed by `by_ms`, so that measured durations
+    /// Adjusts the times of samples after the source host's clock has jumped by `by_ms`, so that measured durations
     /// stay correct.
     fn on_source_clock_jump(&mut self, by_ms: i64) {
         self.sample_ms = self.sample_ms.saturating_add_signed(by_ms);
@@ -205,7 +204,7 @@ impl TopicState {
     ) -> u64 {
         let RuleInput { at_ms, delayed, .. } = input;
         let max_gap_ms = self.max_gap_ms(condition.for_ms.max(condition.clear_for_ms));
-        // A clock that stands still is treated as if it were set back by the time between the two arrivals.
+        // A frozen clock is treated as if it were set back by the time between the two arrivals.
         let was_set_back = at_ms < self.sample_ms || (at_ms == self.sample_ms && !delayed);
         // Delayed samples arrive in quick succession although they were measured far apart. So for these
         // samples, a jump in the timestamps does not mean that the clock was set forward.
@@ -245,10 +244,11 @@ impl TopicState {
         }
     }
 
-    /// Returns the value that a message shows. For missing samples, it is the number of seconds since the last sample.
+    /// Returns the value that a notification shows. For missing samples, it is the number of seconds since the last
+    /// sample.
     pub(crate) fn reported_value(&self, rule: &Rule, now_ms: u64) -> f64 {
-        let silent_s = now_ms.saturating_sub(self.last_seen_ms) / 1000;
-        if rule.is_absence() { silent_s as f64 } else { self.value }
+        let absent_s = now_ms.saturating_sub(self.last_seen_ms) / 1000;
+        if rule.is_absence() { absent_s as f64 } else { self.value }
     }
 
     pub(crate) const fn is_firing(&self) -> bool {
@@ -262,16 +262,16 @@ impl TopicState {
         self.absent_ms.saturating_add(now_ms.saturating_sub(from_ms))
     }
 
-    /// Whether the topic counts as silent. [`Self::absent_ms`] must be at least `after_ms`, and also at least
-    /// `INTERVALS_MISSED` sampling intervals.
-    pub(crate) fn is_silent(&self, after_ms: u64, now_ms: u64, receiving_since_ms: u64) -> bool {
+    /// Whether the topic counts as absent. [`Self::absent_ms`] must be at least `after_ms`, and also at least
+    /// `MISSED_INTERVALS_MIN` sampling intervals.
+    pub(crate) fn is_absent(&self, after_ms: u64, now_ms: u64, receiving_since_ms: u64) -> bool {
         self.absent_ms(now_ms, receiving_since_ms) >= self.absence_threshold_ms(after_ms)
     }
 
-    /// Returns how long a topic must be silent before a rule reports missing samples. This is the rule's own
-    /// duration `after_ms` or `INTERVALS_MISSED` sampling intervals, whichever is longer.
+    /// Returns how long a topic must be without samples before a rule reports missing samples. This is the rule's own
+    /// duration `after_ms` or `MISSED_INTERVALS_MIN` sampling intervals, whichever is longer.
     fn absence_threshold_ms(&self, after_ms: u64) -> u64 {
-        after_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
+        after_ms.max(self.interval_ms.saturating_mul(MISSED_INTERVALS_MIN))
     }
 }
 
@@ -302,7 +302,7 @@ pub enum ChangeKind {
 pub enum NotifyScope {
     /// Every channel of the rule.
     AllChannels,
-    /// Only the console. No message is sent to users.
+    /// Only the console. No notification is sent to users.
     ConsoleOnly,
     /// Every channel of the rule except the console, which has already shown the change.
     AllButConsole,
@@ -342,7 +342,7 @@ pub struct RuleInput<'a> {
     pub interval_ms: u64,
     /// Whether the source's interval is unknown.
     pub irregular: bool,
-    /// Whether the sample belongs to a series that falls only when it starts again at 0.
+    /// Whether the sample belongs to a series of type counter, which decreases only at a reset.
     pub is_counter: bool,
     /// The sample's value, as it appears in notifications.
     pub value: f64,
@@ -376,22 +376,23 @@ impl<'a> RuleInput<'a> {
 #[must_use]
 pub fn on_sample(
     rule: &Rule,
-    before: &TopicState,
+    before: &AlertInstanceState,
     input: RuleInput<'_>,
     now_ms: u64,
-) -> (TopicState, Option<StateChange>) {
+) -> (AlertInstanceState, Option<StateChange>) {
     let RuleInput { at_ms, late, delayed, interval_ms, irregular, is_counter, value, field_value } =
         input;
     let elapsed_ms = now_ms.saturating_sub(before.last_seen_ms);
-    let mut after = TopicState { last_seen_ms: now_ms, interval_ms, irregular, ..before.clone() };
+    let mut after =
+        AlertInstanceState { last_seen_ms: now_ms, interval_ms, irregular, ..before.clone() };
     (after.missed, after.skipped, after.absent_ms) = (0, 0, 0);
     // `event_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
     // (`delayed`), it is the time of the measurement instead of the current time.
     let event_ms = if delayed { at_ms.min(now_ms) } else { now_ms };
     let (kind, started_ms) = match (&rule.condition, field_value) {
         (Condition::Value(value_condition), Some(mut field_value)) => {
-            let older_ms = before.sample_ms.saturating_sub(at_ms);
-            if older_ms > 0 && (late || older_ms <= REORDER_MS_MAX) {
+            let reordered_ms = before.sample_ms.saturating_sub(at_ms);
+            if reordered_ms > 0 && (late || reordered_ms <= REORDER_MS_MAX) {
                 // This sample changes nothing, because a newer one was evaluated already.
                 return (after, None);
             }
@@ -441,7 +442,11 @@ pub fn on_sample(
 /// Returns the final change when a rule stops applying to a topic, because the rule was removed or the samples have
 /// stopped. The change is `Resolved` if an alert is firing, or if users have not yet been notified that it ended.
 /// Otherwise it is `Cancelled` if an alert was pending.
-pub(crate) fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<StateChange> {
+pub(crate) fn end_alert(
+    state: &AlertInstanceState,
+    reason: &'static str,
+    now_ms: u64,
+) -> Option<StateChange> {
     let (kind, scope) = match (state.phase, state.firing_notified) {
         (AlertPhase::Ok, false) => return None,
         (AlertPhase::Pending { .. }, false) => (ChangeKind::Cancelled, NotifyScope::ConsoleOnly),
@@ -463,22 +468,22 @@ pub(crate) fn end(state: &TopicState, reason: &'static str, now_ms: u64) -> Opti
 }
 
 /// Evaluates a topic when time has passed without a new sample. `receiving_since_ms` is the time at which the consumer
-/// last became able to receive samples: see `TopicState::absent_ms`.
+/// last became able to receive samples: see `AlertInstanceState::absent_ms`.
 #[must_use]
 pub fn on_tick(
     rule: &Rule,
-    before: &TopicState,
+    before: &AlertInstanceState,
     now_ms: u64,
     receiving_since_ms: u64,
-) -> (TopicState, Option<StateChange>) {
+) -> (AlertInstanceState, Option<StateChange>) {
     if let Some(changed) = evaluate_last_value(rule, before, now_ms, receiving_since_ms) {
         return changed;
     }
-    let silent_ms = now_ms.saturating_sub(before.last_seen_ms);
+    let idle_ms = now_ms.saturating_sub(before.last_seen_ms);
     let unchanged = || (before.clone(), None);
     let (kind, scope, since_ms) = match (&rule.condition, before.phase) {
         (Condition::Absent { after_ms }, AlertPhase::Ok | AlertPhase::Pending { .. }) => {
-            if !before.is_silent(*after_ms, now_ms, receiving_since_ms) {
+            if !before.is_absent(*after_ms, now_ms, receiving_since_ms) {
                 return unchanged();
             }
             // Samples are missing, so the rule fires. If the last notification already reported it as firing, no new
@@ -502,10 +507,10 @@ pub fn on_tick(
             // is sent.
             let is_fresh = matches!(condition, Condition::Absent { .. })
                 || before.irregular
-                || silent_ms <= before.absence_threshold_ms(STALENESS_MS);
-            let due =
+                || idle_ms <= before.absence_threshold_ms(STALENESS_MS);
+            let is_repeat_due =
                 rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(notified_ms) >= repeat);
-            let scope = match (is_fresh, due) {
+            let scope = match (is_fresh, is_repeat_due) {
                 // The reminder goes only to the console, because the firing notification has not been sent yet. The
                 // next sample that is not delayed triggers that notification.
                 (true, true) if !before.firing_notified => NotifyScope::ConsoleOnly,
@@ -517,7 +522,7 @@ pub fn on_tick(
         }
         (Condition::Value(_), _) => return unchanged(),
     };
-    let mut after = TopicState { reminder_pending: false, ..before.clone() };
+    let mut after = AlertInstanceState { reminder_pending: false, ..before.clone() };
     let notified_ms = match (kind, scope, before.phase) {
         // `NotifyScope::AllButConsole` here means that the reminder is sent late, for example after a mute. It must not
         // postpone the next reminder, which is timed from `notified_ms`.
@@ -539,10 +544,10 @@ pub fn on_tick(
 /// Evaluates a rule for an irregular source between its samples. Returns `None` if nothing changes.
 fn evaluate_last_value(
     rule: &Rule,
-    before: &TopicState,
+    before: &AlertInstanceState,
     now_ms: u64,
     receiving_since_ms: u64,
-) -> Option<(TopicState, Option<StateChange>)> {
+) -> Option<(AlertInstanceState, Option<StateChange>)> {
     let Condition::Value(value_condition) = &rule.condition else { return None };
     let is_increase = matches!(value_condition.window, Some(SampleWindow::Increase(_)));
     let is_idle = before.phase == AlertPhase::Ok && !before.firing_notified && !is_increase;
@@ -583,17 +588,26 @@ struct EvalStep<'a> {
 }
 
 impl EvalStep<'_> {
-    fn apply_value(&self, state: &mut TopicState, value: FieldValue<'_>) -> Option<ChangeKind> {
+    fn apply_value(
+        &self,
+        state: &mut AlertInstanceState,
+        value: FieldValue<'_>,
+    ) -> Option<ChangeKind> {
         let ValueCondition { fire, clear, .. } = self.value_condition;
         self.apply(state, fire.matches(value), clear.matches(value))
     }
 
-    fn apply(&self, state: &mut TopicState, fires: bool, clears: bool) -> Option<ChangeKind> {
+    fn apply(
+        &self,
+        state: &mut AlertInstanceState,
+        fires: bool,
+        clears: bool,
+    ) -> Option<ChangeKind> {
         let ValueCondition { for_ms, clear_for_ms, .. } = *self.value_condition;
-        // A young counter has not grown yet, which does not mean that it has stalled.
-        let is_too_young = matches!(self.value_condition.window, Some(SampleWindow::Increase(window_ms))
+        // An increase of 0 does not show a stalled counter until the samples cover the window.
+        let is_window_incomplete = matches!(self.value_condition.window, Some(SampleWindow::Increase(window_ms))
             if !state.increase.covers(self.at_ms, window_ms) && self.value_condition.fire.matches(FieldValue::Number(0.0)));
-        let fires = fires && !is_too_young;
+        let fires = fires && !is_window_incomplete;
         let healthy_ms = self.at_ms.saturating_sub(state.ended_ms);
         if healthy_ms > RECURRENCE_WINDOW_MS {
             state.ended_ms = 0;
@@ -639,9 +653,9 @@ impl EvalStep<'_> {
         kind
     }
 
-    /// Notes that this sample meets the condition that ends the alert. Returns whether the samples have met this
-    /// condition for long enough.
-    fn has_cleared_for(&self, state: &mut TopicState, clear_for_ms: u64) -> bool {
+    /// Records that this sample meets the `clear` condition. Returns whether the samples have met this condition for
+    /// long enough.
+    fn has_cleared_for(&self, state: &mut AlertInstanceState, clear_for_ms: u64) -> bool {
         if state.clear_since_ms == 0 || state.is_interrupted(self.gap_ms, clear_for_ms) {
             state.clear_since_ms = self.at_ms;
         }
@@ -651,8 +665,8 @@ impl EvalStep<'_> {
 
 /// Returns the change to report after a step of the state machine, if there is one.
 fn state_change(
-    before: &TopicState,
-    after: &mut TopicState,
+    before: &AlertInstanceState,
+    after: &mut AlertInstanceState,
     kind: Option<ChangeKind>,
     since_ms: Option<u64>,
     at_ms: u64,
@@ -663,10 +677,10 @@ fn state_change(
 }
 
 /// Decides which channels are notified of the change that a sample caused. Also updates
-/// [`TopicState::firing_notified`].
+/// [`AlertInstanceState::firing_notified`].
 fn route_change(
-    before: &TopicState,
-    after: &mut TopicState,
+    before: &AlertInstanceState,
+    after: &mut AlertInstanceState,
     kind: Option<ChangeKind>,
     late: bool,
 ) -> Option<(ChangeKind, NotifyScope)> {

@@ -15,8 +15,8 @@ pub enum Comparison {
 }
 
 impl Comparison {
-    /// The operators by their signs. Longer signs come first, because `>=` also begins with `>`.
-    const BY_SIGN: [(&'static str, Self); 6] = [
+    /// The operators by their symbols. Longer symbols come first, because `>=` also begins with `>`.
+    const BY_SYMBOL: [(&'static str, Self); 6] = [
         (">=", Self::GreaterOrEqual),
         ("<=", Self::LessOrEqual),
         ("==", Self::Equal),
@@ -25,7 +25,7 @@ impl Comparison {
         ("<", Self::Less),
     ];
 
-    pub const fn sign(self) -> &'static str {
+    pub const fn symbol(self) -> &'static str {
         match self {
             Self::Greater => ">",
             Self::GreaterOrEqual => ">=",
@@ -102,9 +102,9 @@ impl FromStr for Threshold {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let trimmed = text.trim();
-        Comparison::BY_SIGN
+        Comparison::BY_SYMBOL
             .into_iter()
-            .find_map(|(sign, comparison)| Some((trimmed.strip_prefix(sign)?, comparison)))
+            .find_map(|(symbol, comparison)| Some((trimmed.strip_prefix(symbol)?, comparison)))
             .and_then(|(number, comparison)| {
                 let limit = number.trim().parse().ok().filter(|limit: &f64| limit.is_finite())?;
                 Some(Self { comparison, limit })
@@ -115,7 +115,7 @@ impl FromStr for Threshold {
 
 impl fmt::Display for Threshold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.comparison.sign(), self.limit)
+        write!(f, "{} {}", self.comparison.symbol(), self.limit)
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn by_name<T: Copy>(valid: &[(&str, T)], what: &str, input: &str) -> 
     })
 }
 
-/// Returns an error message if one value could meet both the test that fires an alert and the test that ends it.
+/// Returns an error message if one value could meet both `fire` and `clear`.
 pub(super) fn overlap_error(fire: &Predicate, clear: &Predicate) -> Option<String> {
     if !fire.has_same_type(clear) {
         return Some(format!(

@@ -16,7 +16,7 @@ use crate::notify::heartbeat::HeartbeatClient;
 use crate::watchdog::{EvalProgress, FailureSource};
 
 /// No progress is reported until the main loop has run for this long. Otherwise a loop that fails on a certain record
-/// and is started again would report the records before that one each time.
+/// and is restarted would report the records before that one each time.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 /// A connection counts as established after this number of ticks. A broker that refuses a pattern ends it sooner.
@@ -64,7 +64,7 @@ impl MainLoop {
             self.buffered.push_back(event);
             return Ok(());
         }
-        self.on_subscription(event).await
+        self.process_event(event).await
     }
 
     /// Processes the events that were buffered, as long as this consumer may process records.
@@ -72,7 +72,7 @@ impl MainLoop {
         while self.can_evaluate()
             && let Some(event) = self.buffered.pop_front()
         {
-            self.on_subscription(event).await?;
+            self.process_event(event).await?;
         }
         Ok(())
     }

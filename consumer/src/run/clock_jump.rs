@@ -1,4 +1,4 @@
-//! Returns the time of day and detects changes of the clock, by comparison with the monotonic clock.
+//! Detects jumps of the wall clock, by comparison with the monotonic clock.
 
 use aklight_common::clock::SharedClock;
 
@@ -17,8 +17,8 @@ impl ClockJumpDetector {
         Self { clock, wall_ms, monotonic_ms }
     }
 
-    /// Returns the wall-clock time in Unix milliseconds. If the clock was changed since the last call, also returns the
-    /// size of the change in milliseconds.
+    /// Returns the wall-clock time in Unix milliseconds. If the clock has jumped since the last call, also returns the
+    /// size of the jump in milliseconds.
     pub(super) fn now(&mut self) -> (u64, Option<i64>) {
         let (wall_ms, monotonic_ms) = (self.clock.wall_ms(), self.clock.monotonic_ms());
         let expected_ms = self.wall_ms + (monotonic_ms - self.monotonic_ms);

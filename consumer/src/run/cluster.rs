@@ -1,7 +1,7 @@
 //! Polls the brokers for the state of the cluster.
 //!
 //! The states of the brokers become samples for the rule `broker-down`. Only a broker that has contact with a leader is
-//! believed, because one that is cut off reports all others as dead. If no broker has such contact and at least half
+//! trusted, because one that is partitioned reports all others as dead. If no broker has such contact and at least half
 //! are dead, the majority is lost. No alert can be stored then, so this is reported to the watchdog as the cause.
 
 use std::time::Duration;
@@ -15,8 +15,9 @@ use crate::engine::BROKER_POLL_INTERVAL;
 use crate::rules::container::BROKERS;
 use crate::watchdog::{EvalProgress, FailureSource};
 
-/// The additional pause after a refused login. Brokers limit the rate of failed logins, and the lease needs them more.
-const LOGIN_RETRY: Duration = Duration::from_secs(30);
+/// The additional backoff after a refused login. Brokers limit the rate of failed logins, and the lease needs them
+/// more.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
 
 impl MainLoop {
     /// Evaluates the rules for the states of the brokers.
@@ -48,7 +49,7 @@ pub(super) async fn poll(
         tokio::time::sleep(BROKER_POLL_INTERVAL).await;
         let (mut error, mut is_refused) = (None, false);
         for _ in 0..config.brokers.len() {
-            match request(&config, &mut client).await {
+            match request_cluster(&config, &mut client).await {
                 Ok(cluster) if cluster.partitions.iter().any(|it| it.leader.is_some()) => {
                     // If the main loop has not taken the previous list yet, it gets the next one.
                     let _ = states.try_send(cluster.brokers);
@@ -63,7 +64,7 @@ pub(super) async fn poll(
                 }
                 Ok(cluster) => {
                     // It is reported at once, because each dead broker that is tried next may take seconds.
-                    error = lost_majority(&cluster.brokers).or(error);
+                    error = describe_quorum_loss(&cluster.brokers).or(error);
                     progress.set_error(FailureSource::Cluster, error.clone());
                 }
                 Err(cause) => is_refused |= matches!(cause, ClientError::Login { .. }),
@@ -73,13 +74,13 @@ pub(super) async fn poll(
         }
         progress.set_error(FailureSource::Cluster, error);
         if is_refused {
-            tokio::time::sleep(LOGIN_RETRY).await;
+            tokio::time::sleep(LOGIN_BACKOFF).await;
         }
     }
 }
 
 /// Sends `CLUSTER` to the first broker of `config`, over the open connection if there is one.
-async fn request(
+async fn request_cluster(
     config: &ClientConfig,
     client: &mut Option<Client>,
 ) -> Result<ClusterInfo, ClientError> {
@@ -92,7 +93,7 @@ async fn request(
 }
 
 /// Describes the loss of the majority, or returns `None` if most brokers are alive.
-fn lost_majority(brokers: &[BrokerInfo]) -> Option<String> {
+fn describe_quorum_loss(brokers: &[BrokerInfo]) -> Option<String> {
     let dead = brokers.iter().filter(|broker| broker.state == "dead");
     let dead: Vec<_> = dead.map(|broker| format!("broker {}", broker.id)).collect();
     (!dead.is_empty() && 2 * dead.len() >= brokers.len()).then(|| {

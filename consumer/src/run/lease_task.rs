@@ -1,6 +1,4 @@
-//! Decides when this consumer may check records against its alert rules. There are two conditions. First, the consumer
-//! must be the active one among the consumers with the same id. Second, its queue of records to be stored at a broker
-//! must not be full.
+//! Decides when this consumer may evaluate rules: it must hold the lease, and its alert event queue must not be full.
 
 use std::time::Duration;
 
@@ -26,8 +24,7 @@ const FIRST_STATUS_LOG_AFTER: Duration = Duration::from_secs(5);
 /// for each of these changes.
 const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The task that acquires and renews the lease. The lease ensures that only one of several consumers
-/// with the same id is active.
+/// The task that acquires and renews the lease.
 pub(super) struct LeaseTask {
     pub(super) lease_status: watch::Receiver<LeaseStatus>,
     pub(super) stop: oneshot::Sender<()>,
@@ -44,7 +41,7 @@ impl MainLoop {
         }
     }
 
-    /// Whether this consumer may check records against the rules now.
+    /// Whether this consumer may evaluate rules now.
     pub(super) fn can_evaluate(&self) -> bool {
         self.holds_lease() && !self.engine.is_full()
     }
@@ -61,8 +58,9 @@ impl MainLoop {
     pub(super) fn report_status(&mut self) {
         let status = self.engine.status();
         let uptime = self.uptime();
-        let is_due = self.logged_status.as_ref().is_none_or(|(logged, at)| {
-            !logged.has_same_summary(&status) && uptime.saturating_sub(*at) >= STATUS_LOG_INTERVAL
+        let is_due = self.logged_status.as_ref().is_none_or(|(logged, logged_at)| {
+            !logged.has_same_summary(&status)
+                && uptime.saturating_sub(*logged_at) >= STATUS_LOG_INTERVAL
         });
         if self.is_evaluating && uptime >= FIRST_STATUS_LOG_AFTER && is_due {
             info!("{status}");
@@ -139,8 +137,7 @@ impl MainLoop {
         }
     }
 
-    /// Updates whether records may be processed now. Opens the subscription when this consumer becomes the active one
-    /// among the consumers with the same id.
+    /// Updates whether records may be processed now. Opens the subscription when this consumer acquires the lease.
     pub(super) async fn check_lease(&mut self) -> anyhow::Result<()> {
         let lease_status = self.lease_status();
         let is_subscribed = self.subscription.is_some();
@@ -182,9 +179,8 @@ impl MainLoop {
         let can_evaluate = self.can_evaluate();
         if can_evaluate != std::mem::replace(&mut self.is_evaluating, can_evaluate) && is_subscribed
         {
-            // This consumer processes records only while `can_evaluate` is true: it holds the lease, and not too many
-            // alert records wait for a broker. A pause in processing must not look like missing samples, so rules
-            // measure a topic's silence only from the time when processing resumed.
+            // A pause in processing must not look like missing samples, so absence is counted only from when it
+            // resumes.
             let receiving_since_ms = (can_evaluate && self.connected).then(|| self.now_ms());
             self.engine.set_receiving_since(receiving_since_ms);
             if can_evaluate {
@@ -212,7 +208,7 @@ impl MainLoop {
                 true
             }
             Err(error) => {
-                warn!(%error, "cannot read the state of the alerts: trying again");
+                warn!(%error, "cannot read the state of the alerts: retrying");
                 false
             }
         }

@@ -43,11 +43,11 @@ impl PartitionProbe {
         let partitioner = Partitioner::new(u32::try_from(partitions.len()).ok()?);
         for &PartitionInfo { id, end, .. } in partitions {
             let now_ms = self.clock.monotonic_ms();
-            let seen = self.ends.entry(id).or_insert((end, now_ms));
-            if seen.0 != end {
-                *seen = (end, now_ms);
+            let last_end = self.ends.entry(id).or_insert((end, now_ms));
+            if last_end.0 != end {
+                *last_end = (end, now_ms);
             }
-            if Duration::from_millis(now_ms - seen.1) < self.idle_max {
+            if Duration::from_millis(now_ms - last_end.1) < self.idle_max {
                 continue;
             }
             let mut keys = (0..=u16::MAX).map(|number| number.to_string());

@@ -2,8 +2,8 @@
 //! milliseconds of the monotonic clock.
 //!
 //! Alerting is down when no rule was evaluated for the timeout. It has recovered when rules have been evaluated without
-//! a pause for a quarter of the timeout. So a broker that accepts a record now and then, as one with a nearly full disk
-//! does, causes one incident and not many.
+//! a pause for a quarter of the timeout. So a broker that accepts records intermittently, as one with a nearly full
+//! disk does, causes one incident and not many.
 
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(transitions(|second| !(100..200).contains(&second)), [0; 0], "a restart");
         assert_eq!(transitions(|_| false), [120], "from the start");
         assert_eq!(transitions(|second| !(101..1000).contains(&second)), [220, 1030]);
-        assert_eq!(transitions(|second| second % 200 < 5), [124], "a record now and then");
+        assert_eq!(transitions(|second| second % 200 < 5), [124], "intermittent progress");
     }
 
     #[test]

@@ -13,8 +13,8 @@
 //! An open incident is saved in a file if the disk allows it. A consumer that is restarted, which is how many incidents
 //! end, then reports the recovery and does not report the failure again.
 //!
-//! The watchdog cannot report that its own process or host is gone. So `aklight serve` and `aklight up` run it outside
-//! the consumer's process ([`SupervisorWatchdog`]). The heartbeat URL covers the rest.
+//! The watchdog cannot report the failure of its own process or host. So `aklight serve` and `aklight up` run it
+//! outside the consumer's process ([`SupervisorWatchdog`]). The heartbeat URL covers the rest.
 
 mod detector;
 mod outbox;
@@ -48,18 +48,18 @@ use crate::rules::{ChangeKind, Severity};
 /// How often the watchdog checks the progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a notification is retried. Other alerts are given up after half an hour, but an outage of the network can
+/// How long a notification is retried. Other alerts are abandoned after half an hour, but an outage of the network can
 /// last longer and cut off the brokers and the channels together.
-const RETRY_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+const RETRY_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// How long the watchdog waits for the file of the previous run, because the disk may hang.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause after a failed write of the file.
-const SAVE_RETRY: Duration = Duration::from_secs(5);
+const SAVE_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Starts the consumer's own watchdog, or the reports to that of its supervisor. Returns whether the watchdog has a
-/// channel other than the console. A channel whose settings are invalid is left out.
+/// channel other than the console. A channel whose settings are invalid is skipped.
 ///
 /// # Errors
 /// If the thread or its runtime cannot be created.
@@ -81,10 +81,10 @@ fn start_thread(
     progress: &EvalProgress,
     clock: &SharedClock,
 ) -> std::io::Result<bool> {
-    let policy = RetryPolicy { age_max: RETRY_FOR, ..RetryPolicy::default() };
+    let policy = RetryPolicy { age_max: RETRY_AGE_MAX, ..RetryPolicy::default() };
     let (notifiers, errors) = args.channels.resolve_each(&policy, clock);
     let has_channels = !notifiers.is_empty();
-    let (events_in, events) = mpsc::channel(NOTIFICATIONS_MAX);
+    let (events_tx, events) = mpsc::channel(NOTIFICATIONS_MAX);
     let watchdog = Watchdog {
         args: args.clone(),
         progress: progress.clone(),
@@ -92,7 +92,7 @@ fn start_thread(
         policy,
         has_invalid_channels: !errors.is_empty(),
         senders: Vec::new(),
-        events_in,
+        events_tx,
         outbox: WatchdogOutbox::default(),
         in_flight: HashSet::new(),
     };
@@ -110,9 +110,9 @@ struct Watchdog {
     has_invalid_channels: bool,
     /// Each recipient, with the queue of the task that sends to it.
     senders: Vec<(Destination, mpsc::Sender<SendRequest>)>,
-    events_in: mpsc::Sender<DeliveryEvent>,
+    events_tx: mpsc::Sender<DeliveryEvent>,
     outbox: WatchdogOutbox,
-    /// The ids of the notifications that a sending task has.
+    /// The ids of the notifications that a sender task has.
     in_flight: HashSet<u64>,
 }
 
@@ -120,13 +120,13 @@ impl Watchdog {
     async fn run(mut self, notifiers: Vec<Notifier>, mut events: mpsc::Receiver<DeliveryEvent>) {
         let started_ms = self.clock.monotonic_ms();
         self.add_senders(notifiers);
-        let (saved, unsaved) = watch::channel(WatchdogOutbox::default());
+        let (outbox_tx, outbox_rx) = watch::channel(WatchdogOutbox::default());
         // An invalid id is reported like every other invalid setting, and must not become a path.
         if self.args.persistent && check_client_id(self.args.id.as_bytes()).is_ok() {
             let path = state_file::watchdog_path(&self.args.offsets_dir, &self.args.id);
             self.outbox = load(path.clone()).await.unwrap_or_default();
             self.outbox.resume(&self.destinations());
-            tokio::spawn(save(path, unsaved));
+            tokio::spawn(save(path, outbox_rx));
         }
         let is_down = self.outbox.firing().is_some();
         let mut detector = OutageDetector::new(self.args.watchdog_timeout, started_ms, is_down);
@@ -140,11 +140,11 @@ impl Watchdog {
                         self.notify(transition);
                     }
                 }
-                Some(event) = events.recv() => self.on_event(event),
+                Some(event) = events.recv() => self.on_delivery_event(event),
             }
             self.dispatch();
-            if *saved.borrow() != self.outbox {
-                saved.send_replace(self.outbox.clone());
+            if *outbox_tx.borrow() != self.outbox {
+                outbox_tx.send_replace(self.outbox.clone());
             }
         }
     }
@@ -153,7 +153,7 @@ impl Watchdog {
         self.senders.iter().map(|(destination, _)| destination.clone()).collect()
     }
 
-    /// Starts a sending task for each channel that has none yet.
+    /// Starts a sender task for each channel that has none yet.
     fn add_senders(&mut self, notifiers: Vec<Notifier>) {
         let existing = self.destinations();
         for notifier in notifiers {
@@ -166,7 +166,7 @@ impl Watchdog {
             let (policy, clock) = (self.policy.clone(), Arc::clone(&self.clock));
             let sender = NotificationSender::new(&self.args.id, notifier, policy, clock);
             let sender = sender.with_ui_url(self.args.channels.ui_url());
-            tokio::spawn(sender.run(queue, self.events_in.clone()));
+            tokio::spawn(sender.run(queue, self.events_tx.clone()));
         }
     }
 
@@ -177,26 +177,25 @@ impl Watchdog {
             self.has_invalid_channels = !errors.is_empty();
             self.add_senders(notifiers);
         }
-        let Some(alert) = self.alert(transition) else { return };
+        let Some(alert) = self.build_alert(transition) else { return };
         self.outbox.push(&alert, &self.destinations(), &self.args.id);
         let output = self.args.output;
         // A blocked standard output may be the very reason for the notification.
         spawn_blocking(move || {
             let out = anstream::AutoStream::auto(std::io::stdout());
-            Console::new(Box::new(out), output, false).alert(&alert)
+            Console::new(Box::new(out), output, false).print_alert(&alert)
         });
     }
 
-    fn alert(&self, transition: OutageTransition) -> Option<Alert> {
+    fn build_alert(&self, transition: OutageTransition) -> Option<Alert> {
         let (id, at_ms) = (&self.args.id, self.clock.wall_ms());
         let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
             let text = format!("{id} is evaluating rules again, and alerts are sent");
             return Some(Alert { kind: ChangeKind::Resolved, at_ms, custom_text: text, ..firing });
         };
-        let (component, cause) = self.progress.cause();
-        let rule =
-            if component == FailureSource::Cluster { "majority-lost" } else { "alerting-down" };
+        let (source, cause) = self.progress.cause();
+        let rule = if source == FailureSource::Cluster { "majority-lost" } else { "alerting-down" };
         let elapsed = format_duration(for_ms - for_ms % 1000);
         Some(Alert {
             rule: rule.to_owned(),
@@ -216,8 +215,8 @@ impl Watchdog {
         })
     }
 
-    /// Passes the oldest notification of each recipient to its sending task. The next one must wait, because a sending
-    /// task that has both the beginning and the end of an alert sends neither.
+    /// Passes the oldest notification of each recipient to its sender task. The next one must wait, because a sender
+    /// task that has both the firing and the resolved notification sends neither.
     fn dispatch(&mut self) {
         for (destination, requests) in &self.senders {
             let Some(notification) = self.outbox.next(destination) else { continue };
@@ -229,7 +228,7 @@ impl Watchdog {
         }
     }
 
-    fn on_event(&mut self, event: DeliveryEvent) {
+    fn on_delivery_event(&mut self, event: DeliveryEvent) {
         let id = match event {
             DeliveryEvent::Delayed { .. } => return,
             DeliveryEvent::Failed { id, reason } => {
@@ -259,7 +258,7 @@ async fn save(path: PathBuf, mut states: watch::Receiver<WatchdogOutbox>) {
         let content = serde_json::to_vec(&state).ok().filter(|_| !state.is_empty());
         let written = spawn_blocking(move || state_file::write_watchdog(&path, content.as_deref()));
         if !matches!(written.await, Ok(Ok(()))) {
-            tokio::time::sleep(SAVE_RETRY).await;
+            tokio::time::sleep(SAVE_BACKOFF).await;
             states.mark_changed();
         }
     }

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unreachable_recipient_is_left_with_few_notifications_and_the_present_state() {
+    fn the_outbox_is_bounded_and_ends_with_the_current_state() {
         let mut outbox = WatchdogOutbox::default();
         for kind in [ChangeKind::Fired, ChangeKind::Resolved].repeat(10) {
             outbox.push(&Alert { kind, ..Alert::example() }, &[Destination::Console], "c1");

@@ -1,4 +1,5 @@
-//! What the parts of a consumer report about the evaluation of rules. The watchdog, the heartbeat and the lease read it.
+//! What the parts of a consumer report about the evaluation of rules. The watchdog, the heartbeat and the lease read
+//! it.
 //!
 //! *Progress* means that the engine has processed a record from the subscription. The active consumer subscribes to its
 //! own lease records, so there is progress every few seconds even if no samples arrive, and only if a broker stores
@@ -6,7 +7,8 @@
 //! A consumer without state has no lease. For it, a cluster that has a leader and a connected subscription suffice.
 //!
 //! There is no progress while a partition refuses records, or while the producer of `aklight serve` cannot start,
-//! because rules then get no samples. Other errors only explain a lack of progress. They never cause a notification by themselves.
+//! because rules then get no samples. Other errors only explain a lack of progress. They never cause a notification by
+//! themselves.
 //!
 //! Invariant: the lock is held only to copy a value, so a thread that hangs cannot block the watchdog.
 
@@ -90,18 +92,18 @@ impl EvalProgress {
     }
 
     /// Sets or clears the error of a component. The text is sent to every channel, so it must not contain a secret.
-    pub(crate) fn set_error(&self, component: FailureSource, error: Option<String>) {
+    pub(crate) fn set_error(&self, source: FailureSource, error: Option<String>) {
         match error {
-            Some(error) => self.state().errors.insert(component, error),
-            None => self.state().errors.remove(&component),
+            Some(error) => self.state().errors.insert(source, error),
+            None => self.state().errors.remove(&source),
         };
     }
 
     /// Replaces the errors of the components within the consumer's process by one.
-    pub(super) fn replace_errors(&self, component: FailureSource, error: String) {
+    pub(super) fn replace_errors(&self, source: FailureSource, error: String) {
         let errors = &mut self.state().errors;
-        errors.retain(|component, _| *component <= FailureSource::Producer);
-        errors.insert(component, error);
+        errors.retain(|source, _| *source <= FailureSource::Producer);
+        errors.insert(source, error);
     }
 
     pub(crate) fn evaluated_ms(&self) -> Option<u64> {
@@ -119,9 +121,9 @@ impl EvalProgress {
         let is_recent = |at_ms: u64| now_ms.saturating_sub(at_ms) < BLOCKED_AFTER_MS;
         // A main loop that has only just continued has had no time to report progress.
         let is_blocked = !is_recent(state.tick_ms) || state.unblocked_ms.is_some_and(is_recent);
-        let (component, cause) = match state.errors.first_key_value() {
-            Some((component, error)) if *component < FailureSource::Engine || !is_blocked => {
-                (*component, error.as_str())
+        let (source, cause) = match state.errors.first_key_value() {
+            Some((source, error)) if *source < FailureSource::Engine || !is_blocked => {
+                (*source, error.as_str())
             }
             _ if is_blocked => (
                 FailureSource::Engine,
@@ -132,6 +134,6 @@ impl EvalProgress {
                 "the broker responds but delivers no records: see the logs of the brokers, and of other consumers with this id",
             ),
         };
-        (component, cause.to_owned())
+        (source, cause.to_owned())
     }
 }

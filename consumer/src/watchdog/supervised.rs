@@ -1,5 +1,5 @@
 //! Runs the watchdog in the process that supervises a consumer, so that it also reports a consumer that is suspended or
-//! is killed again and again.
+//! in a crash loop.
 //!
 //! The consumer's standard input is then a datagram socket. The consumer has no watchdog of its own, and sends a
 //! [`ProgressReport`] of its [`EvalProgress`] to that socket twice a second.
@@ -21,7 +21,8 @@ const CAUSE_CHARS_MAX: usize = 2_000;
 /// The maximum size of a report. A character takes at most six bytes in JSON.
 const REPORT_BYTES_MAX: usize = 7 * CAUSE_CHARS_MAX;
 
-/// A process that has run for this long is not in a crash loop, so the end of the previous one is no longer the cause.
+/// A process that has run for this long is not in a crash loop, so the previous process's exit is no longer reported as
+/// the cause of an outage.
 const STABLE_AFTER_MS: u64 = 30_000;
 
 /// The state of a consumer since its previous report. Both ends run the same program, so the format may change.
@@ -29,7 +30,8 @@ const STABLE_AFTER_MS: u64 = 30_000;
 struct ProgressReport {
     uptime_ms: u64,
     has_evaluated: bool,
-    component: FailureSource,
+    #[serde(rename = "component")]
+    source: FailureSource,
     cause: String,
 }
 
@@ -49,9 +51,9 @@ impl SupervisorWatchdog {
         let progress = EvalProgress::new(Arc::clone(&clock));
         let (socket, consumer_socket) = UnixDatagram::pair()?;
         super::start_thread(args, &progress, &clock)?;
-        let receiver = progress.clone();
+        let shared_progress = progress.clone();
         let thread = std::thread::Builder::new().name("progress".to_owned());
-        thread.spawn(move || receive_reports(&socket, &receiver))?;
+        thread.spawn(move || receive_reports(&socket, &shared_progress))?;
         Ok(Self { progress, consumer_socket })
     }
 
@@ -68,8 +70,8 @@ impl SupervisorWatchdog {
         self.progress.set_error(FailureSource::Process, Some(error));
     }
 
-    /// Sets or clears the reason why the host's producer cannot start. Rules do not count as evaluated meanwhile. A rule
-    /// for missing samples cannot report a producer that has never sent one.
+    /// Sets or clears the reason why the host's producer cannot start. Rules do not count as evaluated meanwhile. A
+    /// rule for missing samples cannot report a producer that has never sent one.
     pub fn set_producer_error(&self, error: Option<String>) {
         self.progress.set_error(FailureSource::Producer, error);
     }
@@ -80,11 +82,11 @@ fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress) {
     loop {
         let received = socket.recv(&mut buffer).ok();
         let report = received.and_then(|bytes| serde_json::from_slice(&buffer[..bytes]).ok());
-        let Some(ProgressReport { uptime_ms, has_evaluated, component, cause }) = report else {
+        let Some(ProgressReport { uptime_ms, has_evaluated, source, cause }) = report else {
             continue;
         };
         progress.mark_tick();
-        progress.replace_errors(component, cause);
+        progress.replace_errors(source, cause);
         if has_evaluated || uptime_ms >= STABLE_AFTER_MS {
             progress.set_error(FailureSource::Process, None);
         }
@@ -97,7 +99,7 @@ fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress) {
 /// Starts the thread that reports to the supervisor.
 pub(super) fn start_reporting(progress: EvalProgress, clock: SharedClock) -> io::Result<()> {
     let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
-    // Fails unless standard input is a Unix socket. Nobody would watch this consumer then.
+    // Fails unless standard input is a Unix socket. Without that socket, no supervisor would receive the reports.
     socket.peer_addr()?;
     let mut reported_ms = None;
     let report = move || {
@@ -105,10 +107,10 @@ pub(super) fn start_reporting(progress: EvalProgress, clock: SharedClock) -> io:
             std::thread::sleep(CHECK_INTERVAL);
             let evaluated_ms = progress.evaluated_ms();
             let has_evaluated = std::mem::replace(&mut reported_ms, evaluated_ms) != evaluated_ms;
-            let (component, cause) = progress.cause();
+            let (source, cause) = progress.cause();
             let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
             let report =
-                ProgressReport { uptime_ms: clock.monotonic_ms(), has_evaluated, component, cause };
+                ProgressReport { uptime_ms: clock.monotonic_ms(), has_evaluated, source, cause };
             // The watchdog treats a lost report as a lack of progress.
             let _ = serde_json::to_vec(&report).map(|report| socket.send(&report));
         }

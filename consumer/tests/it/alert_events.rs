@@ -1,5 +1,5 @@
-//! Tests of the task that stores records about alerts at the broker. The task sends many records at
-//! once, but keeps the records of each alert in order.
+//! Tests of the task that stores alert events at the broker. The task sends many records at once, but keeps the records
+//! of each alert in order.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use crate::support::{FakeBroker, TIMEOUT};
 async fn publish(broker: &FakeBroker, first: u64, records: &[(&str, &str)]) -> Vec<u64> {
     let config = ClientConfig::new(vec![broker.address.to_string()], "c1.alerts");
     let (alert_events, queue) = mpsc::channel(records.len());
-    let (done_in, mut done) = mpsc::channel(records.len());
+    let (done_tx, mut done) = mpsc::channel(records.len());
     for (sequence, (topic, payload)) in (first..).zip(records) {
         let (topic, payload) = ((*topic).to_owned(), (*payload).to_owned());
         alert_events.try_send(AlertEvent { sequence, topic, payload }).expect("capacity");
     }
     drop(alert_events);
-    let all = async {
-        publish_alert_events(config, first, SystemClock::shared(), queue, done_in).await;
+    let published = async {
+        publish_alert_events(config, first, SystemClock::shared(), queue, done_tx).await;
         std::iter::from_fn(|| done.try_recv().ok()).collect()
     };
-    tokio::time::timeout(TIMEOUT, all).await.expect("the publisher ends after all responses")
+    tokio::time::timeout(TIMEOUT, published).await.expect("the publisher ends after all responses")
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Tests of messages by webhook and e-mail, with fake servers that work, fail or hang.
+//! Tests the delivery of notifications by webhook and e-mail, with fake servers that work, fail or hang.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
 use crate::support::mail::{MailServer, MailServerConfig};
 use crate::support::sender::{
-    LONG, dead_letter, failure_reason, fast_policy, resolve, respond_first, send_all,
+    LONG_TIMEOUT, build_notifiers, dead_letter, failure_reason, fast_policy, respond_first,
+    send_all,
 };
 
 const DELIVERED: DeliveryEvent = DeliveryEvent::Delivered { id: 7, confirmed: true };
@@ -34,32 +35,32 @@ fn webhooks(urls: &str, template: Option<&str>) -> Vec<Notifier> {
     let mut args = ChannelArgs::default();
     args.webhook.webhook_url = urls.parse().ok();
     args.webhook.webhook_template = template.map(str::to_owned);
-    resolve(&args, &fast_policy())
+    build_notifiers(&args, &fast_policy())
 }
 
-fn email(address: SocketAddr) -> Notifier {
+fn email_notifier(address: SocketAddr) -> Notifier {
     let mut args = ChannelArgs::default();
     args.email.smtp_url = format!("smtp://{address}").parse().ok();
     args.email.smtp_from = Some("AKLight <alerts@example.org>".to_owned());
     args.email.smtp_to = Some("anna@example.org, ben@example.org".to_owned());
-    resolve(&args, &fast_policy()).remove(0)
+    build_notifiers(&args, &fast_policy()).remove(0)
 }
 
 fn new_notification(id: u64, destination: Destination) -> PendingNotification {
     let alert = Alert { at_ms: 1_795_229_532_900, ..Alert::example() };
-    let more = vec![Alert { rule: "other".to_owned(), ..alert.clone() }];
-    PendingNotification { more, ..PendingNotification::new(id, destination, alert) }
+    let other_alerts = vec![Alert { rule: "other".to_owned(), ..alert.clone() }];
+    PendingNotification { other_alerts, ..PendingNotification::new(id, destination, alert) }
 }
 
 fn webhook_destination() -> Destination {
     Destination::Webhook { to: String::new() }
 }
 
-fn anna() -> Destination {
+fn email_destination() -> Destination {
     Destination::Email { to: "anna@example.org".to_owned() }
 }
 
-/// Passes a message to the task that sends messages. Returns the events that the task reports.
+/// Passes a notification to the sender task. Returns the events that the task reports.
 async fn send(
     notifier: Notifier,
     notification: PendingNotification,
@@ -68,12 +69,12 @@ async fn send(
     send_all(notifier, fast_policy(), vec![notification], maybe_sent).await
 }
 
-async fn post(server: &MockServer) -> Vec<DeliveryEvent> {
+async fn send_webhook(server: &MockServer) -> Vec<DeliveryEvent> {
     send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await
 }
 
-async fn mail(server: &MailServer) -> Vec<DeliveryEvent> {
-    send(email(server.address), new_notification(7, anna()), false).await
+async fn send_email(server: &MailServer) -> Vec<DeliveryEvent> {
+    send(email_notifier(server.address), new_notification(7, email_destination()), false).await
 }
 
 /// Starts a fake webhook server. It sends `responses` to the first requests, one each, and accepts all later requests.
@@ -94,10 +95,11 @@ async fn each_webhook_gets_the_format_of_its_service() {
     let server = MockServer::start().await;
     Mock::given(method("PUT")).respond_with(ResponseTemplate::new(200)).mount(&server).await;
     Mock::given(method("POST")).respond_with(ResponseTemplate::new(200)).mount(&server).await;
-    let at = server.uri();
+    let base_url = server.uri();
     let room = "_matrix/client/v3/rooms/!r:h/send/m.room.message";
-    let urls =
-        format!("telegram+{at}/bot7/sendMessage?chat_id=9\n {at}/{room}?access_token=T  {at}/x");
+    let urls = format!(
+        "telegram+{base_url}/bot7/sendMessage?chat_id=9\n {base_url}/{room}?access_token=T  {base_url}/x"
+    );
     let notifiers = webhooks(&urls, None);
     let names: Vec<_> =
         notifiers.iter().flat_map(Notifier::destinations).map(|it| it.display_name()).collect();
@@ -110,21 +112,20 @@ async fn each_webhook_gets_the_format_of_its_service() {
     let requests = received_requests(&server).await;
     let body = |n: usize| requests[n].body_json::<serde_json::Value>().expect("JSON");
     assert_eq!((requests[0].url.path(), &body(0)["chat_id"]), ("/bot7/sendMessage", &"9".into()));
-    // The URL of the request ends with the reference of the message. A repeated request has the same name, so the chat
-    // service Matrix accepts the message only once.
-    let name = "c1-7%202026-11-21T02:52:12Z";
-    assert_eq!(requests[1].url.path(), format!("/{room}/{name}"));
+    // The URL ends with the idempotency key, which Matrix uses as the transaction id to drop retries.
+    let transaction_id = "c1-7%202026-11-21T02:52:12Z";
+    assert_eq!(requests[1].url.path(), format!("/{room}/{transaction_id}"));
     assert_eq!(requests[1].headers["authorization"], "Bearer T");
     assert_eq!((requests[1].url.query(), &body(1)["msgtype"]), (None, &"m.text".into()));
     assert_eq!(body(2)["state"], "firing");
 }
 
 #[tokio::test]
-async fn a_dead_letter_is_sent_again_to_its_own_webhook() {
+async fn a_dead_letter_is_resent_to_its_own_webhook() {
     let (server, dir) = (webhook_server(vec![]).await, tempfile::tempdir().expect("a directory"));
     let notifiers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
-    // The last webhook is no longer set up, so the first one is used instead.
-    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "gone.example"]
+    // The last webhook is no longer configured, so the first one is used instead.
+    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "removed.example"]
         .map(|to| dead_letter(new_notification(7, Destination::Webhook { to: to.to_owned() })));
     let dead_letter_file = DeadLetterFile::new(dir.path());
     let failed =
@@ -137,9 +138,9 @@ async fn a_dead_letter_is_sent_again_to_its_own_webhook() {
 }
 
 #[tokio::test]
-async fn a_message_is_one_post_with_all_its_alerts_and_a_key() {
+async fn a_notification_is_one_post_with_its_alerts_and_an_idempotency_key() {
     let server = webhook_server(vec![]).await;
-    let events = post(&server).await;
+    let events = send_webhook(&server).await;
     assert_eq!(events, [DELIVERED]);
     let requests = received_requests(&server).await;
     assert_eq!(requests.len(), 1);
@@ -151,7 +152,7 @@ async fn a_message_is_one_post_with_all_its_alerts_and_a_key() {
 }
 
 #[tokio::test]
-async fn ntfy_is_text_with_a_title() {
+async fn ntfy_receives_plain_text_with_a_priority() {
     let server = webhook_server(vec![]).await;
     let notifier = webhook(&server.uri(), Some("ntfy"));
     send(notifier, new_notification(7, webhook_destination()), false).await;
@@ -165,14 +166,14 @@ async fn ntfy_is_text_with_a_title() {
 async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_not() {
     for status in [500, 503, 504, 429, 408] {
         let server = webhook_server(vec![ResponseTemplate::new(status)]).await;
-        let events = post(&server).await;
+        let events = send_webhook(&server).await;
         assert_eq!(events, [DELIVERED], "{status}");
         let requests = received_requests(&server).await;
         assert_eq!(requests.len(), 2, "{status}");
         assert_eq!(requests[0].headers["idempotency-key"], requests[1].headers["idempotency-key"]);
     }
     let server = webhook_server(vec![ResponseTemplate::new(404)]).await;
-    let events = post(&server).await;
+    let events = send_webhook(&server).await;
     let reason = failure_reason(&events, 7);
     assert!(reason.contains("404"), "{reason}");
 }
@@ -181,7 +182,7 @@ async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_n
 async fn a_timeout_or_a_crash_resends_with_the_same_key() {
     let slow = ResponseTemplate::new(200).set_delay(Duration::from_secs(3));
     let server = webhook_server(vec![slow]).await;
-    let events = post(&server).await;
+    let events = send_webhook(&server).await;
     assert_eq!(events, [DELIVERED]);
     send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), true).await;
     let requests = received_requests(&server).await;
@@ -193,7 +194,7 @@ async fn a_timeout_or_a_crash_resends_with_the_same_key() {
 #[tokio::test]
 async fn retries_continue_until_the_outage_ends() {
     let server = webhook_server(vec![ResponseTemplate::new(503); 9]).await;
-    let events = post(&server).await;
+    let events = send_webhook(&server).await;
     assert_eq!(events, [DELIVERED]);
     assert_eq!(received_requests(&server).await.len(), 10);
 }
@@ -208,27 +209,27 @@ async fn a_delay_is_reported_once_and_retries_continue() {
     assert_eq!(events, [DeliveryEvent::Delayed { id: 7, reason }, DELIVERED]);
 }
 
-/// The webhook has just failed, so the circuit breaker is open and no requests are sent for a
-/// while. During this pause, the sender still reports waiting messages as delayed. It also gives up
-/// a message as soon as the message is too old, without waiting for the pause to end.
+/// The webhook has just failed, so the circuit breaker is open and no requests are sent for a while. During this pause,
+/// the sender still reports waiting notifications as delayed. It also abandons a notification as soon as the
+/// notification is too old, without waiting for the pause to end.
 #[tokio::test]
 async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire() {
     let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
     let policy = RetryPolicy {
         breaker_failures: 1,
-        breaker_open: LONG * 2,
-        breaker_open_max: LONG * 2,
+        breaker_open: LONG_TIMEOUT * 2,
+        breaker_open_max: LONG_TIMEOUT * 2,
         fallback_after: Duration::from_millis(50),
         age_max: Duration::from_millis(400),
         ..fast_policy()
     };
     let mut other =
-        PendingNotification { more: vec![], ..new_notification(8, webhook_destination()) };
+        PendingNotification { other_alerts: vec![], ..new_notification(8, webhook_destination()) };
     other.alert.rule = "third".to_owned();
     let notifications = vec![new_notification(7, webhook_destination()), other];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
     let delayed = |id| DeliveryEvent::Delayed { id, reason: "the webhook returned 503".to_owned() };
-    let reason = "given up after 400ms: the webhook returned 503";
+    let reason = "abandoned after 400ms: the webhook returned 503";
     let failed = |id| DeliveryEvent::Failed { id, reason: reason.to_owned() };
     assert_eq!(events.len(), 4, "{events:?}");
     for event in [delayed(7), delayed(8), failed(7), failed(8)] {
@@ -237,14 +238,14 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
     assert_eq!(received_requests(&server).await.len(), 1);
 }
 
-/// A "firing" message may have arrived even though the webhook did not confirm it. So the "resolved" message must still
-/// be sent, and only after the "firing" message.
+/// A "firing" notification may have arrived even though the webhook did not confirm it. So the "resolved" notification
+/// must still be sent, and only after the "firing" notification.
 #[tokio::test]
 async fn resolved_is_not_sent_before_firing() {
     let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
     let policy = RetryPolicy { backoff_initial: Duration::from_millis(300), ..fast_policy() };
     let fired = new_notification(7, webhook_destination());
-    let resolved = Alert { kind: ChangeKind::Resolved, ..fired.more[0].clone() };
+    let resolved = Alert { kind: ChangeKind::Resolved, ..fired.other_alerts[0].clone() };
     let third = Alert { rule: "third".to_owned(), ..fired.alert.clone() };
     let notifications = vec![
         fired,
@@ -252,24 +253,27 @@ async fn resolved_is_not_sent_before_firing() {
         PendingNotification::new(9, webhook_destination(), third),
     ];
     send_all(webhook(&server.uri(), None), policy, notifications, true).await;
-    assert_eq!(ids(&server).await, ["c1-7", "c1-9", "c1-7", "c1-8"], "the third one does not wait");
+    assert_eq!(
+        notification_ids(&server).await,
+        ["c1-7", "c1-9", "c1-7", "c1-8"],
+        "the third one does not wait"
+    );
 }
 
-async fn ids(server: &MockServer) -> Vec<String> {
+async fn notification_ids(server: &MockServer) -> Vec<String> {
     let requests = received_requests(server).await;
     let keys = requests.iter().map(|request| request.headers["idempotency-key"].to_str());
     keys.map(|key| key.expect("text")[..4].to_owned()).collect()
 }
 
-/// While the webhook is down, the alerts change: one of two firing alerts ends, a third alert fires
-/// and ends, and a fourth alert fires. The messages that are sent afterwards contain only what is
-/// still true.
+/// While the webhook is down, the alerts change: one of two firing alerts resolves, a third fires and resolves, and a
+/// fourth alert fires. The notifications that are sent afterwards contain only what is still true.
 #[tokio::test]
 async fn a_delayed_notification_has_the_current_state() {
     let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
     let policy = RetryPolicy { backoff_initial: Duration::from_millis(200), ..fast_policy() };
     let first = new_notification(7, webhook_destination());
-    let (fired, remaining_rule) = (first.more[0].clone(), first.alert.rule.clone());
+    let (fired, remaining_rule) = (first.other_alerts[0].clone(), first.alert.rule.clone());
     let resolved = Alert { kind: ChangeKind::Resolved, ..fired.clone() };
     let third = Alert { rule: "third".to_owned(), ..fired.clone() };
     let third_resolved = Alert { kind: ChangeKind::Resolved, ..third.clone() };
@@ -278,7 +282,7 @@ async fn a_delayed_notification_has_the_current_state() {
     let notifications = vec![
         first,
         new(8, third),
-        PendingNotification { more: vec![fourth.clone()], ..new(9, resolved) },
+        PendingNotification { other_alerts: vec![fourth.clone()], ..new(9, resolved) },
         new(10, third_resolved),
     ];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
@@ -309,7 +313,7 @@ async fn a_redirect_is_not_followed_and_the_error_names_the_setting() {
     let elsewhere = webhook_server(vec![]).await;
     let redirect = ResponseTemplate::new(308).insert_header("location", elsewhere.uri());
     let server = webhook_server(vec![redirect]).await;
-    let events = post(&server).await;
+    let events = send_webhook(&server).await;
     let reason = failure_reason(&events, 7);
     assert!(reason.contains("308") && reason.contains("AKLIGHT_WEBHOOK_URL"), "{reason}");
     assert!(received_requests(&elsewhere).await.is_empty());
@@ -318,13 +322,13 @@ async fn a_redirect_is_not_followed_and_the_error_names_the_setting() {
 #[tokio::test]
 async fn a_url_with_a_token_is_never_shown() {
     // No server listens on this address, so the delivery fails. The error text must not reveal the secret part of the
-    // URL (`geheim`).
+    // URL (`s3cret`).
     let unreachable = aklight_app::ports::reserve(0).expect("a port");
-    let notifier = webhook(&format!("http://{unreachable}/geheim"), None);
+    let notifier = webhook(&format!("http://{unreachable}/s3cret"), None);
     let notifications = vec![new_notification(7, webhook_destination())];
     let events = send_all(notifier, short_policy(), notifications, false).await;
     let reason = failure_reason(&events, 7);
-    assert!(reason.contains("given up after") && !reason.contains("geheim"), "{reason}");
+    assert!(reason.contains("abandoned after") && !reason.contains("s3cret"), "{reason}");
 }
 
 fn header<'a>(mail: &'a str, name: &str) -> &'a str {
@@ -333,9 +337,9 @@ fn header<'a>(mail: &'a str, name: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn a_mail_has_one_recipient_a_subject_and_an_id_of_its_own() {
+async fn an_email_has_one_recipient_a_subject_and_a_message_id() {
     let server = MailServer::start(MailServerConfig::default());
-    let events = mail(&server).await;
+    let events = send_email(&server).await;
     assert_eq!(events, [SENT], "sent, not delivered");
     let mails = server.mails();
     assert_eq!(mails.len(), 1);
@@ -350,9 +354,11 @@ async fn a_mail_has_one_recipient_a_subject_and_an_id_of_its_own() {
 
 #[tokio::test]
 async fn a_rejected_recipient_does_not_affect_the_others() {
-    let server =
-        MailServer::start(MailServerConfig { refused: "ben@", ..MailServerConfig::default() });
-    let notifier = email(server.address);
+    let server = MailServer::start(MailServerConfig {
+        refused_recipient: "ben@",
+        ..MailServerConfig::default()
+    });
+    let notifier = email_notifier(server.address);
     let notifications =
         (7..).zip(notifier.destinations()).map(|(id, to)| new_notification(id, to)).collect();
     let events = send_all(notifier, fast_policy(), notifications, false).await;
@@ -372,7 +378,7 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
 async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
     let server =
         MailServer::start(MailServerConfig { responses: vec!["451 later"], ..Default::default() });
-    let events = mail(&server).await;
+    let events = send_email(&server).await;
     assert_eq!(events, [SENT]);
     let mails = server.mails();
     assert_eq!(mails.len(), 2);
@@ -381,7 +387,7 @@ async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
         responses: vec!["550 like spam"],
         ..Default::default()
     });
-    let events = mail(&server).await;
+    let events = send_email(&server).await;
     let reason = failure_reason(&events, 7);
     assert!(reason.contains("like spam"), "{reason}");
     assert_eq!(server.mails().len(), 1);
@@ -389,8 +395,11 @@ async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
 
 #[tokio::test]
 async fn an_unresponsive_smtp_connection_times_out_and_is_retried() {
-    let server = MailServer::start(MailServerConfig { silent: 1, ..MailServerConfig::default() });
-    let events = mail(&server).await;
+    let server = MailServer::start(MailServerConfig {
+        unresponsive_connections: 1,
+        ..MailServerConfig::default()
+    });
+    let events = send_email(&server).await;
     assert_eq!(events, [SENT]);
     assert_eq!(server.mails().len(), 1);
 }
@@ -398,9 +407,13 @@ async fn an_unresponsive_smtp_connection_times_out_and_is_retried() {
 #[tokio::test]
 async fn delivery_to_an_unreachable_mail_server_expires() {
     let unreachable = aklight_app::ports::reserve(0).expect("a port");
-    let events =
-        send_all(email(unreachable), short_policy(), vec![new_notification(7, anna())], false)
-            .await;
+    let events = send_all(
+        email_notifier(unreachable),
+        short_policy(),
+        vec![new_notification(7, email_destination())],
+        false,
+    )
+    .await;
     let reason = failure_reason(&events, 7);
-    assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");
+    assert!(reason.contains("abandoned after") && reason.contains("refused"), "{reason}");
 }

@@ -1,5 +1,4 @@
-//! Tests of the consumer's rule engine, step by step: what it stores, which messages it sends, and
-//! in which order.
+//! Tests of the consumer's rule engine, step by step: what it stores, which notifications it sends, and in which order.
 
 mod containers;
 mod failover;
@@ -41,7 +40,7 @@ fire = "> 80"
 notify = ["whatsapp"]
 "#;
 
-const GENERAL: &str = r#"
+const MEMORY_RULE: &str = r#"
 [[rule]]
 name = "container-memory"
 match = "metrics/docker/+/+/memory"
@@ -49,7 +48,7 @@ fire = "> 95"
 severity = "critical"
 "#;
 
-const BY_MAIL: &str = r#"
+const EMAIL_RULE: &str = r#"
 [[rule]]
 name = "hot"
 match = "metrics/docker/+/cpu"
@@ -58,7 +57,7 @@ notify = ["email"]
 fallback = ["whatsapp"]
 "#;
 
-const ABSENT: &str = r#"
+const ABSENCE_RULE: &str = r#"
 [[rule]]
 name = "silent"
 match = "metrics/docker/+/cpu"
@@ -114,8 +113,8 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
     assert!(harness.take_requests().is_empty() && harness.take_statuses("alerts/").is_empty());
 }
 
-/// The consumer is killed after it has written messages to its state file, but before it has sent
-/// them. The consumer sends the messages after its restart.
+/// The consumer is killed after it has written notifications to its state file, but before it has sent them. The
+/// consumer sends the notifications after its restart.
 #[test]
 fn pending_notifications_are_sent_after_a_restart() {
     let mut first = TestEngine::new(RULES);
@@ -146,7 +145,7 @@ fn pending_notifications_are_sent_after_a_restart() {
 }
 
 #[test]
-fn a_state_that_cannot_be_written_silences_no_alert_and_acknowledges_nothing() {
+fn a_failed_checkpoint_still_notifies_and_acknowledges_nothing() {
     let mut harness = TestEngine::new(RULES);
     // The state is first written to a temporary file next to the state file. The test creates a directory with the
     // temporary file's name, so that the write fails.
@@ -188,8 +187,8 @@ fn duplicates_and_invalid_payloads_are_skipped() {
     harness.feed(CPU, 10.0);
     harness.assert_line_count(1);
     let positions = [(PartitionId(0), Offset(3)), (PartitionId(1), Offset(3))];
-    let behind = harness.engine.lagging_partitions(&positions);
-    assert_eq!(behind, [(PartitionId(0), Offset(3), Offset(6))]);
+    let lagging = harness.engine.lagging_partitions(&positions);
+    assert_eq!(lagging, [(PartitionId(0), Offset(3), Offset(6))]);
 }
 
 #[test]
@@ -271,8 +270,8 @@ fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
     }
 }
 
-/// A value moves around the limit of a rule for a minute, with a sample every second. This causes
-/// one message about the alert, and one about its end.
+/// A value oscillates around the limit of a rule for a minute, with a sample every second. This causes one firing and
+/// one resolved notification.
 #[test]
 fn a_value_that_hovers_around_the_threshold_fires_once() {
     let rules =
@@ -315,7 +314,7 @@ fn disks_are_evaluated_separately_and_duplicate_producer_ids_fire() {
 
 #[test]
 fn simultaneous_alerts_are_grouped_and_printed_at_once() {
-    let mut harness = TestEngine::grouping(GENERAL, 5_000);
+    let mut harness = TestEngine::grouping(MEMORY_RULE, 5_000);
     for n in 0..60 {
         harness.sample(&format!("metrics/docker/p/web{n}/memory"), 99.0);
     }
@@ -324,15 +323,15 @@ fn simultaneous_alerts_are_grouped_and_printed_at_once() {
     harness.assert_sent(0, "the messages wait for further alerts");
     harness.engine.commit(NOW_MS + 4_999);
     assert!(harness.take_requests().is_empty());
-    // The consumer is killed while it holds messages back in order to group more alerts into them. The messages are not
-    // lost, and are sent when they are due.
+    // The consumer is killed during the group wait. The notifications are not lost, and are sent when they are due.
     let mut harness = harness.restart();
     harness.assert_sent(0, "the messages are not due yet");
     harness.engine.commit(NOW_MS + 5_000);
     let requests = harness.take_requests();
     let counts: Vec<_> =
         requests.iter().map(|request| request.notification.alerts().count()).collect();
-    // A message holds at most 50 alerts, so the 60 alerts need two messages. Both are sent by WhatsApp and by e-mail.
+    // A notification holds at most 50 alerts, so the 60 alerts need two notifications. Both are sent by WhatsApp and by
+    // e-mail.
     assert_eq!(counts, [50, 50, 10, 10]);
     assert_eq!(
         harness.take_statuses("deliveries/c1/email"),
@@ -341,8 +340,8 @@ fn simultaneous_alerts_are_grouped_and_printed_at_once() {
     );
 }
 
-/// The test sets the clock back or forward by an hour, as a user might do for summer time. This must not affect any
-/// duration that the consumer measures.
+/// The test sets the clock back or forward by an hour, as a user might do for daylight saving time. This must not
+/// affect any duration that the consumer measures.
 #[test]
 fn clock_jumps_do_not_affect_durations() {
     let rules = &[
@@ -350,9 +349,9 @@ fn clock_jumps_do_not_affect_durations() {
         rule("grown", "+/restarts", "fire = '> 2'\nincrease = '1m'"),
     ]
     .concat();
-    let rules = format!("{rules}{}", ABSENT.replace("/cpu", "/memory"));
-    for (back, restarted) in [(true, false), (true, true), (false, false)] {
-        let case = format!("back: {back}, restarted: {restarted}");
+    let rules = format!("{rules}{}", ABSENCE_RULE.replace("/cpu", "/memory"));
+    for (is_backward, restarted) in [(true, false), (true, true), (false, false)] {
+        let case = format!("backward: {is_backward}, restarted: {restarted}");
         let mut harness = TestEngine::new(&rules).connected();
         harness.sample(CPU, 90.0);
         harness.sample("metrics/docker/web/memory", 50.0);
@@ -360,37 +359,38 @@ fn clock_jumps_do_not_affect_durations() {
         harness.sample_at("metrics/docker/web/restarts", NOW_MS + 5_000, 5.0);
         harness.feed_at(CPU, NOW_MS + 5_000, 90.0);
         assert_eq!(harness.take_statuses("alerts/"), ["pending", "firing"], "{case}");
-        let set = |ms: u64| if back { ms - HOUR_MS } else { ms + HOUR_MS };
+        let shift = |ms: u64| if is_backward { ms - HOUR_MS } else { ms + HOUR_MS };
         if restarted {
-            harness = harness.stop().start(set(NOW_MS + 5_000));
-            harness.engine.set_receiving_since(Some(set(NOW_MS + 5_000)));
+            harness = harness.stop().start(shift(NOW_MS + 5_000));
+            harness.engine.set_receiving_since(Some(shift(NOW_MS + 5_000)));
             harness.take_statuses("");
         } else {
             let by_ms = i64::try_from(HOUR_MS).expect("small");
-            harness.engine.on_clock_jump(if back { -by_ms } else { by_ms });
+            harness.engine.on_clock_jump(if is_backward { -by_ms } else { by_ms });
         }
-        let (mut seen, mut reminders) = (Vec::new(), 0);
+        let (mut observed, mut reminders) = (Vec::new(), 0);
         for second in 6..=66 {
-            let now_ms = set(NOW_MS + second * 1000);
+            let now_ms = shift(NOW_MS + second * 1000);
             harness.sample_at(CPU, now_ms, 90.0);
             harness.sample_at("metrics/docker/web/restarts", now_ms, 5.0);
             harness.tick(now_ms);
             for record in harness.take_events("alerts/") {
                 let text = |name: &str| record[name].as_str().expect("text").to_owned();
-                seen.push((second, format!("{} {}", text("rule"), text("state"))));
+                observed.push((second, format!("{} {}", text("rule"), text("state"))));
             }
             let count = harness.printed().matches("s now").count();
             if std::mem::replace(&mut reminders, count) < count {
-                seen.push((second, "reminder".to_owned()));
+                observed.push((second, "reminder".to_owned()));
             }
         }
-        let seen: Vec<_> = seen.iter().map(|(second, what)| (*second, what.as_str())).collect();
-        // A restarted consumer counts a topic's silence from the restart, because it could not
-        // receive samples before then.
-        let silent = if restarted { 35 } else { 30 };
+        let observed: Vec<_> =
+            observed.iter().map(|(second, what)| (*second, what.as_str())).collect();
+        // A restarted consumer counts a topic's absence from the restart, because it could not receive samples before
+        // then.
+        let absent_at = if restarted { 35 } else { 30 };
         let expect =
-            [(10, "hot firing"), (silent, "silent firing"), (40, "reminder"), (65, "grown ok")];
-        assert_eq!(seen, expect, "{case}");
+            [(10, "hot firing"), (absent_at, "silent firing"), (40, "reminder"), (65, "grown ok")];
+        assert_eq!(observed, expect, "{case}");
     }
 }
 
@@ -401,7 +401,7 @@ fn the_delivery_status_is_recorded() {
     let ids = harness.take_ids();
     let (whatsapp, mail) = (ids[0], ids[1]);
     let accepted = DeliveryEvent::Accepted { id: whatsapp, sid: "SM1".to_owned() };
-    harness.engine.on_event(accepted, NOW_MS);
+    harness.engine.on_delivery_event(accepted, NOW_MS);
     harness.confirm(whatsapp, NOW_MS);
     harness.accept(mail, NOW_MS);
     harness.engine.commit(NOW_MS);
@@ -419,7 +419,7 @@ fn the_delivery_status_is_recorded() {
 fn a_legacy_email_is_sent_to_each_recipient() {
     let all = serde_json::from_str(r#"{"channel":"email"}"#).expect("the legacy format");
     let mut id = 0;
-    let setup = EngineSetup::new(BY_MAIL).with_state(|state| {
+    let setup = EngineSetup::new(EMAIL_RULE).with_state(|state| {
         id = state.add_notification(PendingNotification::new(0, all, Alert::example()))
     });
     let mut harness = EngineSetup { recipients: vec![anna(), ben()], ..setup }.start(NOW_MS);
@@ -430,11 +430,11 @@ fn a_legacy_email_is_sent_to_each_recipient() {
     assert!(requests[0].notification.id == id && requests[1].notification.id > id, "{requests:?}");
 }
 
-/// A new rule must not treat a known topic as if it had been silent since 1970. It counts the
-/// silence from the last sample.
+/// A new rule must not treat a known topic as if it had been absent since 1970. It counts the absence from the last
+/// sample.
 #[test]
 fn a_new_absence_rule_counts_from_the_last_sample() {
-    let general = format!("{RULES}{GENERAL}");
+    let general = format!("{RULES}{MEMORY_RULE}");
     let mut harness = TestEngine::new(&general);
     harness.engine.set_receiving_since(Some(NOW_MS - 600_000));
     harness.sample(CPU, 90.0);
@@ -445,7 +445,7 @@ fn a_new_absence_rule_counts_from_the_last_sample() {
         let records = harness.take_events("alerts/silent/");
         records.iter().map(|record| record["value"].clone()).collect::<Vec<_>>()
     };
-    let rules = format!("{general}{ABSENT}");
+    let rules = format!("{general}{ABSENCE_RULE}");
     harness.engine.replace_rules(parse_rules(&rules));
     assert_eq!(firing(&mut harness, NOW_MS + 500), [0.0; 0], "a new rule alone causes no alert");
     assert_eq!(firing(&mut harness, NOW_MS + 30_000), [30.0]);
@@ -488,8 +488,8 @@ fn the_alert_of_a_removed_rule_ends_without_a_notification() {
     }
 }
 
-/// Each test case, such as `90 10 …`, is a list of steps. A number is the value of a sample, and
-/// the rule's limit is 80. `…` means that the waiting messages are sent.
+/// Each test case, such as `90 10 …`, is a list of steps. A number is the value of a sample, and the rule's limit is
+/// 80. `…` means that the waiting notifications are sent.
 #[test]
 fn a_notification_has_the_state_at_the_time_of_sending() {
     use ChangeKind::{Fired, Resolved};
@@ -502,8 +502,8 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
         ("90 … 10 …", vec![Fired, Resolved]),
         ("90 … 10 90 … 10 … 90 …", vec![Fired, Resolved, Fired]),
     ] {
-        let mut harness = TestEngine::grouping(BY_MAIL, 5_000);
-        let (mut now_ms, mut seen) = (NOW_MS, Vec::new());
+        let mut harness = TestEngine::grouping(EMAIL_RULE, 5_000);
+        let (mut now_ms, mut observed) = (NOW_MS, Vec::new());
         for step in script.split(' ') {
             match step.parse() {
                 Ok(value) => harness.sample_at(CPU, now_ms, value),
@@ -513,13 +513,13 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
             harness.engine.commit(now_ms);
             for SendRequest { notification, .. } in harness.take_requests() {
                 assert_eq!(notification.alerts().count(), 1, "{script}: one alert per message");
-                seen.push(notification.alert.kind);
+                observed.push(notification.alert.kind);
                 harness.confirm(notification.id, now_ms);
             }
         }
-        assert_eq!(seen, expect, "{script}");
-        // Each message that was recorded as queued gets a second record with its final status. So a
-        // consumer that takes over does not send the message again.
+        assert_eq!(observed, expect, "{script}");
+        // Each notification that was recorded as queued gets a second record with its final status. So a consumer that
+        // takes over does not send the notification again.
         harness.engine.commit(now_ms);
         let deliveries = harness.take_statuses("deliveries/");
         let queued = deliveries.iter().filter(|status| *status == "queued").count();
@@ -527,11 +527,11 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
     }
 }
 
-/// If a message about an alert is still waiting to be sent, a reminder of that alert is not added to the message. This
-/// holds whether the message indicates that the alert fired or that it ended.
+/// If a notification about an alert is still waiting to be sent, a reminder of that alert is not added to the
+/// notification. This holds whether the notification indicates that the alert fired or that it ended.
 #[test]
 fn a_reminder_is_merged_into_a_pending_notification() {
-    let rules = BY_MAIL.replace("fire", "repeat = \"2s\"\nfire");
+    let rules = EMAIL_RULE.replace("fire", "repeat = \"2s\"\nfire");
     let mut harness = TestEngine::grouping(&rules, 5_000).connected();
     let take_kinds = |harness: &mut TestEngine| {
         let requests = harness.take_requests();
@@ -556,7 +556,7 @@ fn a_reminder_is_merged_into_a_pending_notification() {
 /// of only the final state of each alert.
 #[test]
 fn only_the_final_state_of_a_backlog_is_sent() {
-    let mut harness = TestEngine::new(BY_MAIL);
+    let mut harness = TestEngine::new(EMAIL_RULE);
     harness.engine.set_backlog(&[(PartitionId(0), Offset(4))]);
     let hour_ago = NOW_MS - HOUR_MS;
     for (second, topic, value) in
@@ -575,8 +575,8 @@ fn only_the_final_state_of_a_backlog_is_sent() {
     assert_eq!((notified[0].topic.as_str(), notified[0].since_ms), (CPU, Some(hour_ago + 1000)));
 }
 
-/// One message about two alerts is suppressed, so that further alerts can be added to it. Meanwhile the consumer is
-/// killed. One of the alerts ends before the consumer runs again. The message then contains only the other alert.
+/// A notification with two alerts is in its group wait. Meanwhile the consumer is killed. One of the alerts ends before
+/// the consumer runs again. The notification then contains only the other alert.
 #[test]
 fn an_unsent_notification_is_updated_after_a_restart() {
     const DB: &str = "metrics/docker/db/cpu";
@@ -595,8 +595,8 @@ fn an_unsent_notification_is_updated_after_a_restart() {
     assert!(requests.iter().all(|request| !request.maybe_sent), "{requests:?}");
     let expect = ("hot".to_owned(), "db: CPU use is 95.0 %, limit > 80".to_owned());
     assert_eq!(emailed_texts(&requests), [expect]);
-    // After this restart, the consumer does not know whether its messages were sent. So they are
-    // sent again unchanged, and later changes get messages of their own.
+    // After this restart, the consumer does not know whether its notifications were sent. So they are resent unchanged,
+    // and later changes get notifications of their own.
     let mut harness = harness.stop().start(later_ms);
     assert!(harness.take_requests().iter().all(|request| request.maybe_sent));
     harness.feed_at(DB, later_ms, 5.0);
@@ -611,12 +611,12 @@ fn an_unsent_notification_is_updated_after_a_restart() {
 #[test]
 fn extreme_timestamps_do_not_stop_the_consumer() {
     const TIMES: [u64; 6] = [0, 1, NOW_MS, 1 << 63, u64::MAX - 1, u64::MAX];
-    let lasting = &[
+    let rules = &[
         rule("lasting", "+/cpu", "fire = '> 80'\nfor = '30s'"),
         rule("once", "+/cpu", "fire = '> 80'\nclear_for = '1m'"),
     ]
     .concat();
-    let mut harness = TestEngine::grouping(&format!("{GENERAL}{lasting}"), 3_000);
+    let mut harness = TestEngine::grouping(&format!("{MEMORY_RULE}{rules}"), 3_000);
     harness.payload("info/docker/p/web", &info(""));
     harness.feed(WEB, 99.0);
     let mute = r#"{"action":"mute","rule":"+","match":"metrics/#","until":18446744073709551615}"#;
@@ -625,7 +625,7 @@ fn extreme_timestamps_do_not_stop_the_consumer() {
     harness.payload("info/docker/p/web", &removal);
     for case in 0..TIMES.len().pow(3) {
         let topic = format!("metrics/docker/{case}/cpu");
-        let times = [case, case / 6, case / 36].map(|at| TIMES[at % TIMES.len()]);
+        let times = [case, case / 6, case / 36].map(|index| TIMES[index % TIMES.len()]);
         for (ts, value) in times.into_iter().chain(times).zip([95, 95, 5, 5, 95, 5]) {
             let payload = format!(r#"{{"ts":{ts},"value":{value}}}"#);
             harness.payload(&topic, &payload);

@@ -1,5 +1,4 @@
-//! Tests of the lease: the records at a broker that decide which of several consumers with the same
-//! id is active.
+//! Tests of the consumer lease.
 
 mod watchdog;
 
@@ -22,9 +21,8 @@ async fn attempt(lease: &mut Lease) -> LeaseOutcome {
     lease.acquire_or_renew().await.expect("a response")
 }
 
-/// Lease records say which consumer is active. The sequence number of the first lease record is derived from the start
-/// offset of the partition that holds these records. The much higher start offset of another partition must have no
-/// effect.
+/// The sequence number of the first lease record is derived from the start offset of the partition that holds these
+/// records. The much higher start offset of another partition must have no effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lease_ignores_the_start_offset_of_other_partitions() {
     let broker = FakeBroker::start_ordered();

@@ -4,8 +4,8 @@
 
 mod alert_events;
 mod channels;
+mod crash_recovery;
 mod engine;
-mod kills;
 mod lease;
 mod process;
 mod rules;

@@ -24,17 +24,17 @@ for = "1s"
 "#;
 
 /// Returns, for each offset, how many times the consumer printed the sample with that offset.
-fn offsets(lines: &[String]) -> BTreeMap<u64, usize> {
-    let mut seen = BTreeMap::new();
+fn count_by_offset(lines: &[String]) -> BTreeMap<u64, usize> {
+    let mut counts = BTreeMap::new();
     for line in lines {
         if let Some((_, offset)) = line.split_once("(p0@") {
-            *seen.entry(offset.trim_end_matches(')').parse().expect(line)).or_default() += 1;
+            *counts.entry(offset.trim_end_matches(')').parse().expect(line)).or_default() += 1;
         }
     }
-    seen
+    counts
 }
 
-fn processed(dir: &Path, next: u64) -> bool {
+fn has_checkpoint(dir: &Path, next: u64) -> bool {
     state_file(dir).contains(&format!("\npartition|0|{next}\n"))
 }
 
@@ -62,10 +62,10 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
         // This sample is deliberately stored while no consumer runs. The consumer of the next round must not miss it.
         next = broker.sample("producer2", now_ms(), 6.0) + 1;
     }
-    let seen = offsets(&lines);
+    let counts = count_by_offset(&lines);
     // Every sample must have been printed except the last one, which was stored after the last consumer had ended.
-    assert_eq!(seen.len() as u64, next - 1, "{seen:?}");
-    assert!(seen.values().all(|times| *times == 1), "{seen:?}");
+    assert_eq!(counts.len() as u64, next - 1, "{counts:?}");
+    assert!(counts.values().all(|times| *times == 1), "{counts:?}");
     assert!(lines.iter().any(|line| line.starts_with("metrics/docker/producer1/cpu 5.0 % (p0@")));
     let file = state_file(dir.path());
     assert!(file.contains("\ntopic|metrics/docker/producer1/cpu|0|"), "{file}");
@@ -78,7 +78,7 @@ async fn redelivered_records_are_skipped() {
     for _ in 0..10 {
         broker.sample("producer1", now_ms(), 5.0);
     }
-    until("the state is written", || processed(dir.path(), 10)).await;
+    until("the state is written", || has_checkpoint(dir.path(), 10)).await;
     let mut lines = first.kill();
     // The test resets the consumer's position, as if its acknowledgement had been lost. The broker then sends the ten
     // samples again, and the consumer must skip them.
@@ -88,9 +88,9 @@ async fn redelivered_records_are_skipped() {
     broker.sample("producer1", now_ms(), 5.0);
     second.until_line("(p0@10)").await;
     lines.extend(second.kill());
-    let seen = offsets(&lines);
-    assert_eq!(seen.len(), 11);
-    assert!(seen.values().all(|times| *times == 1), "{seen:?}");
+    let counts = count_by_offset(&lines);
+    assert_eq!(counts.len(), 11);
+    assert!(counts.values().all(|times| *times == 1), "{counts:?}");
 }
 
 /// The times at which the consumer is killed.
@@ -98,9 +98,9 @@ async fn redelivered_records_are_skipped() {
 enum KillPoint {
     /// The value is beyond the limit of the rule, but not yet for long enough to fire.
     Pending,
-    /// Twilio has the message about the alert, but its response has not arrived yet.
+    /// Twilio has the notification about the alert, but its response has not arrived yet.
     AwaitingResponse,
-    /// The message about the alert is sent, and Twilio's response is in the state file.
+    /// The notification about the alert is sent, and Twilio's response is in the state file.
     Sent,
 }
 
@@ -121,7 +121,7 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
         until("registered", || broker.lock().positions.contains_key("c1")).await;
         let t0 = now_ms() - 5000;
         broker.sample("web", t0, 90.0);
-        until("the pending state is written", || processed(dir.path(), 1)).await;
+        until("the pending state is written", || has_checkpoint(dir.path(), 1)).await;
         if point != KillPoint::Pending {
             broker.sample("web", t0 + 1000, 91.0);
             until("Twilio has it", || bodies.count_containing(FIRED) == 1).await;
@@ -134,11 +134,11 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
 
         let second = start();
         broker.sample("web", t0 + 1500, 92.0);
-        // The test waits until the message is sent before it ends the alert. If the alert ended
-        // earlier, the consumer would drop the message.
+        // The test waits until the notification is sent before it ends the alert. If the alert ended earlier, the
+        // consumer would drop the notification.
         until("the alert is sent", || bodies.count_containing(FIRED) == 1).await;
         broker.sample("web", t0 + 2000, 50.0);
-        until("the end is sent", || bodies.count_containing(RESOLVED) == 1).await;
+        until("the resolution is sent", || bodies.count_containing(RESOLVED) == 1).await;
         second.until_line(RESOLVED).await;
         until("recorded", || broker.alert_states("hot").len() >= 3).await;
         second.signal(Signal::SIGTERM);
@@ -154,7 +154,7 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
             "{point:?}\n{log}"
         );
         assert_eq!(broker.alert_states("hot"), ["pending", "firing", "ok"], "{point:?}");
-        assert!(!log.contains("600000089") && !log.contains("geheim"), "{log}");
+        assert!(!log.contains("600000089") && !log.contains("s3cret"), "{log}");
     }
 }
 
@@ -174,7 +174,7 @@ async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
     // the next sample on.
     std::fs::write(&rules, RULES.replace("> 80", "> 99").replace("< 70", "< 95")).expect("written");
     consumer.signal(Signal::SIGHUP);
-    until("read again", || consumer.log().contains("rules read again")).await;
+    until("reloaded", || consumer.log().contains("rules reloaded")).await;
     broker.sample("web", t0 + 2000, 90.0);
     consumer.until_line(RESOLVED).await;
     assert_eq!(consumer.lines().len(), 2, "one alert and its end: {:?}", consumer.lines());
@@ -200,17 +200,17 @@ async fn a_consumer_subscribes_to_its_rules_topics_also_after_a_reload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_that_everybody_can_read_is_warned_of_once() {
+async fn a_secret_on_the_command_line_logs_one_warning() {
     let (broker, dir) = broker_and_dir();
-    let args = ["--webhook-url", "http://127.0.0.1:9/geheim"];
+    let args = ["--webhook-url", "http://127.0.0.1:9/s3cret"];
     let from_file = dir.path().join("smtp");
     std::fs::write(&from_file, "").expect("written");
     let file = ["--smtp-url-file", from_file.to_str().expect("text")];
     let consumer =
         ConsumerProcess::register(&broker, dir.path(), &[args, file].concat(), &[]).await;
     let log = consumer.log();
-    assert_eq!(log.matches("can read --webhook-url in the list of processes").count(), 1, "{log}");
-    assert!(!log.contains("--smtp-url in") && !log.contains("geheim"), "{log}");
+    assert_eq!(log.matches("can read --webhook-url in the process list").count(), 1, "{log}");
+    assert!(!log.contains("--smtp-url in") && !log.contains("s3cret"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -226,9 +226,9 @@ async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
     consumer.signal(Signal::SIGINT);
     let (status, lines, log) = consumer.wait();
     assert_eq!(status.code(), Some(130));
-    assert_eq!(offsets(&lines).len(), 11);
+    assert_eq!(count_by_offset(&lines).len(), 11);
     assert_eq!(log.matches("cannot be evaluated").count(), 2, "{log}");
-    assert!(log.contains("broken_payloads=10"), "{log}");
+    assert!(log.contains("invalid_payloads=10"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,7 +250,7 @@ async fn a_replaced_log_is_detected() {
     for _ in 0..5 {
         broker.sample("web", now_ms(), 7.0);
     }
-    until("the state is written", || processed(dir.path(), 5)).await;
+    until("the state is written", || has_checkpoint(dir.path(), 5)).await;
     first.kill();
     // A new fake broker simulates a broker whose data was deleted. Its log begins at offset 0 again, and the consumer
     // must notice this.
@@ -259,7 +259,7 @@ async fn a_replaced_log_is_detected() {
     until("the new log is detected", || second.log().contains("was its data removed")).await;
     broker.sample("web", now_ms(), 8.0);
     second.until_line("web/cpu 8.0 % (p0@0)").await;
-    until("the state is written", || processed(dir.path(), 1)).await;
+    until("the state is written", || has_checkpoint(dir.path(), 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,7 +269,7 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
     for n in 0..5 {
         broker.sample("web", now_ms(), f64::from(n));
     }
-    until("the state is written", || processed(dir.path(), 5)).await;
+    until("the state is written", || has_checkpoint(dir.path(), 5)).await;
     first.kill();
     // The next consumer connects to another broker. That broker's replica lags, and there is no leader that knows the
     // real end of the log. The consumer must not conclude from the short log that the data was deleted.

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use aklight_consumer::rules::state_machine::{
-    AlertPhase, RuleInput, TopicState, on_sample, on_tick,
+    AlertInstanceState, AlertPhase, RuleInput, on_sample, on_tick,
 };
 use aklight_consumer::rules::{
     ChangeKind, Condition, DEFAULTS, NotifyScope, Rule, RuleSet, StateChange, defaults, file,
@@ -25,7 +25,7 @@ fn rule(conditions: &str) -> Rule {
 /// rule ignores the sample.
 fn evaluate(
     rule: &Rule,
-    state: &mut TopicState,
+    state: &mut AlertInstanceState,
     at_ms: u64,
     fields: &str,
     now_ms: u64,
@@ -40,15 +40,15 @@ fn evaluate(
 /// Evaluates a sample that was measured at `now_ms`.
 fn evaluate_number(
     rule: &Rule,
-    state: &mut TopicState,
+    state: &mut AlertInstanceState,
     value: f64,
     now_ms: u64,
 ) -> Option<StateChange> {
     evaluate(rule, state, now_ms, &format!("\"value\":{value}"), now_ms)
 }
 
-/// Lets the time pass until `now_ms`.
-fn tick(rule: &Rule, state: &mut TopicState, now_ms: u64) -> Option<StateChange> {
+/// Advances the clock to `now_ms`.
+fn tick(rule: &Rule, state: &mut AlertInstanceState, now_ms: u64) -> Option<StateChange> {
     let (after, change) = on_tick(rule, state, now_ms, START_MS);
     *state = after;
     change
@@ -65,11 +65,10 @@ fn run_script(conditions: &str, script: &str) {
     run_script_with_interval(1_000, conditions, script);
 }
 
-/// Plays a test script (see the function `run_script`). Its samples state `interval_ms` as their
-/// sampling interval.
+/// Like `run_script`. Its samples state `interval_ms` as their sampling interval.
 fn run_script_with_interval(interval_ms: u64, conditions: &str, script: &str) {
     let rule = rule(conditions);
-    let mut state = TopicState::default();
+    let mut state = AlertInstanceState::default();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let parts: Vec<_> = line.split('|').map(str::trim).collect();
         let [time, event, expect] = parts[..] else { panic!("three parts: {line}") };
@@ -136,7 +135,7 @@ fn a_short_peak_is_cancelled_and_the_next_one_restarts_for() {
 }
 
 #[test]
-fn without_for_the_first_sample_fires_and_without_clear_the_first_other_one_clears() {
+fn without_for_and_clear_a_rule_fires_and_resolves_at_once() {
     run_script("fire = \">= 80\"", "0s | 80 | fired, all\n1s | 79.9 | resolved, all");
 }
 
@@ -158,19 +157,19 @@ fn an_average_fires_despite_dips() {
 }
 
 /// A failure happens every hour, and there is no problem in between. The first failure, its end and the second failure
-/// are reported. The second alert then stays firing between the later failures, so they cause no more messages.
+/// are reported. The second alert then stays firing between the later failures, so they cause no more notifications.
 #[test]
 fn an_hourly_failure_does_not_notify_every_hour() {
     let mut changes = Vec::new();
     let rule = rule("fire = \"== 1\"\nclear_for = \"1m\"");
-    let mut state = TopicState::default();
+    let mut state = AlertInstanceState::default();
     for minute in 0..24 * 60_u64 {
         let value = if minute % 60 == 0 && minute <= 600 { 1.0 } else { 0.0 };
         let now_ms = START_MS + minute * 60_000;
         let change = evaluate_number(&rule, &mut state, value, now_ms);
         changes.extend(change.map(|change| (change.kind, minute)));
     }
-    // An alert that fires again soon is deliberately harder to end. The pause between the two failures is 59 minutes, so
+    // An alert that fires again soon deliberately resolves later. The pause between the two failures is 59 minutes, so
     // the second alert ends only after twice that time (118 minutes) has passed without a failure. The last failure is
     // over at minute 601, so the alert ends at minute 719.
     let expect = [
@@ -234,8 +233,8 @@ fn the_first_timely_sample_sends_the_missed_notification() {
     );
 }
 
-/// An alert ends and fires again before users are notified of its end. They get no second "firing" message, because the
-/// last message that they got already indicates that the alert fires.
+/// An alert ends and fires again before users are notified of its resolution. They get no second "firing" notification,
+/// because the last notification that they got already indicates that the alert fires.
 #[test]
 fn firing_again_before_the_resolution_is_sent_does_not_notify() {
     run_script(
@@ -370,7 +369,8 @@ fn a_flag_is_a_boolean_or_a_number() {
         ("\"value\":0,\"oom_killed\":false", false),
         ("\"value\":0", false),
     ] {
-        let change = evaluate(&rule, &mut TopicState::default(), START_MS, fields, START_MS);
+        let change =
+            evaluate(&rule, &mut AlertInstanceState::default(), START_MS, fields, START_MS);
         assert_eq!(change.is_some(), fires, "{fields}");
     }
 }
@@ -380,7 +380,7 @@ fn a_flag_is_a_boolean_or_a_number() {
 #[test]
 fn a_flapping_container_fires_once() {
     let rule = rule("fire = \"== 1\"\nclear = \"== 0\"\nclear_for = \"1m\"");
-    let mut state = TopicState::default();
+    let mut state = AlertInstanceState::default();
     let mut changes = Vec::new();
     for second in 0..600 {
         let failed = if second < 300 { f64::from(second / 20 % 2) } else { 0.0 };
@@ -421,11 +421,11 @@ fn an_increase_fires_and_a_counter_reset_is_a_new_baseline() {
 }
 
 /// An alert fires while it is muted. Users get no reminder, because they were never notified of the alert. Instead,
-/// they get the first message about the alert when the mute ends.
+/// they get the first notification about the alert when the mute ends.
 #[test]
 fn no_reminder_is_sent_before_the_firing_notification() {
     let rule = rule("fire = \"> 80\"\nrepeat = \"1m\"");
-    let mut state = TopicState::default();
+    let mut state = AlertInstanceState::default();
     evaluate_number(&rule, &mut state, 90.0, START_MS);
     state.firing_notified = false;
     let now_ms = START_MS + 60_000;
@@ -436,7 +436,7 @@ fn no_reminder_is_sent_before_the_firing_notification() {
 #[test]
 fn a_suppressed_absence_alert_is_sent_when_allowed() {
     let rule = rule("absent = \"30s\"");
-    let mut state = TopicState { last_seen_ms: START_MS, ..TopicState::default() };
+    let mut state = AlertInstanceState { last_seen_ms: START_MS, ..AlertInstanceState::default() };
     assert_eq!(describe(tick(&rule, &mut state, START_MS + 30_000)), "fired, all");
     state.firing_notified = false;
     assert_eq!(describe(tick(&rule, &mut state, START_MS + 31_000)), "fired, remote");
@@ -463,7 +463,7 @@ fn absence_fires_by_the_consumer_clock_and_the_next_sample_resolves_it() {
 #[test]
 fn absence_counts_only_while_the_consumer_is_connected() {
     let rule = rule("absent = \"30s\"");
-    let state = TopicState { last_seen_ms: START_MS, ..TopicState::default() };
+    let state = AlertInstanceState { last_seen_ms: START_MS, ..AlertInstanceState::default() };
     let connected_ms = START_MS + ms("1h");
     assert_eq!(on_tick(&rule, &state, connected_ms + ms("29s"), connected_ms).1, None);
     assert!(on_tick(&rule, &state, connected_ms + ms("30s"), connected_ms).1.is_some());
@@ -477,7 +477,7 @@ proptest! {
         values in prop::collection::vec(70.0..200.0_f64, 1..200),
     ) {
         let rule = rule(CPU);
-        let mut state = TopicState::default();
+        let mut state = AlertInstanceState::default();
         let mut changes = 0;
         for (n, value) in values.iter().enumerate() {
             let now_ms = START_MS + 1000 * n as u64;
@@ -490,11 +490,11 @@ proptest! {
     /// A rule fires if and only if the value has been beyond the threshold in every sample for the
     /// duration in the rule's key `for`.
     #[test]
-    fn it_fires_exactly_when_the_threshold_held_for_the_whole_of_for(
+    fn a_rule_fires_exactly_when_the_threshold_has_held_long_enough(
         samples in prop::collection::vec((60.0..100.0_f64, 100..3000_u64), 1..200),
     ) {
         let rule = rule(CPU);
-        let mut state = TopicState::default();
+        let mut state = AlertInstanceState::default();
         let mut now_ms = START_MS;
         let mut run_from_ms: Option<u64> = None;
         for (value, step) in samples {
@@ -510,8 +510,8 @@ proptest! {
         }
     }
 
-    /// Users are never notified twice in a row that an alert fires, or twice in a row that it is over. This holds even
-    /// if samples are late or if the source host's clock is changed repeatedly.
+    /// Users are never notified twice in a row that an alert fires, or twice in a row that it is resolved. This holds
+    /// even if samples are late or if the source host's clock is changed repeatedly.
     #[test]
     fn firing_and_resolved_notifications_alternate(
         samples in prop::collection::vec(
@@ -520,7 +520,7 @@ proptest! {
         ),
     ) {
         let rule = rule("fire = \"> 80\"");
-        let mut state = TopicState::default();
+        let mut state = AlertInstanceState::default();
         let mut now_ms = START_MS;
         let mut last_kind = ChangeKind::Resolved;
         for (value, step, age, late) in samples {
@@ -536,7 +536,7 @@ proptest! {
     }
 }
 
-/// Parses a rules file with every kind of error, and compares the messages about them with the expected ones.
+/// Parses a rules file with every kind of error, and compares the error messages with the expected ones.
 #[test]
 fn all_errors_are_reported_with_position_and_suggestion() {
     let text = include_str!("rules/errors.toml");
@@ -569,7 +569,7 @@ fn the_built_in_rules_are_valid_and_show_every_key() {
 }
 
 #[test]
-fn rules_of_a_file_add_to_the_built_in_ones_and_replace_those_of_their_name() {
+fn file_rules_extend_or_override_the_built_in_ones() {
     let text = r#"
 [[rule]]
 name = "orders"
@@ -599,7 +599,7 @@ enabled = false
 /// Each rule in `config/demo.toml` has the name of a built-in rule and therefore replaces it. Otherwise both rules
 /// would report the same problem.
 #[test]
-fn every_rule_of_the_demonstration_has_the_name_of_a_built_in_one() {
+fn every_demo_rule_overrides_a_built_in_one() {
     let text = include_str!("../../../config/demo.toml");
     let demo = file::parse(Path::new("config/demo.toml"), text).expect("valid rules");
     let count = demo.list.len();

@@ -28,8 +28,8 @@ notify = ["email", "webhook"]
 /// The form of the URL selects how the connection is protected, for example by STARTTLS.
 type UrlBuilder = fn(SocketAddr) -> String;
 
-const TLS: UrlBuilder = |at| format!("smtps://localhost:{}", at.port());
-const STARTTLS: UrlBuilder = |at| format!("smtp://localhost:{}?tls=required", at.port());
+const TLS: UrlBuilder = |address| format!("smtps://localhost:{}", address.port());
+const STARTTLS: UrlBuilder = |address| format!("smtp://localhost:{}?tls=required", address.port());
 
 /// Starts a consumer that trusts the certificate authority in `pem`, and causes an alert.
 async fn start_with_alert(
@@ -80,7 +80,7 @@ async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
         let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
         let url = address(server.address);
         let (_dir, _broker, consumer) = start_with_alert(&trusted.pem, &smtp_env(&url)).await;
-        consumer.until_line("the mail server shows a certificate that is not trusted").await;
+        consumer.until_line("the mail server presents an untrusted certificate").await;
         assert_eq!(consumer.count("SSL_CERT_FILE"), 1, "{:?}", consumer.lines());
         // An alert that no channel can deliver is printed on the console.
         consumer.until_line(FIRED).await;
@@ -90,7 +90,7 @@ async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
 
 /// An attacker who removes STARTTLS from the connection must not be able to read the e-mail.
 #[tokio::test]
-async fn a_mail_that_needs_starttls_does_not_go_without_it() {
+async fn no_email_is_sent_if_required_starttls_is_missing() {
     let server = MailServer::start(MailServerConfig::default());
     let url = STARTTLS(server.address);
     let (_dir, _broker, consumer) = start_with_alert(&certificate().pem, &smtp_env(&url)).await;
@@ -109,7 +109,7 @@ async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise
         ("smtps", "", starttls(), Some("write smtp://")),
     ] {
         let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
-        let url = format!("{scheme}://ann:geheim@localhost:{}{query}", server.address.port());
+        let url = format!("{scheme}://ann:s3cret@localhost:{}{query}", server.address.port());
         let (_dir, _broker, consumer) = start_with_alert(&certificate.pem, &smtp_env(&url)).await;
         until(&url, || !server.mails().is_empty() || consumer.count("alerts.dead") > 0).await;
         match error {
@@ -119,23 +119,23 @@ async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise
                 assert_eq!(consumer.count(advice), 1, "{:?}", consumer.lines());
             }
         }
-        assert!(consumer.count("geheim") == 0 && !consumer.log().contains("geheim"));
+        assert!(consumer.count("s3cret") == 0 && !consumer.log().contains("s3cret"));
     }
 }
 
 #[tokio::test]
-async fn an_invalid_address_is_reported_without_its_credentials() {
-    let twilio = twilio_env("htps://AC1:geheim@h");
-    let webhook = [("AKLIGHT_WEBHOOK_URL", "htps://h/geheim?to=a+https://b")];
-    let heartbeat = [("AKLIGHT_HEARTBEAT_URL", "htps://h/geheim")];
+async fn an_invalid_url_is_reported_without_its_credentials() {
+    let twilio = twilio_env("htps://AC1:s3cret@h");
+    let webhook = [("AKLIGHT_WEBHOOK_URL", "htps://h/s3cret?to=a+https://b")];
+    let heartbeat = [("AKLIGHT_HEARTBEAT_URL", "htps://h/s3cret")];
     // The slash ends the host, so the rest of the password would be sent in the greeting.
-    let mail = smtp_env("smtp://localhost:25/geheim@h");
+    let mail = smtp_env("smtp://localhost:25/s3cret@h");
     for env in [&twilio[..], &webhook, &heartbeat, &mail] {
         let dir = tempfile::tempdir().expect("a directory");
         let consumer = ConsumerProcess::start(&FakeBroker::unreachable(), dir.path(), &[], env);
         until(&format!("{env:?} is refused"), || consumer.log().contains("Error")).await;
         let (_, _, log) = consumer.wait();
-        assert!(!log.contains("geheim"), "{log}");
+        assert!(!log.contains("s3cret"), "{log}");
     }
 }
 
@@ -144,13 +144,13 @@ async fn a_webhook_is_trusted_only_with_the_configured_ca() {
     let (trusted, other) = (certificate(), certificate());
     for (pem, is_trusted) in [(&trusted.pem, true), (&other.pem, false)] {
         let (address, posts) = tls_webhook(Arc::clone(&trusted.config));
-        let url = format!("https://localhost:{}/geheim", address.port());
+        let url = format!("https://localhost:{}/s3cret", address.port());
         let channel = [("AKLIGHT_WEBHOOK_URL", url.as_str())];
         let (_dir, _broker, consumer) = start_with_alert(pem, &channel).await;
         if is_trusted {
             until("a post", || posts.load(Ordering::SeqCst) > 0).await;
         } else {
-            consumer.until_line("the webhook shows a certificate that is not trusted").await;
+            consumer.until_line("the webhook presents an untrusted certificate").await;
             assert_eq!(posts.load(Ordering::SeqCst), 0);
         }
     }
@@ -186,7 +186,7 @@ fn tls_webhook(config: Arc<ServerConfig>) -> (SocketAddr, Arc<AtomicUsize>) {
     (address, posts)
 }
 
-/// Reads a POST and responds it.
+/// Reads a POST and responds to it.
 fn handle_post(mut stream: BufReader<impl Read + Write>) -> Option<()> {
     let mut length = 0;
     loop {

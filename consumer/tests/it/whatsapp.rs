@@ -12,7 +12,7 @@ use wiremock::matchers::{method, path, path_regex, query_param};
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
 use crate::support::sender::{
-    dead_letter, failure_reason, fast_policy, resolve, respond_first, send_all,
+    build_notifiers, dead_letter, failure_reason, fast_policy, respond_first, send_all,
 };
 use crate::support::twilio::{MESSAGES, form};
 
@@ -26,7 +26,7 @@ fn test_policy() -> RetryPolicy {
 fn settings(base_url: &str, content_sid: Option<&str>) -> ChannelArgs {
     let mut args = ChannelArgs::default();
     args.twilio.twilio_account_sid = Some("AC1".to_owned());
-    args.twilio.twilio_auth_token = "geheim".parse().ok();
+    args.twilio.twilio_auth_token = "s3cret".parse().ok();
     args.twilio.twilio_from_number = Some("+14155238886".to_owned());
     args.twilio.twilio_to_number = Some("+34600000089".to_owned());
     args.twilio.twilio_content_sid = content_sid.map(str::to_owned);
@@ -56,7 +56,7 @@ async fn send(
     notifications: Vec<PendingNotification>,
     maybe_sent: bool,
 ) -> Vec<DeliveryEvent> {
-    send_all(resolve(&settings, &policy).remove(0), policy, notifications, maybe_sent).await
+    send_all(build_notifiers(&settings, &policy).remove(0), policy, notifications, maybe_sent).await
 }
 
 async fn send_one(server: &MockServer, id: u64) -> Vec<DeliveryEvent> {
@@ -126,8 +126,8 @@ async fn an_alert_is_one_post_with_the_right_fields() {
     assert!(fields["Body"].starts_with("*** THRESHOLD EXCEEDED ***\ncpu-high (critical)\n"));
     assert!(fields["Body"].contains("web7: memory use is 93.1 %, limit > 80"));
     assert!(fields["Body"].ends_with("[c1-7 2026-11-21T02:52:12Z]"));
-    // The header holds the account and the token in Base64: `AC1:geheim`.
-    assert_eq!(posts[0].headers["authorization"], "Basic QUMxOmdlaGVpbQ==");
+    // The header holds the account and the token in Base64: `AC1:s3cret`.
+    assert_eq!(posts[0].headers["authorization"], "Basic QUMxOnMzY3JldA==");
     assert_eq!(posts[0].headers["content-type"], "application/x-www-form-urlencoded");
 }
 
@@ -208,7 +208,7 @@ async fn outside_the_window_without_a_template_delivery_fails_with_a_hint() {
 }
 
 #[tokio::test]
-async fn accepted_is_not_yet_delivered() {
+async fn an_accepted_but_undelivered_message_is_resent_as_a_template() {
     let server = twilio(vec![]).await;
     let failed = json!({"sid": "SM1", "status": "undelivered", "error_code": 63016});
     Mock::given(method("GET"))
@@ -227,7 +227,7 @@ async fn accepted_is_not_yet_delivered() {
 }
 
 #[tokio::test]
-async fn after_a_hang_a_message_that_went_through_is_not_sent_again() {
+async fn after_a_timeout_an_accepted_message_is_not_resent() {
     let server = twilio(vec![accepted().set_delay(REQUEST_TIMEOUT * 3)]).await;
     let found = json!({"messages": [
         {"sid": "SM8", "status": "sent", "error_code": null, "body": "other [c1-77 2026-11-21T02:52:12Z]"},
@@ -248,7 +248,7 @@ async fn after_a_hang_a_message_that_went_through_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn after_a_hang_a_message_that_was_lost_is_sent_again() {
+async fn after_a_timeout_a_lost_message_is_resent() {
     let server = twilio(vec![accepted().set_delay(REQUEST_TIMEOUT * 3)]).await;
     let events = send_one(&server, 7).await;
     assert_eq!(events, delivered_events("SM1", 7));
@@ -288,14 +288,14 @@ async fn the_breaker_opens_blocks_requests_and_closes_again() {
 
 #[tokio::test]
 async fn delivery_to_an_unreachable_twilio_expires() {
-    // No server listens on this address, so every attempt to send fails, until the message is too old and is given up.
+    // No server listens on this address, so every attempt to send fails, until the message is too old and is abandoned.
     let address = aklight_app::ports::reserve(0).expect("a port");
     let base_url = format!("http://{address}");
     let age_max = Duration::from_millis(200);
     let policy = RetryPolicy { age_max, breaker_failures: 100, ..test_policy() };
     let events = send(settings(&base_url, None), policy, vec![new_notification(1)], false).await;
     let reason = failure_reason(&events, 1);
-    assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");
+    assert!(reason.contains("abandoned after") && reason.contains("refused"), "{reason}");
 }
 
 /// The consumer reads only the beginning of a very long reply, so that the reply cannot fill its memory. The HTTP
@@ -309,7 +309,7 @@ async fn an_oversized_response_is_not_read_completely() {
 }
 
 #[tokio::test]
-async fn the_rate_limit_spaces_messages_after_the_first_few() {
+async fn the_rate_limit_delays_messages_after_the_burst() {
     let server = twilio(vec![]).await;
     let mut settings = settings(&server.uri(), None);
     // With this limit, the first five messages are sent at once, and then one message every half
@@ -323,7 +323,7 @@ async fn the_rate_limit_spaces_messages_after_the_first_few() {
 }
 
 #[tokio::test]
-async fn dead_letters_are_sent_again_and_those_that_fail_stay() {
+async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
     let dir = tempfile::tempdir().expect("a directory");
     let dead_letter_file = DeadLetterFile::new(dir.path());
     for id in [1, 2] {
@@ -332,11 +332,11 @@ async fn dead_letters_are_sent_again_and_those_that_fail_stay() {
     let server = twilio(vec![accepted(), refused(400, 21211)]).await;
     let dead_letters = dead_letter_file.take().expect("taken");
     let clock = SystemClock::shared();
-    let notifiers = resolve(&settings(&server.uri(), None), &test_policy());
+    let notifiers = build_notifiers(&settings(&server.uri(), None), &test_policy());
     let failed =
         resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock.clone()).await;
     assert_eq!(failed.expect("kept"), 1);
-    dead_letter_file.remove_taken().expect("forgotten");
+    dead_letter_file.remove_taken().expect("removed");
     // Twilio refused the second message again, so that message was kept as a dead letter with the
     // new reason. This time Twilio accepts it.
     let dead_letters = dead_letter_file.take().expect("taken");
@@ -345,7 +345,7 @@ async fn dead_letters_are_sent_again_and_those_that_fail_stay() {
     assert!(dead_letters[0].reason.contains("21211"), "{}", dead_letters[0].reason);
     let failed = resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock).await;
     assert_eq!(failed.expect("sent"), 0);
-    dead_letter_file.remove_taken().expect("forgotten");
+    dead_letter_file.remove_taken().expect("removed");
     assert_eq!(dead_letter_file.take().expect("taken"), []);
     assert_eq!(posts(&server).await.len(), 3);
 }

@@ -17,7 +17,7 @@ const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 
 /// The midnight at which the day begins, in Unix milliseconds.
-const BEGIN_MS: u64 = 1_795_305_600_000;
+const START_MS: u64 = 1_795_305_600_000;
 
 const SERVICES: [&str; 10] =
     ["api", "web", "db", "cache", "mail", "search", "queue", "proxy", "leaky", "crashing"];
@@ -41,7 +41,7 @@ fn deployed_at(n: u64) -> u64 {
 
 /// Returns the memory use of the service that leaks. It grows after the deployment, until the
 /// service is killed, and then grows again.
-fn leaked(second: u64) -> f64 {
+fn leaky_memory(second: u64) -> f64 {
     const KILLED_AT: u64 = 15 * HOUR;
     let since = if second < KILLED_AT { deployed_at(8) } else { KILLED_AT };
     let whole = (KILLED_AT - deployed_at(8)) as f64;
@@ -67,7 +67,7 @@ fn disk_used(second: u64) -> f64 {
 
 /// Returns all samples that are measured at the given second of the day.
 fn samples(second: u64) -> Vec<(String, Value)> {
-    let mut all = vec![
+    let mut samples = vec![
         (
             "cpu".to_owned(),
             json!({ "value": 4.0 * host_cpu(second), "limit_percent": host_cpu(second) }),
@@ -93,14 +93,14 @@ fn samples(second: u64) -> Vec<(String, Value)> {
             "failed": u8::from(crashed || killed),
         });
         let restarts = if crashes { (second + 30 * MINUTE) / HOUR } else { 0 };
-        all.push((format!("{service}/state"), state));
-        all.push((format!("{service}/restarts"), json!({ "value": restarts })));
+        samples.push((format!("{service}/state"), state));
+        samples.push((format!("{service}/restarts"), json!({ "value": restarts })));
         if runs {
-            let memory = if service == "leaky" { leaked(second) } else { 35.0 };
-            all.push((format!("{service}/memory"), json!({ "value": memory })));
+            let memory = if service == "leaky" { leaky_memory(second) } else { 35.0 };
+            samples.push((format!("{service}/memory"), json!({ "value": memory })));
         }
     }
-    all
+    samples
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_working_day_notifies_only_of_actionable_problems() {
     let mut backtest = Backtest::new(defaults());
     let mut notifications = Vec::new();
     for second in (0..24 * HOUR).step_by(usize::try_from(STEP_S).expect("small")) {
-        let at_ms = BEGIN_MS + second * 1000;
+        let at_ms = START_MS + second * 1000;
         for (metric, mut sample) in samples(second) {
             sample["ts"] = json!(at_ms);
             sample["interval_ms"] = json!(STEP_S * 1000);
@@ -117,7 +117,8 @@ fn a_working_day_notifies_only_of_actionable_problems() {
                 if !fired.is_sent {
                     continue;
                 }
-                let kind = if fired.alert.kind == ChangeKind::Resolved { "over" } else { "fired" };
+                let kind =
+                    if fired.alert.kind == ChangeKind::Resolved { "resolved" } else { "fired" };
                 let time = format!("{:02}:{:02}", second / HOUR, second / MINUTE % 60);
                 let subject =
                     fired.alert.topic.trim_start_matches("metrics/docker/nas/").to_owned();
@@ -126,22 +127,22 @@ fn a_working_day_notifies_only_of_actionable_problems() {
         }
     }
     // The simulated day includes a backup, an upgrade and a deployment. These three are normal work, so none of the
-    // expected messages below is about them.
+    // expected notifications below is about them.
     assert_eq!(
         notifications,
         [
             // This container fails every hour. After the second failure, the rule waits longer than an hour before it
-            // ends the alert. So the alert stays firing, and no more messages are sent.
+            // ends the alert. So the alert stays firing, and no more notifications are sent.
             "00:30 fired container-failed crashing/state",
-            "00:42 over container-failed crashing/state",
+            "00:42 resolved container-failed crashing/state",
             "01:30 fired container-failed crashing/state",
             "14:46 fired container-memory leaky/memory",
             "15:00 fired container-failed leaky/state",
-            "15:12 over container-failed leaky/state",
-            // The end of this alert was inhibited while the container counted as failed.
-            "15:12 over container-memory leaky/memory",
+            "15:12 resolved container-failed leaky/state",
+            // The resolution of this alert was inhibited while the container counted as failed.
+            "15:12 resolved container-memory leaky/memory",
             "15:28 fired disk-full disk/fs/%2Fdata",
-            "18:00 over disk-full disk/fs/%2Fdata",
+            "18:00 resolved disk-full disk/fs/%2Fdata",
             "19:38 fired container-memory leaky/memory",
         ]
     );

@@ -23,8 +23,8 @@ pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     sync_parent_dir(path)
 }
 
-/// Lets `create` write the file `temp_path`, and renames it to `path`. The result is durable only if `create` syncs the
-/// file and the caller then calls [`sync_parent_dir`].
+/// Calls `create` to write the file `temp_path`, and renames it to `path`. The result is durable only if `create` syncs
+/// the file and the caller then calls [`sync_parent_dir`].
 ///
 /// # Errors
 /// Returns the error of `create` or of the rename. The temporary file is then removed, and `path` is unchanged.

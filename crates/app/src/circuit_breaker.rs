@@ -1,8 +1,8 @@
-//! A circuit breaker: after several failures in a row, no attempt is made for a while.
+//! A circuit breaker: after several consecutive failures, no attempt is made for a while.
 //!
 //! ```text
-//!            failures in a row           the pause is over
-//! closed ───────────────────────▶ open ─────────────────────▶ half-open ──▶ closed, after successes in a row
+//!            consecutive failures        the pause is over
+//! closed ───────────────────────▶ open ─────────────────────▶ half-open ──▶ closed, after consecutive successes
 //!                                  ▲────────── a failure ─────────┘
 //! ```
 //!
@@ -19,9 +19,9 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 /// When a circuit breaker opens and closes.
 #[derive(Debug, Clone, Copy)]
 pub struct BreakerPolicy {
-    /// The number of failures in a row that open the breaker; 0 means never.
+    /// The number of consecutive failures that open the breaker; 0 means never.
     pub failures_to_open: u32,
-    /// The number of successes in a row that close a half-open breaker.
+    /// The number of consecutive successes that close a half-open breaker.
     pub successes_to_close: u32,
     /// How long the breaker stays open at first. The pause doubles with each failure in the half-open state.
     pub pause: Duration,
@@ -30,9 +30,9 @@ pub struct BreakerPolicy {
 }
 
 impl BreakerPolicy {
-    fn pauses(&self) -> ExponentialBackoff {
-        let pauses = ExponentialBuilder::new().with_min_delay(self.pause);
-        pauses.with_max_delay(self.pause_max).without_max_times().build()
+    fn backoff(&self) -> ExponentialBackoff {
+        let backoff = ExponentialBuilder::new().with_min_delay(self.pause);
+        backoff.with_max_delay(self.pause_max).without_max_times().build()
     }
 }
 
@@ -43,7 +43,7 @@ enum CircuitState {
     HalfOpen { successes: u32, is_probing: bool },
 }
 
-/// The permission for one attempt. It must be returned with [`CircuitBreaker::record`].
+/// A permit for one attempt. It must be returned with [`CircuitBreaker::record`].
 #[derive(Debug)]
 #[must_use]
 pub struct BreakerPermit {
@@ -65,9 +65,9 @@ pub enum AttemptOutcome {
 #[derive(Debug)]
 pub struct CircuitBreaker {
     policy: BreakerPolicy,
-    pauses: ExponentialBackoff,
+    backoff: ExponentialBackoff,
     state: CircuitState,
-    /// The number of state changes so far, by which a permit from an earlier state is recognized.
+    /// The number of state changes so far, by which a stale permit is recognized.
     generation: u64,
 }
 
@@ -76,7 +76,7 @@ impl CircuitBreaker {
     #[must_use]
     pub fn new(policy: BreakerPolicy) -> Self {
         let state = CircuitState::Closed { failures: 0 };
-        Self { policy, pauses: policy.pauses(), state, generation: 0 }
+        Self { policy, backoff: policy.backoff(), state, generation: 0 }
     }
 
     /// Returns the breaker's state.
@@ -130,7 +130,7 @@ impl CircuitBreaker {
                 *is_probing = false;
                 *successes += u32::from(outcome == AttemptOutcome::Success);
                 if *successes == self.policy.successes_to_close {
-                    self.pauses = self.policy.pauses();
+                    self.backoff = self.policy.backoff();
                     self.transition(CircuitState::Closed { failures: 0 });
                 }
             }
@@ -140,7 +140,7 @@ impl CircuitBreaker {
     }
 
     fn open(&mut self, now_ms: u64) {
-        let pause_ms = self.pauses.next().unwrap_or_default().as_millis() as u64;
+        let pause_ms = self.backoff.next().unwrap_or_default().as_millis() as u64;
         self.transition(CircuitState::Open { until_ms: now_ms.saturating_add(pause_ms) });
     }
 
@@ -157,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    fn after(
+    fn record_all(
         breaker: &mut CircuitBreaker,
         outcomes: &[AttemptOutcome],
         now_ms: u64,
@@ -178,21 +178,27 @@ mod tests {
 
     fn opened() -> CircuitBreaker {
         let mut breaker = closed(5);
-        assert_eq!(after(&mut breaker, &[Failure; 5], 1_000), Open);
+        assert_eq!(record_all(&mut breaker, &[Failure; 5], 1_000), Open);
         breaker
     }
 
     #[test]
-    fn only_failures_in_a_row_open_it() {
+    fn only_consecutive_failures_open_it() {
         let mut breaker = closed(5);
-        assert_eq!(after(&mut breaker, &[Failure, Failure, Failure, Failure, Success], 0), Closed);
-        assert_eq!(after(&mut breaker, &[Failure, Failure, Unknown, Failure, Failure], 0), Closed);
-        assert_eq!(after(&mut breaker, &[Failure], 0), Open);
-        assert_eq!(after(&mut closed(0), &[Failure; 100], 0), Closed);
+        assert_eq!(
+            record_all(&mut breaker, &[Failure, Failure, Failure, Failure, Success], 0),
+            Closed
+        );
+        assert_eq!(
+            record_all(&mut breaker, &[Failure, Failure, Unknown, Failure, Failure], 0),
+            Closed
+        );
+        assert_eq!(record_all(&mut breaker, &[Failure], 0), Open);
+        assert_eq!(record_all(&mut closed(0), &[Failure; 100], 0), Closed);
     }
 
     #[test]
-    fn after_the_pause_one_attempt_is_made_at_a_time() {
+    fn a_half_open_breaker_allows_one_probe_at_a_time() {
         let mut breaker = opened();
         assert!(breaker.try_acquire(60_999).is_none());
         let permit = breaker.try_acquire(61_000).expect("a permit");
@@ -206,17 +212,20 @@ mod tests {
     #[test]
     fn three_successes_close_it() {
         let mut breaker = opened();
-        assert_eq!(after(&mut breaker, &[Success, Unknown, Success, Unknown], 61_000), HalfOpen);
-        assert_eq!(after(&mut breaker, &[Success], 61_000), Closed);
-        assert_eq!(after(&mut breaker, &[Failure; 4], 61_000), Closed);
+        assert_eq!(
+            record_all(&mut breaker, &[Success, Unknown, Success, Unknown], 61_000),
+            HalfOpen
+        );
+        assert_eq!(record_all(&mut breaker, &[Success], 61_000), Closed);
+        assert_eq!(record_all(&mut breaker, &[Failure; 4], 61_000), Closed);
     }
 
     #[test]
-    fn a_failed_trial_opens_it_for_a_whole_pause() {
+    fn a_failed_probe_reopens_it() {
         let mut breaker = opened();
-        assert_eq!(after(&mut breaker, &[Success, Success, Failure], 70_000), Open);
+        assert_eq!(record_all(&mut breaker, &[Success, Success, Failure], 70_000), Open);
         assert!(breaker.try_acquire(129_999).is_none());
-        assert_eq!(after(&mut breaker, &[Success, Success], 130_000), HalfOpen);
+        assert_eq!(record_all(&mut breaker, &[Success, Success], 130_000), HalfOpen);
     }
 
     #[test]
@@ -237,18 +246,18 @@ mod tests {
             (Failure, 802, Closed, 802),
             (Failure, 803, Open, 903),
         ] {
-            assert_eq!(after(&mut breaker, &[outcome], now_ms), state, "at {now_ms}");
+            assert_eq!(record_all(&mut breaker, &[outcome], now_ms), state, "at {now_ms}");
             assert_eq!(breaker.allowed_from(now_ms), allowed_ms, "at {now_ms}");
         }
         assert_eq!(breaker.allowed_from(1_000), 1_000);
     }
 
     #[test]
-    fn an_attempt_from_before_it_opened_does_not_count() {
+    fn the_outcome_of_a_stale_permit_is_ignored() {
         let mut breaker = closed(1);
         let slow = breaker.try_acquire(0).expect("a permit");
-        after(&mut breaker, &[Failure], 0);
-        let _trial = breaker.try_acquire(60_000).expect("a permit");
+        record_all(&mut breaker, &[Failure], 0);
+        let _probe = breaker.try_acquire(60_000).expect("a permit");
         breaker.record(slow, Failure, 60_000);
         assert_eq!(breaker.state(), HalfOpen);
         assert!(breaker.try_acquire(60_000).is_none());

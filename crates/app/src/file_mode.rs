@@ -89,17 +89,17 @@ mod tests {
     use super::*;
 
     fn mode(path: &Path) -> u32 {
-        fs::metadata(path).expect("there").mode() & 0o7777
+        fs::metadata(path).expect("metadata").mode() & 0o7777
     }
 
     fn create_public_dir(path: &Path) {
         fs::create_dir(path).expect("made");
-        fs::set_permissions(path, Permissions::from_mode(0o755)).expect("opened");
+        fs::set_permissions(path, Permissions::from_mode(0o755)).expect("mode set");
     }
 
     fn create_public_file(path: &Path) {
         fs::write(path, "x").expect("written");
-        fs::set_permissions(path, Permissions::from_mode(0o644)).expect("opened");
+        fs::set_permissions(path, Permissions::from_mode(0o644)).expect("mode set");
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn a_sticky_directory_is_not_restricted() {
         let dir = tempfile::tempdir().expect("a directory");
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o1777)).expect("opened");
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o1777)).expect("mode set");
         restrict(dir.path(), |_| true);
         assert_eq!(mode(dir.path()), 0o1777);
     }

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_short() {
+    fn values_are_formatted_with_their_units() {
         let cases = [
             (93.14, "percent", "93.1 %"),
             (12.0, "", "12"),

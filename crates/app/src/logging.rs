@@ -1,17 +1,16 @@
 //! Logging to stderr, one line per event, in the same format for every process of AKLight.
 //!
-//! A line holds the time (RFC 3339, UTC), the level, the module, the text and then `key=value` pairs.
-//! With `--log-format json` it is one JSON object with the same parts. A level such as `debug` applies
-//! only to AKLight's own modules. Libraries are limited to warnings and errors. The consensus library
-//! (openraft) is limited to errors, because it writes too many lines at the other levels. To choose
-//! levels for single modules, use directives: `--log-level info,openraft=debug`.
+//! A line holds the time (RFC 3339, UTC), the level, the module, the text and then `key=value` pairs. With
+//! `--log-format json` it is one JSON object with the same parts. A level such as `debug` applies only to AKLight's own
+//! modules. Libraries are limited to warnings and errors. openraft is limited to errors, because it writes too many
+//! lines at the other levels. To choose levels for single modules, use directives: `--log-level info,openraft=debug`.
 //!
 //! The level is taken from `--log-level`, which can also be set in the environment or in the
 //! configuration file. If that option is not set, `RUST_LOG` is used. The default is `info` for services
 //! and `warn` for commands that print a result.
 //!
 //! Invariant: [`LogArgs::init`] starts no thread, because the producer forks after it. Log files and their rotation are
-//! left out, because service managers and container engines handle them better.
+//! not supported, because service managers and container engines handle them better.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -56,20 +55,20 @@ pub struct LogArgs {
 impl LogArgs {
     /// Sends this process's events to stderr from now on. Does nothing if this was already done.
     pub fn init(&self) {
-        self.init_from("info");
+        self.init_with_default("info");
     }
 
     /// Does the same as `init`, for commands that print a result. Unless a level is given, only warnings and errors are
     /// logged.
     pub fn init_quiet(&self) {
-        self.init_from("warn");
+        self.init_with_default("warn");
     }
 
-    fn init_from(&self, default: &str) {
+    fn init_with_default(&self, default: &str) {
         let level = self.log_level.clone().or_else(settings::rust_log);
         // The value of `--log-level` was already checked, but `RUST_LOG` may hold directives that only other
         // programs understand. If the directives cannot be parsed, the level `info` is used.
-        let filter: Targets = directives(level.as_deref().unwrap_or(default))
+        let filter: Targets = to_directives(level.as_deref().unwrap_or(default))
             .parse()
             .unwrap_or_else(|_| Targets::new().with_default(LevelFilter::INFO));
         let builder = tracing_subscriber::fmt()
@@ -101,7 +100,7 @@ impl Write for LineWriter {
     /// Writes one event. The caller always passes a whole event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        io::stderr().write_all(one_line(&text).as_bytes())?;
+        io::stderr().write_all(escape_line_breaks(&text).as_bytes())?;
         Ok(event.len())
     }
 
@@ -113,7 +112,7 @@ impl Write for LineWriter {
 /// Escapes the line breaks inside an event, but keeps the final newline. The ESC character is kept too,
 /// because `tracing_subscriber` uses it for colours. This is safe because `tracing_subscriber` has
 /// already replaced any ESC in the logged text.
-fn one_line(event: &str) -> Cow<'_, str> {
+fn escape_line_breaks(event: &str) -> Cow<'_, str> {
     let (line, end) = event.strip_suffix('\n').map_or((event, ""), |line| (line, "\n"));
     let needs_escape = |c: char| is_control_char(c) && c != '\u{1b}';
     if !line.contains(needs_escape) {
@@ -128,7 +127,7 @@ fn one_line(event: &str) -> Cow<'_, str> {
 /// AKLight's own modules. openraft is limited to errors, because it logs a warning for every failed heartbeat, ten
 /// times a second while a broker is unreachable. AKLight's own modules log an unreachable broker only once. rustls is
 /// also limited to errors, because any client could fill the log with its warnings about malformed handshakes.
-fn directives(filter: &str) -> String {
+fn to_directives(filter: &str) -> String {
     match filter.parse::<LevelFilter>() {
         Ok(level) if level >= LevelFilter::WARN => {
             format!("warn,openraft=error,rustls=error,aklight={level}")
@@ -137,13 +136,13 @@ fn directives(filter: &str) -> String {
     }
 }
 
-/// Checks a level or a list of directives. A single word must be a level. Otherwise a typing error such as `deubg`
-/// would silently be taken for the name of a module.
+/// Checks a level or a list of directives. A single word must be a level. Otherwise a typo such as `deubg` would
+/// silently be taken for the name of a module.
 fn check_level(text: &str) -> Result<String, String> {
-    let is_valid = text.split(',').all(|one| {
-        let one = one.trim();
-        (!one.is_empty() && one.parse::<LevelFilter>().is_ok())
-            || (one.contains('=') && one.parse::<Targets>().is_ok())
+    let is_valid = text.split(',').all(|directive| {
+        let directive = directive.trim();
+        (!directive.is_empty() && directive.parse::<LevelFilter>().is_ok())
+            || (directive.contains('=') && directive.parse::<Targets>().is_ok())
     });
     if is_valid {
         return Ok(text.to_owned());
@@ -170,9 +169,9 @@ mod tests {
 
     #[test]
     fn a_plain_level_applies_to_our_own_modules() {
-        assert_eq!(directives("debug"), "warn,openraft=error,rustls=error,aklight=debug");
-        assert_eq!(directives("error"), "error");
-        assert_eq!(directives("info,openraft=debug"), "info,openraft=debug");
+        assert_eq!(to_directives("debug"), "warn,openraft=error,rustls=error,aklight=debug");
+        assert_eq!(to_directives("error"), "error");
+        assert_eq!(to_directives("info,openraft=debug"), "info,openraft=debug");
     }
 
     #[test]
@@ -187,8 +186,11 @@ mod tests {
 
     #[test]
     fn an_event_is_always_one_line() {
-        assert_eq!(one_line("at\u{1b}[2m INFO\u{1b}[0m x\n"), "at\u{1b}[2m INFO\u{1b}[0m x\n");
-        assert_eq!(one_line("x\r\n*** THRESHOLD\n"), "x\\r\\n*** THRESHOLD\n");
+        assert_eq!(
+            escape_line_breaks("at\u{1b}[2m INFO\u{1b}[0m x\n"),
+            "at\u{1b}[2m INFO\u{1b}[0m x\n"
+        );
+        assert_eq!(escape_line_breaks("x\r\n*** THRESHOLD\n"), "x\\r\\n*** THRESHOLD\n");
     }
 
     #[test]

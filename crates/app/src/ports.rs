@@ -59,8 +59,8 @@ mod tests {
         let refused = TcpStream::connect(address).expect_err("no server listens");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         for _ in 0..2 {
-            let taken = reserve(address.port()).expect_err("the port is reserved");
-            assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
+            let error = reserve(address.port()).expect_err("the port is reserved");
+            assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
             let _server = TcpListener::bind(address).expect("a server may listen");
             TcpStream::connect(address).expect("connected");
         }

@@ -2,7 +2,7 @@
 //!
 //! Every command of AKLight reads its settings here. A flag takes precedence over its environment variable, the
 //! variable over the file that `--config` (or `AKLIGHT_CONFIG`) names, and the file over the default. The file is TOML.
-//! Its keys are the long names of the flags, with `-` or `_`. An array stands for a list with commas:
+//! Its keys are the long names of the flags, with `-` or `_`. An array is equivalent to a comma-separated list:
 //!
 //! ```toml
 //! data-dir = "/var/lib/aklight"
@@ -43,7 +43,7 @@ use toml::de::{DeTable, DeValue};
 pub const EXIT_SUCCESS: u8 = 0;
 /// The exit code of a command that failed.
 pub const EXIT_FAILED: u8 = 1;
-/// The exit code of a command that was called wrongly.
+/// The exit code of a command with a usage error.
 pub const EXIT_USAGE: u8 = 2;
 /// The exit code of a command that was stopped with Ctrl-C. As in shells, it is 128 plus the number of
 /// SIGINT. A command that is stopped with SIGTERM exits with [`EXIT_SUCCESS`] instead, because service
@@ -54,7 +54,7 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 const CONFIG_FLAG: &str = "config";
 const CONFIG_ENV: &str = "AKLIGHT_CONFIG";
 
-/// The last words of former flag names that state a unit, each with the unit's symbol.
+/// The unit suffixes of former flag names, each with the unit's symbol.
 const FORMER_UNITS: [(&str, &str); 4] =
     [("hours", "h"), ("minutes", "m"), ("seconds", "s"), ("ms", "ms")];
 
@@ -68,7 +68,7 @@ pub(crate) fn secret_warnings() -> &'static [String] {
     SECRET_WARNINGS.get().map_or(&[], Vec::as_slice)
 }
 
-/// Reads the settings of this process. If they are wrong, prints the errors and ends the process with [`EXIT_USAGE`].
+/// Reads the settings of this process. If they are invalid, prints the errors and ends the process with [`EXIT_USAGE`].
 /// After `--help` or `--version` it ends the process with [`EXIT_SUCCESS`].
 pub fn parse<T: Parser>() -> T {
     parse_from(env::args_os()).unwrap_or_else(|error: clap::Error| error.exit())
@@ -86,17 +86,19 @@ pub fn parse_from<T: Parser>(
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let mut command = with_config_flag(T::command());
     let path = subcommand_path(&command, &args);
-    let levels = levels(&command, &path);
+    let commands = command_chain(&command, &path);
     let mut errors = Vec::new();
-    let mut defaults = Defaults::new();
+    let mut defaults = DefaultOverrides::new();
     if let Some(file) = config_file(&args) {
-        defaults = read_file(&levels, &file).map_err(|all| errors = all).unwrap_or_default();
+        defaults = read_file(&commands, &file)
+            .map_err(|file_errors| errors = file_errors)
+            .unwrap_or_default();
     }
-    read_former_variables(&levels, &mut defaults, &mut errors);
+    read_former_variables(&commands, &mut defaults, &mut errors);
     if !errors.is_empty() {
         return Err(command.error(ErrorKind::InvalidValue, errors.join("\n  ")));
     }
-    let args = translate_former_flags(&levels, args);
+    let args = translate_former_flags(&commands, args);
     command = with_defaults(command, &path, &defaults);
     let mut matches = command.try_get_matches_from_mut(args)?;
     // `SECRET_WARNINGS` holds warnings about secrets on the command line. If a process reads its settings again, `set`
@@ -110,18 +112,18 @@ pub fn parse_from<T: Parser>(
 /// `--webhook-url-file`.
 fn secrets_on_command_line(command: &Command, matches: &ArgMatches) -> Vec<String> {
     let longs: Vec<&str> = command.get_arguments().filter_map(Arg::get_long).collect();
-    let typed = command.get_arguments().filter_map(|arg| {
+    let own_warnings = command.get_arguments().filter_map(|arg| {
         let long = arg.get_long()?;
         let file = format!("{long}-file");
-        let is_typed = matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
+        let is_on_command_line = matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
         let variable = arg.get_env().unwrap_or_default().to_string_lossy();
-        (is_typed && longs.contains(&file.as_str())).then(|| {
+        (is_on_command_line && longs.contains(&file.as_str())).then(|| {
             format!(
-                "every user of this host can read --{long} in the list of processes: name a file with --{file}, or set {variable}"
+                "every user of this host can read --{long} in the process list: specify a file with --{file}, or set {variable}"
             )
         })
     });
-    let mut warnings: Vec<String> = typed.collect();
+    let mut warnings: Vec<String> = own_warnings.collect();
     if let Some((name, matches)) = matches.subcommand()
         && let Some(command) = command.find_subcommand(name)
     {
@@ -160,36 +162,36 @@ pub(crate) fn rust_log() -> Option<String> {
 /// Returns the path of the settings file. A path in the arguments takes precedence over a path in the
 /// environment.
 fn config_file(args: &[OsString]) -> Option<PathBuf> {
-    let mut given = None;
+    let mut path = None;
     let mut args = args.iter().skip(1);
     while let Some(arg) = args.next() {
         match arg.to_str() {
             Some("--") => break,
-            Some("--config") => given = args.next().map(PathBuf::from).or(given),
+            Some("--config") => path = args.next().map(PathBuf::from).or(path),
             Some(text) => {
-                given = text.strip_prefix("--config=").map(PathBuf::from).or(given);
+                path = text.strip_prefix("--config=").map(PathBuf::from).or(path);
             }
             None => {}
         }
     }
-    given.or_else(|| env::var_os(CONFIG_ENV).filter(|v| !v.is_empty()).map(PathBuf::from))
+    path.or_else(|| env::var_os(CONFIG_ENV).filter(|v| !v.is_empty()).map(PathBuf::from))
 }
 
 /// Returns the names of the subcommands that the arguments choose, the outermost first.
 fn subcommand_path(command: &Command, args: &[OsString]) -> Vec<String> {
     let mut path = Vec::new();
-    let mut at = command;
+    let mut current = command;
     let mut args = args.iter().skip(1).filter_map(|arg| arg.to_str());
     while let Some(text) = args.next() {
         if let Some(long) = text.strip_prefix("--") {
-            if find_arg(&[at], long).is_some_and(|(_, arg)| arg.get_action().takes_values())
+            if find_arg(&[current], long).is_some_and(|(_, arg)| arg.get_action().takes_values())
                 || long == CONFIG_FLAG
             {
                 args.next();
             }
-        } else if let Some(next) = at.find_subcommand(text) {
+        } else if let Some(next) = current.find_subcommand(text) {
             path.push(next.get_name().to_owned());
-            at = next;
+            current = next;
         }
     }
     path
@@ -204,9 +206,9 @@ enum DefaultValue {
 }
 
 /// The replaced defaults, keyed by the long name of their argument.
-type Defaults = BTreeMap<String, DefaultValue>;
+type DefaultOverrides = BTreeMap<String, DefaultValue>;
 
-/// Returns `text` with `unit` appended if it is a number, and unchanged otherwise. It serves settings that took only a
+/// Returns `text` with `unit` appended if it is a number, and unchanged otherwise. Used for settings that took only a
 /// number in earlier releases.
 #[must_use]
 pub fn with_default_unit(text: &str, unit: &str) -> String {
@@ -215,7 +217,7 @@ pub fn with_default_unit(text: &str, unit: &str) -> String {
 }
 
 /// Converts a value that was given under `name`, which may be a former name that ends in a unit.
-fn current_value(name: &str, value: &str) -> String {
+fn translate_value(name: &str, value: &str) -> String {
     let unit = FORMER_UNITS.iter().find(|(word, _)| name.rsplit('-').next() == Some(word));
     with_default_unit(value, unit.map_or("", |(_, unit)| unit))
 }
@@ -231,23 +233,23 @@ fn is_former_switch(arg: &Arg, name: &str) -> bool {
 }
 
 /// Replaces the former flags that clap's aliases cannot handle, because their values have changed too.
-fn translate_former_flags(levels: &[&Command], args: Vec<OsString>) -> Vec<OsString> {
+fn translate_former_flags(commands: &[&Command], args: Vec<OsString>) -> Vec<OsString> {
     let mut translated = Vec::new();
     let mut args = args.into_iter().peekable();
     while let Some(text) = args.next_if(|text| text != "--") {
         let flag = text.to_str().and_then(|text| text.strip_prefix("--")).unwrap_or_default();
         let (name, value) = flag.split_once('=').map_or((flag, None), |(n, v)| (n, Some(v)));
-        let arg = find_arg(levels, name).filter(|(_, arg)| arg.get_long() != Some(name));
+        let arg = find_arg(commands, name).filter(|(_, arg)| arg.get_long() != Some(name));
         match (arg, value) {
             (Some(_), Some(value)) => {
-                translated.push(format!("--{name}={}", current_value(name, value)).into());
+                translated.push(format!("--{name}={}", translate_value(name, value)).into());
             }
             (Some((_, arg)), None) if is_former_switch(arg, name) => {
                 translated.push(format!("--{name}={name}").into());
             }
             (Some((_, arg)), None) if arg.get_action().takes_values() => {
                 let value = args.next_if(|value| value.to_str().is_some());
-                let value = value.map(|value| current_value(name, &value.to_string_lossy()));
+                let value = value.map(|value| translate_value(name, &value.to_string_lossy()));
                 translated.push(text);
                 translated.extend(value.map(OsString::from));
             }
@@ -258,16 +260,21 @@ fn translate_former_flags(levels: &[&Command], args: Vec<OsString>) -> Vec<OsStr
     translated
 }
 
-/// Adds the values of former environment variables to `defaults`, where they replace those of the file. An empty
-/// variable yields to the other one, because Docker Compose passes variables that are not set as empty strings.
-fn read_former_variables(levels: &[&Command], defaults: &mut Defaults, errors: &mut Vec<String>) {
+/// Adds the values of former environment variables to `defaults`, where they replace those of the file. A non-empty
+/// variable takes precedence over an empty one, because Docker Compose passes variables that are not set as empty
+/// strings.
+fn read_former_variables(
+    commands: &[&Command],
+    defaults: &mut DefaultOverrides,
+    errors: &mut Vec<String>,
+) {
     let read = |name: &OsStr| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
-    for arg in levels.iter().flat_map(|command| settable(command)) {
+    for arg in commands.iter().flat_map(|command| settable_args(command)) {
         let (Some(long), Some(current_name)) = (arg.get_long(), arg.get_env()) else { continue };
         for former in former_names(arg) {
             let name = format!("AKLIGHT_{}", former.to_uppercase().replace('-', "_"));
             let Some(value) = read(name.as_ref()) else { continue };
-            let value = current_value(former, &value);
+            let value = translate_value(former, &value);
             match read(current_name).filter(|current| !current.is_empty()) {
                 None => {
                     defaults.insert(long.to_owned(), DefaultValue::FormerVariable { name, value });
@@ -283,7 +290,7 @@ fn read_former_variables(levels: &[&Command], defaults: &mut Defaults, errors: &
 }
 
 /// Reads the settings file for the command that the user chose. If the file has errors, returns all of them.
-fn read_file(levels: &[&Command], file: &Path) -> Result<Defaults, Vec<String>> {
+fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec<String>> {
     let name = file.display();
     let text = fs::read_to_string(file)
         .map_err(|error| vec![format!("the settings file {name} cannot be read: {error}")])?;
@@ -292,23 +299,25 @@ fn read_file(levels: &[&Command], file: &Path) -> Result<Defaults, Vec<String>> 
         vec![format!("{name}:{line}: this is not valid TOML: {}", error.message())]
     })?;
 
-    let mut values = Defaults::new();
+    let mut values = DefaultOverrides::new();
     let mut errors = Vec::new();
     for (key, value) in table.get_ref() {
         let location = format!("{name}:{}", line_of(&text, key.span().start));
         let long = key.get_ref().replace('_', "-");
-        let Some((owner, arg)) = find_arg(levels, &long) else {
-            errors.push(format!("{location}: {}", unknown_key_error(key.get_ref(), levels)));
+        let Some((owner, arg)) = find_arg(commands, &long) else {
+            errors.push(format!("{location}: {}", unknown_key_error(key.get_ref(), commands)));
             continue;
         };
         let list = match to_arg_values(value.get_ref()) {
             Ok(list) if is_former_switch(arg, &long) && list == ["false"] => continue,
             Ok(list) if is_former_switch(arg, &long) && list == ["true"] => Ok(vec![long.clone()]),
-            list => list.map(|list| list.iter().map(|value| current_value(&long, value)).collect()),
+            list => {
+                list.map(|list| list.iter().map(|value| translate_value(&long, value)).collect())
+            }
         };
         let checked = list.and_then(|list| {
             let list = join_for_arg(arg, list);
-            check(owner, arg, &list).map(|()| list)
+            check_values(owner, arg, &list).map(|()| list)
         });
         let current = arg.get_long().unwrap_or_default();
         match checked {
@@ -326,46 +335,52 @@ fn read_file(levels: &[&Command], file: &Path) -> Result<Defaults, Vec<String>> 
     if errors.is_empty() { Ok(values) } else { Err(errors) }
 }
 
-fn line_of(text: &str, at: usize) -> usize {
-    1 + text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count()
+fn line_of(text: &str, offset: usize) -> usize {
+    1 + text.as_bytes()[..offset.min(text.len())].iter().filter(|byte| **byte == b'\n').count()
 }
 
 /// Returns the root command, followed by the nested subcommands that `path` names.
-fn levels<'a>(command: &'a Command, path: &[String]) -> Vec<&'a Command> {
-    let mut levels = vec![command];
+fn command_chain<'a>(command: &'a Command, path: &[String]) -> Vec<&'a Command> {
+    let mut commands = vec![command];
     for name in path {
-        levels.extend(levels.last().and_then(|last| last.find_subcommand(name)));
+        commands.extend(commands.last().and_then(|last| last.find_subcommand(name)));
     }
-    levels
+    commands
 }
 
-/// Finds the argument with the current or former name `long`, if a settings file may set it. `levels` holds the root
+/// Finds the argument with the current or former name `long`, if a settings file may set it. `commands` holds the root
 /// command and the chosen subcommands, the outermost first. If several have such an argument, the innermost is used.
-fn find_arg<'a>(levels: &[&'a Command], long: &str) -> Option<(&'a Command, &'a Arg)> {
+fn find_arg<'a>(commands: &[&'a Command], long: &str) -> Option<(&'a Command, &'a Arg)> {
     let has_name = |arg: &&Arg| arg.get_long() == Some(long) || former_names(arg).contains(&long);
-    levels.iter().rev().find_map(|command| Some((*command, settable(command).find(has_name)?)))
+    commands
+        .iter()
+        .rev()
+        .find_map(|command| Some((*command, settable_args(command).find(has_name)?)))
 }
 
-fn settable(command: &Command) -> impl Iterator<Item = &Arg> {
+fn settable_args(command: &Command) -> impl Iterator<Item = &Arg> {
     command.get_arguments().filter(|arg| {
-        let info = matches!(
+        let is_help_or_version = matches!(
             arg.get_action(),
             ArgAction::Help | ArgAction::HelpShort | ArgAction::HelpLong | ArgAction::Version
         );
-        !info && arg.get_long().is_some_and(|long| long != CONFIG_FLAG)
+        !is_help_or_version && arg.get_long().is_some_and(|long| long != CONFIG_FLAG)
     })
 }
 
-fn unknown_key_error(key: &str, levels: &[&Command]) -> String {
-    let candidates: Vec<&str> =
-        levels.iter().flat_map(|command| settable(command)).filter_map(Arg::get_long).collect();
+fn unknown_key_error(key: &str, commands: &[&Command]) -> String {
+    let candidates: Vec<&str> = commands
+        .iter()
+        .flat_map(|command| settable_args(command))
+        .filter_map(Arg::get_long)
+        .collect();
     let input = key.replace('_', "-");
     match nearest(&input, &candidates) {
-        Some(near) => format!("no setting is called '{key}': did you mean '{near}'?"),
+        Some(suggestion) => format!("unknown setting '{key}': did you mean '{suggestion}'?"),
         None if candidates.is_empty() => {
-            format!("no setting is called '{key}': this command has no settings")
+            format!("unknown setting '{key}': this command has no settings")
         }
-        None => format!("no setting is called '{key}': the settings are {}", candidates.join(", ")),
+        None => format!("unknown setting '{key}': the settings are {}", candidates.join(", ")),
     }
 }
 
@@ -395,8 +410,7 @@ pub fn dir_from_env(variable: &str) -> Option<PathBuf> {
 
 /// Returns the known name that is most similar to a mistyped one.
 ///
-/// The names may differ in at most a third of the letters, but two differences are always allowed.
-/// Suggesting a less similar name would mislead users.
+/// The edit distance may be a third of the length, or 2 if that is more. A less similar name would mislead users.
 #[must_use]
 pub fn nearest<'a>(input: &str, candidates: &[&'a str]) -> Option<&'a str> {
     let max_distance = (input.chars().count() / 3).max(2);
@@ -408,7 +422,7 @@ pub fn nearest<'a>(input: &str, candidates: &[&'a str]) -> Option<&'a str> {
         .map(|(_, name)| name)
 }
 
-/// Returns the Levenshtein distance: the number of letters to change, add or remove.
+/// Returns the Levenshtein distance.
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -441,7 +455,7 @@ fn to_arg_values(value: &DeValue<'_>) -> Result<Vec<String>, String> {
                     DeValue::Array(_) | DeValue::Table(_) => {
                         return Err("a list may only contain plain values".to_owned());
                     }
-                    one => list.extend(to_arg_values(one)?),
+                    value => list.extend(to_arg_values(value)?),
                 }
             }
             Ok(list)
@@ -461,10 +475,10 @@ fn join_for_arg(arg: &Arg, list: Vec<String>) -> Vec<String> {
 }
 
 /// Checks whether the values in `list` are valid for `arg`, without considering any other argument.
-fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
+fn check_values(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
     if !arg.get_action().takes_values() {
         return match list {
-            [one] if one == "true" || one == "false" => Ok(()),
+            [value] if value == "true" || value == "false" => Ok(()),
             _ => Err("this must be true or false".to_owned()),
         };
     }
@@ -474,8 +488,8 @@ fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
         .mut_args(|arg| arg.required(false).env(Resettable::<clap::builder::OsStr>::Reset))
         .subcommand_required(false)
         .no_binary_name(true);
-    let typed = list.iter().map(|value| format!("--{long}={value}"));
-    let Err(error) = isolated.try_get_matches_from(typed) else { return Ok(()) };
+    let args = list.iter().map(|value| format!("--{long}={value}"));
+    let Err(error) = isolated.try_get_matches_from(args) else { return Ok(()) };
     let is_value_error = matches!(
         error.kind(),
         ErrorKind::InvalidValue
@@ -498,7 +512,7 @@ fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
 
 /// Sets each value in `defaults` as the default of the argument that it belongs to. This is done for
 /// `command` and for the subcommands in `path`.
-fn with_defaults(mut command: Command, path: &[String], defaults: &Defaults) -> Command {
+fn with_defaults(mut command: Command, path: &[String], defaults: &DefaultOverrides) -> Command {
     command = command.mut_args(|arg| {
         match arg.get_long().and_then(|long| defaults.get(long)) {
             None => arg,

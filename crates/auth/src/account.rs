@@ -1,4 +1,4 @@
-//! An account: a person with a password, or a program with a key. An account stores no secret, only a hash.
+//! An account: a user with a password, or a program with a key. An account stores no secret, only a hash.
 
 use std::sync::OnceLock;
 
@@ -13,10 +13,10 @@ use crate::secret::random_bytes;
 /// The key with all permissions. It is derived from the cluster's secret, and cannot be changed or deleted.
 pub const ROOT: &str = "root";
 
-/// The key with the role `producer` that exists from the first start.
+/// The key with the role `producer` that exists from the cluster's first start.
 pub const PRODUCER_KEY: &str = "producer";
 
-/// The key with the role `consumer` that exists from the first start.
+/// The key with the role `consumer` that exists from the cluster's first start.
 pub const CONSUMER_KEY: &str = "consumer";
 
 /// The name of an anonymous client, when authentication is off.
@@ -123,7 +123,7 @@ pub(crate) fn normalize_name(text: &str) -> Result<String, AuthError> {
     let name = text.trim().to_ascii_lowercase();
     is_account_name(&name).then_some(name).ok_or_else(|| {
         AuthError::Invalid(format!(
-            "a name begins with a letter or digit, and has at most {NAME_BYTES_MAX} letters, digits and the signs . _ - @"
+            "a name must begin with a letter or digit, and have at most {NAME_BYTES_MAX} letters, digits and the characters . _ - @"
         ))
     })
 }

@@ -6,8 +6,8 @@
 //! | `write PATTERN` | to store records there |
 //! | `work PATTERN` | to receive messages from the queues whose names match |
 //! | `admin PATTERN` | to manage accounts whose topics lie within the pattern; `admin #` also to change the cluster |
-//! | `producer ID`, `consumer ID` | to use an id that has sequences or positions; a final `*` stands for any ending, within the limits of `ids` |
-//! | `machine NAME` | to report as the producer `NAME`, with its series (module `host`) |
+//! | `producer ID`, `consumer ID` | to use an id that has sequence numbers or offsets; a trailing `*` matches any suffix, within the limits of `ids` |
+//! | `machine NAME` | to report as the producer `NAME`, with its series (module `host_scope`) |
 //! | `admin`, `viewer`, `producer`, `consumer` | a role: the permissions in [`ROLES`] |
 //!
 //! An account stores a role by its name, so the role gains the permissions that a later release adds to it.
@@ -22,7 +22,7 @@ use aklight_protocol::wire::command::check_client_id;
 use serde::{Deserialize, Serialize};
 
 use crate::error::AuthError;
-use crate::host::HostScope;
+use crate::host_scope::HostScope;
 use crate::ids::IdPattern;
 
 /// The roles, and the permissions of each.
@@ -106,13 +106,13 @@ enum AclEntry {
 impl AclEntry {
     fn parse(text: &str) -> Result<Self, String> {
         const USAGE: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id, or machine and a name";
-        let (word, object) = text.split_once(' ').ok_or(USAGE)?;
+        let (keyword, object) = text.split_once(' ').ok_or(USAGE)?;
         let object = object.trim_start();
         let ids = || match check_client_id(object.as_bytes()) {
             Ok(ids) => Ok(IdPattern(ids.to_owned())),
-            Err(rule) => Err(format!("{rule}; a final * stands for any ending")),
+            Err(rule) => Err(format!("{rule}; a trailing * matches any suffix")),
         };
-        match Permission::ALL.into_iter().find(|permission| permission.name() == word) {
+        match Permission::ALL.into_iter().find(|permission| permission.name() == keyword) {
             // In a topic, `*` is an ordinary character. In a permission, it is nearly always meant as a wildcard.
             Some(_) if object.contains('*') => Err(
                 "the wildcards of topics are + for one level and # for all further levels, not *"
@@ -121,17 +121,17 @@ impl AclEntry {
             Some(permission) => {
                 Ok(Self::Topics(permission, Pattern::new(object).map_err(|e| e.to_string())?))
             }
-            None if word == "producer" => ids().map(Self::Producer),
-            None if word == "consumer" => ids().map(Self::Consumer),
-            None if word == "machine" => HostScope::new(object).map(Self::Host),
+            None if keyword == "producer" => ids().map(Self::Producer),
+            None if keyword == "consumer" => ids().map(Self::Consumer),
+            None if keyword == "machine" => HostScope::new(object).map(Self::Host),
             None => Err(USAGE.to_owned()),
         }
     }
 
     fn covers(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Topics(mine, granted), Self::Topics(theirs, requested)) => {
-                mine == theirs && granted.covers(requested)
+            (Self::Topics(left, granted), Self::Topics(right, requested)) => {
+                left == right && granted.covers(requested)
             }
             (Self::Producer(granted), Self::Producer(requested))
             | (Self::Consumer(granted), Self::Consumer(requested)) => granted.covers(requested),
@@ -231,7 +231,8 @@ impl Acl {
     /// Builds the ACL of the account `name` from its grants.
     pub(crate) fn from_grants(name: &str, grants: &[PermissionGrant]) -> Self {
         let entries: Vec<_> = grants.iter().flat_map(PermissionGrant::entries).collect();
-        let matchers = |permission| patterns(&entries, permission).map(TopicMatcher::new).collect();
+        let matchers =
+            |permission| granted_patterns(&entries, permission).map(TopicMatcher::new).collect();
         let (reads, writes) = (matchers(Permission::Read), matchers(Permission::Write));
         let is_granted = |entry: &AclEntry| entries.iter().any(|own| own.covers(entry));
         let is_administrator = "admin"
@@ -276,7 +277,7 @@ impl Acl {
     }
 
     /// Whether a record is a sample of a series of the principal's host. Call it if [`Self::can_write`] rejects the
-    /// topic: a topic contains only the beginning of a long label `instance`, so the host name may be missing there.
+    /// topic: a topic contains only a prefix of a long `instance` label, so the host name may be missing there.
     #[must_use]
     pub fn can_write_series(&self, topic: &str, payload: &[u8]) -> bool {
         self.hosts().any(|host| host.has_series_record(topic, payload))
@@ -299,7 +300,7 @@ impl Acl {
     #[must_use]
     pub fn can_consume_queue(&self, queue: &str) -> bool {
         let Some(acl) = &self.0 else { return true };
-        patterns(&acl.entries, Permission::Consume).any(|pattern| pattern.matches(queue))
+        granted_patterns(&acl.entries, Permission::Consume).any(|pattern| pattern.matches(queue))
     }
 
     /// Whether the principal may send records under this producer id, and so advance the id's sequence numbers.
@@ -312,7 +313,7 @@ impl Acl {
         })
     }
 
-    /// Whether the principal may use this consumer id and the read positions that are stored under it.
+    /// Whether the principal may use this consumer id and the offsets that are committed under it.
     #[must_use]
     pub fn can_consume_as(&self, id: &str) -> bool {
         self.can_use_id(id, |entry| matches!(entry, AclEntry::Consumer(ids) if ids.allows(id)))
@@ -337,13 +338,13 @@ impl Acl {
     #[must_use]
     pub fn has(&self, permission: Permission, pattern: &Pattern) -> bool {
         let Some(granted) = &self.0 else { return true };
-        patterns(&granted.entries, permission).any(|granted| granted.covers(pattern))
+        granted_patterns(&granted.entries, permission).any(|granted| granted.covers(pattern))
     }
 
     /// Whether `permission` is granted for any topic.
     #[must_use]
     pub fn has_any(&self, permission: Permission) -> bool {
-        self.0.as_ref().is_none_or(|acl| patterns(&acl.entries, permission).count() > 0)
+        self.0.as_ref().is_none_or(|acl| granted_patterns(&acl.entries, permission).count() > 0)
     }
 
     /// Whether the principal is an administrator of anything.
@@ -358,7 +359,7 @@ impl Acl {
     pub fn readable(&self, requested: &Pattern) -> Vec<Pattern> {
         match &self.0 {
             Some(acl) if !self.has(Permission::Read, requested) => {
-                let allowed = patterns(&acl.entries, Permission::Read);
+                let allowed = granted_patterns(&acl.entries, Permission::Read);
                 allowed.filter_map(|allowed| allowed.intersection(requested)).collect()
             }
             _ => vec![requested.clone()],
@@ -383,7 +384,7 @@ impl Acl {
     }
 }
 
-fn patterns(entries: &[AclEntry], requested: Permission) -> impl Iterator<Item = &Pattern> {
+fn granted_patterns(entries: &[AclEntry], requested: Permission) -> impl Iterator<Item = &Pattern> {
     entries.iter().filter_map(move |entry| match entry {
         AclEntry::Topics(permission, pattern) if *permission == requested => Some(pattern),
         _ => None,
@@ -421,8 +422,8 @@ mod tests {
     fn a_read_is_narrowed_to_the_allowed_topics() {
         let acl = acl_from(&["read metrics/shop/#", "read +/web/cpu", "write secret/#"]);
         let readable = |requested: &str| {
-            let all = acl.readable(&Pattern::new(requested).expect(requested));
-            all.iter().map(Pattern::to_string).collect::<Vec<_>>()
+            let patterns = acl.readable(&Pattern::new(requested).expect(requested));
+            patterns.iter().map(Pattern::to_string).collect::<Vec<_>>()
         };
         assert_eq!(readable("#"), ["metrics/shop/#", "+/web/cpu"]);
         assert_eq!(readable("metrics/+/cpu"), ["metrics/shop/cpu", "metrics/web/cpu"]);
@@ -461,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_grants_more_than_they_have() {
+    fn a_principal_can_grant_only_its_own_permissions() {
         let acl = acl_from(&["admin shop/#", "read #", "write shop/a/#", "producer web-*"]);
         for (text, expect) in [
             ("read shop/+", true),
@@ -477,7 +478,7 @@ mod tests {
         ] {
             assert_eq!(acl.can_grant(&grant(text)), expect, "{text}");
         }
-        assert!(!acl_from(&["viewer"]).can_grant(&grant("read a")), "it is no administrator");
+        assert!(!acl_from(&["viewer"]).can_grant(&grant("read a")), "not an administrator");
         assert!(!acl_from(&["admin #", "producer a**"]).can_grant(&grant("producer a*")));
         assert!(ROLES.iter().all(|(role, _)| acl_from(&["admin"]).can_grant(&grant(role))));
     }

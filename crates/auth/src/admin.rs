@@ -32,9 +32,9 @@ pub struct AccountEdit {
     pub grants: Option<Vec<PermissionGrant>>,
     /// The new limits. They replace all existing ones.
     pub limits: Option<AccountLimits>,
-    /// The password of a user. A new password ends the user's sessions and tokens.
+    /// The password of a user. A new password revokes the user's sessions and tokens.
     pub password: Option<String>,
-    /// Whether a key gets a new secret, or a user's sessions, tokens and links are ended.
+    /// Whether a key gets a new secret, or a user's sessions, tokens and links are revoked.
     pub rotate_credentials: bool,
 }
 
@@ -43,8 +43,8 @@ impl AccountEdit {
     #[must_use]
     pub fn summary(&self) -> String {
         let grants = self.grants.as_ref().map(|grants| {
-            let all: Vec<_> = grants.iter().map(PermissionGrant::to_string).collect();
-            format!("permissions [{}]", all.join(", "))
+            let texts: Vec<_> = grants.iter().map(PermissionGrant::to_string).collect();
+            format!("permissions [{}]", texts.join(", "))
         });
         let limits = self.limits.and_then(|limits| serde_json::to_string(&limits).ok());
         let parts = [
@@ -91,9 +91,9 @@ impl Principal {
     /// When the principal is not an administrator.
     pub fn accounts(&self, kind: AccountKind) -> Result<Vec<Arc<Account>>, AuthError> {
         let acl = self.require_administrator(&format!("list the {}s", kind.name()))?;
-        let view = self.state.snapshot();
-        let all = view.directory()?.accounts();
-        Ok(all
+        let snapshot = self.state.snapshot();
+        let accounts = snapshot.directory()?.accounts();
+        Ok(accounts
             .filter(|account| account.kind == kind && self.manages(&acl, account))
             .cloned()
             .collect())
@@ -144,7 +144,8 @@ impl Principal {
             )));
         }
         if directory.accounts().len() >= ACCOUNTS_MAX {
-            let text = format!("a cluster has at most {ACCOUNTS_MAX} users and keys: delete one");
+            let text =
+                format!("a cluster must have at most {ACCOUNTS_MAX} users and keys: delete one");
             return Err(AuthError::Conflict(text));
         }
         let mut account = Account::new(name, kind);
@@ -210,7 +211,7 @@ impl Principal {
         if let Some(grants) = edit.grants {
             if grants.len() > GRANTS_MAX {
                 let text =
-                    format!("an account has at most {GRANTS_MAX} permissions: use wildcards");
+                    format!("an account must have at most {GRANTS_MAX} permissions: use wildcards");
                 return Err(AuthError::Invalid(text));
             }
             if let Some(creator) = account.created_by.as_ref().filter(|name| *name != self.name()) {
@@ -279,8 +280,8 @@ impl Principal {
     pub fn login_link_for(&self, name: &str, url: &str) -> Result<String, AuthError> {
         let (name, generation) = if name == ROOT {
             self.require_secret()?;
-            // A principal with a session or token of `root` gets no link. It could otherwise renew its session for
-            // ever, and `root` has no generation number with which to revoke the session.
+            // A principal with a session or token of `root` gets no link. It could otherwise renew its session forever,
+            // and `root` has no generation number with which to revoke the session.
             if self.identity.as_ref().is_none_or(|own| own.name != ROOT || own.token.is_some()) {
                 let text = "a link for root needs the key root: run `aklight users login-link` on the broker's host";
                 return Err(
@@ -299,8 +300,8 @@ impl Principal {
     }
 
     /// Returns the claims of a new token. A principal that has presented a token gets no new token, because a stolen
-    /// token could otherwise be renewed for ever.
-    fn claims(&self, purpose: TokenPurpose) -> Result<Claims, AuthError> {
+    /// token could otherwise be renewed forever.
+    fn new_claims(&self, purpose: TokenPurpose) -> Result<Claims, AuthError> {
         let generation = match self.identity.as_deref() {
             Some(Identity { token: Some(_), .. }) => {
                 let error = AuthError::unauthorized("a token needs a key or a password");
@@ -316,7 +317,7 @@ impl Principal {
     /// # Errors
     /// When the principal has presented a token itself.
     pub fn access_token(&self) -> Result<String, AuthError> {
-        Ok(self.claims(TokenPurpose::Access)?.sign(&self.state.snapshot().secrets))
+        Ok(self.new_claims(TokenPurpose::Access)?.sign(&self.state.snapshot().secrets))
     }
 
     /// Prepares a session for the principal. `link` is the login link that it redeems.
@@ -324,7 +325,7 @@ impl Principal {
     /// # Errors
     /// When the principal has presented a token.
     pub fn new_session(&self, link: Option<RedeemedLoginLink>) -> Result<NewSession, AuthError> {
-        let claims = self.claims(TokenPurpose::Session)?;
+        let claims = self.new_claims(TokenPurpose::Session)?;
         let secrets = self.state.snapshot().secrets;
         let (token, secret) =
             (claims.sign(&secrets), secrets.current().session_secret(&claims.jti));
@@ -341,15 +342,15 @@ impl Principal {
         (token.purpose == TokenPurpose::Session).then_some(&token.id)
     }
 
-    /// Returns the principal's sessions, the oldest first. A principal with `admin #` gets everybody's.
+    /// Returns the principal's sessions, the oldest first. A principal with `admin #` gets those of all accounts.
     ///
     /// # Errors
     /// When the principal's credential is no longer valid.
     pub fn sessions(&self) -> Result<Vec<Session>, AuthError> {
-        let sees_all = self.acl()?.has(Permission::Admin, &Pattern::all());
-        let (view, now) = (self.state.snapshot(), self.state.now());
-        let open = view.directory()?.sessions().filter(|session| session.until > now);
-        let visible = open.filter(|session| sees_all || session.name == self.name());
+        let is_admin = self.acl()?.has(Permission::Admin, &Pattern::all());
+        let (snapshot, now) = (self.state.snapshot(), self.state.now());
+        let active = snapshot.directory()?.sessions().filter(|session| session.until > now);
+        let visible = active.filter(|session| is_admin || session.name == self.name());
         let mut visible: Vec<_> = visible.cloned().collect();
         visible.sort_by_key(|session| session.since);
         Ok(visible)
@@ -358,7 +359,7 @@ impl Principal {
     /// Prepares the end of one of the sessions in [`Self::sessions`]. Also returns the name of its account.
     ///
     /// # Errors
-    /// When the principal sees no such session.
+    /// When no such session is visible to the principal.
     pub fn end_session(&self, id: &str) -> Result<(DirectoryChange, String), AuthError> {
         let session = self.sessions()?.into_iter().find(|session| session.id == id);
         let Session { id, name, .. } = session.ok_or_else(|| {

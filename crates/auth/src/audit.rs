@@ -23,7 +23,7 @@ use crate::rate_limit::{DirectRateLimiter, KeyedRateLimiter, network};
 /// The topic of the audit log. Only brokers write to it.
 pub const AUDIT_TOPIC: &str = "$SYS/audit";
 
-/// The maximum number of entries that wait for the store, about 300 bytes each.
+/// The maximum number of queued entries, about 300 bytes each.
 const QUEUE_MAX: usize = 4096;
 
 /// The maximum length of an entry's texts in bytes. They may quote a client's topic or id.
@@ -47,11 +47,11 @@ pub struct AuditEntry {
     pub account: Option<String>,
     /// The address of the client.
     pub from: IpAddr,
-    /// What the client did or tried.
+    /// The attempted action.
     pub action: String,
     /// Whether it was allowed.
     pub allowed: bool,
-    /// Why it was not allowed.
+    /// The reason for a denial.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The number of entries that were dropped just before this one, because of a rate limit or a full queue.

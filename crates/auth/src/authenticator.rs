@@ -2,7 +2,7 @@
 //!
 //! With authentication off, every client gets all permissions. Every credential is ignored except the key `root`, which
 //! a client needs in order to see existing keys. With authentication required, keys, signatures, access tokens and
-//! sessions are accepted. The address of a client decides nothing, because a proxy or a container engine replaces it.
+//! sessions are accepted. The address of a client is never trusted, because a proxy or a container engine replaces it.
 //!
 //! Password attempts are rate-limited. Attempts with keys and tokens are not, because these cannot be guessed, and a
 //! limit would let one attacker lock out all programs behind the same proxy.
@@ -24,7 +24,7 @@ use crate::error::AuthError;
 use crate::password::PasswordHasher;
 use crate::principal::Principal;
 use crate::rate_limit::{AccountLimiters, KeyedRateLimiter, network};
-use crate::secret::Secrets;
+use crate::secret::ClusterSecrets;
 use crate::sigv4::RequestSignature;
 use crate::state::{AuthSnapshot, AuthState, Identity, TokenInfo};
 use crate::token::{Claims, TokenPurpose};
@@ -41,7 +41,7 @@ pub struct AuthConfig {
     /// Whether clients without a credential are accepted.
     pub allows_anonymous: bool,
     /// The cluster's secrets. Not needed when authentication is off.
-    pub secrets: Option<Secrets>,
+    pub secrets: Option<ClusterSecrets>,
     /// The limit on password attempts for one account name, per minute.
     pub logins_per_minute: NonZeroU32,
 }
@@ -120,7 +120,7 @@ impl Authenticator {
     pub fn new(config: AuthConfig, clock: SharedClock) -> Arc<Self> {
         let AuthConfig { allows_anonymous, secrets, logins_per_minute } = config;
         let has_secret = secrets.is_some();
-        let secrets = Arc::new(secrets.unwrap_or_else(Secrets::random));
+        let secrets = Arc::new(secrets.unwrap_or_else(ClusterSecrets::random));
         let per_address = logins_per_minute.saturating_mul(USERS_PER_ADDRESS);
         Arc::new(Self {
             allows_anonymous,
@@ -145,18 +145,18 @@ impl Authenticator {
 
     /// Returns the secrets that sign tokens.
     #[must_use]
-    pub fn secrets(&self) -> Arc<Secrets> {
+    pub fn secrets(&self) -> Arc<ClusterSecrets> {
         self.state.snapshot().secrets
     }
 
     /// Replaces the secrets. Principals whose credential was derived from a removed secret are revoked.
-    pub fn set_secrets(&self, secrets: Secrets) {
-        self.state.snapshot.send_modify(|view| view.secrets = Arc::new(secrets));
+    pub fn set_secrets(&self, secrets: ClusterSecrets) {
+        self.state.snapshot.send_modify(|snapshot| snapshot.secrets = Arc::new(secrets));
     }
 
     /// Replaces the accounts and sessions. The change applies to all principals at once.
     pub fn set_directory(&self, directory: Arc<AccountDirectory>) {
-        self.state.snapshot.send_modify(|view| view.directory = Some(directory));
+        self.state.snapshot.send_modify(|snapshot| snapshot.directory = Some(directory));
     }
 
     /// Returns the number of users. Keys are not counted.
@@ -167,7 +167,7 @@ impl Authenticator {
     }
 
     /// Returns the current ACL of an account, or `None` if there is no such account. It is for work that the broker
-    /// does after the account's client has left.
+    /// does after the account's client has disconnected.
     ///
     /// # Errors
     /// When the broker has not loaded the accounts yet.
@@ -218,7 +218,7 @@ impl Authenticator {
     }
 
     fn identify(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
-        let view = self.state.snapshot();
+        let snapshot = self.state.snapshot();
         let identity = match request.credential {
             Credential::None => {
                 return Err(AuthError::unauthorized(
@@ -226,12 +226,12 @@ impl Authenticator {
                 ));
             }
             Credential::Key { id, secret } => {
-                key_identity(&view, id, |derived| is_same_secret(derived, secret))?
+                key_identity(&snapshot, id, |derived| is_same_secret(derived, secret))?
             }
             Credential::Signed(signature) => {
                 signature.check_time(self.state.now())?;
                 let verified =
-                    key_identity(&view, &signature.id, |derived| signature.verify(derived));
+                    key_identity(&snapshot, &signature.id, |derived| signature.verify(derived));
                 verified.map_err(|error| match error {
                     AuthError::Unauthorized(text) => AuthError::Unauthorized(format!(
                         "the request was changed after it was signed, or {text}"
@@ -239,31 +239,33 @@ impl Authenticator {
                     other => other,
                 })?
             }
-            Credential::Token(token) => self.token(&view, token, TokenPurpose::Access)?,
+            Credential::Token(token) => {
+                self.token_identity(&snapshot, token, TokenPurpose::Access)?
+            }
             Credential::Session { token, secret } => {
-                let identity = self.token(&view, token, TokenPurpose::Session)?;
-                check_session_secret(&view, &identity, secret)?;
+                let identity = self.token_identity(&snapshot, token, TokenPurpose::Session)?;
+                check_session_secret(&snapshot, &identity, secret)?;
                 identity
             }
         };
-        let principal = self.principal(identity, request.from)?;
+        let principal = self.new_principal(identity, request.from)?;
         self.state.audit.record_login(principal.name(), request.from, "connect");
         Ok(principal)
     }
 
-    fn principal(&self, identity: Identity, address: IpAddr) -> Result<Principal, AuthError> {
+    fn new_principal(&self, identity: Identity, address: IpAddr) -> Result<Principal, AuthError> {
         let identity = Some(Arc::new(identity));
         let principal = Principal { state: self.state.clone(), address, identity };
         principal.acl().map(|_| principal)
     }
 
-    fn token(
+    fn token_identity(
         &self,
-        view: &AuthSnapshot,
+        snapshot: &AuthSnapshot,
         token: &str,
         purpose: TokenPurpose,
     ) -> Result<Identity, AuthError> {
-        let (claims, secret) = Claims::verify(token, purpose, &view.secrets, self.state.now())?;
+        let (claims, secret) = Claims::verify(token, purpose, &snapshot.secrets, self.state.now())?;
         let Claims { sub: name, generation, jti: id, exp: until, .. } = claims;
         let token = Some(TokenInfo { purpose, id, until });
         Ok(Identity { name, generation, secret: Some(secret), token })
@@ -283,11 +285,11 @@ impl Authenticator {
 
     fn existing_name(&self, name: &str) -> Option<String> {
         let directory = self.state.snapshot().directory;
-        let exists = name == ROOT || directory.is_some_and(|all| all.account(name).is_some());
+        let exists = name == ROOT || directory.is_some_and(|it| it.account(name).is_some());
         exists.then(|| name.to_owned())
     }
 
-    /// Authenticates a user by password. An unknown name gets the same error as a wrong password, after the same time.
+    /// Authenticates a user by password. An unknown name gets the same error as a wrong password, and takes as long.
     ///
     /// # Errors
     /// When the name or the password is wrong, or there were too many attempts.
@@ -314,8 +316,8 @@ impl Authenticator {
         name: &str,
         password: &str,
     ) -> Result<Principal, AuthError> {
-        let counted = self.logins_per_address.try_acquire(&network(from));
-        counted.and_then(|()| self.logins_per_name.try_acquire(&name.to_owned())).map_err(
+        let acquired = self.logins_per_address.try_acquire(&network(from));
+        acquired.and_then(|()| self.logins_per_name.try_acquire(&name.to_owned())).map_err(
             |wait| {
                 let text = format!("too many attempts to log in: wait {} s", wait.as_secs() + 1);
                 AuthError::RateLimited { text, retry_after: wait }
@@ -327,7 +329,7 @@ impl Authenticator {
         let account = account.filter(|_| matches);
         let account = account.ok_or_else(|| AuthError::unauthorized("wrong name or password"))?;
         let (name, generation) = (account.name.clone(), account.generation);
-        self.principal(Identity { name, generation, secret: None, token: None }, from)
+        self.new_principal(Identity { name, generation, secret: None, token: None }, from)
     }
 
     /// Authenticates a client by the token of a login link. The link must then be redeemed by
@@ -341,17 +343,17 @@ impl Authenticator {
         token: &str,
     ) -> Result<(Principal, RedeemedLoginLink), AuthError> {
         let redeem = || {
-            let view = self.state.snapshot();
-            let identity = self.token(&view, token, TokenPurpose::Link)?;
+            let snapshot = self.state.snapshot();
+            let identity = self.token_identity(&snapshot, token, TokenPurpose::Link)?;
             let link = identity
                 .token
                 .as_ref()
                 .map(|token| RedeemedLoginLink { id: token.id.clone(), until: token.until });
-            let directory = view.directory()?;
+            let directory = snapshot.directory()?;
             let link = link
                 .filter(|link| !directory.is_link_used(&link.id))
                 .ok_or_else(RedeemedLoginLink::already_used)?;
-            Ok((self.principal(Identity { token: None, ..identity }, from)?, link))
+            Ok((self.new_principal(Identity { token: None, ..identity }, from)?, link))
         };
         redeem().inspect_err(|error| self.record_denial(from, "log in with a link", error))
     }
@@ -368,11 +370,11 @@ impl RedeemedLoginLink {
 }
 
 fn check_session_secret(
-    view: &AuthSnapshot,
+    snapshot: &AuthSnapshot,
     session: &Identity,
     presented: &str,
 ) -> Result<(), AuthError> {
-    let signer = view.secrets.all().iter().find(|it| Some(&it.id) == session.secret.as_ref());
+    let signer = snapshot.secrets.all().iter().find(|it| Some(&it.id) == session.secret.as_ref());
     let expected =
         signer.zip(session.token.as_ref()).map(|(signer, token)| signer.session_secret(&token.id));
     if expected.is_some_and(|expected| is_same_secret(&expected, presented)) {
@@ -389,17 +391,17 @@ fn is_same_secret(one: &str, other: &str) -> bool {
 /// Returns the identity of a key. `matches` is called with each secret that the key may have, and returns whether the
 /// client has proven that it knows that secret. The work is the same whether or not the key exists.
 fn key_identity(
-    view: &AuthSnapshot,
+    snapshot: &AuthSnapshot,
     id: &str,
     matches: impl Fn(&str) -> bool,
 ) -> Result<Identity, AuthError> {
     let generation = if id == ROOT {
         Some(0)
     } else {
-        let key = view.directory()?.account(id).filter(|it| it.kind == AccountKind::Key);
+        let key = snapshot.directory()?.account(id).filter(|it| it.kind == AccountKind::Key);
         key.map(|key| key.generation)
     };
-    let mut secrets = view.secrets.all().iter();
+    let mut secrets = snapshot.secrets.all().iter();
     let secret =
         secrets.find(|secret| matches(&secret.key_secret(id, generation.unwrap_or_default())));
     let (secret, generation) = secret.zip(generation).ok_or_else(|| {

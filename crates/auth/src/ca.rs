@@ -1,12 +1,12 @@
-//! The cluster's certificate authority, and the certificates that brokers issue to themselves.
+//! The cluster's certificate authority (CA), and the certificates that brokers issue to themselves.
 //!
-//! Each secret gives one authority. Its key is derived from the secret, and its name and validity are fixed. So all
-//! brokers have the same authority without ever exchanging it. Two copies of its certificate differ only in their
-//! signatures, which are random. The curve is P-256, because browsers do not accept Ed25519.
+//! Each secret defines one CA. Its key is derived from the secret, and its name and validity are fixed. So all brokers
+//! have the same CA without ever exchanging it. Two copies of its certificate differ only in their signatures, which
+//! are random. The curve is P-256, because browsers do not accept Ed25519.
 //!
-//! A broker's certificate has a new key, which exists only in the broker's memory. An attacker who can read that
-//! memory also gets the secret, so a short validity would add no protection. The validity is therefore long, which
-//! makes a wrong clock harmless. To revoke a certificate, remove the secret of its authority.
+//! A broker's certificate has a new key, which exists only in the broker's memory. An attacker who can read that memory
+//! also gets the secret, so a short validity would add no protection. The validity is therefore long, which makes clock
+//! skew harmless. To revoke a certificate, remove the secret of its CA.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
-use crate::secret::{Secret, Secrets};
+use crate::secret::{ClusterSecret, ClusterSecrets};
 
 const YEAR_SECONDS: u64 = 365 * 24 * 3600;
 
 /// How long a broker's certificate is valid after it was issued.
-const VALID_SECONDS: u64 = 10 * YEAR_SECONDS;
+const VALIDITY_SECONDS: u64 = 10 * YEAR_SECONDS;
 
 /// The range of plausible times. A time outside it comes from a wrong clock, and is clamped to the range. The range
 /// begins with the year 2026, and ends long before the last year that a certificate can name.
@@ -43,19 +43,19 @@ pub struct IssuedCertificate {
     pub key: PrivateKeyDer<'static>,
 }
 
-impl Secrets {
-    /// Returns the certificate of each secret's authority in the PEM format, the current one first. They are public.
+impl ClusterSecrets {
+    /// Returns the certificate of each secret's CA in the PEM format, the current one first. They are public.
     #[must_use]
     pub fn ca_certificates_pem(&self) -> String {
         self.all().iter().map(|secret| certificate_authority(secret).pem()).collect()
     }
 
-    /// Returns the authorities of all secrets, for verifying the certificate of a broker.
+    /// Returns the CAs of all secrets, for verifying the certificate of a broker.
     #[must_use]
     pub fn root_store(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(
-            self.all().iter().map(|one| certificate_authority(one).der().clone()),
+            self.all().iter().map(|secret| certificate_authority(secret).der().clone()),
         );
         roots
     }
@@ -70,7 +70,7 @@ impl Secrets {
         params.distinguished_name = common_name("AKLight broker");
         params.not_before = date_time_ymd(1970, 1, 1);
         params.not_after =
-            params.not_before + Duration::from_secs(now.clamp(NOW_MIN, NOW_MAX) + VALID_SECONDS);
+            params.not_before + Duration::from_secs(now.clamp(NOW_MIN, NOW_MAX) + VALIDITY_SECONDS);
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -85,7 +85,7 @@ impl Secrets {
     }
 }
 
-fn certificate_authority(secret: &Secret) -> CertifiedIssuer<'static, KeyPair> {
+fn certificate_authority(secret: &ClusterSecret) -> CertifiedIssuer<'static, KeyPair> {
     // About one derived number in 2^32 is too large to be a P-256 key. The next attempt then derives another number.
     let key = (0..u8::MAX).find_map(|attempt| {
         let der =
@@ -122,7 +122,7 @@ mod tests {
 
     const NOW: u64 = NOW_MIN + YEAR_SECONDS;
 
-    fn accepts(secrets: &Secrets, issued: &IssuedCertificate, name: &str, now: u64) -> bool {
+    fn accepts(secrets: &ClusterSecrets, issued: &IssuedCertificate, name: &str, now: u64) -> bool {
         let (roots, provider) = (Arc::new(secrets.root_store()), Arc::new(default_provider()));
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
         let name = ServerName::try_from(name).expect("a name");
@@ -133,10 +133,10 @@ mod tests {
 
     #[test]
     fn a_certificate_is_accepted_by_brokers_with_its_secret() {
-        let (own, other) = (Secrets::random(), Secrets::random());
+        let (own, other) = (ClusterSecrets::random(), ClusterSecrets::random());
         let issued =
             own.issue_certificate(&["b1", "10.0.0.1", "no name", "bär"].map(str::to_owned), NOW);
-        let both = Secrets::parse(&(other.text() + &own.text())).expect("two secrets");
+        let both = ClusterSecrets::parse(&(other.text() + &own.text())).expect("two secrets");
         for name in [BROKER_NAME, "b1", "10.0.0.1"] {
             assert!(accepts(&both, &issued, name, NOW), "{name}");
         }
@@ -147,13 +147,13 @@ mod tests {
 
     #[test]
     fn clock_skew_on_either_side_is_tolerated() {
-        let secrets = Secrets::random();
+        let secrets = ClusterSecrets::random();
         let is_accepted = |issued, checked| {
             accepts(&secrets, &secrets.issue_certificate(&[], issued), BROKER_NAME, checked)
         };
         for (issued, checked) in [(0, NOW), (u64::MAX, NOW), (NOW, 0), (NOW, NOW + YEAR_SECONDS)] {
             assert!(is_accepted(issued, checked));
         }
-        assert!(!is_accepted(NOW, NOW + VALID_SECONDS + 1));
+        assert!(!is_accepted(NOW, NOW + VALIDITY_SECONDS + 1));
     }
 }

@@ -1,8 +1,8 @@
 //! The accounts and sessions of a cluster. They are a part of its metadata, so every broker applies the same changes
 //! in the same order.
 //!
-//! Applying a change never fails. A change that is no longer possible changes nothing, and the broker that proposed it
-//! finds that out by [`AccountDirectory::has_applied`].
+//! Applying a change never fails. A change that conflicts is a no-op, which the broker that proposed it detects with
+//! [`AccountDirectory::has_applied`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::account::{Account, CONSUMER_KEY, PRODUCER_KEY};
 
-/// The maximum number of sessions of one account. A further login ends the oldest.
+/// The maximum number of sessions of one account. A further login evicts the oldest.
 const SESSIONS_MAX: usize = 32;
 
 /// A change of the accounts or sessions.
@@ -37,7 +37,7 @@ pub enum DirectoryChange {
     LogIn {
         /// The new session.
         session: Session,
-        /// The id of the login link that this login redeems, and the end of its validity in Unix seconds.
+        /// The id of the login link that this login redeems, and its expiry in Unix seconds.
         link: Option<(String, u64)>,
     },
     /// Ends a session.
@@ -51,11 +51,11 @@ pub enum DirectoryChange {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct AccountDirectory {
     /// The log index of the last change, or `None` before the first. A broker that gets a snapshot may be sent older
-    /// entries afterwards. They are skipped, because they could bring a deleted account back.
+    /// entries afterwards. They are skipped, because they could restore a deleted account.
     applied: Option<u64>,
     accounts: BTreeMap<String, Arc<Account>>,
     sessions: BTreeMap<String, Session>,
-    /// The login links that were used and are still valid, with the end of their validity in Unix seconds.
+    /// The login links that were used and are still valid, with their expiry in Unix seconds.
     used_links: BTreeMap<String, u64>,
 }
 

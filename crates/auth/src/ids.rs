@@ -47,7 +47,7 @@ fn reserved_prefix(id: &str) -> &str {
     {
         return &id[..=name.len()];
     }
-    // The ending is checked too, because the ids of a producer on a host named `jobs` have the same prefix.
+    // The suffix is checked too, because the ids of a producer on a host named `jobs` have the same prefix.
     let job = id.strip_prefix(JOBS_PREFIX).map(|job| job.strip_suffix(".rows").unwrap_or(job));
     match job.and_then(|job| job.rsplit_once('-')) {
         Some((_, random)) if is_random_part(random) => JOBS_PREFIX,

@@ -10,7 +10,7 @@
 //!                     └──────────────┴──────▶ audit
 //! ```
 //!
-//! Only the [`Authenticator`] creates a [`Principal`], and the store requires a `Principal` for every client request. A
+//! Only the [`Authenticator`] creates a [`Principal`], and the store requires a `Principal` forevery client request. A
 //! `Principal` does not cache its ACL. It looks it up on every use, so a revocation also reaches open connections.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
@@ -19,16 +19,16 @@ mod acl;
 mod admin;
 mod audit;
 mod authenticator;
-mod built_in;
+mod built_in_keys;
 mod ca;
 mod directory;
 mod error;
-mod host;
+mod host_scope;
 mod ids;
 mod password;
 mod principal;
 mod rate_limit;
-mod restored;
+mod restored_access;
 mod secret;
 mod sigv4;
 mod state;
@@ -41,13 +41,13 @@ pub use audit::{AUDIT_TOPIC, AuditEntry};
 pub use authenticator::{
     AuthConfig, AuthRequest, Authenticator, Credential, LOGINS_PER_MINUTE, RedeemedLoginLink,
 };
-pub use built_in::BUILT_IN_KEYS;
+pub use built_in_keys::BUILT_IN_KEYS;
 pub use ca::IssuedCertificate;
 pub use directory::{AccountDirectory, DirectoryChange, Session};
 pub use error::AuthError;
 pub use principal::Principal;
 pub use rate_limit::{ConnectionGuard, network};
-pub use restored::RestoredAccess;
-pub use secret::{SECRET_FILE, SecretError, Secrets};
+pub use restored_access::RestoredAccess;
+pub use secret::{ClusterSecrets, SECRET_FILE, SecretError};
 pub use sigv4::{RequestSignature, SIGV4_SCHEME, SignedRequest};
 pub use token::{ACCESS_SECONDS, LINK_SECONDS, SESSION_SECONDS};

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use crate::error::AuthError;
 use crate::secret::random_bytes;
 
-/// The costs that OWASP's Password Storage Cheat Sheet recommends: memory in KiB, passes, and lanes.
+/// The cost parameters that OWASP's Password Storage Cheat Sheet recommends: memory in KiB, passes, and lanes.
 const COSTS: (u32, u32, u32) = (19_456, 2, 1);
 
 const CONCURRENT_HASHES: usize = 2;
@@ -42,7 +42,9 @@ impl PasswordHasher {
     pub(crate) async fn hash(&self, password: &str) -> Result<String, AuthError> {
         if !PASSWORD_CHARS.contains(&password.chars().count()) {
             let (min, max) = PASSWORD_CHARS.into_inner();
-            return Err(AuthError::Invalid(format!("a password has {min} to {max} characters")));
+            return Err(AuthError::Invalid(format!(
+                "a password must have {min} to {max} characters"
+            )));
         }
         let password = password.to_owned();
         self.run(move || {
@@ -75,12 +77,12 @@ impl PasswordHasher {
         work: impl FnOnce() -> Option<T> + Send + 'static,
     ) -> Result<T, AuthError> {
         let permit = self.0.clone().acquire_owned().await;
-        let done = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             // The permit is held until the work is done, even if the client no longer waits.
             let _permit = permit;
             work()
         });
-        done.await.ok().flatten().ok_or_else(|| {
+        task.await.ok().flatten().ok_or_else(|| {
             AuthError::Unavailable("this broker cannot hash a password now: try again".to_owned())
         })
     }
@@ -102,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hash_has_the_same_costs_as_the_one_for_unknown_names() {
+    async fn a_hash_verifies_and_has_the_costs_of_the_dummy_hash() {
         let hasher = PasswordHasher::new();
         let hash = hasher.hash("correct horse").await.expect("a hash");
         let shape = |hash: &str| (hash.rsplitn(3, '$').last().map(str::to_owned), hash.len());

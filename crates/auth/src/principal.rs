@@ -111,7 +111,7 @@ impl Principal {
     /// connection.
     pub async fn revoked(&self) -> AuthError {
         let Some(identity) = &self.identity else { return std::future::pending().await };
-        let mut view = self.state.snapshot.subscribe();
+        let mut snapshot = self.state.snapshot.subscribe();
         loop {
             if let Err(error) = self.acl() {
                 return self.deny("stay connected", error);
@@ -119,8 +119,8 @@ impl Principal {
             // The results are ignored: the channel stays open while this principal exists, and the loop checks the
             // time.
             match identity.token {
-                Some(_) => drop(timeout(EXPIRY_POLL_INTERVAL, view.changed()).await),
-                None => drop(view.changed().await),
+                Some(_) => drop(timeout(EXPIRY_POLL_INTERVAL, snapshot.changed()).await),
+                None => drop(snapshot.changed().await),
             }
         }
     }
@@ -178,7 +178,7 @@ impl Principal {
     /// Waits until the account's limits allow `requests` requests with a total of `bytes` bytes. This is for
     /// protocols in which the client is slowed down by TCP backpressure.
     pub async fn throttle(&self, mut requests: u64, mut bytes: u64) {
-        // The limits are looked up in each round, so a limit that is raised ends a long wait.
+        // The limits are looked up in each iteration, so a limit that is raised ends a long wait.
         while (requests, bytes) != (0, 0)
             && let Some(limiter) = self.limiter()
         {
@@ -186,7 +186,7 @@ impl Principal {
                 [(&limiter.requests, &mut requests), (&limiter.bytes, &mut bytes)]
             {
                 match rate.as_ref().map_or(Ok(*remaining), |rate| rate.try_acquire(*remaining)) {
-                    Ok(taken) => *remaining -= taken,
+                    Ok(acquired) => *remaining -= acquired,
                     Err(wait) => sleep(wait).await,
                 }
             }

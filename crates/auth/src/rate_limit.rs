@@ -1,5 +1,4 @@
-//! Limits on rates and connections. Rates are counted by `governor`, on the clock that is passed in. Every limit
-//! applies to one broker: brokers do not add up their counts.
+//! Limits on rates and connections. Rate limits use `governor` with the injected clock. All limits are per broker.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -18,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::account::{ACCOUNTS_MAX, AccountLimits};
 
-/// The maximum number of names or addresses that one limit counts at a time, about 100 bytes each.
+/// The maximum number of names or addresses that one keyed limiter tracks, about 100 bytes each.
 const KEYS_MAX: usize = 20_000;
 
 #[derive(Clone)]
@@ -32,7 +31,7 @@ impl Clock for MonotonicClock {
     }
 }
 
-/// A limit on one rate.
+/// A single rate limiter.
 pub(crate) struct DirectRateLimiter {
     limiter: RateLimiter<NotKeyed, InMemoryState, MonotonicClock, NoOpMiddleware<Duration>>,
     burst: NonZeroU32,
@@ -44,7 +43,8 @@ impl DirectRateLimiter {
         Self { limiter, burst: quota.burst_size() }
     }
 
-    /// Takes up to `amount` units, but at most one burst. Returns how many were taken, or how long to wait for them.
+    /// Acquires up to `amount` units, but at most one burst. Returns how many were acquired, or how long to wait for
+    /// them.
     pub(crate) fn try_acquire(&self, amount: u64) -> Result<u64, Duration> {
         let amount = u32::try_from(amount).unwrap_or(u32::MAX).min(self.burst.get());
         match NonZeroU32::new(amount).map(|amount| self.limiter.check_n(amount)) {
@@ -54,7 +54,7 @@ impl DirectRateLimiter {
     }
 }
 
-/// A limit on a rate, for each of many names or addresses.
+/// A rate limiter per key, such as an account name or an address.
 pub(crate) struct KeyedRateLimiter<K: Hash + Eq + Clone> {
     limiter: RateLimiter<K, HashMapStateStore<K>, MonotonicClock, NoOpMiddleware<Duration>>,
     /// Limits how often the table is searched for keys that can be evicted.
@@ -67,7 +67,7 @@ impl<K: Hash + Eq + Clone> KeyedRateLimiter<K> {
         Self { limiter, cleanup: DirectRateLimiter::new(Quota::per_second(NonZeroU32::MIN), clock) }
     }
 
-    /// Takes one unit for a key, or returns how long to wait. While the table is full, every key must wait.
+    /// Acquires one unit for a key, or returns how long to wait. While the table is full, every key must wait.
     pub(crate) fn try_acquire(&self, key: &K) -> Result<(), Duration> {
         if self.limiter.len() >= KEYS_MAX && self.cleanup.try_acquire(1).is_ok() {
             self.limiter.retain_recent();
@@ -75,8 +75,8 @@ impl<K: Hash + Eq + Clone> KeyedRateLimiter<K> {
         if self.limiter.len() >= KEYS_MAX {
             return Err(Duration::from_secs(1));
         }
-        let taken = self.limiter.check_key(key);
-        taken.map_err(|not_until| not_until.wait_time_from(self.limiter.clock().now()))
+        let result = self.limiter.check_key(key);
+        result.map_err(|not_until| not_until.wait_time_from(self.limiter.clock().now()))
     }
 }
 
@@ -101,10 +101,10 @@ pub(crate) struct AccountLimiter {
 pub(crate) struct AccountLimiters {
     clock: SharedClock,
     limiters: Mutex<HashMap<String, Arc<AccountLimiter>>>,
-    connections: Arc<Connections>,
+    connections: Arc<ConnectionCounts>,
 }
 
-type Connections = Mutex<HashMap<String, u32>>;
+type ConnectionCounts = Mutex<HashMap<String, u32>>;
 
 impl AccountLimiters {
     pub(crate) fn new(clock: SharedClock) -> Self {
@@ -133,27 +133,27 @@ impl AccountLimiters {
     /// Counts a connection of an account. Returns `None` if the account has `max` connections already.
     pub(crate) fn connect(&self, name: &str, max: Option<NonZeroU32>) -> Option<ConnectionGuard> {
         let mut connections = self.connections.lock();
-        let open = connections.entry(name.to_owned()).or_default();
-        if max.is_some_and(|max| *open >= max.get()) {
+        let count = connections.entry(name.to_owned()).or_default();
+        if max.is_some_and(|max| *count >= max.get()) {
             return None;
         }
-        *open += 1;
-        Some(ConnectionGuard { all: self.connections.clone(), name: name.to_owned() })
+        *count += 1;
+        Some(ConnectionGuard { counts: self.connections.clone(), name: name.to_owned() })
     }
 }
 
 /// A connection that counts towards the limit of its account until this value is dropped.
 pub struct ConnectionGuard {
-    all: Arc<Connections>,
+    counts: Arc<ConnectionCounts>,
     name: String,
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let mut all = self.all.lock();
-        match all.get_mut(&self.name) {
-            Some(open) if *open > 1 => *open -= 1,
-            _ => drop(all.remove(&self.name)),
+        let mut counts = self.counts.lock();
+        match counts.get_mut(&self.name) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(counts.remove(&self.name)),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The cluster's secret, from which all keys are derived.
 //!
 //! The file has one or two lines. Each line is a secret: 32 random bytes in base64, as `openssl rand -base64 32` prints
-//! them. The first secret is used for everything new. The second only verifies existing credentials, so that a secret
-//! can be replaced without an interruption.
+//! them. The first secret is used foreverything new. The second only verifies existing credentials, so that a secret
+//! can be rotated without downtime.
 //!
 //! HKDF-SHA256 (RFC 5869) derives a separate key for each purpose. The labels below are part of the format: if one
 //! changed, all keys, tokens or certificates of existing clusters would become invalid.
@@ -24,13 +24,13 @@ pub const SECRET_FILE: &str = "cluster.secret";
 
 const SALT: &[u8] = b"aklight cluster secret 1";
 
-/// The length of a key's secret in bytes. 30 bytes are 40 characters in base64, the length of a secret of AWS.
+/// The length of a key's secret in bytes. 30 bytes are 40 characters in base64, the length of an AWS secret access key.
 const KEY_SECRET_BYTES: usize = 30;
 
 /// The length of a secret's id in bytes. The id only has to distinguish two secrets.
 const ID_BYTES: usize = 9;
 
-/// Why a file of secrets cannot be used.
+/// Why a secret file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The file cannot be read or written.
@@ -60,14 +60,14 @@ pub enum SecretError {
 
 /// One secret of a cluster.
 #[derive(Clone)]
-pub(crate) struct Secret {
+pub(crate) struct ClusterSecret {
     bytes: [u8; 32],
     /// The public name of the secret. Tokens signed with this secret carry it in the JWT header field `kid`.
     pub(crate) id: String,
     hmac_key: hmac::Key,
 }
 
-impl Secret {
+impl ClusterSecret {
     fn new(bytes: [u8; 32]) -> Self {
         let id = URL_SAFE_NO_PAD.encode(&derive(&bytes, "id")[..ID_BYTES]);
         Self { id, hmac_key: hmac::Key::new(hmac::HMAC_SHA256, &derive(&bytes, "keys")), bytes }
@@ -101,21 +101,21 @@ fn derive(secret: &[u8; 32], label: &str) -> [u8; 32] {
 
 /// The secrets of a cluster: the current one, and perhaps a second one that is also accepted.
 #[derive(Clone)]
-pub struct Secrets(Vec<Secret>);
+pub struct ClusterSecrets(Vec<ClusterSecret>);
 
-impl Secrets {
+impl ClusterSecrets {
     /// Returns a new random secret.
     #[must_use]
     pub fn random() -> Self {
-        Self(vec![Secret::new(random_bytes())])
+        Self(vec![ClusterSecret::new(random_bytes())])
     }
 
-    /// Parses the text of a file of secrets. Returns `None` if it does not hold one or two secrets.
+    /// Parses the text of a secret file. Returns `None` if it does not hold one or two secrets.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let secrets =
-            lines.map(|line| STANDARD.decode(line).ok()?.try_into().ok().map(Secret::new));
+            lines.map(|line| STANDARD.decode(line).ok()?.try_into().ok().map(ClusterSecret::new));
         let secrets: Vec<_> = secrets.collect::<Option<_>>()?;
         (1..=2).contains(&secrets.len()).then_some(Self(secrets))
     }
@@ -126,8 +126,8 @@ impl Secrets {
         self.0.iter().map(|secret| STANDARD.encode(secret.bytes) + "\n").collect()
     }
 
-    /// Reads a file of secrets. Returns `None` if the file does not exist. The file's group may be allowed to read
-    /// it, because orchestrators share secrets with a container in that way.
+    /// Reads a secret file. Returns `None` if the file does not exist. The file's group may be allowed to read it,
+    /// because orchestrators share secrets with a container in that way.
     ///
     /// # Errors
     /// When the file cannot be read, is accessible to all users, or does not hold secrets.
@@ -144,8 +144,8 @@ impl Secrets {
         secrets.map(Some).ok_or_else(|| SecretError::Malformed { path: path.to_owned() })
     }
 
-    /// Reads a file of secrets, or creates it with a random secret and mode 0600. If several processes do this at the
-    /// same time, all of them get the same secret.
+    /// Reads a secret file, or creates it with a random secret and mode 0600. If several processes do this at the same
+    /// time, all of them get the same secret.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::read`], and when the file cannot be written.
@@ -154,7 +154,7 @@ impl Secrets {
             return Ok(secrets);
         }
         let io_error = |cause| SecretError::Io { path: path.to_owned(), cause };
-        create(path, &Self::random().text()).map_err(io_error)?;
+        create_atomically(path, &Self::random().text()).map_err(io_error)?;
         Self::read(path)?.ok_or_else(|| io_error(io::ErrorKind::NotFound.into()))
     }
 
@@ -169,17 +169,17 @@ impl Secrets {
         format!("{id}.{}", self.current().key_secret(id, generation))
     }
 
-    pub(crate) fn current(&self) -> &Secret {
+    pub(crate) fn current(&self) -> &ClusterSecret {
         &self.0[0]
     }
 
-    pub(crate) fn all(&self) -> &[Secret] {
+    pub(crate) fn all(&self) -> &[ClusterSecret] {
         &self.0
     }
 }
 
 /// Creates a file with its whole content, unless it exists. A crash leaves either no file or a complete one.
-fn create(path: &Path, text: &str) -> io::Result<()> {
+fn create_atomically(path: &Path, text: &str) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
@@ -203,19 +203,19 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Returns a random text that nobody can guess and that occurs only once.
+/// Returns an unguessable, unique id.
 pub(crate) fn random_id() -> String {
     URL_SAFE_NO_PAD.encode(random_bytes::<15>())
 }
 
-impl PartialEq for Secrets {
+impl PartialEq for ClusterSecrets {
     fn eq(&self, other: &Self) -> bool {
         self.ids().eq(other.ids())
     }
 }
 
 /// Shows the ids only, so that a secret cannot reach a log by accident.
-impl fmt::Debug for Secrets {
+impl fmt::Debug for ClusterSecrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.ids()).finish()
     }
@@ -230,7 +230,7 @@ mod tests {
     /// The expected values were computed with Python's `hmac` and `hashlib`.
     #[test]
     fn derived_keys_never_change() {
-        let secrets = Secrets::parse(LINE).expect("a secret");
+        let secrets = ClusterSecrets::parse(LINE).expect("a secret");
         assert_eq!(secrets.ids().collect::<Vec<_>>(), ["klSmIxSTKX2T"]);
         assert_eq!(secrets.key("producer", 0), "producer.cSV0CV0pMW0Dlb_niL8aLt6_agRUj8UeZGv5De0b");
         assert_eq!(secrets.key("consumer", 0), "consumer.4nDVIf6T4dwKzkA7BZEpPYXiu5zZSRiV_H_rfu-b");
@@ -240,10 +240,10 @@ mod tests {
     #[test]
     fn a_file_has_one_or_two_secrets() {
         for good in [format!("{LINE}\n"), format!(" {LINE}\r\n\n{LINE}")] {
-            assert!(Secrets::parse(&good).is_some(), "{good}");
+            assert!(ClusterSecrets::parse(&good).is_some(), "{good}");
         }
         for bad in ["", "\n", "secret", "AAAA", &[LINE; 3].join("\n"), &format!("{LINE}\nx")] {
-            assert!(Secrets::parse(bad).is_none(), "{bad}");
+            assert!(ClusterSecrets::parse(bad).is_none(), "{bad}");
         }
     }
 
@@ -251,17 +251,17 @@ mod tests {
     fn concurrent_creators_get_the_same_secret() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("new").join(SECRET_FILE);
-        let all: Vec<_> = std::thread::scope(|scope| {
-            let threads = [(); 8].map(|()| scope.spawn(|| Secrets::read_or_create(&path)));
+        let results: Vec<_> = std::thread::scope(|scope| {
+            let threads = [(); 8].map(|()| scope.spawn(|| ClusterSecrets::read_or_create(&path)));
             threads.map(|thread| thread.join().expect("no panic").expect("created")).into()
         });
-        assert!(all.iter().all(|secrets| *secrets == all[0]));
+        assert!(results.iter().all(|secrets| *secrets == results[0]));
         assert_eq!(fs::metadata(&path).expect("a file").permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.path().join("new")).expect("listed").count(), 1);
-        assert!(!format!("{:?}", all[0]).contains(all[0].text().trim()));
+        assert!(!format!("{:?}", results[0]).contains(results[0].text().trim()));
 
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("changed");
-        let error = Secrets::read(&path).expect_err("exposed").to_string();
+        let error = ClusterSecrets::read(&path).expect_err("exposed").to_string();
         assert!(error.contains("chmod 600"), "{error}");
     }
 }

@@ -16,19 +16,20 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 
 use crate::error::AuthError;
 
-/// The scheme of the header `Authorization` in a signed request.
+/// The scheme of the `Authorization` header in a signed request.
 pub const SIGV4_SCHEME: &str = "AWS4-HMAC-SHA256";
 
-/// How far the time of a signature may be from the broker's time, in seconds. AWS allows the same.
+/// The maximum clock skew between a signature and the broker, in seconds. AWS allows the same.
 const TOLERANCE_SECONDS: u64 = 15 * 60;
 
-const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
+const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
-/// The bytes that must be percent-encoded: `IN_QUERY` for a name or value in the query, and `IN_PATH` for a path.
-const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
+/// The bytes that must be percent-encoded in a name or value of the query, and in a path.
+const QUERY_ENCODE_SET: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const PATH_ENCODE_SET: &AsciiSet = &QUERY_ENCODE_SET.remove(b'/');
 
-const TARGET: &str = "x-amz-target";
+const TARGET_HEADER: &str = "x-amz-target";
 
 /// An HTTP request, as it was received.
 pub struct SignedRequest<'a> {
@@ -51,13 +52,13 @@ pub struct RequestSignature {
     scope: String,
     /// The time of signing, in Unix seconds.
     time: u64,
-    /// The texts that the client may have signed. There are three, because clients encode the query in different ways.
+    /// The candidate strings to sign. There are three, because clients encode the query in different ways.
     strings_to_sign: [String; 3],
     hex: String,
 }
 
 impl RequestSignature {
-    /// Reads the signature of a request. `fields` is what follows [`SIGV4_SCHEME`] in the header `Authorization`.
+    /// Reads the signature of a request. `fields` is what follows [`SIGV4_SCHEME`] in the `Authorization` header.
     ///
     /// # Errors
     /// When the header is malformed, or the signature does not cover the host and the body.
@@ -68,8 +69,8 @@ impl RequestSignature {
             )
         };
         let field = |name| {
-            let mut all = fields.split(',').filter_map(|field| field.trim().split_once('='));
-            all.find(|(found, _)| *found == name).map(|(_, value)| value).ok_or_else(malformed)
+            let mut pairs = fields.split(',').filter_map(|field| field.trim().split_once('='));
+            pairs.find(|(found, _)| *found == name).map(|(_, value)| value).ok_or_else(malformed)
         };
         let (id, scope) = field("Credential")?.split_once('/').ok_or_else(malformed)?;
         let timestamp = request.header("x-amz-date");
@@ -86,18 +87,20 @@ impl RequestSignature {
             return Err(AuthError::unauthorized("SignedHeaders must be sorted, and include host"));
         }
         // `x-amz-target` names the action of an SQS request. If it were unsigned, an attacker could change the action.
-        if !request.header(TARGET).is_empty() && names.split(';').all(|name| name != TARGET) {
+        if !request.header(TARGET_HEADER).is_empty()
+            && names.split(';').all(|name| name != TARGET_HEADER)
+        {
             return Err(AuthError::unauthorized("SignedHeaders must include x-amz-target"));
         }
         let headers: String =
             names.split(';').map(|name| format!("{name}:{}\n", request.header(name))).collect();
         let (method, path, body) =
-            (request.method, request.path_for(service), request.body_hash()?);
+            (request.method, request.canonical_path(service), request.body_hash()?);
         // Some clients sign the query as it was written, and some encode its `|` only after they have signed it. All of
         // these forms have the same meaning, so all are accepted.
         let decode_pipes = |text: &str| text.replace("%7C", "|");
-        let strings_to_sign = [canonical_encode, str::to_owned, decode_pipes].map(|form| {
-            let query = request.sorted_query(form);
+        let strings_to_sign = [canonical_encode, str::to_owned, decode_pipes].map(|encode| {
+            let query = request.canonical_query(encode);
             let canonical = format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{body}");
             format!("{SIGV4_SCHEME}\n{timestamp}\n{scope}\n{}", sha256(canonical.as_bytes()))
         });
@@ -138,30 +141,30 @@ impl SignedRequest<'_> {
         values.collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the canonical path. It is encoded a second time for every service but S3. Unlike AWS, this function does
+    /// Returns the canonical path. It is encoded a second time forevery service but S3. Unlike AWS, this function does
     /// not remove `..` and `//`, because the signature would then also match the path of another topic.
-    fn path_for(&self, service: &str) -> String {
+    fn canonical_path(&self, service: &str) -> String {
         match service {
             "s3" => self.path.to_owned(),
-            _ => percent_encode(self.path.as_bytes(), IN_PATH).to_string(),
+            _ => percent_encode(self.path.as_bytes(), PATH_ENCODE_SET).to_string(),
         }
     }
 
-    fn sorted_query(&self, form: fn(&str) -> String) -> String {
+    fn canonical_query(&self, encode: fn(&str) -> String) -> String {
         let pairs = self.query.split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let mut pairs: Vec<_> = pairs.map(|(name, value)| [form(name), form(value)]).collect();
+        let mut pairs: Vec<_> = pairs.map(|(name, value)| [encode(name), encode(value)]).collect();
         pairs.sort_unstable();
         pairs.iter().map(|pair| pair.join("=")).collect::<Vec<_>>().join("&")
     }
 
     /// Returns the hash of the body that was received. The hash that the client states in a header is not used.
     fn body_hash(&self) -> Result<String, AuthError> {
-        match (self.header("x-amz-content-sha256") == UNSIGNED, self.body) {
+        match (self.header("x-amz-content-sha256") == UNSIGNED_PAYLOAD, self.body) {
             (false, body) => Ok(sha256(body)),
-            (true, []) => Ok(UNSIGNED.to_owned()),
+            (true, []) => Ok(UNSIGNED_PAYLOAD.to_owned()),
             (true, _) => Err(AuthError::Unauthorized(format!(
-                "the signature must cover the body: do not send {UNSIGNED}"
+                "the signature must cover the body: do not send {UNSIGNED_PAYLOAD}"
             ))),
         }
     }
@@ -170,7 +173,7 @@ impl SignedRequest<'_> {
 /// Returns the canonical form of a name or value of a query. A `+` means a space, as in the HTTP handlers.
 fn canonical_encode(text: &str) -> String {
     let plain: Vec<_> = percent_decode_str(&text.replace('+', " ")).collect();
-    percent_encode(&plain, IN_QUERY).to_string()
+    percent_encode(&plain, QUERY_ENCODE_SET).to_string()
 }
 
 /// Converts a time such as `20261226T023000Z` to Unix seconds.
@@ -272,7 +275,7 @@ mod tests {
     #[test]
     fn a_signature_must_cover_the_host_and_the_body() {
         assert!(parse(&SignedRequest { headers: &[DATE], ..GET }, "s3", "").is_err());
-        let headers = &[HOST, ("x-amz-content-sha256", UNSIGNED), DATE];
+        let headers = &[HOST, ("x-amz-content-sha256", UNSIGNED_PAYLOAD), DATE];
         assert!(parse(&SignedRequest { headers, ..GET }, "s3", "").is_ok());
         assert!(parse(&SignedRequest { headers, ..POST }, "s3", "").is_err());
     }

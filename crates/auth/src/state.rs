@@ -12,13 +12,13 @@ use crate::directory::AccountDirectory;
 use crate::error::AuthError;
 use crate::password::PasswordHasher;
 use crate::rate_limit::AccountLimiters;
-use crate::secret::Secrets;
+use crate::secret::ClusterSecrets;
 use crate::token::{TokenPurpose, expired};
 
 /// The secrets and the accounts at one point in time.
 #[derive(Clone)]
 pub(crate) struct AuthSnapshot {
-    pub(crate) secrets: Arc<Secrets>,
+    pub(crate) secrets: Arc<ClusterSecrets>,
     /// `None` until the broker has read its metadata. Until then, only `root` can log in.
     pub(crate) directory: Option<Arc<AccountDirectory>>,
 }
@@ -60,7 +60,7 @@ pub(crate) struct Identity {
 pub(crate) struct TokenInfo {
     pub(crate) purpose: TokenPurpose,
     pub(crate) id: String,
-    /// The end of its validity, in Unix seconds.
+    /// The expiry, in Unix seconds.
     pub(crate) until: u64,
 }
 

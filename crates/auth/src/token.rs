@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::account::ROOT;
 use crate::error::AuthError;
-use crate::secret::{Secret, Secrets, random_id};
+use crate::secret::{ClusterSecret, ClusterSecrets, random_id};
 
 /// How long an access token is valid, in seconds.
 pub const ACCESS_SECONDS: u64 = 15 * 60;
@@ -45,7 +45,7 @@ impl TokenPurpose {
         }
     }
 
-    const fn seconds(self) -> u64 {
+    const fn ttl_seconds(self) -> u64 {
         match self {
             Self::Access => ACCESS_SECONDS,
             Self::Session => SESSION_SECONDS,
@@ -78,16 +78,17 @@ impl Claims {
             sub: name.to_owned(),
             generation,
             iat: now,
-            exp: now.saturating_add(purpose.seconds()),
+            exp: now.saturating_add(purpose.ttl_seconds()),
             jti: random_id(),
         }
     }
 
     /// Returns the token, signed with the current secret.
-    pub(crate) fn sign(&self, secrets: &Secrets) -> String {
+    pub(crate) fn sign(&self, secrets: &ClusterSecrets) -> String {
         let secret = secrets.current();
         let header = Header { kid: Some(secret.id.clone()), ..Header::new(Algorithm::EdDSA) };
-        let private = key_pair(secret).to_pkcs8v1().expect("an Ed25519 key has a PKCS#8 form");
+        let private =
+            derive_key_pair(secret).to_pkcs8v1().expect("an Ed25519 key has a PKCS#8 form");
         jsonwebtoken::encode(&header, self, &EncodingKey::from_ed_der(private.as_ref()))
             .expect("the key fits the algorithm, and the claims are plain JSON")
     }
@@ -96,7 +97,7 @@ impl Claims {
     pub(crate) fn verify(
         token: &str,
         purpose: TokenPurpose,
-        secrets: &Secrets,
+        secrets: &ClusterSecrets,
         now: u64,
     ) -> Result<(Self, String), AuthError> {
         let invalid = || AuthError::unauthorized("the token is not a valid token of this cluster");
@@ -110,9 +111,9 @@ impl Claims {
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.set_issuer(&[ISSUER]);
         validation.set_audience(&[purpose.audience()]);
-        // Expiry is checked below against `now`, because the library would use the system clock.
+        // Expiry is checked below against `now`, because `jsonwebtoken` would use the system clock.
         validation.validate_exp = false;
-        let key = DecodingKey::from_ed_der(key_pair(secret).public_key().as_ref());
+        let key = DecodingKey::from_ed_der(derive_key_pair(secret).public_key().as_ref());
         let claims: Self =
             jsonwebtoken::decode(token, &key, &validation).map_err(|_| invalid())?.claims;
         if claims.exp <= now {
@@ -130,25 +131,24 @@ pub(crate) fn expired(purpose: TokenPurpose) -> AuthError {
     })
 }
 
-fn key_pair(secret: &Secret) -> Ed25519KeyPair {
+fn derive_key_pair(secret: &ClusterSecret) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&secret.derive("tokens"))
         .expect("any 32 bytes are the seed of an Ed25519 key")
 }
 
-impl Secrets {
+impl ClusterSecrets {
     /// Returns the public keys that verify tokens, as a JSON Web Key Set (RFC 7517).
     #[must_use]
     pub fn jwks(&self) -> Value {
         let keys = self.all().iter().map(|secret| {
-            let x = URL_SAFE_NO_PAD.encode(key_pair(secret).public_key());
+            let x = URL_SAFE_NO_PAD.encode(derive_key_pair(secret).public_key());
             json!({"kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "use": "sig", "kid": secret.id, "x": x})
         });
         json!({ "keys": keys.collect::<Vec<_>>() })
     }
 
     /// Returns a link that logs a browser in as `root`, once and within an hour of `now` (Unix seconds). `url` is the
-    /// address of the web UI. The token follows the `#`, because a browser does not send that part to a server or
-    /// proxy.
+    /// address of the web UI. The token is in the URL fragment, which a browser does not send to a server or proxy.
     #[must_use]
     pub fn login_link(&self, url: &str, now: u64) -> String {
         link(url, &Claims::new(TokenPurpose::Link, ROOT, 0, now).sign(self))

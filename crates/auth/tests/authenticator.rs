@@ -8,8 +8,8 @@ use std::time::Duration;
 use aklight_auth::AccountKind::{Key, User};
 use aklight_auth::{
     ACCESS_SECONDS, AccountDirectory, AccountEdit, AccountKind, AccountLimits, AuthConfig,
-    AuthError, AuthRequest, Authenticator, Credential, DirectoryChange, LINK_SECONDS, Principal,
-    ROOT, Secrets,
+    AuthError, AuthRequest, Authenticator, ClusterSecrets, Credential, DirectoryChange,
+    LINK_SECONDS, Principal, ROOT,
 };
 use aklight_common::clock::{Clock, ManualClock};
 use proptest::prelude::*;
@@ -21,7 +21,7 @@ const PASSWORD: &str = "correct horse";
 struct Fixture {
     authenticator: Arc<Authenticator>,
     clock: Arc<ManualClock>,
-    secrets: Secrets,
+    secrets: ClusterSecrets,
     directory: AccountDirectory,
     index: u64,
 }
@@ -40,7 +40,7 @@ impl Fixture {
 
     /// Returns a broker that has not loaded its accounts yet.
     fn starting(allows_anonymous: bool) -> Self {
-        let (secrets, clock) = (Secrets::random(), ManualClock::at(1_800_000_000_000_000));
+        let (secrets, clock) = (ClusterSecrets::random(), ManualClock::at(1_800_000_000_000_000));
         let config =
             AuthConfig { allows_anonymous, secrets: Some(secrets.clone()), ..AuthConfig::DISABLED };
         let authenticator = Authenticator::new(config, clock.clone());
@@ -161,19 +161,22 @@ fn only_root_authenticates_before_accounts_are_loaded() {
 #[test]
 fn a_secret_is_valid_while_it_is_in_the_file() {
     let broker = Fixture::new();
-    let (old, new) = (broker.secrets.clone(), Secrets::random());
+    let (old, new) = (broker.secrets.clone(), ClusterSecrets::random());
     let principal = broker.root();
-    let all = [old.key(ROOT, 0), principal.access_token().expect("a token"), new.key(ROOT, 0)];
-    let accepted = || all.each_ref().map(|text| broker.authenticate_text(text).is_ok());
+    let credentials =
+        [old.key(ROOT, 0), principal.access_token().expect("a token"), new.key(ROOT, 0)];
+    let accepted = || credentials.each_ref().map(|text| broker.authenticate_text(text).is_ok());
     assert_eq!(accepted(), [true, true, false]);
-    broker.authenticator.set_secrets(Secrets::parse(&(new.text() + &old.text())).expect("two"));
+    broker
+        .authenticator
+        .set_secrets(ClusterSecrets::parse(&(new.text() + &old.text())).expect("two"));
     assert_eq!((accepted(), principal.acl().is_ok()), ([true; 3], true));
     broker.authenticator.set_secrets(new);
     assert_eq!((accepted(), principal.acl().is_ok()), ([false, false, true], false));
 }
 
 #[test]
-fn a_token_expires_and_is_not_renewed_by_itself() {
+fn a_token_expires_and_cannot_renew_itself() {
     let broker = Fixture::new();
     let token = broker.root().access_token().expect("a token");
     broker.advance(ACCESS_SECONDS - 1);
@@ -215,24 +218,27 @@ fn a_link_works_once_for_an_hour_and_only_as_a_link() {
 #[tokio::test]
 async fn an_administrator_cannot_escalate_through_another_account() {
     let mut broker = Fixture::new();
-    broker.add(Key, "small", &["admin shop/#", "read shop/#"]).await;
+    broker.add(Key, "limited", &["admin shop/#", "read shop/#"]).await;
     broker.add(User, "new", &[]).await;
     broker.add(Key, "full", &["admin"]).await;
     broker.add(User, "ada", &["viewer"]).await;
-    let small = broker.authenticate_text(&broker.key("small")).expect("authenticated");
-    broker.apply(small.create_account(Key, "reader", edit(&["read shop/a"])).await);
+    let limited = broker.authenticate_text(&broker.key("limited")).expect("authenticated");
+    broker.apply(limited.create_account(Key, "reader", edit(&["read shop/a"])).await);
     let promoted = broker.root().edit_account(Key, "reader", edit(&["admin"])).await;
-    assert!(matches!(promoted, Err(AuthError::Conflict(_))), "small knows its secret");
-    assert!(is_forbidden(small.login_link_for("new", "http://a")), "it may get permissions later");
-    let seen = small.accounts(Key).expect("listed");
-    assert_eq!(seen.iter().map(|key| &key.name[..]).collect::<Vec<_>>(), ["reader"]);
-    assert!(is_forbidden(small.reveal_key("full")));
-    assert!(is_forbidden(small.delete_account(Key, "full")));
-    assert!(is_forbidden(small.login_link_for("ada", "http://a")));
+    assert!(matches!(promoted, Err(AuthError::Conflict(_))), "its creator knows its secret");
+    assert!(
+        is_forbidden(limited.login_link_for("new", "http://a")),
+        "it may get permissions later"
+    );
+    let visible = limited.accounts(Key).expect("listed");
+    assert_eq!(visible.iter().map(|key| &key.name[..]).collect::<Vec<_>>(), ["reader"]);
+    assert!(is_forbidden(limited.reveal_key("full")));
+    assert!(is_forbidden(limited.delete_account(Key, "full")));
+    assert!(is_forbidden(limited.login_link_for("ada", "http://a")));
     let password = AccountEdit { password: Some(PASSWORD.to_owned()), ..AccountEdit::default() };
-    assert!(is_forbidden(small.edit_account(User, "ada", password).await));
-    assert!(is_forbidden(small.edit_account(Key, "reader", edit(&["admin"])).await));
-    assert!(is_forbidden(small.create_account(Key, "other", edit(&["write shop/#"])).await));
+    assert!(is_forbidden(limited.edit_account(User, "ada", password).await));
+    assert!(is_forbidden(limited.edit_account(Key, "reader", edit(&["admin"])).await));
+    assert!(is_forbidden(limited.create_account(Key, "other", edit(&["write shop/#"])).await));
 
     let full = broker.authenticate_text(&broker.key("full")).expect("authenticated");
     assert!(is_forbidden(full.login_link_for(ROOT, "http://a")));
@@ -269,7 +275,7 @@ async fn an_ordinary_account_cannot_flood_the_audit_log() {
 }
 
 #[tokio::test]
-async fn a_new_password_ends_tokens_and_needs_the_old_password() {
+async fn a_password_change_revokes_tokens_and_needs_the_old_password() {
     let mut broker = Fixture::new();
     broker.add(User, "ada", &["viewer"]).await;
     let ada = broker.authenticator.log_in(LOCALHOST, " Ada ", PASSWORD).await.expect("logged in");
@@ -283,7 +289,7 @@ async fn a_new_password_ends_tokens_and_needs_the_old_password() {
 }
 
 #[tokio::test]
-async fn guesses_are_limited_for_a_name_in_any_spelling_and_for_a_network() {
+async fn logins_are_rate_limited_per_normalized_name_and_per_network() {
     let broker = Fixture::new();
     let config = AuthConfig { logins_per_minute: NonZeroU32::MIN, ..AuthConfig::DISABLED };
     let authenticator = Authenticator::new(config, broker.clock.clone());
@@ -345,12 +351,12 @@ async fn the_audit_log_names_accounts_and_leaks_no_client_input() {
 
 proptest! {
     #[test]
-    fn a_credential_with_one_changed_character_is_refused(at: usize, other in "[ -~]", is_token: bool) {
+    fn a_credential_with_one_changed_character_is_rejected(index: usize, other in "[ -~]", is_token: bool) {
         let broker = Fixture::new();
         let token = broker.root().access_token().expect("a token");
         let valid = if is_token { token } else { broker.secrets.key(ROOT, 0) };
-        let (at, mut changed) = (at % valid.len(), valid.clone());
-        changed.replace_range(at..=at, &other);
+        let (index, mut changed) = (index % valid.len(), valid.clone());
+        changed.replace_range(index..=index, &other);
         prop_assert_eq!(broker.authenticate_text(&changed).is_ok(), changed == valid);
     }
 }

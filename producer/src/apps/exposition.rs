@@ -1,4 +1,4 @@
-//! Parses the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
+//! Parses the Prometheus text exposition format (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 //!
 //! OpenMetrics is accepted as well, but its exemplars are ignored. A timestamp in a line is ignored too: all samples of
 //! a scrape get the time of the scrape.
@@ -30,11 +30,11 @@ pub fn parse(text: &str) -> impl Iterator<Item = Result<SampleLine<'_>, usize>> 
             }
             return None;
         }
-        (!line.is_empty()).then(|| sample(line, &kinds).ok_or(number))
+        (!line.is_empty()).then(|| parse_sample(line, &kinds).ok_or(number))
     })
 }
 
-fn sample<'a>(line: &'a str, kinds: &HashMap<&str, &str>) -> Option<SampleLine<'a>> {
+fn parse_sample<'a>(line: &'a str, kinds: &HashMap<&str, &str>) -> Option<SampleLine<'a>> {
     let (name, mut rest) = split_name(line)?;
     let mut labels = Vec::new();
     if let Some(inside) = rest.strip_prefix('{') {
@@ -99,8 +99,9 @@ mod tests {
                     h_bucket { le = \"+Inf\" , } +Inf # {id=\"1\"} 2\nb NaN\n<html>\nc{d=\"e} 1\nf\n";
         let format_line =
             |it: SampleLine<'_>| format!("{} {:?} {:?} {}", it.name, it.kind, it.labels, it.value);
-        let lines: Vec<_> =
-            parse(text).map(|line| line.map_or_else(|at| at.to_string(), format_line)).collect();
+        let lines: Vec<_> = parse(text)
+            .map(|line| line.map_or_else(|number| number.to_string(), format_line))
+            .collect();
         let valid = [
             "a_total Counter [] 1000",
             r#"h_bucket Histogram [("le", "+Inf")] inf"#,
@@ -111,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_value_of_a_label_is_read_back(value in "[a\"\\\\\n,} é]{0,12}", noise in "[a{}=\",\\\\ é1#\n]{0,30}") {
+        fn any_label_value_round_trips(value in "[a\"\\\\\n,} é]{0,12}", noise in "[a{}=\",\\\\ é1#\n]{0,30}") {
             let escaped = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
             let text = format!("m{{a=\"{escaped}\",b=\"c\"}} 2\n{noise}");
             let labels = vec![("a", value.as_str().into()), ("b", "c".into())];

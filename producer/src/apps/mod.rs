@@ -38,9 +38,9 @@ use tracing::warn;
 use crate::pipe::PipeBuffer;
 use crate::record::Record;
 
-/// The maximum number of records that are sent to the parent process in each `BATCH_PAUSE`. That is 20,000 a second.
+/// The maximum number of records that are sent to the parent process in each `BATCH_INTERVAL`. That is 20,000 a second.
 const BATCH_RECORDS_MAX: usize = 1_000;
-const BATCH_PAUSE: Duration = Duration::from_millis(50);
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The settings of `app_collector`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ struct SampleSink {
 }
 
 /// Returns the name under which a label of an application's metric is stored. The labels `job` and `instance` get the
-/// prefix `exported_`, because the producer sets labels with these two names itself.
+/// prefix `exported_`, as in Prometheus, because the producer sets these two labels itself.
 fn exported_label(label: &str) -> &str {
     match label {
         "job" => "exported_job",
@@ -102,7 +102,7 @@ impl SampleSink {
         let mut records = records.into_iter();
         while records.len() > 0 {
             let batch: Vec<_> = records.by_ref().take(BATCH_RECORDS_MAX).collect();
-            let pause = BATCH_PAUSE.mul_f64(batch.len() as f64 / BATCH_RECORDS_MAX as f64);
+            let pause = BATCH_INTERVAL.mul_f64(batch.len() as f64 / BATCH_RECORDS_MAX as f64);
             let _guard = self.rate_lock.lock().await;
             // The receiver is closed only when this process ends.
             let _ = self.sender.send(batch).await;
@@ -119,14 +119,14 @@ impl AppCollector {
         Self { sink, records, interval, client: None, scrapes: HashMap::new() }
     }
 
-    /// Replaces the set of scraped targets with `targets`. The series of a removed target are marked as ended.
+    /// Replaces the set of scraped targets with `targets`. The series of a removed target get staleness markers.
     pub(crate) fn set_targets(&mut self, targets: Vec<ScrapeTarget>) {
         self.scrapes.retain(|target, _| targets.contains(target));
         for target in targets {
             if self.scrapes.contains_key(&target) {
                 continue;
             }
-            let client = match self.client.clone().map_or_else(scrape::client, Ok) {
+            let client = match self.client.clone().map_or_else(scrape::build_client, Ok) {
                 Ok(client) => self.client.insert(client).clone(),
                 Err(error) => return warn!("no exporter can be scraped: {error}"),
             };

@@ -1,8 +1,8 @@
 //! Scrapes one exporter at a fixed interval.
 //!
 //! As in Prometheus, each scrape adds `up` (1 or 0), `scrape_duration_seconds` and `scrape_samples_scraped`, and a
-//! series that is missing from a scrape is marked as ended. `scrape_samples_refused` counts the lines that were left
-//! out. While `up` is 0, its payload has the reason in the field `error`.
+//! series that is missing from a scrape gets a staleness marker. `scrape_samples_refused` counts the rejected lines.
+//! While `up` is 0, its payload has the reason in the field `error`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -39,13 +39,13 @@ struct Scraper {
     target: ScrapeTarget,
     /// The series by their topic.
     series: HashMap<String, SeriesState>,
-    /// The error of the previous scrape, if anything. It is kept so that a lasting problem is logged only once.
+    /// The error of the previous scrape, if any. It is kept so that a persistent error is logged only once.
     last_error: Option<String>,
 }
 
 struct SeriesState {
     series: Series,
-    seen_ms: u64,
+    last_sample_ms: u64,
     /// The value in the current scrape. `was_present` shows whether the series had a value in the previous scrape.
     value: Option<f64>,
     was_present: bool,
@@ -53,7 +53,7 @@ struct SeriesState {
 
 /// Creates the HTTP client. It follows no redirect, because a container could otherwise make the producer fetch any
 /// address.
-pub fn client() -> reqwest::Result<Client> {
+pub fn build_client() -> reqwest::Result<Client> {
     let builder = || Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
     // Building the client may fail on a host without root certificates. It is then built without any, so that plain
     // HTTP still works.
@@ -72,14 +72,14 @@ pub async fn run(
     let mut ticks = interval(scrape_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     while cancel.run_until_cancelled(ticks.tick()).await.is_some() {
-        let (ts_ms, began_us) = (sink.clock.wall_ms(), sink.clock.monotonic_us());
+        let (ts_ms, start_us) = (sink.clock.wall_ms(), sink.clock.monotonic_us());
         let fetching = fetch(&client, &scraper.target, scrape_interval.min(SCRAPE_TIMEOUT));
         let Some(response) = cancel.run_until_cancelled(fetching).await else { break };
-        let seconds = (sink.clock.monotonic_us() - began_us) as f64 / 1e6;
-        scraper.ingest(response, seconds, began_us / 1000);
-        sink.send_records(scraper.records(ts_ms, scrape_interval)).await;
+        let seconds = (sink.clock.monotonic_us() - start_us) as f64 / 1e6;
+        scraper.ingest(response, seconds, start_us / 1000);
+        sink.send_records(scraper.take_records(ts_ms, scrape_interval)).await;
     }
-    sink.send(&scraper.samples(), sink.clock.wall_ms(), scrape_interval).await;
+    sink.send(&scraper.take_samples(), sink.clock.wall_ms(), scrape_interval).await;
 }
 
 async fn fetch(
@@ -87,7 +87,7 @@ async fn fetch(
     target: &ScrapeTarget,
     timeout: Duration,
 ) -> Result<String, String> {
-    // The address is left out of errors, because it may contain a password.
+    // The address is omitted of errors, because it may contain a password.
     let describe_error = |error: reqwest::Error| {
         let hint = target.network_hint.filter(|_| error.is_timeout());
         let error = anyhow::Error::from(error.without_url());
@@ -110,24 +110,25 @@ async fn fetch(
 }
 
 impl Scraper {
-    /// Parses the response to a scrape, and stores its values until `samples` is called.
+    /// Parses the response to a scrape, and stores its values until `take_samples` is called.
     fn ingest(&mut self, response: Result<String, String>, seconds: f64, now_ms: u64) {
-        self.series.retain(|_, state| state.was_present || now_ms - state.seen_ms < SERIES_TTL_MS);
-        let (mut scraped, mut refused, mut last_error) = (0, 0, response.as_ref().err().cloned());
+        self.series
+            .retain(|_, state| state.was_present || now_ms - state.last_sample_ms < SERIES_TTL_MS);
+        let (mut scraped, mut rejected, mut last_error) = (0, 0, response.as_ref().err().cloned());
         for line in parse(response.as_deref().unwrap_or_default()).take(LINES_MAX) {
             let line = line
-                .map_err(|number| format!("line {number} is not in the text format of Prometheus"));
+                .map_err(|number| format!("line {number} is not in the Prometheus text format"));
             match line.and_then(|line| self.update_series(&line, now_ms, PER_SOURCE_MAX)) {
                 Ok(()) => scraped += 1,
-                Err(reason) => (refused, last_error) = (refused + 1, last_error.or(Some(reason))),
+                Err(reason) => (rejected, last_error) = (rejected + 1, last_error.or(Some(reason))),
             }
         }
-        let is_up = response.is_ok() && (scraped > 0 || refused == 0);
+        let is_up = response.is_ok() && (scraped > 0 || rejected == 0);
         for (name, value) in [
             ("up", is_up.into()),
             ("scrape_duration_seconds", seconds),
             ("scrape_samples_scraped", scraped.into()),
-            ("scrape_samples_refused", refused.into()),
+            ("scrape_samples_refused", rejected.into()),
         ] {
             let line = SampleLine { name, kind: MetricType::Gauge, labels: Vec::new(), value };
             last_error = last_error.or(self.update_series(&line, now_ms, usize::MAX).err());
@@ -138,7 +139,7 @@ impl Scraper {
                 warn!("samples of {job} at {instance} are dropped: {reason}")
             }
             (None, Some(reason)) => warn!("{job} at {instance} cannot be scraped: {reason}"),
-            (Some(_), None) => info!("{job} at {instance} is scraped completely again"),
+            (Some(_), None) => info!("{job} at {instance} is scraped without errors again"),
             _ => {}
         }
         self.last_error = last_error;
@@ -150,27 +151,27 @@ impl Scraper {
         now_ms: u64,
         series_max: usize,
     ) -> Result<(), String> {
-        let own = line.labels.iter().map(|(name, value)| (exported_label(name), &**value));
-        let labels =
-            own.chain([("job", self.target.job.as_str()), ("instance", &self.target.instance)]);
+        let exported = line.labels.iter().map(|(name, value)| (exported_label(name), &**value));
+        let labels = exported
+            .chain([("job", self.target.job.as_str()), ("instance", &self.target.instance)]);
         let family = MetricFamily { name: line.name, kind: line.kind, unit: "" };
         let series = Series::new(family, labels.collect());
         let series = series.map_err(|error| format!("{error}: {:.100}", line.name))?;
         if let Some(state) = self.series.get_mut(series.topic()) {
-            (state.seen_ms, state.value) = (now_ms, Some(line.value));
+            (state.last_sample_ms, state.value) = (now_ms, Some(line.value));
         } else if self.series.len() < series_max {
             let value = Some(line.value);
-            let state = SeriesState { series, seen_ms: now_ms, value, was_present: false };
+            let state = SeriesState { series, last_sample_ms: now_ms, value, was_present: false };
             self.series.insert(state.series.topic().to_owned(), state);
         } else {
             let name = line.name;
-            return Err(format!("it has had {series_max} series within a day, and {name} is new"));
+            return Err(format!("{name} exceeds the limit of {series_max} series per day"));
         }
         Ok(())
     }
 
     /// Takes the values of the current scrape as records.
-    fn records(&mut self, ts_ms: u64, scrape_interval: Duration) -> Vec<Record> {
+    fn take_records(&mut self, ts_ms: u64, scrape_interval: Duration) -> Vec<Record> {
         let error = self.last_error.clone();
         let record = |(series, value): (&Series, Option<f64>)| {
             let mut record = sample_record(series, value, ts_ms, scrape_interval);
@@ -182,11 +183,12 @@ impl Scraper {
             }
             record
         };
-        self.samples().into_iter().map(record).collect()
+        self.take_samples().into_iter().map(record).collect()
     }
 
-    /// Takes the values of the current scrape. A series that has vanished since the previous scrape gets `None`.
-    fn samples(&mut self) -> Vec<(&Series, Option<f64>)> {
+    /// Takes the values of the current scrape. A series that is missing since the previous scrape gets `None`, a
+    /// staleness marker.
+    fn take_samples(&mut self) -> Vec<(&Series, Option<f64>)> {
         let mut samples = Vec::new();
         for state in self.series.values_mut() {
             let value = state.value.take();
@@ -215,14 +217,19 @@ mod tests {
     /// Returns the name and the value of each sample of a scrape, except for the `scrape_…` samples.
     fn scrape(scraper: &mut Scraper, response: Result<&str, &str>, now_ms: u64) -> Vec<String> {
         scraper.ingest(response.map(str::to_owned).map_err(str::to_owned), 0.0, now_ms);
-        let show = |(series, value): (&Series, _)| {
+        let format_sample = |(series, value): (&Series, _)| {
             format!("{} {value:?}", parts(series.topic()).expect("a series")[2])
         };
-        scraper.samples().into_iter().map(show).filter(|it| !it.starts_with("scrape_")).collect()
+        scraper
+            .take_samples()
+            .into_iter()
+            .map(format_sample)
+            .filter(|it| !it.starts_with("scrape_"))
+            .collect()
     }
 
     #[test]
-    fn a_missing_series_goes_stale_once_and_a_failure_is_down() {
+    fn a_missing_series_goes_stale_once_and_a_failure_sets_up_to_0() {
         let scraper = &mut scraper();
         assert_eq!(
             scrape(scraper, Ok("a 1\nb 2"), 0),
@@ -243,14 +250,18 @@ mod tests {
                     serde_json::from_slice(&record.payload).expect("JSON");
                 Some(format!("{} {}", payload["metric"], payload.get("error")?))
             };
-            scraper.records(0, SCRAPE_TIMEOUT).into_iter().filter_map(error).collect::<Vec<_>>()
+            scraper
+                .take_records(0, SCRAPE_TIMEOUT)
+                .into_iter()
+                .filter_map(error)
+                .collect::<Vec<_>>()
         };
         assert_eq!(errors(Err("connection refused")), [r#""up" "connection refused""#]);
         assert_eq!(errors(Ok("a 0")), [""; 0]);
     }
 
     #[test]
-    fn new_series_are_refused_until_the_old_ones_expire() {
+    fn new_series_are_rejected_until_the_old_ones_expire() {
         let scraper = &mut scraper();
         let many: String = (0..PER_SOURCE_MAX + 5).map(|n| format!("a{{n=\"{n}\"}} 1\n")).collect();
         assert_eq!(scrape(scraper, Ok(&many), 0).len(), PER_SOURCE_MAX + 1);
@@ -259,10 +270,10 @@ mod tests {
     }
 
     #[test]
-    fn an_exporter_cannot_choose_its_source() {
+    fn an_exporter_cannot_override_the_job_label() {
         let mut scraper = scraper();
         scraper.ingest(Ok("a{job=\"other\"} 1".to_owned()), 0.0, 0);
-        let payload = scraper.samples()[0].0.payload(1, None, 1);
+        let payload = scraper.take_samples()[0].0.payload(1, None, 1);
         let SeriesDescription { labels, .. } = serde_json::from_slice(&payload).expect("JSON");
         assert_eq!((&*labels["job"], &*labels["exported_job"]), ("exporter", "other"));
     }

@@ -2,7 +2,7 @@
 //!
 //! | type | series |
 //! |---|---|
-//! | `c` | the counter `name_total`; a negative value is refused |
+//! | `c` | the counter `name_total`; a negative value is rejected |
 //! | `g` | the gauge `name`; a value with a sign is added to it |
 //! | `ms` | the histogram `name_seconds` |
 //! | `h`, `d` | `name_sum` and `name_count`, because their unit is not known |
@@ -13,7 +13,7 @@
 //! that rules with `absent` can fire. Lines that cannot be used are counted in
 //! `statsd_refused_lines_total`.
 //!
-//! A new series other than a gauge begins with a sample of 0, dated at the previous flush. Without it, rules and
+//! A new series other than a gauge begins with a sample of 0, timestamped at the previous flush. Without it, rules and
 //! `increase` would miss the first lines of a counter.
 
 use std::collections::{BTreeMap, HashSet};
@@ -34,24 +34,24 @@ use super::{SampleSink, exported_label, sample_record};
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const FULL_FLUSH_EVERY: u32 = 15;
 
-/// A series ends if it is not updated for this many flushes. A flush sends the changed series once a second, so this is
-/// one day.
+/// A series goes stale if it is not updated for this many flushes. A flush sends the changed series once a second, so
+/// this is one day.
 const IDLE_FLUSHES_MAX: u32 = 86_400;
 
-/// The pause before the next attempt if the UDP port could not be opened.
-const BIND_PAUSE: Duration = Duration::from_secs(10);
+/// The retry delay if the UDP port could not be bound.
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The upper bounds of a timer's histogram buckets, in seconds. They are the default bounds of Prometheus.
-const BOUNDS: [&str; 12] =
+const BUCKET_BOUNDS: [&str; 12] =
     ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "+Inf"];
 
 /// The maximum number of distinct values that are counted in one second, over all StatsD sets (type `s`) together.
-const MEMBERS_MAX: usize = 100_000;
+const SET_MEMBERS_MAX: usize = 100_000;
 
-/// The maximum number of tags in a line. Each costs time for every series that the line updates.
+/// The maximum number of tags in a line. Each costs time forevery series that the line updates.
 const TAGS_MAX: usize = 64;
 
-/// Series with their values, and whether no line has arrived since the previous sample. `None` ends a series.
+/// Series with their values, and whether no line has arrived since the previous sample. `None` is a staleness marker.
 type Samples = Vec<(Series, Option<f64>, bool)>;
 
 struct StatsdAggregator {
@@ -60,7 +60,7 @@ struct StatsdAggregator {
     /// The members that StatsD sets have received since the last flush. Each is a hash of the topic and the value.
     members: HashSet<u64>,
     flushes: u32,
-    refused: u64,
+    rejected: u64,
 }
 
 struct SeriesState {
@@ -70,7 +70,7 @@ struct SeriesState {
     /// Whether the series is a total whose initial 0 has not been sent yet.
     needs_zero: bool,
     /// The number of flushes since a StatsD line last updated this series.
-    idle: u32,
+    idle_flushes: u32,
 }
 
 /// Receives StatsD packets at `address` and sends their samples to `sink`. Never returns.
@@ -80,7 +80,7 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
             Ok(socket) => break socket,
             Err(error) => warn!("--statsd {address} cannot be opened: {error}; trying again"),
         }
-        sleep(BIND_PAUSE).await;
+        sleep(BIND_RETRY_DELAY).await;
     };
     info!("receiving StatsD on {}", socket.local_addr().unwrap_or(address));
     // A separate task sends the samples, because sending is rate-limited and UDP packets must be read meanwhile.
@@ -109,7 +109,7 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
         tokio::select! {
             received = socket.recv(&mut packet) => aggregator.ingest(&packet[..received.unwrap_or_default()]),
             _ = ticks.tick() => if let Ok(permit) = flushed.try_reserve() {
-                // The previous flush may have ended the same series, so the 0 is dated just after it.
+                // The previous flush may have marked the same series stale, so the 0 is timestamped just after it.
                 let now_ms = clock.wall_ms();
                 let zero_ms = (flushed_ms + 1).min(now_ms.saturating_sub(1));
                 permit.send([(zero_ms, aggregator.take_zeros()), (now_ms, aggregator.flush())]);
@@ -121,7 +121,7 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
 
 impl StatsdAggregator {
     fn new(producer: String) -> Self {
-        Self { producer, series: BTreeMap::new(), members: HashSet::new(), flushes: 0, refused: 0 }
+        Self { producer, series: BTreeMap::new(), members: HashSet::new(), flushes: 0, rejected: 0 }
     }
 
     fn ingest(&mut self, packet: &[u8]) {
@@ -131,9 +131,9 @@ impl StatsdAggregator {
             if self.ingest_line(line).is_some() {
                 continue;
             }
-            self.refused += 1;
-            if self.refused.is_power_of_two() {
-                let (count, line) = (self.refused, line.chars().take(100).collect::<String>());
+            self.rejected += 1;
+            if self.rejected.is_power_of_two() {
+                let (count, line) = (self.rejected, line.chars().take(100).collect::<String>());
                 warn!(
                     "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
                 );
@@ -166,7 +166,7 @@ impl StatsdAggregator {
         }
         if kind == "s" {
             let member = self.members.hasher().hash_one((&name, &tags, text));
-            let is_new = self.members.len() < MEMBERS_MAX && self.members.insert(member);
+            let is_new = self.members.len() < SET_MEMBERS_MAX && self.members.insert(member);
             let state = self.series_mut(&name, MetricType::Gauge, &tags, PER_SOURCE_MAX)?;
             (state.is_set, state.value) = (true, state.value + f64::from(is_new));
             return Some(());
@@ -211,7 +211,7 @@ impl StatsdAggregator {
             "ms" => {
                 add("_seconds_count", MetricType::Histogram, &tags, count)?;
                 add("_seconds_sum", MetricType::Histogram, &tags, sum / 1000.0)?;
-                BOUNDS.into_iter().try_for_each(|bound| {
+                BUCKET_BOUNDS.into_iter().try_for_each(|bound| {
                     tags.push(("le", bound));
                     let bound: f64 = bound.parse().ok()?;
                     let within = values.iter().filter(|ms| **ms / 1000.0 <= bound).count();
@@ -238,9 +238,14 @@ impl StatsdAggregator {
         }
         let state = self.series.entry(series.topic().to_owned());
         let needs_zero = kind != MetricType::Gauge;
-        let state =
-            state.or_insert(SeriesState { series, value: 0.0, is_set: false, needs_zero, idle: 0 });
-        state.idle = 0;
+        let state = state.or_insert(SeriesState {
+            series,
+            value: 0.0,
+            is_set: false,
+            needs_zero,
+            idle_flushes: 0,
+        });
+        state.idle_flushes = 0;
         Some(state)
     }
 
@@ -252,19 +257,19 @@ impl StatsdAggregator {
         self.series.values_mut().filter_map(zero).collect()
     }
 
-    /// Returns the samples to send now: the series that have changed or ended, or all series at every 15th call.
+    /// Returns the samples to send now: the series that have changed or gone stale, or all series at every 15th call.
     fn flush(&mut self) -> Samples {
         self.flushes = self.flushes.wrapping_add(1);
         let (is_full_flush, mut samples) =
             (self.flushes.is_multiple_of(FULL_FLUSH_EVERY), Vec::new());
         self.members.clear();
         self.series.retain(|_, state| {
-            let is_active = state.idle < IDLE_FLUSHES_MAX;
-            if is_full_flush || !is_active || state.idle <= u32::from(state.is_set) {
+            let is_active = state.idle_flushes < IDLE_FLUSHES_MAX;
+            if is_full_flush || !is_active || state.idle_flushes <= u32::from(state.is_set) {
                 let value = is_active.then_some(state.value);
-                samples.push((state.series.clone(), value, state.idle > 0));
+                samples.push((state.series.clone(), value, state.idle_flushes > 0));
             }
-            state.idle += 1;
+            state.idle_flushes += 1;
             state.value = if state.is_set { 0.0 } else { state.value };
             is_active
         });
@@ -280,13 +285,13 @@ mod tests {
 
     fn flushed(aggregator: &mut StatsdAggregator, packet: &str) -> Vec<String> {
         aggregator.ingest(packet.as_bytes());
-        let show = |(series, value, _): (Series, Option<f64>, bool)| {
+        let format_sample = |(series, value, _): (Series, Option<f64>, bool)| {
             let mut read: SeriesDescription =
                 serde_json::from_slice(&series.payload(1, None, 1)).expect("JSON");
             read.labels.retain(|name, _| name != "job" && name != "instance");
             format!("{}{:?} {}", read.metric, read.labels, value.unwrap_or(f64::NAN))
         };
-        aggregator.flush().into_iter().map(show).collect()
+        aggregator.flush().into_iter().map(format_sample).collect()
     }
 
     #[test]
@@ -311,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_with_too_many_tags_is_refused() {
+    fn a_line_with_too_many_tags_is_rejected() {
         let line = format!("x:1|ms|#{}", ":,".repeat(TAGS_MAX + 1));
         assert_eq!(
             flushed(&mut StatsdAggregator::new("p".to_owned()), &line),
@@ -328,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn series_beyond_the_limit_are_refused() {
+    fn series_beyond_the_limit_are_rejected() {
         let aggregator = &mut StatsdAggregator::new("p".to_owned());
         let packet: String = (0..PER_SOURCE_MAX + 9).map(|n| format!("m{n}:1|c\n")).collect();
         let samples = flushed(aggregator, &packet);

@@ -12,8 +12,8 @@ pub const SCRAPE_LABEL: &str = "aklight.scrape";
 /// The value of the label `job` if `--scrape` gives only a URL.
 const DEFAULT_JOB: &str = "exporter";
 
-/// Follows the error of a container that does not respond. Docker drops the packets between two of its networks, so a
-/// missing common network shows as a timeout.
+/// The hint that is appended to the error of a container that does not respond. Docker drops the packets between two of
+/// its networks, so a missing common network shows as a timeout.
 const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's Compose \
 file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
 
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_of_different_hosts_have_different_instances() {
+    fn the_instance_label_identifies_the_host() {
         let format_target =
             |ScrapeTarget { url, job, instance, .. }| format!("{url} {job} {instance}");
         let arg =

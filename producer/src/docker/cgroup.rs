@@ -1,15 +1,14 @@
-//! The kernel's files of one container. They are found once, kept open, and read for every measurement.
+//! The kernel's files of one container. They are found once, kept open, and read forevery measurement.
 //!
-//! The control groups of the host are below `/sys/fs/cgroup` of the host's root. Version 2 has one directory. Version 1
-//! has one directory for each controller, and often also the directory `unified`, which contains the pressure files.
+//! The cgroups of the host are below `/sys/fs/cgroup` of the host's root. Version 2 has one directory. Version 1 has
+//! one directory for each controller, and often also the directory `unified`, which contains the pressure files.
 //! `mountinfo` is not used, because inside a container it shows that container's mounts and hides the host's paths.
 //!
-//! The path of a container's group is in the file `/proc/PID/cgroup` of its first process. If the
-//! producer runs in its own cgroup namespace, the path may begin with `..`. The producer cannot use such
-//! a path, and searches the tree of groups for the container's id instead. Docker and Podman always put
-//! the id into the directory's name, whichever driver (cgroupfs or systemd) and parent group they use. The
-//! producer cuts the path after the directory that contains the id, because groups below that level are
-//! managed inside the container.
+//! The path of a container's group is in the file `/proc/PID/cgroup` of its main process. If the producer runs in its
+//! own cgroup namespace, the path may begin with `..`. The producer cannot use such a path, and searches the tree of
+//! groups for the container's id instead. Docker and Podman always put the id into the directory's name, whichever
+//! driver (cgroupfs or systemd) and parent group they use. The producer truncates the path after the directory that
+//! contains the id, because groups below that level are managed inside the container.
 //!
 //! Invariant: a group is used only if its path contains the container's id. Otherwise, the files of an unrelated
 //! process could be read: if the engine runs on another host, its process ids belong to different processes on this
@@ -20,20 +19,20 @@ use std::path::{Path, PathBuf};
 use super::reading::{ContainerLimits, ContainerReading, ThrottlingCounters};
 use crate::host::cgroup::{Cgroup, cgroup_path};
 use crate::host::cpu::{self, HostCpuTimes};
-use crate::host::file::KernelFile;
+use crate::host::kernel_file::KernelFile;
 use crate::host::memory::{self, MemoryUsage};
 use crate::host::{ClockReading, FsRoot, ReadError, disk, network, parse_value};
 
-const CGROUPS: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// The maximum depth of the search for a container's control group below `/sys/fs/cgroup`.
+/// The maximum depth of the search for a container's cgroup below `/sys/fs/cgroup`.
 /// `user.slice/user-1000.slice/user@1000.service/user.slice/pod-….slice/libpod-….scope` has a depth of six.
 const SEARCH_DEPTH_MAX: usize = 8;
 
-/// The maximum number of control groups that are examined in the search for one container's group.
+/// The maximum number of cgroups that are examined in the search for one container's group.
 const SEARCH_GROUPS_MAX: usize = 20_000;
 
-/// The control group hierarchies of the host.
+/// The cgroup hierarchies of the host.
 #[derive(Debug)]
 pub struct CgroupHierarchies {
     root: FsRoot,
@@ -47,20 +46,20 @@ pub struct CgroupHierarchies {
 }
 
 impl CgroupHierarchies {
-    /// Finds the control group hierarchies in the host's file tree.
+    /// Finds the cgroup hierarchies in the host's file tree.
     #[must_use]
     pub fn find(root: FsRoot) -> Self {
-        let top = Path::new(CGROUPS);
-        let host_bytes = memory::read_host(&root).map_or(u64::MAX, |whole| whole.limit_bytes);
+        let cgroup_root = Path::new(CGROUP_ROOT);
+        let host_bytes = memory::read_host(&root).map_or(u64::MAX, |usage| usage.limit_bytes);
         let host_network = root.inode("/proc/1/net/dev");
         let mut v1 = Vec::new();
         let mut v2 = None;
-        if root.exists(&top.join("cgroup.controllers")) {
-            v2 = Some(top.to_owned());
+        if root.exists(&cgroup_root.join("cgroup.controllers")) {
+            v2 = Some(cgroup_root.to_owned());
             return Self { root, v1, v2, host_bytes, host_network };
         }
-        for name in root.subdirs(top) {
-            let dir = top.join(&name);
+        for name in root.subdirs(cgroup_root) {
+            let dir = cgroup_root.join(&name);
             if root.exists(&dir.join("cgroup.controllers")) {
                 v2 = Some(dir);
             } else {
@@ -83,19 +82,19 @@ impl CgroupHierarchies {
         }
     }
 
-    /// Opens the kernel's files of a container. Returns `None` if the container's control group is not visible to this
+    /// Opens the kernel's files of a container. Returns `None` if the container's cgroup is not visible to this
     /// process.
     pub(crate) fn open(&self, id: &str, pid: i32) -> Option<ContainerFiles> {
         let proc_cgroup = self.root.read(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let proc_cgroup = if proc_cgroup.contains(id) { proc_cgroup } else { String::new() };
-        let find = |controller| self.group(controller, id, &proc_cgroup);
+        let find = |controller| self.find_cgroup(controller, id, &proc_cgroup);
         let memory = find("memory")?;
         let usage = find("cpuacct")?;
         let v2 = matches!(memory, Cgroup::V2(_));
         let open = |path: PathBuf| KernelFile::open(&self.root, path);
         let in_group = |group: &Cgroup, file: &str| open(group.dir().join(file));
-        // With cgroup v1, the CPU throttling counters are read from the `cpu` control group. With v2, they are in the
-        // same file as the CPU time.
+        // With cgroup v1, the CPU throttling counters are read from the `cpu` cgroup. With v2, they are in the same
+        // file as the CPU time.
         let quota = find("cpu");
         let blkio = find("blkio").and_then(|group| {
             let file = open(disk::group_file(&self.root, &group)?)?;
@@ -151,7 +150,7 @@ impl CgroupHierarchies {
         (cpus.unwrap_or(0.0), if bytes < self.host_bytes { bytes } else { 0 })
     }
 
-    fn group(&self, controller: &str, id: &str, proc_cgroup: &str) -> Option<Cgroup> {
+    fn find_cgroup(&self, controller: &str, id: &str, proc_cgroup: &str) -> Option<Cgroup> {
         let has_controller = |names: &str| names.split(',').any(|name| name == controller);
         if let Some((_, mount_point)) = self.v1.iter().find(|(names, _)| has_controller(names)) {
             return self.container_dir(mount_point, controller, id, proc_cgroup).map(Cgroup::V1);
@@ -159,7 +158,7 @@ impl CgroupHierarchies {
         self.container_dir(self.v2.as_ref()?, "", id, proc_cgroup).map(Cgroup::V2)
     }
 
-    /// Returns a container's directory below the mount point of a control group hierarchy.
+    /// Returns a container's directory below the mount point of a cgroup hierarchy.
     fn container_dir(
         &self,
         mount_point: &Path,
@@ -179,9 +178,9 @@ impl CgroupHierarchies {
 
     fn search(&self, mount_point: &Path, id: &str) -> Option<PathBuf> {
         let mut level = vec![mount_point.to_owned()];
-        let mut left = SEARCH_GROUPS_MAX;
+        let mut remaining = SEARCH_GROUPS_MAX;
         for _ in 0..SEARCH_DEPTH_MAX {
-            let mut below = Vec::new();
+            let mut next_level = Vec::new();
             for dir in level {
                 for name in self.root.subdirs(&dir) {
                     // The group of Podman's monitor process also has the container's id in its name:
@@ -189,11 +188,11 @@ impl CgroupHierarchies {
                     if name.contains(id) && !name.contains("conmon") {
                         return Some(dir.join(name));
                     }
-                    left = left.checked_sub(1)?;
-                    below.push(dir.join(name));
+                    remaining = remaining.checked_sub(1)?;
+                    next_level.push(dir.join(name));
                 }
             }
-            level = below;
+            level = next_level;
         }
         None
     }
@@ -218,7 +217,7 @@ pub(crate) struct ContainerFiles {
     throttling: Option<KernelFile>,
     memory_usage: KernelFile,
     memory_stat: KernelFile,
-    /// The file with the swap use in version 2 of control groups. Version 1 has the value in `memory_stat`.
+    /// The file with the swap use in cgroup v2. Version 1 has the value in `memory_stat`.
     swap: Option<KernelFile>,
     oom: Option<KernelFile>,
     disk: Option<(Cgroup, KernelFile)>,
@@ -241,11 +240,11 @@ impl ContainerFiles {
         }
     }
 
-    /// Reads the current values of the container. If `include_slow` is `false`, leaves out the metrics that the
-    /// producer reports only every few seconds.
+    /// Reads the current values of the container. If `include_slow` is `false`, omits the metrics that the producer
+    /// reports only every few seconds.
     ///
     /// # Errors
-    /// When the control group no longer exists, because the container has ended.
+    /// When the cgroup no longer exists, because the container has exited.
     pub(crate) fn read(
         &self,
         root: &FsRoot,
@@ -279,7 +278,7 @@ impl ContainerFiles {
             .and_then(|(group, file)| Some(disk::parse(group, file.read(buffer).ok()?)));
         let mut pressure = |file: &Option<KernelFile>| {
             let file = file.as_ref().filter(|_| include_slow)?;
-            some_avg10(file.read(buffer).ok()?)
+            parse_some_avg10(file.read(buffer).ok()?)
         };
         let [cpu, memory_pressure, io] = &self.pressure;
         let pressure = [pressure(cpu), pressure(memory_pressure), pressure(io)];
@@ -303,7 +302,7 @@ impl ContainerFiles {
 }
 
 /// Parses `some avg10=7.97 avg60=1.43 …`. Returns the percentage of the last ten seconds in which a task waited.
-fn some_avg10(text: &str) -> Option<f64> {
+fn parse_some_avg10(text: &str) -> Option<f64> {
     let some = text.lines().find_map(|line| line.strip_prefix("some avg10="))?;
     some.split(' ').next()?.parse().ok()
 }

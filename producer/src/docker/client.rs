@@ -1,14 +1,14 @@
 //! A read-only client for the HTTP API of a container engine.
 //!
-//! The client wraps bollard and offers only calls that read, and its transport refuses every method but GET. An error
+//! The client wraps bollard and offers only calls that read, and its transport rejects every method but GET. An error
 //! elsewhere in this program therefore cannot start, stop or remove a container.
 //!
-//! An engine supports several versions of its API and refuses requests for older or newer ones. The client therefore
+//! An engine supports several versions of its API and rejects requests for older or newer ones. The client therefore
 //! first queries which versions the engine supports (`/version`, a request that needs no API version). It then uses the
 //! newest version that both the engine and the client support.
 //!
-//! Each call has a time limit, and the size of its response is limited. TLS and ssh are not supported, but a proxy or
-//! a tunnel can provide them. Named pipes are not supported either.
+//! Each call has a timeout, and the size of its response is limited. TLS and ssh are not supported, but a proxy or a
+//! tunnel can provide them. Named pipes are not supported either.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -37,12 +37,12 @@ use super::logs::{LOG_LINES_MAX, join_frames, last_lines};
 use super::transport::EngineTransport;
 
 /// The newest version of the container engine's API that was tested. Docker 29 supports it.
-const API_NEWEST: ApiVersion = ApiVersion(1, 52);
+const API_VERSION_MAX: ApiVersion = ApiVersion(1, 52);
 
-/// How long the client waits for a reply. A busy container engine takes a second or two.
+/// The response timeout. A busy container engine takes a second or two.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum size of a reply. A list of a thousand containers takes about 2 MiB.
+/// The maximum size of a response. A list of a thousand containers takes about 2 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum size of an event, in bytes. A limit is needed because an event contains the container's
@@ -52,7 +52,7 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 const EVENTS_PATH: &str = "/events";
 
 /// The default TCP port of a container engine without TLS.
-const TCP_PORT: u16 = 2375;
+const DEFAULT_TCP_PORT: u16 = 2375;
 
 /// The configured address of the container engine. An empty environment variable counts as not set.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,9 @@ impl FromStr for EngineAddress {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
                 Ok(Self::Tcp(format!("{host}:{port}")))
             }
-            None if !host_port.is_empty() => Ok(Self::Tcp(format!("{host_port}:{TCP_PORT}"))),
+            None if !host_port.is_empty() => {
+                Ok(Self::Tcp(format!("{host_port}:{DEFAULT_TCP_PORT}")))
+            }
             _ => Err(invalid()),
         }
     }
@@ -121,18 +123,18 @@ impl ApiVersion {
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// The container engine does not run, or this process may not connect to it.
-    #[error("{address} cannot be reached: {source}{}", hint(source))]
+    #[error("{address} cannot be reached: {source}{}", permission_hint(source))]
     Unreachable { address: EngineAddress, source: io::Error },
-    #[error("the connection broke: {0}")]
-    Broken(Box<Error>),
+    #[error("the connection failed: {0}")]
+    Connection(Box<Error>),
     #[error("no response to {0} within {RESPONSE_TIMEOUT:?}")]
     Timeout(String),
     #[error("{path} returned {status}: {message}")]
     ErrorStatus { path: String, status: u16, message: String },
     #[error("invalid response to {path}: {reason}")]
     InvalidResponse { path: String, reason: String },
-    /// The container engine closed the stream of events, because it stops or restarts.
-    #[error("the engine ended the stream of events")]
+    /// The container engine closed the event stream, because it stops or restarts.
+    #[error("the engine closed the event stream")]
     EventStreamClosed,
 }
 
@@ -148,10 +150,10 @@ impl EngineError {
             Error::JsonDataError { .. } | Error::JsonSerdeError { .. } => {
                 Self::invalid(&path, error)
             }
-            Error::IOError { err } => {
-                err.downcast().unwrap_or_else(|err: io::Error| Self::Broken(Box::new(err.into())))
-            }
-            error => Self::Broken(Box::new(error)),
+            Error::IOError { err } => err
+                .downcast()
+                .unwrap_or_else(|err: io::Error| Self::Connection(Box::new(err.into()))),
+            error => Self::Connection(Box::new(error)),
         }
     }
 
@@ -160,16 +162,16 @@ impl EngineError {
     }
 }
 
-fn hint(source: &io::Error) -> &'static str {
+fn permission_hint(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::PermissionDenied => {
-            " (run the producer as root or in the group docker, or name a proxy with DOCKER_HOST)"
+            " (run the producer as root or in the group docker, or specify a proxy with DOCKER_HOST)"
         }
         _ => "",
     }
 }
 
-/// A container engine that has replied to a first request.
+/// A container engine that has responded to a first request.
 #[derive(Debug)]
 pub struct DockerClient {
     address: EngineAddress,
@@ -182,11 +184,11 @@ impl DockerClient {
     /// Queries the container engine for its name and its supported API versions, and chooses the version to use.
     ///
     /// # Errors
-    /// When the engine does not reply, or the reply is not valid.
+    /// When the engine does not respond, or the response is not valid.
     pub async fn connect(address: &EngineAddress) -> Result<Self, EngineError> {
         let mut client = Self {
             address: address.clone(),
-            version: API_NEWEST,
+            version: API_VERSION_MAX,
             product: String::new(),
             is_podman: false,
         };
@@ -197,7 +199,7 @@ impl DockerClient {
         let newest = ApiVersion::parse(&newest)
             .ok_or_else(|| EngineError::invalid(path, format!("'{newest}' is not a version")))?;
         let oldest = info.min_api_version.as_deref().and_then(ApiVersion::parse).unwrap_or(newest);
-        client.version = newest.min(API_NEWEST).max(oldest);
+        client.version = newest.min(API_VERSION_MAX).max(oldest);
         // Docker names its component "Engine", Podman "Podman Engine".
         client.is_podman = info.components.iter().flatten().any(|it| it.name.contains("Podman"));
         let name = if client.is_podman { "Podman" } else { "Docker" };
@@ -214,11 +216,11 @@ impl DockerClient {
     /// Lists all containers, the newest first.
     ///
     /// # Errors
-    /// When there is no reply, or the reply is not valid.
+    /// When there is no response, or the response is not valid.
     pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
         let options = ListContainersOptions { all: true, ..Default::default() };
         self.call("/containers/json", |docker| async move {
-            parse_again(docker.list_containers(Some(options)).await, |list| {
+            repair_and_reparse(docker.list_containers(Some(options)).await, |list| {
                 for container in list.as_array_mut().into_iter().flatten() {
                     clear_unknown::<ContainerSummaryStateEnum>(container, "/State");
                     clear_unknown::<ContainerSummaryHealthStatusEnum>(container, "/Health/Status");
@@ -231,10 +233,10 @@ impl DockerClient {
     /// Returns the details of a container, or `None` if it does not exist.
     ///
     /// # Errors
-    /// When there is no reply, or the reply is not valid.
+    /// When there is no response, or the response is not valid.
     pub async fn inspect(&self, id: &str) -> Result<Option<ContainerInspectResponse>, EngineError> {
         let inspect = |docker: Docker| async move {
-            parse_again(docker.inspect_container(id, None).await, |container| {
+            repair_and_reparse(docker.inspect_container(id, None).await, |container| {
                 clear_unknown::<ContainerStateStatusEnum>(container, "/State/Status");
                 clear_unknown::<HealthStatusEnum>(container, "/State/Health/Status");
                 clear_unknown::<HostConfigIsolationEnum>(container, "/HostConfig/Isolation");
@@ -245,10 +247,10 @@ impl DockerClient {
     }
 
     /// Returns the measurements of a container, or `None` if it does not exist. Podman also sends none for a container
-    /// that has just ended.
+    /// that has just exited.
     ///
     /// # Errors
-    /// When there is no reply, or the reply is not valid.
+    /// When there is no response, or the response is not valid.
     pub async fn stats(&self, id: &str) -> Result<Option<ContainerStatsResponse>, EngineError> {
         let options = StatsOptions { stream: false, one_shot: true };
         let stats =
@@ -269,7 +271,7 @@ impl DockerClient {
         // bollard's `logs` is not used. It offers only whole seconds, which would include the runs before and after a
         // restart. With Podman, it also inspects the container again, and discards the output if that fails.
         let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
-        match self.call_over(&transport, &path, |_| transport.clone().get(uri)).await {
+        match self.call_with_transport(&transport, &path, |_| transport.clone().get(uri)).await {
             Ok(body) => last_lines(&join_frames(&body)),
             Err(error) => {
                 debug!("the last output of a container cannot be read: {error}");
@@ -278,12 +280,12 @@ impl DockerClient {
         }
     }
 
-    /// Requests a stream of events. `since` and `until` are Unix times in nanoseconds. The stream begins at
-    /// `since`, or now if `since` is `None`. It ends at `until`, or never if `until` is `None`. It includes
-    /// past events only if the container engine still remembers them.
+    /// Requests a event stream. `since` and `until` are Unix times in nanoseconds. The stream begins at `since`, or now
+    /// if `since` is `None`. It ends at `until`, or never if `until` is `None`. It includes past events only if the
+    /// container engine still retains them.
     ///
     /// # Errors
-    /// When there is no reply.
+    /// When there is no response.
     pub async fn events(
         &self,
         since: Option<u64>,
@@ -299,7 +301,7 @@ impl DockerClient {
         let options = EventsOptions { since, until, filters: Some(filters) };
         let transport = EngineTransport::new(&self.address, EVENT_BYTES_MAX);
         let accepted = &transport.accepted;
-        let events = self.call_over(&transport, EVENTS_PATH, |docker| async move {
+        let events = self.call_with_transport(&transport, EVENTS_PATH, |docker| async move {
             // bollard sends the request when the stream is first polled. The caller must not miss the events that occur
             // before it does that, so the stream is polled here until the engine has accepted the request.
             let mut events = docker.events(Some(options));
@@ -317,12 +319,16 @@ impl DockerClient {
         path: &str,
         request: impl FnOnce(Docker) -> F,
     ) -> Result<T, EngineError> {
-        self.call_over(&EngineTransport::new(&self.address, RESPONSE_BYTES_MAX), path, request)
-            .await
+        self.call_with_transport(
+            &EngineTransport::new(&self.address, RESPONSE_BYTES_MAX),
+            path,
+            request,
+        )
+        .await
     }
 
-    /// Runs `request` within the time limit. `path` names the request in errors.
-    async fn call_over<T, F: Future<Output = Result<T, Error>>>(
+    /// Runs `request` within the timeout. `path` names the request in errors.
+    async fn call_with_transport<T, F: Future<Output = Result<T, Error>>>(
         &self,
         transport: &Arc<EngineTransport>,
         path: &str,
@@ -337,7 +343,7 @@ impl DockerClient {
             &ClientVersion { major_version, minor_version },
         );
         let to_engine_error = |error| EngineError::new(error, path, transport);
-        // bollard's own time limit ends when the header of the response has arrived.
+        // bollard's own timeout ends when the header of the response has arrived.
         let response =
             timeout(RESPONSE_TIMEOUT, Box::pin(request(docker.map_err(to_engine_error)?)));
         response.await.unwrap_or(Err(Error::RequestTimeoutError)).map_err(to_engine_error)
@@ -365,7 +371,7 @@ impl EventStream {
 
 /// Removes the API version from the URI of each request, which bollard's options cannot express.
 fn unversioned(docker: Docker) -> Docker {
-    let version = format!("/v{}.{}/", API_NEWEST.0, API_NEWEST.1);
+    let version = format!("/v{}.{}/", API_VERSION_MAX.0, API_VERSION_MAX.1);
     docker.with_request_modifier(move |mut request| {
         if let Ok(uri) = request.uri().to_string().replacen(&version, "/", 1).parse() {
             *request.uri_mut() = uri;
@@ -378,7 +384,7 @@ fn unversioned(docker: Docker) -> Docker {
 ///
 /// bollard rejects a whole response for one value that its enums lack, and engines send such values: Docker returns
 /// `--isolation Default` as it was typed, and Podman has states of its own. One container must not hide all others.
-fn parse_again<T: DeserializeOwned>(
+fn repair_and_reparse<T: DeserializeOwned>(
     response: Result<T, Error>,
     repair: impl FnOnce(&mut Value),
 ) -> Result<T, Error> {
@@ -410,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_is_a_socket_or_a_host() {
+    fn unix_and_tcp_addresses_are_parsed() {
         let unix = EngineAddress::Unix(PathBuf::from("/run/docker.sock"));
         assert_eq!("unix:///run/docker.sock".parse(), Ok(unix));
         assert_eq!("tcp://proxy:2376".parse(), Ok(EngineAddress::Tcp("proxy:2376".to_owned())));
@@ -442,8 +448,12 @@ mod tests {
     #[tokio::test]
     async fn a_call_that_changes_a_container_is_not_sent() {
         let address = EngineAddress::Unix(PathBuf::from("/nonexistent"));
-        let client =
-            DockerClient { address, version: API_NEWEST, product: String::new(), is_podman: false };
+        let client = DockerClient {
+            address,
+            version: API_VERSION_MAX,
+            product: String::new(),
+            is_podman: false,
+        };
         let kill = |docker: Docker| async move { docker.kill_container("web", None).await };
         let error = client.call("kill", kill).await.expect_err("a POST request").to_string();
         assert!(error.contains("only GET requests are allowed"), "{error}");

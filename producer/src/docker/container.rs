@@ -1,8 +1,8 @@
 //! One watched container: its state, and the records that are written about it.
 //!
-//! The kernel's files of a container are kept open while the container runs. The end of a container is
-//! reported only once, normally when the container engine's event arrives. If that event was missed, the
-//! end is reported when the engine's description shows that the container no longer runs.
+//! The kernel's files of a container are kept open while the container runs. The exit of a container is reported only
+//! once, normally when the container engine's event arrives. If that event was missed, the exit is reported when the
+//! engine's description shows that the container no longer runs.
 
 use aklight_common::metrics::Metric;
 use tracing::debug;
@@ -21,26 +21,26 @@ use crate::sample::Sample;
 /// How often the description of a container (its `info` record) is written if nothing has changed.
 const INFO_INTERVAL_US: u64 = 60_000_000;
 
-/// The number of consecutive failed readings after which the producer looks up and reopens a container's
-/// files. This is done only if the container engine has not reported the end of the container.
+/// The number of consecutive failed readings after which the producer looks up and reopens a container's files. This is
+/// done only if the container engine has not reported the exit of the container.
 const FAILED_READS_MAX: u32 = 5;
 
-/// The producer may notice and report a container's start or end before the container engine's event arrives. For this
+/// The producer may notice and report a container's start or exit before the container engine's event arrives. For this
 /// many microseconds after such a report, events with an earlier timestamp are ignored as duplicates. The period is
 /// limited because new events also have earlier timestamps if the wall clock is set back.
-const EVENT_LATE_US: u64 = 30_000_000;
+const DUPLICATE_EVENT_WINDOW_US: u64 = 30_000_000;
 
 /// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
 /// a container may reach its limit within a second.
 const NEAR_LIMIT_PERCENT: f64 = 75.0;
 
-/// The data that all containers share in one round of measurements (a tick).
+/// The data that all containers share in one tick.
 #[derive(Debug)]
 pub(super) struct TickContext {
     pub(super) now: ClockReading,
     /// The CPU times of the host; `None` if the host's files cannot be read.
     pub(super) host_cpu: Option<HostCpuTimes>,
-    /// Whether the metrics that are written only every few seconds are due.
+    /// Whether the low-frequency metrics are written in this tick.
     pub(super) is_slow_tick: bool,
     pub(super) has_swap: bool,
 }
@@ -58,27 +58,27 @@ pub struct Container {
     network: NetworkMode,
     sampler: ContainerSampler,
     recent: RecentUsage,
-    /// Whether the kernel has killed a process of the container for lack of memory since the container was started.
-    oom_seen: bool,
+    /// Whether a process of the container was OOM-killed since the container was started.
+    oom_detected: bool,
     oom_kills: Option<u64>,
-    /// The host-wide number of out-of-memory kills at the time when this container was last measured.
+    /// The host-wide number of OOM kills at the time when this container was last measured.
     pub(super) host_oom_kills: Option<u64>,
-    /// Whether the container last ended because the kernel killed it for lack of memory.
-    pub(super) oom_ended: bool,
+    /// Whether the container's last exit was an OOM kill.
+    pub(super) exited_by_oom: bool,
     /// The requests to stop or kill the container since it was started.
     stop_requests: StopRequests,
     /// The number of automatic restarts of this container that have already been reported.
     restarts_reported: u64,
-    /// Some metrics, such as the restart count, are written only every few seconds. This is their interval.
+    /// The interval of the low-frequency metrics, such as the restart count.
     slow_interval_us: u64,
     /// The number of restarts that was last written as a sample.
     restarts_measured: Option<u64>,
     /// When the producer last inferred missed events from the container's state. If the container engine later delivers
     /// an event from before this time, the event counts as already reported.
-    caught_up: Option<ClockReading>,
+    reconciled_at: Option<ClockReading>,
     /// The time of the newest state sample.
     state_ms: u64,
-    pub(super) info_due_us: u64,
+    pub(super) next_info_us: u64,
     failed_reads: u32,
 }
 
@@ -128,22 +128,22 @@ impl Container {
             network: NetworkMode::Own,
             sampler: ContainerSampler::default(),
             recent: RecentUsage::default(),
-            oom_seen: false,
+            oom_detected: false,
             oom_kills: None,
             host_oom_kills: None,
-            oom_ended: false,
+            exited_by_oom: false,
             slow_interval_us,
             restarts_measured: None,
             stop_requests: StopRequests::default(),
-            caught_up: None,
+            reconciled_at: None,
             state_ms: 0,
-            info_due_us: 0,
+            next_info_us: 0,
             failed_reads: 0,
         }
     }
 
     /// Replaces the container's details with newer ones and returns the old ones. The details of how the container last
-    /// ended are kept, even if the container engine has forgotten them.
+    /// exited are kept, even if the container engine has forgotten them.
     pub(super) fn replace_details(
         &mut self,
         details: ContainerDetails,
@@ -151,7 +151,7 @@ impl Container {
     ) -> ContainerDetails {
         let before = std::mem::replace(&mut self.details, details);
         if self.details.is_running() {
-            self.oom_ended = false;
+            self.exited_by_oom = false;
         }
         // Until the container starts again, keep some of its old details (`before`), such as whether a stop was
         // requested (`stop_requested`).
@@ -166,7 +166,7 @@ impl Container {
                 (details.limit_cpus, details.limit_bytes) = (before.limit_cpus, before.limit_bytes);
             }
         }
-        self.details.oom_killed |= self.oom_ended;
+        self.details.oom_killed |= self.exited_by_oom;
         before
     }
 
@@ -178,9 +178,9 @@ impl Container {
         out: &mut PipeBuffer,
     ) {
         self.stop_requests.observe(event, self.details.stop_signal);
-        let is_reported = self.caught_up.is_some_and(|caught_up| {
-            let since_us = now.monotonic_us.saturating_sub(caught_up.monotonic_us);
-            event.ts_ms <= caught_up.wall_ms && since_us < EVENT_LATE_US
+        let is_reported = self.reconciled_at.is_some_and(|reconciled_at| {
+            let since_us = now.monotonic_us.saturating_sub(reconciled_at.monotonic_us);
+            event.ts_ms <= reconciled_at.wall_ms && since_us < DUPLICATE_EVENT_WINDOW_US
         });
         if is_reported {
             if let EventAction::Die(code) = event.action {
@@ -192,9 +192,9 @@ impl Container {
         let kind = match &event.action {
             EventAction::Start => self.start_event_kind(),
             EventAction::Stop => {
-                // A `stop` event shows that a stop was requested. This may be the first sign of the
-                // request, in two cases: the container had already failed and was waiting for a restart, or it ended
-                // very long after the stop signal.
+                // A `stop` event shows that a stop was requested. This may be the first sign of the request, in two
+                // cases: the container had already failed and was waiting for a restart, or it exited very long after
+                // the stop signal.
                 if !self.details.is_running() {
                     self.details.stop_requested = Some(true);
                 }
@@ -202,7 +202,7 @@ impl Container {
             }
             EventAction::Die(code) => return self.report_exit(*code, event.ts_ms, out),
             EventAction::Oom => {
-                self.oom_seen = true;
+                self.oom_detected = true;
                 EventKind::Oom
             }
             EventAction::Restart => {
@@ -231,19 +231,19 @@ impl Container {
         out.push_retained(&self.topics.events(), &kind.record(ts_ms, details, &self.recent));
     }
 
-    /// Reports the end of the container: writes the event and a state sample for it.
+    /// Reports the exit of the container: writes the event and a state sample for it.
     fn report_exit(&mut self, code: Option<i64>, ts_ms: u64, out: &mut PipeBuffer) {
-        let end = self.exit_details(code, ts_ms);
-        self.write_event(EventKind::Die, ts_ms, &end, out);
-        // Write an extra state sample, so that the end is visible even if the container restarts at once. Its timestamp
-        // must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time of the end
-        // (`ts_ms`) may be too early for that, because the container engine reports ends with a delay.
+        let exited = self.exit_details(code, ts_ms);
+        self.write_event(EventKind::Die, ts_ms, &exited, out);
+        // Write an extra state sample, so that the exit is visible even if the container restarts at once. Its
+        // timestamp must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time
+        // of the exit (`ts_ms`) may be too early for that, because the container engine reports exits with a delay.
         self.state_ms = ts_ms.max(self.state_ms + 1);
-        out.push_retained(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
+        out.push_retained(&self.topics.metric(Metric::State), &exited.state_sample(self.state_ms));
     }
 
-    /// Reports a start or an end of the container for which the container engine sent no event. Such a
-    /// change is detected by comparing the container's current state with `before`.
+    /// Reports a start or an exit of the container for which the container engine sent no event. Such a change is
+    /// detected by comparing the container's current state with `before`.
     pub(super) fn report_missed_events(
         &mut self,
         before: &ContainerDetails,
@@ -265,14 +265,14 @@ impl Container {
             }
             _ => return,
         }
-        self.caught_up = Some(now);
+        self.reconciled_at = Some(now);
     }
 
     /// Reports the last exit of the container, which happened while the producer was stopped or had no connection to
     /// the container engine. If the engine has restarted the container, also reports that restart.
     pub(super) fn report_missed_exit(&mut self, now: ClockReading, out: &mut PipeBuffer) {
         let details = &self.details;
-        let end = match details.previous_exit {
+        let exited = match details.previous_exit {
             _ if !details.is_running() => details.clone(),
             // A user has started the container since, and so knows of the exit.
             _ if !details.was_restarted() => return,
@@ -281,20 +281,20 @@ impl Container {
             None => details.as_exited(EXIT_CODE_UNKNOWN, false, Some(false)),
         };
         let finished_ms = details.finished_ms.unwrap_or(now.wall_ms);
-        self.write_event(EventKind::Die, finished_ms, &end, out);
-        // The sample has the current time, because readers take an old timestamp for a wrong clock.
+        self.write_event(EventKind::Die, finished_ms, &exited, out);
+        // The sample has the current time, because readers mistake an old timestamp for clock skew.
         self.state_ms = now.wall_ms.max(self.state_ms + 1);
-        out.push_retained(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
+        out.push_retained(&self.topics.metric(Metric::State), &exited.state_sample(self.state_ms));
         if let Some(started_ms) = details.started_ms.filter(|_| details.is_running()) {
             self.write_event(EventKind::Restart, started_ms, details, out);
             self.restarts_reported = details.restarts;
-            (self.stop_requests, self.oom_seen) = (StopRequests::default(), false);
+            (self.stop_requests, self.oom_detected) = (StopRequests::default(), false);
         }
-        self.caught_up = Some(now);
+        self.reconciled_at = Some(now);
     }
 
-    /// Processes a `die` event that arrives after the producer has already reported the end of the
-    /// container. The event may still show whether the end was requested.
+    /// Processes a `die` event that arrives after the producer has already reported the exit of the container. The
+    /// event may still show whether the exit was requested.
     fn apply_late_exit(&mut self, code: Option<i64>, ts_ms: u64) {
         let details = &mut self.details;
         if !details.is_running() {
@@ -307,24 +307,24 @@ impl Container {
     fn start_event_kind(&mut self) -> EventKind<'static> {
         let by_engine = self.details.restarts > self.restarts_reported;
         self.restarts_reported = self.details.restarts;
-        self.oom_seen = false;
+        self.oom_detected = false;
         if by_engine { EventKind::Restart } else { EventKind::Start }
     }
 
-    /// Detects an out-of-memory kill that the container engine does not report. This happens when Podman restarts the
-    /// killed container at once: Podman reports no kill, and the control group files that would show the kill no longer
-    /// exist. A kill is assumed if the container was close to its memory limit and the kernel has killed a process on
-    /// this host since the last measurement.
+    /// Detects an OOM kill that the container engine does not report. This happens when Podman restarts the killed
+    /// container at once: Podman reports no kill, and the cgroup files that would show the kill no longer exist. A kill
+    /// is assumed if the container was close to its memory limit and the kernel has killed a process on this host since
+    /// the last measurement.
     pub(super) fn infer_oom_kill(&mut self, event: &ContainerEvent, root: &FsRoot) {
-        let is_end = matches!(event.action, EventAction::Die(_));
-        if is_end && self.recent.memory().is_some_and(|percent| percent >= NEAR_LIMIT_PERCENT) {
+        let is_exit = matches!(event.action, EventAction::Die(_));
+        if is_exit && self.recent.memory().is_some_and(|percent| percent >= NEAR_LIMIT_PERCENT) {
             let kills = host_oom_kills(root).zip(self.host_oom_kills);
-            self.oom_seen |= kills.is_some_and(|(now, before)| now > before);
+            self.oom_detected |= kills.is_some_and(|(now, before)| now > before);
         }
     }
 
     /// Returns the details of a container that has exited. If a stop was requested, the exit is not a failure.
-    /// Otherwise, exit code 137 may mean that the kernel killed it for lack of memory.
+    /// Otherwise, exit code 137 may mean that the kernel OOM-killed it.
     fn exit_details(&mut self, code: Option<i64>, ts_ms: u64) -> ContainerDetails {
         let has_exited = !self.details.is_running();
         let code = code.unwrap_or(self.details.exit_code);
@@ -332,15 +332,15 @@ impl Container {
             self.stop_requests.was_requested(code, ts_ms).max(self.details.stop_requested);
         let by_engine = has_exited && self.details.oom_killed;
         let oom_killed = stop_requested != Some(true)
-            && (by_engine || (self.oom_seen && code == EXIT_CODE_SIGKILL));
-        self.oom_seen = false;
-        let end = self.details.as_exited(code, oom_killed, stop_requested);
+            && (by_engine || (self.oom_detected && code == EXIT_CODE_SIGKILL));
+        self.oom_detected = false;
+        let exited = self.details.as_exited(code, oom_killed, stop_requested);
         if has_exited {
-            self.oom_ended = oom_killed;
+            self.exited_by_oom = oom_killed;
             self.details.oom_killed = oom_killed;
             self.details.stop_requested = stop_requested;
         }
-        end
+        exited
     }
 
     /// If the container is running, opens its files in the kernel and takes a first reading. That reading is
@@ -377,8 +377,8 @@ impl Container {
         self.read_limits(hierarchies);
     }
 
-    /// Reads the container's limits from the kernel. They may differ from what the container engine reports,
-    /// because other programs can set limits too, and a parent control group may have its own limits.
+    /// Reads the container's limits from the kernel. They may differ from what the container engine reports, because
+    /// other programs can set limits too, and a parent cgroup may have its own limits.
     pub(super) fn read_limits(&mut self, hierarchies: &CgroupHierarchies) {
         if let MetricSource::Files(files) = &mut self.source {
             let details = &mut self.details;
@@ -400,19 +400,19 @@ impl Container {
         match files.read(hierarchies.root(), buffer, tick.now, host_cpu, tick.is_slow_tick) {
             Ok(mut reading) => {
                 self.failed_reads = 0;
-                // A swap use of 0 is left out on a host without swap. Otherwise, each container would have an empty
+                // A swap use of 0 is omitted on a host without swap. Otherwise, each container would have an empty
                 // chart.
                 reading.swap = reading.swap.filter(|bytes| tick.has_swap || *bytes > 0);
-                // New out-of-memory kills are detected by comparing the counter with its previous value. Without a
-                // previous value, the counted kills are ignored, because they may have happened long ago.
+                // New OOM kills are detected by comparing the counter with its previous value. Without a previous
+                // value, the counted kills are ignored, because they may have happened long ago.
                 let kills = reading.oom_kills.zip(self.oom_kills);
-                self.oom_seen |= kills.is_some_and(|(now, before)| now > before);
+                self.oom_detected |= kills.is_some_and(|(now, before)| now > before);
                 self.oom_kills = reading.oom_kills.or(self.oom_kills);
                 self.write_samples(reading, Some(self.slow_interval_us), out);
                 true
             }
             Err(error) => {
-                // A read usually fails because the container has just ended, which the container engine is about to
+                // A read usually fails because the container has just exited, which the container engine is about to
                 // report.
                 debug!("{}: {error}", self.details.name);
                 self.failed_reads += 1;
@@ -457,7 +457,7 @@ impl Container {
         out: &mut PipeBuffer,
     ) {
         // The container engine reports network counters even if the container uses the network of another container or
-        // of the host. They are then left out, because the traffic does not belong only to this container.
+        // of the host. They are then omitted, because the traffic does not belong only to this container.
         reading.network = reading.network.filter(|_| self.network == NetworkMode::Own);
         let ts_ms = reading.time.wall_ms;
         let samples = self.sampler.samples(reading);
@@ -474,7 +474,7 @@ impl Container {
         }
     }
 
-    /// Writes a state sample. Also writes the restart count if the count has changed or its periodic sample is due.
+    /// Writes a state sample. Also writes the restart count if the count has changed or this is a slow tick.
     pub(super) fn report_state(&mut self, tick: &TickContext, out: &mut PipeBuffer) {
         let ts_ms = tick.now.wall_ms;
         self.state_ms = ts_ms;
@@ -490,7 +490,7 @@ impl Container {
 
     /// Writes an `info` record, which describes the container or reports that it is no longer present.
     pub(super) fn report_info(&mut self, now: ClockReading, present: bool, out: &mut PipeBuffer) {
-        self.info_due_us = now.monotonic_us + INFO_INTERVAL_US;
+        self.next_info_us = now.monotonic_us + INFO_INTERVAL_US;
         out.push_retained(&self.topics.info(), &self.info(now, present));
     }
 
@@ -518,7 +518,7 @@ impl Container {
     }
 }
 
-/// Returns the number of out-of-memory kills on the whole host, inside and outside of containers.
+/// Returns the number of OOM kills on the whole host, inside and outside of containers.
 pub(super) fn host_oom_kills(root: &FsRoot) -> Option<u64> {
     parse_value(&root.read("/proc/vmstat").ok()?, "oom_kill")
 }

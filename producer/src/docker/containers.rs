@@ -13,9 +13,9 @@
 //! While the engine is not available, containers whose files can be read are still measured, because readable files
 //! show that a container runs. Nothing is written about the other containers, because their state is not known.
 //!
-//! Invariants: there are at most `CONTAINERS_MAX` containers, and a container that has ended never displaces a
-//! running one; no samples are written for a container that was removed or is filtered out; files are open only for
-//! running containers.
+//! Invariants: there are at most `CONTAINERS_MAX` containers, and a container that has exited never displaces a running
+//! one; no samples are written for a container that was removed or is filtered out; files are open only for running
+//! containers.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -28,7 +28,7 @@ use super::container::{Container, MetricSource, TickContext, host_oom_kills};
 use super::details::{ContainerDetails, presence};
 use super::events::{ContainerEvent, EventAction};
 use super::filter::ContainerFilter;
-use super::networks::networks;
+use super::networks::resolve_networks;
 use super::reading::ContainerReading;
 use super::state_file::{SavedContainer, StateFile};
 use super::topics::ContainerTopics;
@@ -75,8 +75,7 @@ pub struct ContainerRegistry {
     /// since the last measurement.
     changed: bool,
     overflowed: bool,
-    /// A tick is one round of measurements. Most metrics are written at every tick. The less important ones are written
-    /// only once in this many ticks (see `SLOW_INTERVAL_US`).
+    /// The number of ticks between two samples of a low-frequency metric (see `SLOW_INTERVAL_US`).
     slow_ticks: u64,
     slow_interval_us: u64,
     ticks: u64,
@@ -84,7 +83,7 @@ pub struct ContainerRegistry {
 }
 
 impl ContainerRegistry {
-    /// Creates an instance that knows no container yet.
+    /// Creates an empty registry.
     #[must_use]
     pub fn new(config: &DockerConfig, hierarchies: CgroupHierarchies, tick_us: u64) -> Self {
         let slow_interval_us = round_up_to_ticks(SLOW_INTERVAL_US, tick_us);
@@ -122,7 +121,7 @@ impl ContainerRegistry {
     }
 
     /// Returns the exporters of the running containers that have the label `aklight.scrape`.
-    pub(crate) fn targets(&self) -> impl Iterator<Item = ScrapeTarget> {
+    pub(crate) fn scrape_targets(&self) -> impl Iterator<Item = ScrapeTarget> {
         self.containers.values().filter_map(|Container { details, .. }| {
             let label = details.labels.get(SCRAPE_LABEL).filter(|_| details.is_running())?;
             let owner = details.joined_network().and_then(|id| self.containers.get(id));
@@ -141,8 +140,8 @@ impl ContainerRegistry {
             DockerUpdate::Inspected(details, cause) => self.on_inspected(*details, cause, now, out),
             DockerUpdate::Event(id, event) => self.on_event(&id, &event, now, out),
             DockerUpdate::Listed(ids) => {
-                let gone = self.containers.keys().filter(|id| !ids.contains(*id));
-                for id in gone.cloned().collect::<Vec<_>>() {
+                let removed = self.containers.keys().filter(|id| !ids.contains(*id));
+                for id in removed.cloned().collect::<Vec<_>>() {
                     let destroyed =
                         ContainerEvent { action: EventAction::Destroy, ts_ms: now.wall_ms };
                     self.on_event(&id, &destroyed, now, out);
@@ -177,7 +176,7 @@ impl ContainerRegistry {
         let kills = host_oom_kills(self.hierarchies.root());
         if std::mem::take(&mut self.changed) {
             self.state_file.write(self.containers.values().map(|container| &container.details));
-            for (id, network) in networks(&self.containers) {
+            for (id, network) in resolve_networks(&self.containers) {
                 if let Some(container) = self.containers.get_mut(&id) {
                     container.set_network(network, now, out);
                 }
@@ -191,7 +190,7 @@ impl ContainerRegistry {
             if self.engine_connected || alive {
                 container.report_state(&tick, out);
             }
-            if now.monotonic_us >= container.info_due_us && self.engine_connected {
+            if now.monotonic_us >= container.next_info_us && self.engine_connected {
                 container.read_limits(&self.hierarchies);
                 container.report_info(now, true, out);
             }
@@ -208,7 +207,7 @@ impl ContainerRegistry {
         let id = details.id.clone();
         if !self.filter.matches(&details.name, &details.image, &details.labels) {
             // The filter excludes the container now, but the container may have been watched earlier under another
-            // name. If so, it is reported as gone.
+            // name. If so, it is reported as removed.
             if let Some(mut container) = self.containers.remove(&id) {
                 container.report_info(now, false, out);
             } else if let Some(saved) = self.state_file.take(&id) {
@@ -294,11 +293,12 @@ impl ContainerRegistry {
         out.push_retained(&topics.info(), &presence(id, now.wall_ms, false));
     }
 
-    /// Frees a slot for a new container by removing the container that ended longest ago. Returns whether a
-    /// container was removed.
+    /// Frees a slot for a new container by removing the container that exited first. Returns whether a container was
+    /// removed.
     fn evict_oldest_exited(&mut self, now: ClockReading, out: &mut PipeBuffer) -> bool {
-        let ended = self.containers.iter().filter(|(_, container)| !container.details.is_running());
-        let first = ended.min_by_key(|(_, container)| container.details.finished_ms);
+        let exited =
+            self.containers.iter().filter(|(_, container)| !container.details.is_running());
+        let first = exited.min_by_key(|(_, container)| container.details.finished_ms);
         let Some(id) = first.map(|(id, _)| id.clone()) else { return false };
         if let Some(mut container) = self.containers.remove(&id) {
             container.report_info(now, false, out);

@@ -1,4 +1,4 @@
-//! The description and the state of a container, converted from the container engine's reply.
+//! The description and the state of a container, converted from the container engine's response.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -11,13 +11,13 @@ use nix::sys::signal::Signal;
 use super::logs::last_lines;
 use crate::sample::Sample;
 
-/// If a signal ends a program, the exit code is this number plus the signal's number.
+/// If a signal terminates a program, the exit code is this number plus the signal's number.
 pub(crate) const SIGNAL_EXIT_BASE: i64 = 128;
 
-/// The exit code of a program that was ended by SIGKILL.
+/// The exit code of a program that was killed by SIGKILL.
 pub(crate) const EXIT_CODE_SIGKILL: i64 = SIGNAL_EXIT_BASE + 9;
 
-/// Stands for an exit code that the container engine no longer knows. Podman uses the same value. It is left out of
+/// Stands for an exit code that the container engine no longer knows. Podman uses the same value. It is omitted of
 /// records.
 pub(crate) const EXIT_CODE_UNKNOWN: i64 = -1;
 
@@ -25,7 +25,7 @@ pub(crate) const EXIT_CODE_UNKNOWN: i64 = -1;
 /// container.
 const HEALTH_OUTPUT_CHARS_MAX: usize = 200;
 
-/// The exit codes of normal ends: success, SIGINT (Ctrl-C) and SIGTERM (`docker stop`).
+/// The exit codes of normal exits: success, SIGINT (Ctrl-C) and SIGTERM (`docker stop`).
 const NORMAL_EXIT_CODES: [i64; 3] = [0, 130, 143];
 
 pub(crate) const RUNNING: &str = "running";
@@ -38,7 +38,7 @@ const SHORT_ID_DIGITS: usize = 12;
 
 /// The maximum length of the labels in an `info` record. The record is sent to the parent process through a pipe, and
 /// must fit into one atomic write together with its other fields. If the labels are longer, the last ones in
-/// alphabetical order are left out.
+/// alphabetical order are omitted.
 const LABEL_BYTES_MAX: usize = 2_400;
 
 /// The kernel's default period for CPU quotas (sched-bwc.rst).
@@ -59,9 +59,9 @@ pub struct ContainerDetails {
     pub created_ms: u64,
     /// When the container was last started, in Unix milliseconds; `None` if it never ran.
     pub started_ms: Option<u64>,
-    /// When the container last ended, in Unix milliseconds; `None` if it never ended.
+    /// When the container last exited, in Unix milliseconds; `None` if it never exited.
     pub finished_ms: Option<u64>,
-    /// The process id of the container's first process, if there is one.
+    /// The process id of the container's main process, if there is one.
     pub pid: Option<i32>,
     /// The container engine's name for the container's state.
     pub state: String,
@@ -71,11 +71,11 @@ pub struct ContainerDetails {
     /// The output of the last health check if the container is unhealthy, and otherwise empty.
     pub health_output: String,
     /// For a container that was restarted automatically: the exit code of its previous run, and whether that run was
-    /// killed for lack of memory. `None` unless this was read from the container engine's past events.
+    /// OOM-killed. `None` unless this was read from the container engine's past events.
     pub previous_exit: Option<(i64, bool)>,
-    /// The exit code with which the container last ended.
+    /// The exit code with which the container last exited.
     pub exit_code: i64,
-    /// Whether the container was killed for lack of memory.
+    /// Whether the container was OOM-killed.
     pub oom_killed: bool,
     /// Whether the container's last exit was requested (as by `docker stop`), or such a stop is in progress. `None` if
     /// this is not known.
@@ -95,13 +95,12 @@ pub struct ContainerDetails {
     pub network_mode: String,
     /// The address at which the host reaches the container, if it has one.
     pub address: Option<IpAddr>,
-    /// The last lines that the container printed before it most recently ended. Empty if the lines were not
-    /// requested.
+    /// The last lines that the container printed before it most recently exited. Empty if the lines were not requested.
     pub last_logs: String,
 }
 
 impl ContainerDetails {
-    /// Converts the container engine's reply.
+    /// Converts the container engine's response.
     #[must_use]
     pub fn new(inspected: ContainerInspectResponse) -> Self {
         let state = inspected.state.unwrap_or_default();
@@ -110,7 +109,7 @@ impl ContainerDetails {
         let networks = inspected.network_settings.and_then(|it| it.networks).unwrap_or_default();
         let address = match host_config.network_mode.as_deref() {
             Some("host") => Some(Ipv4Addr::LOCALHOST.into()),
-            _ => nearest_address(
+            _ => reachable_address(
                 networks.into_values().filter_map(|it| it.ip_address?.parse().ok()).collect(),
             ),
         };
@@ -163,7 +162,7 @@ impl ContainerDetails {
     }
 
     /// Returns the output of the failed health check, if the container is unhealthy and the check printed anything.
-    pub(crate) fn failed_check(&self) -> Option<&str> {
+    pub(crate) fn failed_check_output(&self) -> Option<&str> {
         Some(self.health_output.as_str()).filter(|it| !it.is_empty() && self.is_running())
     }
 
@@ -182,8 +181,8 @@ impl ContainerDetails {
     }
 
     /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
-    /// no stop was requested. If it is unknown whether a stop was requested, an exited container counts as failed
-    /// only after an out-of-memory kill. Any other abnormal exit is more likely a requested stop than a crash.
+    /// no stop was requested. If it is unknown whether a stop was requested, an exited container counts as failed only
+    /// after an OOM kill. Any other abnormal exit is more likely a requested stop than a crash.
     pub(crate) fn is_failed(&self) -> bool {
         match self.state.as_str() {
             "dead" => true,
@@ -192,7 +191,7 @@ impl ContainerDetails {
         }
     }
 
-    /// Returns the details of this container as they were right after it ended, even if its state has changed since.
+    /// Returns the details of this container as they were right after it exited, even if its state has changed since.
     pub(crate) fn as_exited(
         &self,
         exit_code: i64,
@@ -207,7 +206,7 @@ impl ContainerDetails {
         Sample::new(wall_ms, self.is_running(), "state")
             .with("state", self.state.as_str())
             .with("health", self.health.as_str())
-            .with_some("health_output", self.failed_check())
+            .with_some("health_output", self.failed_check_output())
             .with_some("exit_code", self.known_exit_code())
             .with("oom_killed", self.oom_killed)
             .with("failed", self.is_failed())
@@ -221,13 +220,13 @@ impl ContainerDetails {
             .with_some("started", self.started_ms)
             .with("limit_cpus", self.limit_cpus)
             .with("limit_bytes", self.limit_bytes);
-        let mut left = LABEL_BYTES_MAX;
+        let mut remaining = LABEL_BYTES_MAX;
         for (name, value) in self.labels.iter().filter(|(name, _)| is_reported_label(name)) {
             // The size limit applies to the length after JSON escaping, because in rare cases escaping turns one
             // byte into six (`\u0001`).
             let escaped = serde_json::Value::from(value.as_str()).to_string().len();
-            match left.checked_sub(name.len() + escaped + ",\"\":".len()) {
-                Some(rest) => left = rest,
+            match remaining.checked_sub(name.len() + escaped + ",\"\":".len()) {
+                Some(rest) => remaining = rest,
                 None => break,
             }
             info = info.with(name.clone(), value.as_str());
@@ -268,15 +267,15 @@ fn is_reported_label(label: &str) -> bool {
 }
 
 fn limit_cpus(host: &HostConfig) -> f64 {
-    let shares = |part: i64, whole: i64| {
+    let to_cpus = |part: i64, whole: i64| {
         let in_thousandths = part.saturating_mul(1000) / whole;
         u32::try_from(in_thousandths).map_or(0.0, |n| f64::from(n) / 1000.0)
     };
     let positive = |value: Option<i64>| value.filter(|value| *value > 0);
     if let Some(nano_cpus) = positive(host.nano_cpus) {
-        shares(nano_cpus, 1_000_000_000)
+        to_cpus(nano_cpus, 1_000_000_000)
     } else if let Some(quota) = positive(host.cpu_quota) {
-        shares(quota, positive(host.cpu_period).unwrap_or(CPU_PERIOD_US))
+        to_cpus(quota, positive(host.cpu_period).unwrap_or(CPU_PERIOD_US))
     } else {
         0.0
     }
@@ -290,7 +289,7 @@ fn unix_ms(text: Option<String>) -> Option<u64> {
 
 /// Chooses among the addresses of a container the one in a network that this process is in, if there is one. The other
 /// networks of a container engine cannot be reached from a container.
-fn nearest_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
+fn reachable_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
     // Connecting a UDP socket sends nothing. It makes the kernel choose the local address for that destination.
     let differing_bits = |address: &Ipv4Addr| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -373,14 +372,14 @@ pub(super) mod tests {
             (1, false, None, false),
             (137, true, None, true),
         ] {
-            let end = details.as_exited(code, oom_killed, stop_requested);
-            assert_eq!(end.is_failed(), expect, "{code} {oom_killed} {stop_requested:?}");
+            let exited = details.as_exited(code, oom_killed, stop_requested);
+            assert_eq!(exited.is_failed(), expect, "{code} {oom_killed} {stop_requested:?}");
         }
         let mut details = details;
         details.is_interactive = true;
         for (code, expect) in [(1, false), (127, false), (137, true)] {
-            let end = details.as_exited(code, false, Some(false));
-            assert_eq!(end.is_failed(), expect, "a shell: {code}");
+            let exited = details.as_exited(code, false, Some(false));
+            assert_eq!(exited.is_failed(), expect, "a shell: {code}");
         }
         details.is_interactive = false;
         for (state, expect) in [("created", false), ("paused", false), ("restarting", true)] {

@@ -44,9 +44,9 @@ pub enum EventAction {
     Kill(Option<i64>),
     /// The container was stopped.
     Stop,
-    /// The container's first process ended with this exit code; `None` if the container engine does not give the code.
+    /// The container's main process exited with this exit code; `None` if the container engine does not give the code.
     Die(Option<i64>),
-    /// The kernel killed a process of the container for lack of memory.
+    /// The kernel OOM-killed a process of the container.
     Oom,
     /// The container was restarted by a user, or automatically by Podman.
     Restart,
@@ -109,9 +109,9 @@ pub(crate) fn container_id(event: &EventMessage) -> &str {
 pub(crate) enum EventKind<'a> {
     Start,
     Stop,
-    /// The container ended. The event record shows the container's state right after it ended.
+    /// The container exited. The event record shows the container's state right after it exited.
     Die,
-    /// The kernel killed a process of the container for lack of memory.
+    /// The kernel OOM-killed a process of the container.
     Oom,
     /// The container was restarted by a user or by the container engine. For a restart by the engine, the
     /// producer writes this event instead of a `start` event.
@@ -147,12 +147,12 @@ impl EventKind<'_> {
         match self {
             Self::Die => {
                 let output = container.last_logs.as_str();
-                let end = event
+                let exit = event
                     .with_some("exit_code", container.known_exit_code())
                     .with("oom_killed", container.oom_killed)
                     .with("failed", container.is_failed())
                     .with_some("last_output", Some(output).filter(|output| !output.is_empty()));
-                recent.add_to(end, ts_ms)
+                recent.add_to(exit, ts_ms)
             }
             Self::Oom | Self::Restart => recent.add_to(event, ts_ms),
             Self::Health(health) => {
@@ -160,7 +160,10 @@ impl EventKind<'_> {
                 if health != "unhealthy" {
                     return event;
                 }
-                recent.add_to(event.with_some("health_output", container.failed_check()), ts_ms)
+                recent.add_to(
+                    event.with_some("health_output", container.failed_check_output()),
+                    ts_ms,
+                )
             }
             Self::Start | Self::Stop | Self::Destroy => event,
         }

@@ -76,8 +76,8 @@ impl ContainerFilter {
     }
 }
 
-/// Whether a text matches a glob. The parts between the stars must occur in the text in the same order, the first one
-/// at the beginning and the last one at the end.
+/// Whether a text matches a glob. The parts between the asterisks must occur in the text in the same order, the first
+/// one at the beginning and the last one at the end.
 pub fn glob_matches(glob: &str, text: &str) -> bool {
     let Some((first, rest)) = glob.split_once('*') else { return glob == text };
     let Some(mut text) = text.strip_prefix(first) else { return false };
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn stars_stand_for_any_text() {
+    fn an_asterisk_matches_any_text() {
         for (glob, text, expect) in [
             ("*", "", true),
             ("a*", "a", true),

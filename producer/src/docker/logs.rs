@@ -4,8 +4,8 @@
 pub const LOG_LINES_MAX: usize = 10;
 
 /// The maximum number of characters that are reported from a container's output. There is a limit because the output
-/// becomes part of an event record. Longer output is cut at the beginning, because the last characters show why the
-/// container ended.
+/// becomes part of an event record. Longer output is truncated at the beginning, because the last characters show why
+/// the container exited.
 const CHARS_MAX: usize = 1_000;
 
 /// The text that precedes the token in a login link. AKLight's own containers print such links, and the token grants
@@ -37,7 +37,7 @@ pub fn join_frames(body: &[u8]) -> Vec<u8> {
     if output.is_empty() { body.to_vec() } else { output }
 }
 
-/// Removes terminal control sequences (`ESC [`, numbers and a letter) and other control characters from a text.
+/// Removes ANSI escape sequences (CSI) and other control characters from a text.
 fn strip_control(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();

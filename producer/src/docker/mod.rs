@@ -2,7 +2,7 @@
 //! Podman). It sends its records to its parent through one pipe.
 //!
 //! ```text
-//!  engine ──replies, events──► watcher ──updates──► containers ──lines──► pipe ──► parent
+//!  engine ─responses, events─► watcher ──updates──► containers ──lines──► pipe ──► parent
 //!                                                       ▲
 //!  cgroup files, /proc ───────── each tick ─────────────┘
 //! ```
@@ -19,7 +19,7 @@
 //! because a process that forks must have no other threads.
 //!
 //! Invariants: the engine is never changed (`client` can send only GET requests); a measurement never waits for a
-//! reply; when the engine is not available, measurements continue and the collector tries to connect again.
+//! response; when the engine is not available, measurements continue and the collector tries to connect again.
 
 pub mod cgroup;
 pub(crate) mod client;
@@ -62,9 +62,7 @@ use crate::pipe::PipeBuffer;
 use crate::record::{CollectorStats, stats_line};
 use crate::ticker::Ticker;
 
-/// The maximum number of messages from the container engine that wait to be processed. The queue is normally emptied
-/// before this many arrive. If it is full, the task that receives the messages ([`watcher`]) waits before it passes on
-/// the next one.
+/// The capacity of the channel from the [`watcher`]. If it is full, the watcher waits.
 const UPDATES_MAX: usize = 64;
 
 /// How often this process sends its statistics, such as the number of containers, to its parent process. It sends them
@@ -84,7 +82,7 @@ pub struct DockerConfig {
     pub host: FsRoot,
     /// The directory in which the known containers are saved for the next producer process (see `state_file`).
     pub state_dir: PathBuf,
-    /// Whether to report the last output of a container that ended abnormally.
+    /// Whether to report the last output of a container that exited abnormally.
     pub send_logs: bool,
     /// The time between two scrapes of a container with the label `aklight.scrape`.
     pub scrape_interval: Duration,
@@ -105,8 +103,8 @@ pub(crate) fn run(
     Ok(runtime.block_on(collect(config, clock, interval_us, pipe))?)
 }
 
-/// Raises the limit on open files of this process as far as the administrator allows. About a dozen files are kept open
-/// for each container, and the usual limit is 1,024. The raised limit is usually enough for any number of containers.
+/// Raises the limit on open files of this process to the hard limit. About a dozen files are kept open for each
+/// container, and the usual limit is 1,024. The raised limit is usually enough for any number of containers.
 fn raise_open_file_limit() {
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
@@ -140,7 +138,7 @@ async fn collect(
                 let is_change = !matches!(update, DockerUpdate::Stats(..));
                 containers.apply(update, ClockReading::now(clock), &mut lines);
                 if is_change {
-                    apps.set_targets(containers.targets().collect());
+                    apps.set_targets(containers.scrape_targets().collect());
                 }
                 *stats_targets.borrow_mut() = containers.stats_targets().cloned().collect();
             }
@@ -148,10 +146,10 @@ async fn collect(
             () = apps.collect(&mut lines) => {}
             () = sleep(wait) => {}
         }
-        if ticker.is_due(clock.monotonic_us()) {
+        if ticker.try_tick(clock.monotonic_us()) {
             containers.tick(ClockReading::now(clock), &mut lines);
         }
-        if stats_ticker.is_due(clock.monotonic_us()) {
+        if stats_ticker.try_tick(clock.monotonic_us()) {
             let stats = CollectorStats {
                 containers: containers.count() as u64,
                 dropped: lines.dropped(),

@@ -18,10 +18,10 @@ use super::container::{Container, NetworkMode};
 
 /// A container may join the network of a second container, which joins the network of a third, and so on. At most this
 /// many steps of such a chain are followed.
-const JOINS_MAX: usize = 8;
+const JOIN_DEPTH_MAX: usize = 8;
 
 /// Returns the network of each running container. The keys of the map are container ids.
-pub fn networks(containers: &BTreeMap<String, Container>) -> HashMap<String, NetworkMode> {
+pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<String, NetworkMode> {
     let running = || containers.iter().filter(|(_, container)| container.details.is_running());
     // One container is chosen as the owner of each network, and the network's traffic is counted only for
     // the owner. Containers that were not configured to join another container's network are preferred.
@@ -66,7 +66,7 @@ fn configured_owner<'a>(
     id: &'a str,
 ) -> Option<&'a str> {
     let mut id = id;
-    for _ in 0..JOINS_MAX {
+    for _ in 0..JOIN_DEPTH_MAX {
         let Some(container) = containers.get(id) else { break };
         if container.details.network_mode == "host" {
             return None;

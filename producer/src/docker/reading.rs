@@ -1,8 +1,8 @@
 //! Readings of one container, and the samples that are computed from two of them.
 //!
-//! A [`ContainerReading`] holds the values from the kernel's files, or from the container engine's reply, at one time.
-//! Most of them are counters. [`ContainerSampler`] keeps the last value of each counter and computes samples from the
-//! changes, with the same formulas as for the producer's own metrics. A value that cannot be read gives no sample.
+//! A [`ContainerReading`] holds the values from the kernel's files, or from the container engine's response, at one
+//! time. Most of them are counters. [`ContainerSampler`] keeps the last value of each counter and computes samples from
+//! the changes, with the same formulas as for the producer's own metrics. A value that cannot be read gives no sample.
 
 use std::collections::HashMap;
 
@@ -42,16 +42,16 @@ pub struct ContainerReading {
     pub pids: Option<u64>,
     /// How often and for how long the container was throttled by its CPU quota.
     pub throttled: Option<ThrottlingCounters>,
-    /// The pressure values for CPU, memory and disks. Each is the percentage of the last ten seconds in
+    /// The pressure stall information (PSI) for CPU, memory and I/O. Each is the percentage of the last ten seconds in
     /// which a task waited for that resource.
     pub pressure: [Option<f64>; 3],
     /// The number of bytes in swap space.
     pub swap: Option<u64>,
-    /// The number of processes killed for lack of memory so far.
+    /// The number of processes OOM-killed so far.
     pub oom_kills: Option<u64>,
 }
 
-/// Counts how often and how long a container was paused because it had used up its CPU quota.
+/// Counts how often and how long a container was throttled by its CPU quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ThrottlingCounters {
     periods: u64,
@@ -60,8 +60,8 @@ pub struct ThrottlingCounters {
 }
 
 impl ThrottlingCounters {
-    /// Parses a `cpu.stat` file. Version 1 of control groups counts nanoseconds, version 2 microseconds. Returns `None`
-    /// if the file does not contain the counters of a quota.
+    /// Parses a `cpu.stat` file. cgroup v1 counts nanoseconds, version 2 microseconds. Returns `None` if the file does
+    /// not contain the counters of a quota.
     pub fn parse(text: &str) -> Option<Self> {
         let v1 = || parse_value(text, "throttled_time").map(|ns| ns / 1000);
         Some(Self {
@@ -71,14 +71,14 @@ impl ThrottlingCounters {
         })
     }
 
-    fn since(self, last: Self) -> Option<f64> {
+    fn percent_since(self, last: Self) -> Option<f64> {
         let periods = self.periods.checked_sub(last.periods)?;
         Some(percent(self.throttled.checked_sub(last.throttled)?, periods))
     }
 }
 
 impl ContainerReading {
-    /// Converts the container engine's reply to `/containers/ID/stats`.
+    /// Converts the container engine's response to `/containers/ID/stats`.
     pub fn from_stats(
         stats: ContainerStatsResponse,
         time: ClockReading,
@@ -107,8 +107,8 @@ impl ContainerReading {
                 _ => continue,
             };
             let device = format!("{}:{}", entry.major.unwrap_or(0), entry.minor.unwrap_or(0));
-            let counted = &mut devices.entry(device).or_default()[counter];
-            *counted = counted.wrapping_add(entry.value.unwrap_or(0));
+            let total = &mut devices.entry(device).or_default()[counter];
+            *total = total.wrapping_add(entry.value.unwrap_or(0));
         }
         let cpu_usage = cpu_stats.cpu_usage.unwrap_or_default();
         // Container engines from before 2017 do not give the number of CPUs, but they list the use of each one.
@@ -116,7 +116,7 @@ impl ContainerReading {
             u32::try_from(cpu_usage.percpu_usage.unwrap_or_default().len()).unwrap_or_default();
         let cpus = cpu_stats.online_cpus.filter(|cpus| *cpus > 0).unwrap_or(listed.max(1));
         // The container engine's `system_cpu_usage` is not used as the elapsed time, because Podman sets it to the CPU
-        // time of all control groups.
+        // time of all cgroups.
         let elapsed_ns = time.monotonic_us * 1000;
         let times = CpuTimes {
             used: cpu_usage.total_usage.unwrap_or(0),
@@ -139,18 +139,18 @@ impl ContainerReading {
             limits: ContainerLimits { cpus: limit_cpus, bytes: limit_bytes, pids },
             memory,
             disk: Some(devices),
-            network: stats.networks.map(interfaces),
+            network: stats.networks.map(interface_counters),
             pids: pids_stats.current,
             throttled,
             pressure: [None; 3],
-            // The container engine reports the swap use only with version 1 of control groups.
+            // The container engine reports the swap use only with cgroup v1.
             swap: stat("total_swap"),
             oom_kills: None,
         }
     }
 }
 
-fn interfaces(stats: HashMap<String, ContainerNetworkStats>) -> InterfaceCounters {
+fn interface_counters(stats: HashMap<String, ContainerNetworkStats>) -> InterfaceCounters {
     let in_order = |s: ContainerNetworkStats| {
         [s.rx_bytes, s.tx_bytes, s.rx_errors, s.tx_errors, s.rx_dropped, s.tx_dropped]
             .map(Option::unwrap_or_default)
@@ -181,7 +181,7 @@ impl ContainerSampler {
             .pids
             .map(|pids| Sample::new(now.wall_ms, pids, "count").with_some("limit", limit_pids));
         let throttling = reading.throttled.and_then(|throttled| {
-            let value = throttled.since(self.throttled.replace(throttled)?)?;
+            let value = throttled.percent_since(self.throttled.replace(throttled)?)?;
             let sample = Sample::new(now.wall_ms, value, "percent");
             Some(sample.with("throttled_us", throttled.throttled_us))
         });
@@ -196,16 +196,16 @@ impl ContainerSampler {
         add(Metric::Network, network.map(|rates| network::sample(now, rates)));
         add(Metric::Pids, pids);
         add(Metric::Throttling, throttling);
-        add(Metric::Pressure, pressure(now, reading.pressure));
+        add(Metric::Pressure, pressure_sample(now, reading.pressure));
         add(Metric::Swap, swap);
         samples
     }
 }
 
-fn pressure(now: ClockReading, waited: [Option<f64>; 3]) -> Option<Sample> {
-    let worst = waited.into_iter().flatten().reduce(f64::max)?;
-    let sample = Sample::new(now.wall_ms, worst, "percent");
-    let fields = ["cpu", "memory", "io"].into_iter().zip(waited);
+fn pressure_sample(now: ClockReading, percentages: [Option<f64>; 3]) -> Option<Sample> {
+    let max = percentages.into_iter().flatten().reduce(f64::max)?;
+    let sample = Sample::new(now.wall_ms, max, "percent");
+    let fields = ["cpu", "memory", "io"].into_iter().zip(percentages);
     Some(fields.fold(sample, |sample, (name, value)| sample.with_some(name, value)))
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
     use crate::host::fixture::at;
 
-    /// Returns a response of Docker on a host with version 1 or version 2 of control groups.
+    /// Returns a response of Docker on a host with cgroup v1 or v2.
     fn stats(v1: bool, cpu_s: u64) -> ContainerStatsResponse {
         let (inactive, rss, read) = if v1 {
             ("total_inactive_file", "total_rss", "Read")
@@ -317,9 +317,9 @@ mod tests {
     }
 
     #[test]
-    fn throttling_without_a_quota_is_none_and_not_a_division_by_zero() {
+    fn throttling_without_a_quota_is_zero_and_not_a_division_by_zero() {
         let none = ThrottlingCounters::parse("nr_periods 0\nnr_throttled 0\nthrottled_time 0\n");
-        assert_eq!(none.and_then(|t| t.since(t)), Some(0.0));
+        assert_eq!(none.and_then(|t| t.percent_since(t)), Some(0.0));
         assert_eq!(ThrottlingCounters::parse("usage_usec 5\n"), None);
         let v2 = ThrottlingCounters::parse(
             "usage_usec 5\nnr_periods 4\nnr_throttled 1\nthrottled_usec 9\n",

@@ -1,4 +1,4 @@
-//! A request to the container engine for information about one container, and the reply.
+//! A request to the container engine for information about one container, and the response.
 //!
 //! If a container exited abnormally before the producer began to watch it, the engine's past events show whether a stop
 //! was requested. Docker retains the last 256 events in total, for all containers together, and loses them when it
@@ -15,20 +15,20 @@ use super::details::{ContainerDetails, EXIT_CODE_SIGKILL};
 use super::events::{ContainerEvent, EventAction, container_id};
 use super::stop_reason::StopRequests;
 
-/// The timeout for each event while the container engine replays past events. If no event arrives in
-/// this time, the engine is assumed to have sent all events that it remembers.
+/// The timeout for each event while the container engine replays past events. If no event arrives in this time, the
+/// engine is assumed to have sent all events that it retains.
 pub const REPLAY_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The maximum number of past events that are read. Docker remembers 256.
+/// The maximum number of past events that are read. Docker retains 256.
 pub const PAST_EVENTS_MAX: usize = 1024;
 
-/// A query for a container's past events also covers this many milliseconds after the container ended. This margin is
-/// needed because Docker reports the `stop` event slightly after the container has ended.
-const STOP_AFTER_END_MS: u64 = 1_000;
+/// A query for a container's past events also covers this many milliseconds after the container exited. This margin is
+/// needed because Docker reports the `stop` event slightly after the container has exited.
+const STOP_AFTER_EXIT_MS: u64 = 1_000;
 
 /// The events about the previous exit of a restarted container are searched from this many milliseconds before that
 /// exit. The `oom` event comes shortly before it.
-const OOM_BEFORE_END_MS: u64 = 10_000;
+const OOM_BEFORE_EXIT_MS: u64 = 10_000;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 
@@ -39,9 +39,9 @@ pub enum DockerRequest {
     Stats,
 }
 
-/// The container engine's reply about a container. Each variant contains `None` if the container no longer exists.
+/// The container engine's response about a container. Each variant contains `None` if the container no longer exists.
 #[derive(Debug)]
-pub enum ContainerReply {
+pub enum ContainerData {
     Details(Option<Box<ContainerDetails>>),
     Stats(Option<Box<ContainerStatsResponse>>),
 }
@@ -50,29 +50,29 @@ pub enum ContainerReply {
 pub struct DockerResponse {
     pub id: String,
     pub request: DockerRequest,
-    pub reply: Result<ContainerReply, EngineError>,
+    pub result: Result<ContainerData, EngineError>,
     /// How many requests the container engine had completed when this request was sent. If this request times out, the
     /// count shows whether the engine completed others in the meantime.
-    pub reply_count: u64,
+    pub response_count: u64,
 }
 
 impl DockerRequest {
-    /// Sends the request. With `with_logs`, also requests the last output of a container that ended abnormally.
+    /// Sends the request. With `with_logs`, also requests the last output of a container that exited abnormally.
     pub async fn send(
         self,
         client: Arc<DockerClient>,
         id: String,
-        reply_count: u64,
+        response_count: u64,
         with_logs: bool,
     ) -> DockerResponse {
-        let reply = match &self {
+        let result = match &self {
             Self::Inspect(cause) => inspect(&client, &id, cause.as_ref(), with_logs).await,
             Self::Stats => {
                 let stats = client.stats(&id).await;
-                stats.map(|stats| ContainerReply::Stats(stats.map(Box::new)))
+                stats.map(|stats| ContainerData::Stats(stats.map(Box::new)))
             }
         };
-        DockerResponse { id, request: self, reply, reply_count }
+        DockerResponse { id, request: self, result, response_count }
     }
 }
 
@@ -81,28 +81,28 @@ async fn inspect(
     id: &str,
     cause: Option<&ContainerEvent>,
     with_logs: bool,
-) -> Result<ContainerReply, EngineError> {
+) -> Result<ContainerData, EngineError> {
     let inspected = client.inspect(id).await?;
     let mut details = inspected.map(|inspected| Box::new(ContainerDetails::new(inspected)));
     // A container's events show whether a stop was requested. If this call was caused by the container's `die`
-    // event (`end`), the earlier events have already been received. Otherwise they may have to be fetched from the
+    // event (`exit`), the earlier events have already been received. Otherwise they may have to be fetched from the
     // container engine.
-    let end = cause.filter(|cause| matches!(cause.action, EventAction::Die(_)));
+    let exit = cause.filter(|cause| matches!(cause.action, EventAction::Die(_)));
     if let Some(details) = &mut details {
         if !with_logs {
             details.health_output.clear();
         }
-        match end {
+        match exit {
             // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
             // event, because `details` may already describe the restarted container.
-            Some(end) if with_logs && end.action != EventAction::Die(Some(0)) => {
-                // The container's start time is ignored if it is later than the time at which the container ended. That
-                // happens if the container has been started again.
-                let started_ms = details.started_ms.filter(|started| *started <= end.ts_ms);
-                details.last_logs = client.last_logs(id, started_ms, end.ts_ms).await;
+            Some(exit) if with_logs && exit.action != EventAction::Die(Some(0)) => {
+                // The container's start time is ignored if it is later than the time at which the container exited.
+                // That happens if the container has been started again.
+                let started_ms = details.started_ms.filter(|started| *started <= exit.ts_ms);
+                details.last_logs = client.last_logs(id, started_ms, exit.ts_ms).await;
             }
             None if details.exited_abnormally() => {
-                let until_ms = details.finished_ms.map(|ms| ms.saturating_add(STOP_AFTER_END_MS));
+                let until_ms = details.finished_ms.map(|ms| ms.saturating_add(STOP_AFTER_EXIT_MS));
                 let past =
                     past_events(client, id, details.started_ms.unwrap_or_default(), until_ms)
                         .await?;
@@ -114,7 +114,7 @@ async fn inspect(
         // Without an event, the container may have exited while it was not watched.
         if let (None, Some(finished_ms)) = (cause, details.finished_ms) {
             if details.was_restarted() {
-                let since_ms = finished_ms.saturating_sub(OOM_BEFORE_END_MS);
+                let since_ms = finished_ms.saturating_sub(OOM_BEFORE_EXIT_MS);
                 let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
                 details.previous_exit =
                     last_exit(&past_events(client, id, since_ms, until_ms).await?);
@@ -127,10 +127,10 @@ async fn inspect(
             }
         }
     }
-    Ok(ContainerReply::Details(details))
+    Ok(ContainerData::Details(details))
 }
 
-/// Returns the code of the last exit among a container's events, and whether it was a kill for lack of memory.
+/// Returns the code of the last exit among a container's events, and whether it was an OOM kill.
 fn last_exit(past: &[ContainerEvent]) -> Option<(i64, bool)> {
     let mut runs = past.rsplit(|it| it.action == EventAction::Start);
     runs.find_map(|run| {
@@ -145,7 +145,7 @@ fn last_exit(past: &[ContainerEvent]) -> Option<(i64, bool)> {
     })
 }
 
-/// Returns the events of a container between two Unix times, as far as the container engine remembers them.
+/// Returns the events of a container between two Unix times, as far as the container engine retains them.
 async fn past_events(
     client: &DockerClient,
     id: &str,

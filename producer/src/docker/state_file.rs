@@ -1,9 +1,10 @@
 //! A file that stores what the next producer process must know about containers.
 //!
 //! Containers may be removed or renamed while no producer runs. Without this file, the next producer process could not
-//! report them as gone, and their alerts would never be resolved. The next process compares the file with the container
-//! engine's first list of containers. The file also stores whether a container's end was requested, because the engine
-//! forgets this, and when the container last exited, so that the next process can report an exit that it missed.
+//! report them as removed, and their alerts would never be resolved. The next process compares the file with the
+//! container engine's first list of containers. The file also stores whether a container's exit was requested, because
+//! the engine forgets this, and when the container last exited, so that the next process can report an exit that it
+//! missed.
 //!
 //! The file is a JSON object with container ids as keys. It is in the spool directory, next to the records that
 //! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the directory is not
@@ -59,7 +60,7 @@ type SavedContainers = BTreeMap<String, SavedContainer>;
 pub struct StateFile {
     path: PathBuf,
     /// The containers that an earlier producer process stored in the file. A container is removed from this map when
-    /// the current process has found it again or has noticed that it is gone.
+    /// the current process has found it again or has noticed that it was removed.
     previous: SavedContainers,
     written: SavedContainers,
     /// When the earlier process last wrote the file, in Unix milliseconds; `None` if there was no valid file.
@@ -80,8 +81,8 @@ impl StateFile {
         Self { path, written: previous.clone(), previous, saved_ms }
     }
 
-    /// Whether a container has exited since the earlier producer process ended. Call it before [`Self::take`]. Without
-    /// an earlier process the result is false, so that a new installation does not report old exits.
+    /// Whether a container has exited since the earlier producer process stopped. Call it before [`Self::take`].
+    /// Without an earlier process the result is false, so that a new installation does not report old exits.
     pub(crate) fn has_missed_exit(&self, details: &ContainerDetails) -> bool {
         let Some(finished_ms) = details.finished_ms else { return false };
         match self.previous.get(&details.id) {
@@ -98,8 +99,7 @@ impl StateFile {
         self.previous.remove(id)
     }
 
-    /// Goes through the containers saved by an earlier run of the producer. Removes and returns those that are not in
-    /// `ids`.
+    /// Removes and returns the containers saved by an earlier run of the producer that are not in `ids`.
     pub(crate) fn take_missing(
         &mut self,
         ids: &HashSet<String>,
@@ -114,20 +114,20 @@ impl StateFile {
     /// Saves the known containers in a file for the next producer process, if anything has changed since the last
     /// write.
     pub(crate) fn write<'a>(&mut self, containers: impl Iterator<Item = &'a ContainerDetails>) {
-        let mut all = self.previous.clone();
-        all.extend(containers.map(|details| (details.id.clone(), SavedContainer::new(details))));
-        if all == self.written {
+        let mut saved = self.previous.clone();
+        saved.extend(containers.map(|details| (details.id.clone(), SavedContainer::new(details))));
+        if saved == self.written {
             return;
         }
-        if let Err(error) = self.replace(&all) {
+        if let Err(error) = self.replace(&saved) {
             debug!("{} cannot be written: {error}", self.path.display());
         }
-        self.written = all;
+        self.written = saved;
     }
 
-    fn replace(&self, all: &SavedContainers) -> io::Result<()> {
+    fn replace(&self, saved: &SavedContainers) -> io::Result<()> {
         atomic_file::replace(&self.path, &self.path.with_extension("new"), |temp_path| {
-            fs::write(temp_path, serde_json::to_vec(all)?)
+            fs::write(temp_path, serde_json::to_vec(saved)?)
         })
     }
 }

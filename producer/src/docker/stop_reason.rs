@@ -1,9 +1,9 @@
-//! Determines whether the end of a container was requested.
+//! Determines whether the exit of a container was requested.
 //!
 //! The exit code is not enough. If a program ignores SIGTERM, `docker stop` kills it and the exit code is 137, the same
-//! as after a kill for lack of memory. Other programs exit on SIGTERM with the code 1, 2 or 143. The container engine's
-//! events show whether the end was requested. They come in the order below (a number after `kill` is the signal, and 29
-//! is a version of Docker):
+//! as after an OOM kill. Other programs exit on SIGTERM with the code 1, 2 or 143. The container engine's events show
+//! whether the exit was requested. They come in the order below (a number after `kill` is the signal, and 29 is a
+//! version of Docker):
 //!
 //! | | Docker | Podman |
 //! |---|---|---|
@@ -12,7 +12,8 @@
 //! | restart | as stop, then `start`, `restart` | `restart`, `died`, `start` |
 //! | crash | `die` | `died` |
 //!
-//! `kill` also reports signals that do not end a container: SIGHUP for a new configuration, SIGQUIT for a thread dump.
+//! `kill` also reports signals that do not terminate a container: SIGHUP for a new configuration, SIGQUIT for a thread
+//! dump.
 //!
 //! This module does no I/O. Requests are forgotten when the container is started again.
 
@@ -23,8 +24,8 @@ const SIGINT: i64 = 2;
 const SIGKILL: i64 = 9;
 const SIGTERM: i64 = 15;
 
-/// The maximum time, in milliseconds, that a container may take to end after a signal. A later end is not attributed to
-/// the signal. The limit is longer than the usual grace period of `docker stop` and compose. There is no time limit
+/// The maximum time, in milliseconds, that a container may take to exit after a signal. A later exit is not attributed
+/// to the signal. The limit is longer than the usual grace period of `docker stop` and compose. There is no time limit
 /// after a SIGKILL.
 const EXIT_AFTER_SIGNAL_MS_MAX: u64 = 120_000;
 
@@ -33,7 +34,7 @@ const EXIT_AFTER_SIGNAL_MS_MAX: u64 = 120_000;
 /// ends.
 const RESTART_AFTER_START_MS_MAX: u64 = 1_000;
 
-/// The requests to stop, restart or kill a container that were seen since its last start.
+/// The requests to stop, restart or kill a container received since its last start.
 #[derive(Debug, Clone, Default)]
 pub struct StopRequests {
     /// Whether the container was stopped, restarted or killed by a request. If so, its exit always counts as requested.
@@ -52,20 +53,20 @@ pub struct StopRequests {
 impl StopRequests {
     /// Processes an event of the container. `stop_signal` is the signal that stops this container.
     pub fn observe(&mut self, event: &ContainerEvent, stop_signal: i64) {
-        let at_ms = event.ts_ms;
+        let ts_ms = event.ts_ms;
         match event.action {
-            EventAction::Start => *self = Self { started_ms: Some(at_ms), ..Self::default() },
+            EventAction::Start => *self = Self { started_ms: Some(ts_ms), ..Self::default() },
             EventAction::Stop | EventAction::Kill(Some(SIGKILL)) => self.stopped = true,
             EventAction::Restart => {
-                let since_start = self.started_ms.map(|started_ms| at_ms.abs_diff(started_ms));
+                let since_start = self.started_ms.map(|started_ms| ts_ms.abs_diff(started_ms));
                 self.stopped |= since_start.is_none_or(|ms| ms > RESTART_AFTER_START_MS_MAX);
             }
             EventAction::Kill(Some(signal))
                 if ![SIGINT, SIGTERM, stop_signal].contains(&signal) =>
             {
-                self.signal = Some((signal, at_ms));
+                self.signal = Some((signal, ts_ms));
             }
-            EventAction::Kill(_) => self.stop_signal_ms = Some(at_ms),
+            EventAction::Kill(_) => self.stop_signal_ms = Some(ts_ms),
             // The container engine reports stop requests before the `die` event. So once `die` has arrived, no stop
             // request has been missed.
             EventAction::Die(_) => self.missed = false,
@@ -73,16 +74,16 @@ impl StopRequests {
         }
     }
 
-    /// Notes that the container ended but no event reported it. A request to stop it may have been missed too.
+    /// Notes that the container exited but no event reported it. A request to stop it may have been missed too.
     pub fn mark_missed(&mut self) {
         self.missed = true;
     }
 
-    /// Whether a request to stop or kill the container caused its exit, which happened at `at_ms` with `exit_code`.
-    /// Returns `None` if no such request was seen but one may have been missed.
-    pub fn was_requested(&self, exit_code: i64, at_ms: u64) -> Option<bool> {
+    /// Whether a request to stop or kill the container caused its exit, which happened at `ts_ms` with `exit_code`.
+    /// Returns `None` if no such request was received but one may have been missed.
+    pub fn was_requested(&self, exit_code: i64, ts_ms: u64) -> Option<bool> {
         let is_in_time =
-            |stop_signal_ms: u64| at_ms.saturating_sub(stop_signal_ms) <= EXIT_AFTER_SIGNAL_MS_MAX;
+            |stop_signal_ms: u64| ts_ms.saturating_sub(stop_signal_ms) <= EXIT_AFTER_SIGNAL_MS_MAX;
         let is_requested = self.stopped
             || self.stop_signal_ms.is_some_and(is_in_time)
             || self.signal.is_some_and(|(signal, sent_ms)| {
@@ -129,8 +130,8 @@ mod tests {
         EventAction::Die(Some(code))
     }
 
-    /// Returns whether these events show that the container's last end was requested. Each event is paired
-    /// with its time, in seconds since the first event.
+    /// Returns whether these events show that the container's last exit was requested. Each event is paired with its
+    /// time, in seconds since the first event.
     fn is_exit_requested(stop_signal: i64, events: &[(u64, EventAction)]) -> Option<bool> {
         let to_event = |(seconds, action): &(u64, EventAction)| ContainerEvent {
             action: action.clone(),
@@ -156,8 +157,8 @@ mod tests {
             ("podman restart", &[(0, START), (5, RESTART), (15, die(137))]),
             ("podman stop", &[(0, START), (15, die(137)), (15, STOP)]),
         ];
-        for (what, events) in cases {
-            assert_eq!(is_exit_requested(SIGTERM, events), Some(true), "{what}");
+        for (case, events) in cases {
+            assert_eq!(is_exit_requested(SIGTERM, events), Some(true), "{case}");
         }
         let own_signal = [(0, START), (5, kill(3)), (6, die(1))];
         assert_eq!(is_exit_requested(3, &own_signal), Some(true), "the container's stop signal");
@@ -180,10 +181,10 @@ mod tests {
                 &[(0, kill(9)), (0, die(137)), (1, START), (1, RESTART), (2, die(1))],
             ),
         ];
-        for (what, events) in cases {
-            assert_eq!(is_exit_requested(SIGTERM, events), Some(false), "{what}");
+        for (case, events) in cases {
+            assert_eq!(is_exit_requested(SIGTERM, events), Some(false), "{case}");
         }
-        assert_eq!(is_exit_requested(SIGTERM, &[(0, kill(9))]), None, "it has not ended");
+        assert_eq!(is_exit_requested(SIGTERM, &[(0, kill(9))]), None, "it has not exited");
         assert_eq!(is_exit_requested(SIGTERM, &[(0, die(1)), (1, START)]), None, "it runs again");
     }
 }

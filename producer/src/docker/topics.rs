@@ -3,7 +3,7 @@
 //! A container's name is one level of its topics. Docker and Podman allow letters, digits, `_`, `.` and `-` in names,
 //! and these are kept as they are. Other engines may allow more. In their names, `/`, `+`, `#`, `|`, `%`, `\` and all
 //! bytes that are not visible ASCII characters are written as `%` and two hexadecimal digits. A name that is too long
-//! for a topic is cut and ends with the container's id, so that two long names stay distinct.
+//! for a topic is truncated and ends with the container's id, so that two long names stay distinct.
 
 use std::fmt::Write as _;
 
@@ -27,7 +27,7 @@ pub struct ContainerTopics {
 
 impl ContainerTopics {
     pub fn new(producer: &str, name: &str, id: &str) -> Self {
-        let level = level(name, OVERHEAD_BYTES + producer.len(), id);
+        let level = encode_level(name, OVERHEAD_BYTES + producer.len(), id);
         Self { source: format!("docker/{producer}/{level}") }
     }
 
@@ -50,12 +50,12 @@ impl ContainerTopics {
     }
 }
 
-/// Encodes `name` as one level of a topic (a part between two slashes). `overhead` is the length of the rest of the
-/// topic, in bytes. A name that is too long is truncated, and the first digits of `id` are appended.
-pub fn level(name: &str, overhead: usize, id: &str) -> String {
+/// Encodes `name` as one level of a topic. `overhead` is the length of the rest of the topic, in bytes. A name that is
+/// too long is truncated, and the first digits of `id` are appended.
+pub fn encode_level(name: &str, overhead: usize, id: &str) -> String {
     let mut level = String::with_capacity(name.len());
     let capacity = TOPIC_BYTES_MAX.saturating_sub(overhead);
-    let cut_at = capacity.saturating_sub(1 + ID_DIGITS);
+    let truncate_at = capacity.saturating_sub(1 + ID_DIGITS);
     let mut truncated_len = 0;
     for byte in name.bytes() {
         if is_plain(byte) {
@@ -64,7 +64,7 @@ pub fn level(name: &str, overhead: usize, id: &str) -> String {
             // Writing into a String cannot fail.
             let _ = write!(level, "%{byte:02X}");
         }
-        if level.len() <= cut_at {
+        if level.len() <= truncate_at {
             truncated_len = level.len();
         }
     }
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_names_stay_and_other_bytes_are_escaped() {
+    fn only_unusual_bytes_are_escaped() {
         assert_eq!(level("shop_web-1.x"), "shop_web-1.x");
         assert_eq!(level("a/b c"), "a%2Fb%20c");
         assert_eq!(level("100%+#|"), "100%25%2B%23%7C");

@@ -7,23 +7,23 @@
 //!        └──── backoff ◄────┴───────────────────────┴───── any error ──────┴───────────────────────┘
 //! ```
 //!
-//! While there is no socket, the watcher looks for one every ten seconds.
+//! While there is no socket, the watcher polls for one every ten seconds.
 //!
-//! The stream of events is opened before the list of containers is requested, so that no change is missed between the
-//! two. After a lost connection, the stream continues where it ended, as far as the engine remembers its events. The
-//! engine then replays the missed events. They are forwarded before the list, because they show more of what
-//! happened than the list does. As a check, the list is requested again every half minute (with Podman, every three
-//! seconds). A container that is missing from the list is treated as removed. If a container appears in the list
-//! without an event, the watcher requests its details. The filter is applied to these details, because the list may
-//! give a different name for the container or its image.
+//! The event stream is opened before the list of containers is requested, so that no change is missed between the two.
+//! After a lost connection, the stream resumes where it ended, as far as the engine retains its events. The engine then
+//! replays the missed events. They are forwarded before the list, because they show more of what happened than the list
+//! does. As a check, the list is requested again every half minute (with Podman, every three seconds). A container that
+//! is missing from the list is treated as removed. If a container appears in the list without an event, the watcher
+//! requests its details. The filter is applied to these details, because the list may give a different name for the
+//! container or its image.
 //!
 //! A container that the engine cannot describe is skipped and logged once, so that one broken container does not hide
 //! all others. The watcher requests the container's details again after the next list.
 //!
-//! Requests are sent one after the other, so that changes are forwarded in the order in which they
-//! happened. But a request without a quick reply continues in the background, and the watcher sends
-//! requests about other containers in the meantime. Until that reply arrives, the watcher defers the
-//! container's events, and does not treat the container as removed even if a list omits it.
+//! Requests are sent one after the other, so that changes are forwarded in the order in which they happened. But a
+//! request without a quick response continues in the background, and the watcher sends requests about other containers
+//! in the meantime. Until that response arrives, the watcher defers the container's events, and does not treat the
+//! container as removed even if a list omits it.
 //!
 //! The watcher only forwards messages. [`super::containers`] receives them and decides what to do.
 
@@ -49,40 +49,38 @@ use super::details::{RUNNING, state_name};
 use super::events::{ContainerEvent, EventAction, container_id, event_nanos};
 use super::filter::ContainerFilter;
 use super::request::{
-    ContainerReply, DockerRequest, DockerResponse, PAST_EVENTS_MAX, REPLAY_IDLE_TIMEOUT,
+    ContainerData, DockerRequest, DockerResponse, PAST_EVENTS_MAX, REPLAY_IDLE_TIMEOUT,
 };
 use crate::host::ClockReading;
 
 /// How often the list of containers is requested even if no event arrives.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The interval at which the list of containers is requested from Podman. It is short because Podman
-/// often sends no event for a stop, so the stop must be detected from the state `stopping` in the list.
-/// That state lasts until the container has ended, which takes up to ten seconds if the container
-/// ignores SIGTERM.
+/// The interval at which the list of containers is requested from Podman. It is short because Podman often sends no
+/// event for a stop, so the stop must be detected from the state `stopping` in the list. That state lasts until the
+/// container has exited, which takes up to ten seconds if the container ignores SIGTERM.
 const LIST_INTERVAL_PODMAN: Duration = Duration::from_secs(3);
 
-/// The interval at which the watcher looks for the socket of a container engine if it has found none. It
-/// keeps looking because an engine may be installed later.
+/// The interval at which the watcher polls for the socket of a container engine if it has found none. It keeps polling
+/// because an engine may be installed later.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The pause before the first attempt to reconnect to a container engine. Each further pause is twice as long.
+/// The initial reconnect backoff. It doubles with each attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 
-/// The maximum pause between two attempts to connect.
+/// The maximum reconnect backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// The number of consecutive requests without a reply after which the watcher assumes that the whole container engine
-/// hangs, not just one container.
+/// The number of consecutive requests without a response after which the watcher assumes that the whole container
+/// engine hangs, not just one container.
 const TIMEOUTS_MAX: u32 = 3;
 
-/// How long the watcher waits for a reply before it moves on to other containers. The wait is short
-/// because a container engine usually replies within milliseconds, and the other containers must be
-/// measured every second.
+/// How long the watcher waits for a response before it moves on to other containers. The wait is short because a
+/// container engine usually responds within milliseconds, and the other containers must be measured every second.
 const INLINE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The maximum number of requests that wait for a reply in the background. The limit keeps requests from piling up at
-/// a busy container engine.
+/// The maximum number of requests that wait for a response in the background. The limit keeps requests from piling up
+/// at a busy container engine.
 const BACKGROUND_REQUESTS_MAX: usize = 8;
 
 /// The maximum number of characters in the message that explains why the container engine cannot be queried.
@@ -104,15 +102,15 @@ pub struct EngineWatcher<'a> {
     /// The ids of the containers for which a request to the container engine failed. Only the first failure for each
     /// container is logged.
     skipped: HashSet<String>,
-    /// The requests that wait for a reply in the background.
+    /// The requests that wait for a response in the background.
     background: JoinSet<DockerResponse>,
     /// The containers that have a pending request in the background. Each entry holds the container's events that
     /// arrived after the request was sent.
     deferred: HashMap<String, Vec<ContainerEvent>>,
-    /// How many requests about containers have timed out since the container engine last replied.
+    /// How many requests about containers have timed out since the container engine last responded.
     timeouts: u32,
     /// How many requests about containers the container engine has completed.
-    reply_count: u64,
+    response_count: u64,
     /// The time of the newest event, in Unix nanoseconds of the container engine's clock.
     newest_event: Option<u64>,
     logged_state: ConnectionState,
@@ -146,7 +144,7 @@ impl<'a> EngineWatcher<'a> {
             background: JoinSet::new(),
             deferred: HashMap::new(),
             timeouts: 0,
-            reply_count: 0,
+            response_count: 0,
             newest_event: None,
             logged_state: ConnectionState::Unknown,
         }
@@ -197,11 +195,11 @@ impl<'a> EngineWatcher<'a> {
         if let Some(address) = &self.config.address {
             return Some(address.clone());
         }
-        let own = PathBuf::from(format!("/run/user/{}", getuid()));
+        let runtime_dir = PathBuf::from(format!("/run/user/{}", getuid()));
         let sockets = [
             PathBuf::from("/var/run/docker.sock"),
-            own.join("docker.sock"),
-            own.join("podman/podman.sock"),
+            runtime_dir.join("docker.sock"),
+            runtime_dir.join("podman/podman.sock"),
             PathBuf::from("/run/podman/podman.sock"),
         ];
         sockets.into_iter().find(|socket| socket.exists()).map(EngineAddress::Unix)
@@ -219,19 +217,19 @@ impl<'a> EngineWatcher<'a> {
         let listed = self.list(&client).await?;
         info!("watching {listed} containers of {}", client.description());
         self.logged_state = ConnectionState::Connected;
-        let mut lists =
+        let mut list_ticks =
             interval(if client.is_podman { LIST_INTERVAL_PODMAN } else { LIST_INTERVAL });
-        let mut measurements = interval(self.stats_interval);
-        measurements.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        lists.tick().await;
+        let mut stats_ticks = interval(self.stats_interval);
+        stats_ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        list_ticks.tick().await;
         loop {
             tokio::select! {
                 event = events.next() => self.on_message(&client, &event?).await?,
                 Some(Ok(response)) = self.background.join_next() => self.on_background_response(&client, response).await?,
-                _ = lists.tick() => {
+                _ = list_ticks.tick() => {
                     self.list(&client).await?;
                 }
-                _ = measurements.tick() => self.measure(&client).await?,
+                _ = stats_ticks.tick() => self.measure(&client).await?,
             }
         }
     }
@@ -270,8 +268,8 @@ impl<'a> EngineWatcher<'a> {
         id: &str,
         event: ContainerEvent,
     ) -> Result<(), EngineError> {
-        if let Some(waiting) = self.deferred.get_mut(id) {
-            waiting.push(event);
+        if let Some(events) = self.deferred.get_mut(id) {
+            events.push(event);
             return Ok(());
         }
         match event.action {
@@ -292,7 +290,7 @@ impl<'a> EngineWatcher<'a> {
         self.send_update(DockerUpdate::Event(id.to_owned(), event)).await;
     }
 
-    /// Requests information about a container, unless another request about it still waits for a reply.
+    /// Requests information about a container, unless another request about it still waits for a response.
     async fn send_request(
         &mut self,
         client: &Arc<DockerClient>,
@@ -305,11 +303,11 @@ impl<'a> EngineWatcher<'a> {
         let wait = match self.skipped.contains(id) {
             _ if self.deferred.len() >= BACKGROUND_REQUESTS_MAX => Duration::MAX,
             // An earlier request about this container failed. So the new request runs in the background, and this
-            // function does not wait for its reply.
+            // function does not wait for its response.
             true => Duration::ZERO,
             false => INLINE_TIMEOUT,
         };
-        let (count, with_logs) = (self.reply_count, self.config.send_logs);
+        let (count, with_logs) = (self.response_count, self.config.send_logs);
         let mut pending = Box::pin(request.send(client.clone(), id.to_owned(), count, with_logs));
         match timeout(wait, &mut pending).await {
             Ok(response) => self.on_response(response).await,
@@ -321,7 +319,7 @@ impl<'a> EngineWatcher<'a> {
         }
     }
 
-    /// Handles the container engine's reply to a background request about a container. Then handles the container's
+    /// Handles the container engine's response to a background request about a container. Then handles the container's
     /// events that were deferred during the request.
     async fn on_background_response(
         &mut self,
@@ -329,10 +327,10 @@ impl<'a> EngineWatcher<'a> {
         response: DockerResponse,
     ) -> Result<(), EngineError> {
         let id = response.id.clone();
-        let waiting = self.deferred.remove(&id).unwrap_or_default();
-        let timed_out = matches!(response.reply, Err(EngineError::Timeout(_)));
+        let events = self.deferred.remove(&id).unwrap_or_default();
+        let timed_out = matches!(response.result, Err(EngineError::Timeout(_)));
         self.on_response(response).await?;
-        for event in waiting {
+        for event in events {
             if timed_out {
                 self.forward_event(&id, event).await;
             } else {
@@ -343,13 +341,13 @@ impl<'a> EngineWatcher<'a> {
     }
 
     async fn on_response(&mut self, response: DockerResponse) -> Result<(), EngineError> {
-        let DockerResponse { id, request, reply, reply_count } = response;
-        match (self.classify_reply(&id, reply, reply_count)?, request) {
-            (Some(ContainerReply::Details(Some(details))), DockerRequest::Inspect(cause)) => {
+        let DockerResponse { id, request, result, response_count } = response;
+        match (self.classify_result(&id, result, response_count)?, request) {
+            (Some(ContainerData::Details(Some(details))), DockerRequest::Inspect(cause)) => {
                 self.states.insert(id, details.state.clone());
                 self.send_update(DockerUpdate::Inspected(details, cause)).await;
             }
-            (Some(ContainerReply::Stats(Some(stats))), _) => {
+            (Some(ContainerData::Stats(Some(stats))), _) => {
                 let now = ClockReading::now(self.clock);
                 self.send_update(DockerUpdate::Stats(id, stats, now)).await;
             }
@@ -361,15 +359,15 @@ impl<'a> EngineWatcher<'a> {
 
     /// Classifies the result of a request about one container. Returns the response if there is one, `None` if the
     /// failure concerns only this container, and an error if the whole container engine has failed.
-    fn classify_reply(
+    fn classify_result(
         &mut self,
         id: &str,
-        reply: Result<ContainerReply, EngineError>,
-        reply_count: u64,
-    ) -> Result<Option<ContainerReply>, EngineError> {
-        let error = match reply {
+        result: Result<ContainerData, EngineError>,
+        response_count: u64,
+    ) -> Result<Option<ContainerData>, EngineError> {
+        let error = match result {
             Err(error @ EngineError::Timeout(_)) => {
-                self.timeouts += u32::from(reply_count == self.reply_count);
+                self.timeouts += u32::from(response_count == self.response_count);
                 if self.timeouts >= TIMEOUTS_MAX {
                     return Err(error);
                 }
@@ -379,9 +377,9 @@ impl<'a> EngineWatcher<'a> {
                 error @ (EngineError::ErrorStatus { .. } | EngineError::InvalidResponse { .. }),
             ) => error,
             Err(error) => return Err(error),
-            Ok(reply) => {
-                (self.timeouts, self.reply_count) = (0, self.reply_count + 1);
-                return Ok(Some(reply));
+            Ok(result) => {
+                (self.timeouts, self.response_count) = (0, self.response_count + 1);
+                return Ok(Some(result));
             }
         };
         if self.skipped.insert(id.to_owned()) {
@@ -410,7 +408,8 @@ impl<'a> EngineWatcher<'a> {
         // `ids` shows the receiver which containers were removed. It is sent before the details of new containers,
         // because a new container may reuse the name of a removed one.
         self.send_update(DockerUpdate::Listed(ids)).await;
-        // If there are too many containers, running ones have priority over those that have ended but were not removed.
+        // If there are too many containers, running ones have priority over those that have exited but were not
+        // removed.
         let running = listed.iter().filter(|(_, state)| state == RUNNING).count();
         let mut capacity = (CONTAINERS_MAX + 1).saturating_sub(running);
         listed.retain(|(_, state)| {

@@ -1,4 +1,4 @@
-//! Finds the control groups of this process, and determines whether they belong to a container.
+//! Finds the cgroups of this process, and determines whether they belong to a container.
 //!
 //! `/proc/self/cgroup` names the group of this process in each hierarchy. `/proc/self/mountinfo` shows
 //! where the hierarchies are mounted and which group is the root of each mount. There are three layouts:
@@ -43,8 +43,7 @@ impl CgroupLayout {
     }
 }
 
-/// The control group directory with the files of a controller, such as `memory`. The names of the files depend on the
-/// version.
+/// The cgroup directory with the files of a controller, such as `memory`. The names of the files depend on the version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cgroup {
     V1(PathBuf),
@@ -71,18 +70,18 @@ pub struct ProcessCgroups {
     pub blkio: Option<Cgroup>,
 }
 
-/// The names, or name prefixes, of the control groups that container engines create.
+/// The names, or name prefixes, of the cgroups that container engines create.
 const ENGINES: [&str; 7] =
     ["docker", "libpod", "kubepods", "cri-containerd", "crio", "lxc", "garden"];
 
 impl ProcessCgroups {
-    /// Finds the control groups of this process in the file tree below `root`. If one of the kernel's files
-    /// is missing, the groups that depend on that file are treated as absent.
+    /// Finds the cgroups of this process in the file tree below `root`. If one of the kernel's files is missing, the
+    /// groups that depend on that file are treated as absent.
     pub fn find(root: &FsRoot) -> Self {
         let mounts = root.read("/proc/self/mountinfo").unwrap_or_default();
         let mounts: Vec<CgroupMount<'_>> = mounts.lines().filter_map(CgroupMount::parse).collect();
-        let own = root.read("/proc/self/cgroup").unwrap_or_default();
-        let resolver = CgroupResolver { root, mounts: &mounts, own: &own };
+        let proc_cgroup = root.read("/proc/self/cgroup").unwrap_or_default();
+        let resolver = CgroupResolver { root, mounts: &mounts, proc_cgroup: &proc_cgroup };
         let memory = resolver.find("memory");
         let cpuacct = resolver.find("cpuacct");
         let container =
@@ -111,10 +110,10 @@ fn layout(mounts: &[CgroupMount<'_>]) -> CgroupLayout {
     }
 }
 
-/// A line of mountinfo that mounts control groups.
+/// A line of mountinfo that mounts cgroups.
 struct CgroupMount<'a> {
     v1: bool,
-    /// The path of the control group that appears at the mount point.
+    /// The path of the cgroup that appears at the mount point.
     root: String,
     mount_point: PathBuf,
     options: &'a str,
@@ -141,12 +140,12 @@ impl<'a> CgroupMount<'a> {
     }
 }
 
-/// Decodes blanks, tabs, newlines and backslashes, which `mountinfo` writes as three octal digits.
+/// Decodes spaces, tabs, newlines and backslashes, which `mountinfo` writes as three octal digits.
 pub(super) fn unescape(path: &str) -> String {
     path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
 
-/// Returns the path of a process's control group for `controller`, from the text of `/proc/PID/cgroup`. For cgroup v2,
+/// Returns the path of a process's cgroup for `controller`, from the text of `/proc/PID/cgroup`. For cgroup v2,
 /// `controller` is empty.
 pub fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str> {
     proc_cgroup.lines().find_map(|line| {
@@ -163,7 +162,7 @@ struct ResolvedCgroup {
 struct CgroupResolver<'a> {
     root: &'a FsRoot,
     mounts: &'a [CgroupMount<'a>],
-    own: &'a str,
+    proc_cgroup: &'a str,
 }
 
 impl CgroupResolver<'_> {
@@ -171,23 +170,24 @@ impl CgroupResolver<'_> {
         let mut v1 = self.mounts.iter().filter(|mount| mount.has_controller(controller));
         let mut v2 = self.mounts.iter().filter(|mount| !mount.v1);
         let mount = v1.next().or_else(|| v2.next())?;
-        let own = cgroup_path(self.own, if mount.v1 { controller } else { "" }).unwrap_or("/");
-        let dir = self.dir(mount, own);
-        let container = self.is_container(mount, own);
+        let path =
+            cgroup_path(self.proc_cgroup, if mount.v1 { controller } else { "" }).unwrap_or("/");
+        let dir = self.dir(mount, path);
+        let container = self.is_container(mount, path);
         let group = if mount.v1 { Cgroup::V1(dir) } else { Cgroup::V2(dir) };
         Some(ResolvedCgroup { group, container })
     }
 
-    fn dir(&self, mount: &CgroupMount<'_>, own: &str) -> PathBuf {
-        let below = Path::new(own).strip_prefix(&mount.root).unwrap_or(Path::new(""));
-        let dir = mount.mount_point.join(below);
+    fn dir(&self, mount: &CgroupMount<'_>, path: &str) -> PathBuf {
+        let relative = Path::new(path).strip_prefix(&mount.root).unwrap_or(Path::new(""));
+        let dir = mount.mount_point.join(relative);
         // The path contains `..` if the group lies outside this process's cgroup namespace. Its directory is then not
         // visible, so the mount point is used.
-        let outside = own.split('/').any(|level| level == "..");
+        let outside = path.split('/').any(|level| level == "..");
         if outside || !self.root.exists(&dir) { mount.mount_point.clone() } else { dir }
     }
 
-    fn is_container(&self, mount: &CgroupMount<'_>, own: &str) -> bool {
+    fn is_container(&self, mount: &CgroupMount<'_>, path: &str) -> bool {
         let is_host_root = if mount.v1 {
             // The kernel creates this file only in the root of a hierarchy (CFTYPE_ONLY_ON_ROOT).
             self.root.exists(&mount.mount_point.join("release_agent"))
@@ -195,16 +195,16 @@ impl CgroupResolver<'_> {
             // The kernel creates this file in every group except the root (CFTYPE_NOT_ON_ROOT).
             !self.root.exists(&mount.mount_point.join("cgroup.events"))
         };
-        mount.root != "/" || !is_host_root || own.split('/').any(is_engine_cgroup)
+        mount.root != "/" || !is_host_root || path.split('/').any(is_engine_cgroup)
     }
 }
 
-/// Returns whether a component of a control group's path was created by a container engine for its
-/// containers. Examples are `docker`, `docker-1a2b.scope` and `kubepods.slice`. `docker.service` does
-/// not count, because it is the group of the engine itself.
+/// Returns whether a component of a cgroup's path was created by a container engine for its containers. Examples are
+/// `docker`, `docker-1a2b.scope` and `kubepods.slice`. `docker.service` does not count, because it is the group of the
+/// engine itself.
 fn is_engine_cgroup(level: &str) -> bool {
-    let unit = Path::new(level).extension().is_some_and(|end| end == "service");
-    !unit
+    let is_service = Path::new(level).extension().is_some_and(|end| end == "service");
+    !is_service
         && ENGINES.iter().any(|engine| {
             level
                 .strip_prefix(engine)
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn v1_in_a_container_is_the_group_that_the_mount_shows_as_its_top() {
+    fn v1_in_a_container_is_the_root_of_the_mount() {
         let tree = FakeFs::new(&[
             (
                 "/proc/self/cgroup",

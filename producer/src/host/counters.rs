@@ -1,9 +1,8 @@
-//! Counters: computes rates from counters that only grow.
+//! Computes rates from monotonic counters.
 //!
-//! The kernel counts the bytes of each device from the time when the device appeared. Two cases would
-//! produce a huge false rate: a device that is new since the last reading, and a counter that has
-//! restarted and so is lower than before. Such devices and counters add nothing to the rates. The other
-//! devices are still counted. [`DeviceCounters`] keeps the last reading of each device.
+//! The kernel counts the bytes of each device from the time when the device appeared. Two cases would produce a huge
+//! false rate: a device that is new since the last reading, and a counter reset. Such devices and counters add nothing
+//! to the rates. The other devices are still counted. [`DeviceCounters`] keeps the last reading of each device.
 
 use std::collections::HashMap;
 
@@ -17,7 +16,7 @@ pub struct DeviceCounters<const N: usize> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CounterRates<const N: usize> {
-    /// The growth of each counter per second, summed over the devices.
+    /// The increase of each counter per second, summed over the devices.
     pub per_second: [u64; N],
     /// The current value of each counter, summed over the devices.
     pub total: [u64; N],
@@ -82,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_appears_or_goes_adds_nothing_to_the_rate() {
+    fn an_added_or_removed_device_adds_nothing_to_the_rate() {
         let mut counters = DeviceCounters::default();
         counters.update(at(0), devices(&[("a", 0)]));
         let rates = counters.update(at(1), devices(&[("a", 1), ("new", 1 << 40)]));

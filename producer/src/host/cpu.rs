@@ -1,9 +1,8 @@
 //! CPU: percent of one CPU, as `docker stats` computes it.
 //!
 //! In a container, the value is `group time / total time × number of processors`, in percent. The group time is the CPU
-//! time of the container's control group. The total time is the busy and idle time of all CPUs of the host in
-//! the same period. Outside a container, the busy time of the host's CPUs replaces the group time. Four busy
-//! CPUs are 400 percent.
+//! time of the container's cgroup. The total time is the busy and idle time of all CPUs of the host in the same period.
+//! Outside a container, the busy time of the host's CPUs replaces the group time. Four busy CPUs are 400 percent.
 //!
 //! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in CPUs. Without a quota, it is all
 //! CPUs of the host. `limit_percent` is the CPU use as a percentage of the limit. The sample's field
@@ -25,7 +24,7 @@ const TICK_NS: u64 = 10_000_000;
 #[derive(Debug)]
 pub struct CpuReader {
     root: FsRoot,
-    /// The control group that is measured, or `None` for the whole host.
+    /// The cgroup that is measured, or `None` for the whole host.
     usage: Option<Cgroup>,
     quota: Option<Cgroup>,
     counter: CpuCounter,
@@ -34,7 +33,7 @@ pub struct CpuReader {
 /// One reading of the CPU time counters, in nanoseconds. The CPU use is computed from two such readings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CpuTimes {
-    /// The CPU time that the control group or the host used.
+    /// The CPU time that the cgroup or the host used.
     pub used: u64,
     /// The time of all CPUs of the host, busy and idle.
     pub total: u64,
@@ -49,8 +48,8 @@ pub struct CpuCounter {
 }
 
 impl CpuCounter {
-    /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and when a counter
-    /// has restarted.
+    /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and after a counter
+    /// reset.
     pub fn update(
         &mut self,
         wall_ms: u64,
@@ -82,8 +81,8 @@ impl CpuReader {
         Self { root, usage, quota, counter: CpuCounter::default() }
     }
 
-    /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and when a counter
-    /// has restarted.
+    /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and after a counter
+    /// reset.
     ///
     /// # Errors
     /// When a file cannot be read or has unexpected content.
@@ -102,8 +101,8 @@ impl CpuReader {
     }
 }
 
-/// Returns how many CPUs a control group may use: the lowest quota of the group and the groups above it. Returns
-/// `None` if none of them has a quota.
+/// Returns how many CPUs a cgroup may use: the lowest quota of the group and the groups above it. Returns `None` if
+/// none of them has a quota.
 pub fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
     let quota = |dir: &Path| -> Option<Option<f64>> {
         // A directory without a quota file, such as the root group of cgroup v2, gives `None`. This ends the walk up
@@ -126,7 +125,7 @@ pub fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
     group.dir().ancestors().map_while(quota).flatten().reduce(f64::min)
 }
 
-/// Returns the path of the file that counts a control group's CPU time.
+/// Returns the path of the file that counts a cgroup's CPU time.
 pub fn usage_file(group: &Cgroup) -> PathBuf {
     group.dir().join(match group {
         Cgroup::V1(_) => "cpuacct.usage",
@@ -160,15 +159,15 @@ impl HostCpuTimes {
         Self::parse(&stat).ok_or_else(|| root.invalid_content(STAT, "line of CPU times"))
     }
 
-    /// Combines the CPU time that a control group used with the times of the host.
+    /// Combines the CPU time that a cgroup used with the times of the host.
     pub fn times(&self, used: u64) -> CpuTimes {
         CpuTimes { used, total: self.total, cpus: self.cpus }
     }
 
     fn parse(stat: &str) -> Option<Self> {
-        // The fields that are summed, as in `docker stats`: user, nice, system, idle, iowait, irq and softirq.
-        // Steal time is left out because this host did not get that time. Guest time is left out because it
-        // is already part of user time.
+        // The fields that are summed, as in `docker stats`: user, nice, system, idle, iowait, irq and softirq. Steal
+        // time is omitted because this host did not get that time. Guest time is omitted because it is already part of
+        // user time.
         const FIELDS: usize = 7;
         const IDLE: usize = 3;
         const IO_WAIT: usize = 4;
@@ -182,11 +181,11 @@ impl HostCpuTimes {
         // after two years. Only differences between readings are used, so an overflow loses only one sample.
         let sum = |ticks: &[u64]| ticks.iter().fold(0, |sum: u64, one| sum.wrapping_add(*one));
         let (total, idle) = (sum(&ticks), sum(&[ticks[IDLE], ticks[IO_WAIT]]));
-        let one_cpu = |line: &str| {
+        let is_per_cpu_line = |line: &str| {
             line.strip_prefix("cpu")
                 .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
         };
-        let cpus = u32::try_from(stat.lines().filter(|line| one_cpu(line)).count()).ok()?;
+        let cpus = u32::try_from(stat.lines().filter(|line| is_per_cpu_line(line)).count()).ok()?;
         Some(Self {
             busy: total.wrapping_sub(idle).wrapping_mul(TICK_NS),
             total: total.wrapping_mul(TICK_NS),
@@ -228,13 +227,13 @@ mod tests {
     /// quarter years.
     #[test]
     fn a_large_host_is_measured_across_an_overflow() {
-        const LONG: u64 = 1_844_674_407_370;
-        let tree = FakeFs::new(&[("/proc/stat", &stat(1000, LONG - 1100))]);
+        const OVERFLOW_TICKS: u64 = 1_844_674_407_370;
+        let tree = FakeFs::new(&[("/proc/stat", &stat(1000, OVERFLOW_TICKS - 1100))]);
         let mut reader = CpuReader::new(tree.root(), &NO_CGROUPS);
         assert_eq!(reader.read(1).expect("read"), None);
-        tree.put("/proc/stat", &stat(1150, LONG - 1050));
+        tree.put("/proc/stat", &stat(1150, OVERFLOW_TICKS - 1050));
         assert_eq!(reader.read(2).expect("read"), None, "a new baseline");
-        tree.put("/proc/stat", &stat(1300, LONG - 1000));
+        tree.put("/proc/stat", &stat(1300, OVERFLOW_TICKS - 1000));
         assert_eq!(reader.read(3).expect("read").expect("a sample").value(), 150.0);
     }
 
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn no_quota_is_all_processors_in_both_versions() {
+    fn without_a_quota_the_limit_is_all_cpus() {
         let tree = FakeFs::new(&[
             ("/proc/stat", &stat(0, 1000)),
             ("/v2/cpu.stat", "usage_usec 0\n"),
@@ -297,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_restarted_is_a_new_baseline() {
+    fn a_counter_reset_is_a_new_baseline() {
         let tree = FakeFs::new(&[("/proc/stat", &stat(0, 1000)), ("/v1/cpuacct.usage", "5000\n")]);
         let mut reader = CpuReader::new(tree.root(), &in_group(Cgroup::V1(PathBuf::from("/v1"))));
         reader.read(1).expect("read");
@@ -311,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_odd_file_is_an_error_that_names_it() {
+    fn a_missing_or_invalid_file_is_an_error() {
         let tree = FakeFs::new(&[]);
         let error = CpuReader::new(tree.root(), &NO_CGROUPS).read(1).expect_err("no file");
         assert!(error.to_string().contains("/proc/stat"), "{error}");
         tree.put("/proc/stat", "cpu what\n");
-        let error = CpuReader::new(tree.root(), &NO_CGROUPS).read(1).expect_err("odd file");
+        let error = CpuReader::new(tree.root(), &NO_CGROUPS).read(1).expect_err("invalid file");
         assert!(matches!(error, ReadError::InvalidContent { .. }), "{error}");
     }
 }

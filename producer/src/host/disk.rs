@@ -3,8 +3,8 @@
 //! In a container, the bytes are those that its group read and wrote on all devices, as `docker stats` adds them up
 //! (`io.stat`, or `blkio.throttle.io_service_bytes` and its recursive form). On a host, they are the sectors in
 //! `/proc/diskstats`, of whole disks only. Partitions and loop, ram, zram, optical and floppy devices do not count.
-//! Devices that are built from other devices (device mapper, RAID, multipath) do not count either, because their bytes
-//! are already counted for the underlying devices.
+//! Stacked devices (device mapper, RAID, multipath) do not count either, because their bytes are already counted for
+//! the underlying devices.
 //!
 //! `fs_used_percent` describes the file system at `/`, or at `/var` if `/` is a read-only system image
 //! ([`super::file_systems`]). It is computed as by `df`: `used / (used + available)` in percent, where
@@ -50,7 +50,8 @@ impl DiskReader {
     /// Creates a reader. If the cgroups in `groups` belong to a container, the reader measures that container.
     /// Otherwise it measures the host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups, disks: DiskConfig) -> Self {
-        let is_selected = disks.primary().is_some_and(|(point, _)| disks.is_selected(point));
+        let is_selected =
+            disks.primary().is_some_and(|(mount_point, _)| disks.is_selected(mount_point));
         Self {
             disks: is_selected.then_some(disks),
             root,
@@ -93,15 +94,13 @@ pub fn sample(now: ClockReading, rates: CounterRates<2>) -> Sample {
         .with("written_bytes", rates.total[WRITTEN])
 }
 
-/// Returns the number of bytes read and written for each device, or `None` if the control group does not count disk
-/// use.
+/// Returns the number of bytes read and written for each device, or `None` if the cgroup does not count disk use.
 fn group_bytes(root: &FsRoot, group: &Cgroup) -> Result<Option<DeviceBytes>, ReadError> {
     let Some(path) = group_file(root, group) else { return Ok(None) };
     Ok(Some(parse(group, &root.read(path)?)))
 }
 
-/// Returns the path of the file that counts a control group's disk traffic, or `None` if there is no
-/// such file.
+/// Returns the path of the file that counts a cgroup's disk traffic, or `None` if there is no such file.
 pub fn group_file(root: &FsRoot, group: &Cgroup) -> Option<PathBuf> {
     // The file whose name ends in `_recursive` does not exist before Linux 4.17.
     let files: &[&str] = match group {
@@ -116,13 +115,13 @@ pub fn group_file(root: &FsRoot, group: &Cgroup) -> Option<PathBuf> {
 /// Parses the text of a [`group_file`]. Returns the bytes read and written for each device.
 pub fn parse(group: &Cgroup, text: &str) -> DeviceBytes {
     match group {
-        Cgroup::V1(_) => blkio_bytes(text),
-        Cgroup::V2(_) => io_stat_bytes(text),
+        Cgroup::V1(_) => parse_blkio(text),
+        Cgroup::V2(_) => parse_io_stat(text),
     }
 }
 
 /// Parses lines such as `8:0 Read 4096`, one per device and operation.
-fn blkio_bytes(text: &str) -> DeviceBytes {
+fn parse_blkio(text: &str) -> DeviceBytes {
     let mut devices = DeviceBytes::new();
     for line in text.lines() {
         let mut fields = line.split_ascii_whitespace();
@@ -136,14 +135,14 @@ fn blkio_bytes(text: &str) -> DeviceBytes {
             "Write" => WRITTEN,
             _ => continue,
         };
-        let counted = &mut devices.entry(device.to_owned()).or_default()[counter];
-        *counted = counted.wrapping_add(bytes);
+        let total = &mut devices.entry(device.to_owned()).or_default()[counter];
+        *total = total.wrapping_add(bytes);
     }
     devices
 }
 
 /// Parses lines such as `8:0 rbytes=4096 wbytes=0 rios=1 …`, one per device.
-fn io_stat_bytes(text: &str) -> DeviceBytes {
+fn parse_io_stat(text: &str) -> DeviceBytes {
     text.lines()
         .filter_map(|line| {
             let mut fields = line.split_ascii_whitespace();
@@ -179,8 +178,8 @@ fn host_bytes(root: &FsRoot) -> Result<DeviceBytes, ReadError> {
 }
 
 /// Returns whether a device is a whole disk. Only the traffic of whole disks is counted. A whole disk has a directory
-/// directly in `/sys/block`, whereas a partition's directory is inside that of its disk. A device that is built from
-/// other devices, such as a RAID, does not count. It is recognized by entries in its directory `slaves`.
+/// directly in `/sys/block`, whereas a partition's directory is inside that of its disk. A stacked device, such as a
+/// RAID, does not count. It is recognized by entries in its directory `slaves`.
 fn is_whole_disk(root: &FsRoot, device: &str) -> bool {
     const IGNORED_DEVICES: [&str; 5] = ["loop", "ram", "zram", "sr", "fd"];
     let numbered = |kind: &str| {
@@ -287,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn this_hosts_root_is_between_empty_and_full() {
+    fn the_usage_of_the_root_file_system_is_a_percentage() {
         let mut reader = reader(FsRoot::system(), true, None);
         let sample = reader.read(at(0)).expect("read").expect("a sample");
         let used = sample.field("fs_used_percent").expect("a file system at /");

@@ -31,7 +31,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use super::cgroup::unescape;
 use super::{FsRoot, ReadError, percent};
 use crate::docker::filter::glob_matches;
-use crate::docker::topics::{LONGEST_PREFIX, level};
+use crate::docker::topics::{LONGEST_PREFIX, encode_level};
 use crate::sample::Sample;
 
 /// The maximum number of file systems that are measured. Mount points are easy to create, and each has its own topic.
@@ -41,7 +41,7 @@ const FILE_SYSTEMS_MAX: usize = 64;
 const TYPES_ON_DISKS: [&str; 3] = ["zfs", "ubifs", "jffs2"];
 
 /// The files that a container engine mounts into a container. They are stored on the same disk as the container's root.
-const ENGINE_FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
+const ENGINE_BIND_MOUNTS: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MountPattern {
@@ -82,7 +82,7 @@ pub struct DiskConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Mount {
     /// An identifier that all mounts of one file system share.
-    system: String,
+    fs_id: String,
     point: String,
     kind: String,
     source: String,
@@ -149,7 +149,7 @@ impl DiskConfig {
         let Self { producer, .. } = self;
         let overhead = LONGEST_PREFIX.len() + "metrics/docker//disk/fs/".len() + producer.len();
         let id = format!("{:012x}", crc32c::crc32c(point.as_bytes()));
-        format!("metrics/docker/{producer}/disk/fs/{}", level(point, overhead, &id))
+        format!("metrics/docker/{producer}/disk/fs/{}", encode_level(point, overhead, &id))
     }
 
     fn mounts(&self) -> Result<Vec<Mount>, ReadError> {
@@ -185,8 +185,8 @@ impl FileSystemReader {
         Self { disks, pending: BTreeMap::new() }
     }
 
-    /// Returns the topic and a sample for each file system. The file system at `/` (or `/var`) is left out, because
-    /// the producer's `disk` sample covers it.
+    /// Returns the topic and a sample for each file system. The file system at `/` (or `/var`) is omitted, because the
+    /// producer's `disk` sample covers it.
     ///
     /// # Errors
     /// When the kernel does not list the mounts.
@@ -236,8 +236,8 @@ impl FileSystemReader {
 /// process, because measuring `path` would then wrongly give the values of its parent directory's file system.
 fn usage_if_mounted(path: &Path) -> Option<FsUsage> {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    let above = path.parent().map(device);
-    if above.is_some_and(|above| above == device(path)) {
+    let parent_device = path.parent().map(device);
+    if parent_device.is_some_and(|parent_device| parent_device == device(path)) {
         return None;
     }
     FsUsage::from_path(path)
@@ -255,7 +255,7 @@ impl Mount {
         // All file systems of a ZFS pool share its space.
         let pool = source.split('/').next().filter(|_| kind == "zfs");
         Some(Self {
-            system: pool.unwrap_or(device).to_owned(),
+            fs_id: pool.unwrap_or(device).to_owned(),
             point: unescape(point),
             kind: kind.to_owned(),
             source: unescape(source),
@@ -281,19 +281,20 @@ impl Mount {
     }
 }
 
-/// Returns the mounts to measure, sorted by mount point. The file system mounted at `primary` is left out, because it
-/// is already reported in the host's `disk` topic.
+/// Returns the mounts to measure, sorted by mount point. The file system mounted at `primary` is omitted, because it is
+/// already reported in the host's `disk` topic.
 fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter) -> Vec<Mount> {
     // A later mount hides an earlier one at the same point.
-    let at = mounts.iter().enumerate().map(|(at, mount)| (mount.point.clone(), at));
-    let last: HashMap<String, usize> = at.collect();
-    let visible = mounts.into_iter().enumerate().filter(|(at, mount)| last[&mount.point] == *at);
+    let indexes = mounts.iter().enumerate().map(|(index, mount)| (mount.point.clone(), index));
+    let last: HashMap<String, usize> = indexes.collect();
+    let visible =
+        mounts.into_iter().enumerate().filter(|(index, mount)| last[&mount.point] == *index);
     let visible: Vec<Mount> = visible.map(|(_, mount)| mount).collect();
-    let is_engine_file = |point: &str| ENGINE_FILES.contains(&point);
-    let mut seen: HashSet<String> = visible
+    let is_engine_file = |point: &str| ENGINE_BIND_MOUNTS.contains(&point);
+    let mut covered: HashSet<String> = visible
         .iter()
         .filter(|mount| Some(mount.point.as_str()) == primary || is_engine_file(&mount.point))
-        .map(|mount| mount.system.clone())
+        .map(|mount| mount.fs_id.clone())
         .collect();
     let mut selected: Vec<Mount> = visible
         .into_iter()
@@ -302,7 +303,7 @@ fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter
     // Only one mount of each file system is kept. Writable mounts are preferred, then mounts that show the whole file
     // system, then the earliest mount. A file system therefore keeps its topic when it is mounted a second time.
     selected.sort_by_key(|mount| (!mount.is_writable, !mount.is_complete));
-    selected.retain(|mount| seen.insert(mount.system.clone()));
+    selected.retain(|mount| covered.insert(mount.fs_id.clone()));
     selected.truncate(FILE_SYSTEMS_MAX);
     selected.sort_by(|one, other| one.point.cmp(&other.point));
     selected
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_has_its_volumes_and_not_the_engines_files() {
+    fn in_a_container_only_volumes_on_other_disks_are_measured() {
         let mounts = "1 0 0:60 / / rw - overlay overlay rw,lowerdir=a
             2 1 254:0 /var/lib/docker/containers/x/hosts /etc/hosts rw - ext4 /dev/vda rw
             3 1 254:0 /var/lib/docker/volumes/v/_data /cache rw - ext4 /dev/vda rw
@@ -390,14 +391,14 @@ mod tests {
         let tree = FakeFs::new(&[]);
         let disks =
             DiskConfig { producer: "p".into(), host: tree.root(), filter: MountFilter::default() };
-        let mut systems = FileSystemReader::new(disks);
+        let mut reader = FileSystemReader::new(disks);
         let mount = Mount::parse("1 0 0:9 / /nas rw - nfs4 nas:/ rw").expect("a mount");
         let (sender, receiver) = channel();
-        systems.pending.insert("/nas".to_owned(), receiver);
-        assert_eq!(systems.measure(&mount), None);
+        reader.pending.insert("/nas".to_owned(), receiver);
+        assert_eq!(reader.measure(&mount), None);
         let usage = FsUsage::from_path(dir.path()).expect("a file system");
         sender.send(Some(usage)).expect("waited for");
-        assert_eq!(systems.measure(&mount), Some(usage));
+        assert_eq!(reader.measure(&mount), Some(usage));
     }
 
     #[test]

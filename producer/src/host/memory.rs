@@ -1,13 +1,12 @@
 //! Memory: percent of the limit, as `docker stats` computes it.
 //!
-//! In a container, the value is the memory use of the container's control group, in percent of the group's
-//! limit. The inactive file cache (`inactive_file` in cgroup version 2, `total_inactive_file` in version 1)
-//! is subtracted from the use, because the kernel reclaims this cache whenever it needs to. The cache is
-//! subtracted only if it is smaller than the use. Without a limit, or with a limit above the host's
-//! memory, the value is in percent of the host's memory. Outside a container, the value is the host's
-//! total memory minus its available memory, in percent of the total.
+//! In a container, the value is the memory use of the container's cgroup, in percent of the group's limit. The inactive
+//! file cache (`inactive_file` in cgroup v2, `total_inactive_file` in version 1) is subtracted from the use, because
+//! the kernel reclaims this cache whenever it needs to. The cache is subtracted only if it is smaller than the use.
+//! Without a limit, or with a limit above the host's memory, the value is in percent of the host's memory. Outside a
+//! container, the value is the host's total memory minus its available memory, in percent of the total.
 //!
-//! `rss_bytes` is the memory that is not backed by a file: `anon`, `total_rss`, or `AnonPages`.
+//! `rss_bytes` is the anonymous memory: `anon`, `total_rss`, or `AnonPages`.
 
 use std::path::PathBuf;
 
@@ -30,16 +29,16 @@ pub struct MemoryReader {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// The bytes in use, without the memory that the kernel reclaims whenever it needs to.
+    /// The working set: the bytes in use, without reclaimable memory.
     pub bytes: u64,
     /// The memory limit, or the host's memory if there is no limit.
     pub limit_bytes: u64,
-    /// The bytes that are not backed by a file.
+    /// The anonymous memory, in bytes.
     pub rss_bytes: Option<u64>,
 }
 
 impl MemoryUsage {
-    /// Computes the memory use of a control group from its `usage` in bytes and the text of its `memory.stat`.
+    /// Computes the memory use of a cgroup from its `usage` in bytes and the text of its `memory.stat`.
     pub fn from_cgroup(group: &Cgroup, usage: u64, stat: &str, limit_bytes: u64) -> Self {
         let (inactive, rss) = match group {
             Cgroup::V1(_) => ("total_inactive_file", "total_rss"),
@@ -63,7 +62,7 @@ pub fn working_set(usage: u64, inactive: Option<u64>) -> u64 {
     usage - inactive.filter(|inactive| *inactive < usage).unwrap_or(0)
 }
 
-/// Returns the path of the file that contains the number of bytes that a control group uses.
+/// Returns the path of the file that contains the number of bytes that a cgroup uses.
 pub fn usage_file(group: &Cgroup) -> PathBuf {
     group.dir().join(match group {
         Cgroup::V1(_) => "memory.usage_in_bytes",
@@ -93,10 +92,10 @@ pub fn has_swap(root: &FsRoot) -> bool {
     root.read("/proc/swaps").is_ok_and(|text| text.lines().count() > 1)
 }
 
-/// Returns the memory limit of a control group, in bytes: the lowest of its own limit, the limits of the groups above
-/// it, and the host's memory. In cgroup version 2, the limit file of an unlimited group contains "max", which does
-/// not parse as a number. In version 1, it contains a number that exceeds any host's memory. The root group of a
-/// hierarchy has no limit file.
+/// Returns the memory limit of a cgroup, in bytes: the lowest of its own limit, the limits of the groups above it, and
+/// the host's memory. In cgroup v2, the limit file of an unlimited group contains "max", which does not parse as a
+/// number. In version 1, it contains a number that exceeds any host's memory. The root group of a hierarchy has no
+/// limit file.
 pub fn limit_bytes(root: &FsRoot, group: &Cgroup, host_bytes: u64) -> u64 {
     let file = match group {
         Cgroup::V1(_) => "memory.limit_in_bytes",
@@ -107,8 +106,8 @@ pub fn limit_bytes(root: &FsRoot, group: &Cgroup, host_bytes: u64) -> u64 {
 }
 
 impl MemoryReader {
-    /// Creates a reader. It measures the container if the control groups in `groups` belong to a container.
-    /// Otherwise it measures the host.
+    /// Creates a reader. It measures the container if the cgroups in `groups` belong to a container. Otherwise it
+    /// measures the host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
         Self { root, group: groups.container.then(|| groups.memory.clone()).flatten() }
     }
@@ -158,13 +157,13 @@ mod tests {
     }
 
     #[test]
-    fn a_host_uses_what_is_not_available() {
+    fn host_usage_is_total_minus_available() {
         let tree = FakeFs::new(&[("/proc/meminfo", HOST_MEMINFO)]);
         check(&tree, None, 25.0, [256, 1024, 128]);
     }
 
     #[test]
-    fn a_v2_group_uses_all_but_inactive_files_of_its_limit() {
+    fn v2_usage_excludes_the_inactive_file_cache() {
         let stat = format!("anon {}\nfile 5\ninactive_file {}\n", 80 * MIB, 100 * MIB);
         let tree = FakeFs::new(&[
             ("/proc/meminfo", HOST_MEMINFO),

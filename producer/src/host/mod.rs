@@ -1,14 +1,14 @@
 //! Creates samples from the kernel's files.
 //!
-//! `cgroup` decides once which files are read: those of the container that this process runs in, or those of the
-//! whole host. One reader per metric (`cpu`, `memory`, `disk`, `network`) then reads its few files for every
-//! measurement and computes the values that `docker stats` would show.
+//! `cgroup` decides once which files are read: those of the container that this process runs in, or those of the whole
+//! host. One reader per metric (`cpu`, `memory`, `disk`, `network`) then reads its few files forevery measurement and
+//! computes the values that `docker stats` would show.
 //!
 //! Every path goes through a [`FsRoot`], so that tests can use their own file tree. A reader does not read the clock.
 //! The caller passes the time for the sample and the monotonic time for computing rates.
 //!
 //! The producer can also measure the containers of a container engine, such as Docker. It uses the same rules for them,
-//! and reads files that are kept open (`file`, [`crate::docker`]). `self_usage` measures the producer itself.
+//! and reads files that are kept open (`kernel_file`, [`crate::docker`]). `self_usage` measures the producer itself.
 //!
 //! `file_systems` measures how full disks are. It is used by the disk collector, which is a separate process.
 //!
@@ -19,8 +19,8 @@ pub(crate) mod cgroup;
 pub(crate) mod counters;
 pub(crate) mod cpu;
 pub(crate) mod disk;
-pub(crate) mod file;
 pub(crate) mod file_systems;
+pub(crate) mod kernel_file;
 pub(crate) mod memory;
 pub(crate) mod network;
 pub(crate) mod self_usage;
@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use aklight_common::clock::SharedClock;
 
 /// The initial size of the read buffer. Most of the kernel's files fit into it and are read at once.
-const FILE_BYTES: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 
 /// The time of a measurement, on the wall clock and on the monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl FsRoot {
         let path = self.path(absolute.as_ref());
         // The buffer is allocated in advance, because the kernel's files report no size. `read_to_string` would
         // otherwise start with reads of only 32 bytes.
-        let mut text = String::with_capacity(FILE_BYTES);
+        let mut text = String::with_capacity(READ_BUFFER_BYTES);
         let read = File::open(&path).and_then(|mut file| file.read_to_string(&mut text));
         read.map(|_| text).map_err(|source| ReadError::Unreadable { path, source })
     }

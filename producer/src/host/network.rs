@@ -16,8 +16,8 @@ use super::counters::{CounterRates, DeviceCounters};
 use super::{ClockReading, FsRoot, ReadError};
 use crate::sample::Sample;
 
-const DEV: &str = "/proc/self/net/dev";
-const DEV_OF_HOST: &str = "/proc/1/net/dev";
+const NET_DEV: &str = "/proc/self/net/dev";
+const HOST_NET_DEV: &str = "/proc/1/net/dev";
 
 /// The directory with one subdirectory per interface. The subdirectory of an interface with a device contains a link
 /// named `device`.
@@ -47,10 +47,10 @@ pub struct NetworkReader {
 }
 
 impl NetworkReader {
-    /// Creates a reader. If the control groups in `groups` belong to a container, the reader measures that container.
+    /// Creates a reader. If the cgroups in `groups` belong to a container, the reader measures that container.
     /// Otherwise it measures the host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        let dev = if root.host_name().is_some() { DEV_OF_HOST } else { DEV };
+        let dev = if root.host_name().is_some() { HOST_NET_DEV } else { NET_DEV };
         Self {
             root,
             dev,
@@ -67,7 +67,7 @@ impl NetworkReader {
     pub fn read(&mut self, now: ClockReading) -> Result<Option<Sample>, ReadError> {
         let mut interfaces = parse(&self.root.read(self.dev)?);
         if self.is_host {
-            self.keep_devices(&mut interfaces);
+            self.retain_physical(&mut interfaces);
         }
         let Some(rates) = self.counters.update(now, interfaces) else { return Ok(None) };
         Ok(Some(sample(now, rates)))
@@ -75,7 +75,7 @@ impl NetworkReader {
 
     /// Removes the network interfaces that have no device (network card). Each container adds such an interface to the
     /// host. To save time, the devices are looked up only when the list of interfaces has changed.
-    fn keep_devices(&mut self, interfaces: &mut InterfaceCounters) {
+    fn retain_physical(&mut self, interfaces: &mut InterfaceCounters) {
         let is_same = interfaces.len() == self.has_device.len()
             && interfaces.keys().all(|name| self.has_device.contains_key(name));
         if !is_same {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_no_interface_are_skipped() {
+    fn malformed_lines_and_the_loopback_are_skipped() {
         assert!(parse("garbage\nx: 1 2\n lo: 1 2 3 4 5 6 7 8 9 10 11 12\n\n").is_empty());
     }
 }

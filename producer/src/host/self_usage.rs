@@ -1,9 +1,9 @@
 //! Measures the CPU time and memory that all processes of the producer use together.
 //!
-//! CPU time includes the parent, its living children, and the children that died and were waited for (`/proc/PID/stat`
-//! counts them with the parent). The total therefore does not drop when a collector dies and is forked again. Memory is
-//! measured as proportional set size (PSS), because the processes are forks and share most of their pages. A page that
-//! three processes share counts once. If the kernel does not report PSS, memory is the sum of the resident sizes, which
+//! CPU time includes the parent, its running children, and its reaped children (`/proc/PID/stat` counts them with the
+//! parent). The total therefore does not drop when a collector dies and is forked again. Memory is measured as
+//! proportional set size (PSS), because the processes are forks and share most of their pages. A page that three
+//! processes share counts once. If the kernel does not report PSS, memory is the sum of the resident sizes, which
 //! counts such a page three times.
 
 use super::{ClockReading, FsRoot, ReadError, parse_value};
@@ -12,8 +12,8 @@ use crate::sample::Sample;
 /// The number of ticks per second in `/proc/PID/stat` (`USER_HZ`, proc(5)).
 const TICKS_PER_SECOND: u64 = 100;
 
-/// The unit of the memory sizes in `/proc/PID/smaps_rollup` and `/proc/PID/status`: one KiB.
-const ROLLUP_UNIT_BYTES: u64 = 1024;
+/// The unit of the memory sizes in `/proc/PID/smaps_rollup` and `/proc/PID/status`.
+const KIB: u64 = 1024;
 
 /// The number of fields between the process name and utime in `/proc/PID/stat`. utime, stime, cutime and cstime are
 /// fields 14 to 17, and the first field after the name is field 3.
@@ -41,11 +41,12 @@ impl SelfUsageReader {
         now: ClockReading,
         children: impl IntoIterator<Item = i32>,
     ) -> Result<Option<Sample>, ReadError> {
-        let own = self.process("self")?;
+        let own = self.read_process("self")?;
         // A child whose files cannot be read has died, and is skipped. Its CPU time is not lost: the kernel adds it to
-        // the parent's once the parent has waited for the child.
-        let living = children.into_iter().filter_map(|pid| self.process(&pid.to_string()).ok());
-        let (ticks, bytes) = living.fold(own, |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        // the parent's once the parent has reaped the child.
+        let running =
+            children.into_iter().filter_map(|pid| self.read_process(&pid.to_string()).ok());
+        let (ticks, bytes) = running.fold(own, |sum, child| (sum.0 + child.0, sum.1 + child.1));
         let Some((last_us, last_ticks)) = self.last.replace((now.monotonic_us, ticks)) else {
             return Ok(None);
         };
@@ -56,25 +57,26 @@ impl SelfUsageReader {
     }
 
     /// Returns the CPU ticks and the bytes of memory that a process uses.
-    fn process(&self, pid: &str) -> Result<(u64, u64), ReadError> {
+    fn read_process(&self, pid: &str) -> Result<(u64, u64), ReadError> {
         let path = format!("/proc/{pid}/stat");
         let stat = self.root.read(&path)?;
-        let ticks = ticks(&stat).ok_or_else(|| self.root.invalid_content(path, "CPU time"))?;
+        let ticks =
+            parse_ticks(&stat).ok_or_else(|| self.root.invalid_content(path, "CPU time"))?;
         let pss = self.root.read(format!("/proc/{pid}/smaps_rollup")).ok();
         let pss = pss.and_then(|text| parse_value(&text, "Pss:"));
-        let units = match pss {
-            Some(units) => units,
+        let kib = match pss {
+            Some(kib) => kib,
             None => {
                 let path = format!("/proc/{pid}/status");
                 let resident = parse_value(&self.root.read(&path)?, "VmRSS:");
                 resident.ok_or_else(|| self.root.invalid_content(path, "VmRSS"))?
             }
         };
-        Ok((ticks, units * ROLLUP_UNIT_BYTES))
+        Ok((ticks, kib * KIB))
     }
 }
 
-fn ticks(stat: &str) -> Option<u64> {
+fn parse_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let times = after_name.split_ascii_whitespace().skip(TIMES_AFTER_NAME).take(4);
     times.map(|ticks| ticks.parse::<u64>().ok()).sum()

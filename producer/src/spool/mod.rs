@@ -1,14 +1,14 @@
 //! The spool: stores samples on disk while no broker accepts them.
 //!
-//! The spool is a directory of files, which are called segments. Each segment is named by its first sequence
-//! number and by the producer id (`crate::producer_id`) of its records: `00000000000000000001.NAME.RANDOM.spool`.
-//! Records are added to the newest segment. Segments are read as a whole, the oldest first. A segment is
-//! deleted when a broker has acknowledged or rejected every record in it. No file is therefore ever rewritten, and the
-//! segments that are left after a restart contain records that may not have been stored.
+//! The spool is a directory of segment files. Each segment is named by its first sequence number and by the producer id
+//! (`crate::producer_id`) of its records: `00000000000000000001.NAME.RANDOM.spool`. Records are added to the newest
+//! segment. Segments are read as a whole, the oldest first. A segment is deleted when a broker has acknowledged or
+//! rejected every record in it. No file is therefore ever rewritten, and the segments that are left after a restart
+//! contain records that may not have been stored.
 //!
-//! If only a part of a segment was sent before the restart, the segment is sent again from its start. The
-//! broker recognizes the repeated records by their sequence numbers, but it remembers only a window of recent
-//! numbers. `SEGMENT_SPAN_MAX` and the outbox's own limit keep the repeated records within this window.
+//! If only a part of a segment was sent before the restart, the segment is sent again from its start. The broker
+//! deduplicates records by their sequence numbers, but only within a window of recent numbers. `SEGMENT_SPAN_MAX` and
+//! the outbox's own limit keep the resent records within this window.
 //!
 //! ```text
 //!  append ──► newest segment … oldest segment ──load_next──► sent, waiting for ACKs ──ack──► deleted
@@ -39,13 +39,12 @@ use self::segment::{SegmentWriter, encode_frame};
 use crate::docker::state_file;
 use crate::record::OutgoingRecord;
 
-/// The widest range of sequence numbers in one spool file. After a restart the whole file is resent, and a broker
+/// The widest range of sequence numbers in one segment. After a restart the whole segment is resent, and a broker
 /// recognizes duplicates only among recent sequence numbers. So this limit plus the limit for unacknowledged records
 /// ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]) must not exceed the broker's `SEQUENCE_WINDOW`.
 pub(crate) const SEGMENT_SPAN_MAX: u64 = 4000;
 
-/// The maximum size of a segment, which is one file of the spool. It holds about 5,000 samples, which are read into
-/// memory at once.
+/// The maximum size of a segment. It holds about 5,000 samples, which are read into memory at once.
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
 /// The smallest size limit for a segment file. The limit is a fraction of the spool's capacity, so without this minimum
 /// a small spool would start a new file for each sample.
@@ -105,26 +104,25 @@ struct Segment {
     producer_id: Arc<str>,
     first: u64,
     last: u64,
-    /// The number of records in this file that no broker has acknowledged or refused yet.
+    /// The number of records in this segment that no broker has acknowledged or rejected yet.
     unacked: u64,
     bytes: u64,
     /// Whether the records were already loaded for sending.
     loaded: bool,
 }
 
-/// A file of the spool that was deleted for lack of space before brokers had stored all of its records.
+/// A segment that was evicted before brokers had stored all of its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EvictedSegment {
-    /// The last sequence number in the deleted file.
+    /// The last sequence number in the evicted segment.
     pub last: u64,
-    /// The number of records in the deleted file that had not yet been loaded for sending. They are lost.
+    /// The number of records in the evicted segment that had not yet been loaded for sending. They are lost.
     pub unloaded: u64,
 }
 
 impl Spool {
-    /// Opens or creates the directory and finds the files (segments) that an earlier process left. A segment's file
-    /// name includes the producer id of its records. Files of release 0.1 lack that id, so `legacy_id` is used for
-    /// them.
+    /// Opens or creates the directory and finds the segments that an earlier process left. A segment's file name
+    /// includes the producer id of its records. Files of release 0.1 lack that id, so `legacy_id` is used for them.
     ///
     /// # Errors
     /// When another process uses the directory, or the directory cannot be used.
@@ -142,16 +140,16 @@ impl Spool {
             evicted: Vec::new(),
             _lock: lock,
         };
-        spool.find_segments(&legacy_id.into()).map_err(unusable)?;
+        spool.recover_segments(&legacy_id.into()).map_err(unusable)?;
         Ok(spool)
     }
 
-    fn find_segments(&mut self, legacy_id: &Arc<str>) -> io::Result<()> {
+    fn recover_segments(&mut self, legacy_id: &Arc<str>) -> io::Result<()> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == EXTENSION)
-                && let Some(segment) = find_segment(path, legacy_id)?
+                && let Some(segment) = recover_segment(path, legacy_id)?
             {
                 found.push(segment);
             }
@@ -167,7 +165,7 @@ impl Spool {
         unloaded.map(|segment| segment.unacked).sum()
     }
 
-    /// Whether there is a file whose records were not loaded for sending yet.
+    /// Whether there is a segment whose records were not loaded for sending yet.
     pub(crate) fn has_unloaded(&self) -> bool {
         self.segments.iter().any(|segment| !segment.loaded)
     }
@@ -181,8 +179,7 @@ impl Spool {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Adds a record after all others. Deletes the oldest segments if the spool is full. Call
-    /// `take_evicted` to learn which files were deleted.
+    /// Adds a record after all others. Evicts the oldest segments if the spool is full; `take_evicted` returns them.
     ///
     /// # Errors
     /// When the record cannot be written. The spool then continues with a new segment.
@@ -192,13 +189,13 @@ impl Spool {
         self.evict_for(frame.len() as u64);
         self.roll_if_full(record, frame.len() as u64);
         if self.writer.is_none() {
-            let at = self.segments.len();
-            self.writer = Some(self.create_segment(at, record)?);
+            let index = self.segments.len();
+            self.writer = Some(self.create_segment(index, record)?);
         }
         if let Some(writer) = &mut self.writer
             && let Err(error) = writer.append(&frame)
         {
-            self.close();
+            self.close_writer();
             return Err(error);
         }
         if let Some(newest) = self.segments.back_mut() {
@@ -210,7 +207,7 @@ impl Spool {
     }
 
     /// Saves records that were sent to a broker but not acknowledged, so that they can be sent again after a restart.
-    /// They get their own file, because they may be older than other records in the spool.
+    /// They get their own segment, because they may be older than other records in the spool.
     ///
     /// # Errors
     /// When the records cannot be written. None of them is then in the spool.
@@ -218,18 +215,18 @@ impl Spool {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
         let frames: Vec<u8> = records.iter().flat_map(encode_frame).collect();
         self.evict_for(frames.len() as u64);
-        let at = self.segments.partition_point(|segment| segment.first < first.sequence);
-        // `self.writer` must always belong to the newest file. If the new file will be the newest, that writer is
+        let index = self.segments.partition_point(|segment| segment.first < first.sequence);
+        // `self.writer` must always belong to the newest segment. If the new segment will be the newest, that writer is
         // closed first.
-        if at == self.segments.len() {
-            self.close();
+        if index == self.segments.len() {
+            self.close_writer();
         }
-        let mut writer = self.create_segment(at, first)?;
+        let mut writer = self.create_segment(index, first)?;
         if let Err(error) = writer.append(&frames) {
-            self.remove(at);
+            self.remove(index);
             return Err(error);
         }
-        let segment = &mut self.segments[at];
+        let segment = &mut self.segments[index];
         segment.last = last.sequence;
         segment.unacked = records.len() as u64;
         segment.bytes = writer.bytes();
@@ -237,20 +234,20 @@ impl Spool {
         Ok(())
     }
 
-    /// Returns the files that were deleted for lack of space since the last call, the oldest first.
+    /// Returns the segments that were evicted since the last call, the oldest first.
     pub(crate) fn take_evicted(&mut self) -> Vec<EvictedSegment> {
         std::mem::take(&mut self.evicted)
     }
 
-    /// Loads the oldest file that has not been loaded yet, and returns its records for sending. Returns an empty list
-    /// if there is no such file.
+    /// Loads the oldest segment that has not been loaded yet, and returns its records for sending. Returns an empty
+    /// list if there is no such segment.
     pub(crate) fn load_next(&mut self) -> Vec<OutgoingRecord> {
-        while let Some(at) = self.segments.iter().position(|segment| !segment.loaded) {
-            if at + 1 == self.segments.len() {
-                // Later records must go into a new file, because the current file is now being loaded for sending.
-                self.close();
+        while let Some(index) = self.segments.iter().position(|segment| !segment.loaded) {
+            if index + 1 == self.segments.len() {
+                // Later records must go into a new segment, because the current one is now being loaded for sending.
+                self.close_writer();
             }
-            let segment = &mut self.segments[at];
+            let segment = &mut self.segments[index];
             let records = match segment::read(&segment.path, &segment.producer_id) {
                 Ok(content) => content.records,
                 Err(error) => {
@@ -267,7 +264,7 @@ impl Spool {
             if !records.is_empty() {
                 return records;
             }
-            self.remove(at);
+            self.remove(index);
         }
         Vec::new()
     }
@@ -278,11 +275,11 @@ impl Spool {
         let contains = |segment: &Segment| {
             segment.loaded && (segment.first..=segment.last).contains(&sequence)
         };
-        let Some(at) = self.segments.iter().position(contains) else { return };
-        let segment = &mut self.segments[at];
+        let Some(index) = self.segments.iter().position(contains) else { return };
+        let segment = &mut self.segments[index];
         segment.unacked = segment.unacked.saturating_sub(1);
         if segment.unacked == 0 {
-            self.remove(at);
+            self.remove(index);
         }
     }
 
@@ -318,34 +315,38 @@ impl Spool {
                 || next.producer_id != newest.producer_id
         });
         if full {
-            self.close();
+            self.close_writer();
         }
     }
 
-    fn close(&mut self) {
+    fn close_writer(&mut self) {
         self.writer = None;
     }
 
-    fn create_segment(&mut self, at: usize, record: &OutgoingRecord) -> io::Result<SegmentWriter> {
+    fn create_segment(
+        &mut self,
+        index: usize,
+        record: &OutgoingRecord,
+    ) -> io::Result<SegmentWriter> {
         let (first, producer_id) = (record.sequence, record.producer_id.clone());
         let path = self.dir.join(file_name(first, &producer_id));
         let writer = SegmentWriter::create(&path)?;
         let bytes = writer.bytes();
         let segment =
             Segment { path, producer_id, first, last: first, unacked: 0, bytes, loaded: false };
-        self.segments.insert(at, segment);
+        self.segments.insert(index, segment);
         Ok(writer)
     }
 
-    fn remove(&mut self, at: usize) {
-        if at + 1 == self.segments.len() {
-            self.close();
+    fn remove(&mut self, index: usize) {
+        if index + 1 == self.segments.len() {
+            self.close_writer();
         }
-        if let Some(segment) = self.segments.remove(at)
+        if let Some(segment) = self.segments.remove(index)
             && let Err(error) = fs::remove_file(&segment.path)
         {
-            // A segment that cannot be removed does no harm. It is sent again after a restart, and the
-            // broker recognizes the repeated records.
+            // A segment that cannot be removed does no harm. It is sent again after a restart, and the broker discards
+            // the duplicates.
             warn!("{} cannot be removed: {error}", segment.path.display());
         }
     }
@@ -364,12 +365,12 @@ fn parse_producer_id(path: &Path) -> Option<Arc<str>> {
 }
 
 /// Reads a segment that an earlier process left. Returns `None` if it contains no record that can be sent.
-fn find_segment(path: PathBuf, legacy_id: &Arc<str>) -> io::Result<Option<Segment>> {
+fn recover_segment(path: PathBuf, legacy_id: &Arc<str>) -> io::Result<Option<Segment>> {
     let producer_id = parse_producer_id(&path).unwrap_or_else(|| legacy_id.clone());
     let content = segment::read(&path, &producer_id)?;
     if content.corrupt_bytes > 0 {
         warn!(
-            "{} ends in {} bytes that are not a sample: they are ignored",
+            "{} ends in {} corrupt bytes, which are ignored",
             path.display(),
             content.corrupt_bytes
         );

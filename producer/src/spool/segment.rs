@@ -1,4 +1,4 @@
-//! A segment, which is one file of the spool: a series of records, each with a checksum.
+//! The format of a spool segment: a sequence of records, each with a checksum.
 //!
 //! ```text
 //! file   = "AKSPOOL1" record*
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use crate::record::OutgoingRecord;
 
 const MAGIC: &[u8] = b"AKSPOOL1";
-const FRAME_HEAD_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 
 /// A segment file to which records are added.
 #[derive(Debug)]
@@ -67,14 +67,14 @@ pub(super) fn encode_frame(record: &OutgoingRecord) -> Vec<u8> {
     }
     body.extend_from_slice(&record.payload);
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-    let mut frame = Vec::with_capacity(FRAME_HEAD_BYTES + body.len());
+    let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + body.len());
     frame.extend_from_slice(&length.to_be_bytes());
     frame.extend_from_slice(&crc32c::crc32c(&body).to_be_bytes());
     frame.extend_from_slice(&body);
     frame
 }
 
-/// The records of a segment, which is one file of the spool.
+/// The records of a segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SegmentContent {
     pub(super) records: Vec<OutgoingRecord>,
@@ -138,7 +138,7 @@ mod tests {
         for record in records {
             writer.append(&encode_frame(record)).expect("written");
         }
-        assert_eq!(writer.bytes(), std::fs::metadata(&path).expect("there").len());
+        assert_eq!(writer.bytes(), std::fs::metadata(&path).expect("metadata").len());
         (dir, path)
     }
 
@@ -160,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read(
+        fn records_round_trip(
             payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..20)
         ) {
             let records: Vec<_> =
@@ -170,19 +170,19 @@ mod tests {
         }
 
         #[test]
-        fn a_torn_tail_or_a_flipped_bit_costs_no_record_before_it(
-            cut in 0_usize..1000, flip in any::<bool>()
+        fn records_before_a_torn_tail_or_a_flipped_bit_are_kept(
+            seed in 0_usize..1000, flip in any::<bool>()
         ) {
             let records: Vec<_> = (1..=5).map(|n| record(n, b"{\"ts\":1}")).collect();
             let (_dir, path) = written(&records);
             let mut bytes = std::fs::read(&path).expect("read");
             let frame_bytes = encode_frame(&records[0]).len();
-            let at = cut % bytes.len();
-            if flip { bytes[at] ^= 1 } else { bytes.truncate(at) }
+            let position = seed % bytes.len();
+            if flip { bytes[position] ^= 1 } else { bytes.truncate(position) }
             std::fs::write(&path, &bytes).expect("written");
             let content = read(&path, &"p.1".into()).expect("read");
-            let whole = at.saturating_sub(MAGIC.len()) / frame_bytes;
-            let expect = if at < MAGIC.len() { 0 } else { whole };
+            let complete = position.saturating_sub(MAGIC.len()) / frame_bytes;
+            let expect = if position < MAGIC.len() { 0 } else { complete };
             prop_assert_eq!(&content.records[..], &records[..expect]);
         }
     }

@@ -24,7 +24,7 @@ fn load_all(spool: &mut Spool) -> Vec<u64> {
     }
 }
 
-fn files(dir: &tempfile::TempDir) -> usize {
+fn count_segments(dir: &tempfile::TempDir) -> usize {
     let paths = fs::read_dir(dir.path()).expect("listed").map(|it| it.expect("an entry").path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)).count()
 }
@@ -49,9 +49,9 @@ fn a_segment_is_deleted_only_when_fully_acknowledged() {
     append(&mut spool, [4]);
     spool.ack(1);
     spool.ack(3);
-    assert_eq!(files(&dir), 2);
+    assert_eq!(count_segments(&dir), 2);
     spool.ack(2);
-    assert_eq!(files(&dir), 1, "record 4 is in a segment of its own");
+    assert_eq!(count_segments(&dir), 1, "record 4 is in a segment of its own");
     drop(spool);
     assert_eq!(load_all(&mut open(&dir)), [4]);
 }
@@ -85,7 +85,7 @@ fn the_sequences_of_a_segment_stay_within_half_the_window() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut spool = open(&dir);
     append(&mut spool, [1, SEGMENT_SPAN_MAX, SEGMENT_SPAN_MAX + 1]);
-    assert_eq!(files(&dir), 2);
+    assert_eq!(count_segments(&dir), 2);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn in_flight_records_are_loaded_only_after_a_restart() {
     for n in [7, 9, 20, 21, 22] {
         spool.ack(n);
     }
-    assert_eq!(files(&dir), 0);
+    assert_eq!(count_segments(&dir), 0);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_torn_tail_is_skipped_and_a_corrupt_file_is_renamed() {
     append(&mut open(&dir), 1..=3);
     let path = dir.path().join(file_name(1, "p.1"));
     let bytes = fs::read(&path).expect("read");
-    fs::write(&path, &bytes[..bytes.len() - 1]).expect("cut");
+    fs::write(&path, &bytes[..bytes.len() - 1]).expect("truncated");
     fs::write(dir.path().join("00000000000000000009.spool"), "garbage!").expect("written");
     let mut spool = open(&dir);
     assert_eq!(load_all(&mut spool), [1, 2]);

@@ -37,9 +37,9 @@ impl Container {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::SeqCst);
         let name = format!("akt-docker-{label}-{}-{number}", std::process::id());
-        let head = ["run", "--detach", "--name", &name];
-        let tail = [IMAGE, "sh", "-c", command];
-        docker(&[&head[..], flags, &tail[..]].concat()).expect("a container");
+        let run_args = ["run", "--detach", "--name", &name];
+        let image_args = [IMAGE, "sh", "-c", command];
+        docker(&[&run_args[..], flags, &image_args[..]].concat()).expect("a container");
         Self { name }
     }
 
@@ -80,22 +80,22 @@ fn docker_stats(name: &str) -> f64 {
 }
 
 #[test]
-fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
+fn the_samples_of_a_busy_container_agree_with_docker_stats() {
     let Some((dir, broker)) = set_up() else { return };
     let flags = ["--cpus=0.1", "--memory=64m", "--pids-limit=50", "--label=aklight.alert.cpu=> 9"];
     let busy = Container::run("busy", &flags, "while :; do :; done");
     let _producer = start_producer(&broker, dir.path());
     let cpu = busy.topic("metrics", "/cpu");
     wait_until("samples", || samples(&broker, &cpu).len() >= 3);
-    let theirs: Vec<f64> = (0..3).map(|_| docker_stats(&busy.name)).collect();
-    let ours: Vec<f64> =
+    let engine_values: Vec<f64> = (0..3).map(|_| docker_stats(&busy.name)).collect();
+    let producer_values: Vec<f64> =
         samples(&broker, &cpu).iter().filter_map(|sample| sample["value"].as_f64()).collect();
     // The producer and the container engine measure during different seconds. The results are still
     // comparable, because the CPU quota keeps the container's use near 10 % in every second. Even a
     // busy host gives the container these 10 %.
     let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
-    let difference = (mean(&theirs) - mean(&ours[1..])).abs();
-    assert!(difference < 4.0, "ours {ours:?}, theirs {theirs:?}");
+    let difference = (mean(&engine_values) - mean(&producer_values[1..])).abs();
+    assert!(difference < 4.0, "producer {producer_values:?}, engine {engine_values:?}");
     let last = |metric: &str| samples(&broker, &busy.topic("metrics", metric)).pop().expect(metric);
     assert_eq!(last("/cpu")["limit_cpus"], 0.1);
     assert_eq!(last("/memory")["limit_bytes"], 64 << 20);
@@ -159,9 +159,9 @@ fn a_removed_container_has_no_more_samples() {
         .collect();
     assert_eq!(events, ["die", "destroy"]);
     let samples_at_removal = samples(&broker, &before.topic("metrics", "/state")).len();
-    let seen = samples(&broker, &later.topic("metrics", "/state")).len();
-    wait_until("more of the other", || {
-        samples(&broker, &later.topic("metrics", "/state")).len() > seen + 2
+    let count_before = samples(&broker, &later.topic("metrics", "/state")).len();
+    wait_until("further samples of the other container", || {
+        samples(&broker, &later.topic("metrics", "/state")).len() > count_before + 2
     });
     assert_eq!(samples(&broker, &before.topic("metrics", "/state")).len(), samples_at_removal);
     assert!(broker.records().iter().all(|record| !record.topic.contains(&out.name)));
@@ -187,8 +187,8 @@ fn a_crash_looping_container_is_restarting_and_counted() {
 fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
     let Some((dir, broker)) = set_up() else { return };
     let _producer = start_producer(&broker, dir.path());
-    // The first process of a container ignores SIGTERM unless it handles the signal. So all these
-    // containers are ended by SIGKILL, which gives exit code 137.
+    // The main process of a container ignores SIGTERM unless it handles the signal. So all these containers are ended
+    // by SIGKILL, which gives exit code 137.
     let run = |name| Container::run(name, &[], "sleep 600");
     let requested = [
         (run("stop"), &["stop", "--time=1"][..]),
@@ -219,7 +219,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
     // Each container fails once, when the file /fail appears.
     let run = |name, flags: &[&str], fail: &str| {
         let wait = "until [ -e /fail ]; do sleep 0.2; done; rm /fail";
-        Container::run(name, flags, &format!("{wait}; echo last words; {fail}"))
+        Container::run(name, flags, &format!("{wait}; echo fatal error; {fail}"))
     };
     let limited = ["--restart=always", "--memory=32m", "--memory-swap=32m"];
     let cases = [
@@ -245,7 +245,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         wait_for(&broker, &container.topic("metrics", "/state"), |state| state["failed"] == 1);
         assert_eq!((&die["exit_code"], &die["failed"]), (&(*code).into(), &1.into()), "{die}");
         assert_eq!(die["oom_killed"], u8::from(*code == 137), "{die}");
-        assert_eq!(die["last_output"], "last words", "{die}");
+        assert_eq!(die["last_output"], "fatal error", "{die}");
     }
 }
 

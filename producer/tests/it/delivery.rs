@@ -41,21 +41,21 @@ fn wait_for_after(broker: &FakeBroker, ts: u64) {
 /// Checks the records of producer processes that ran one after the other. `processes` is the
 /// number of these processes. Every sample must have arrived exactly once, and the sequence
 /// numbers of each process must have no gaps.
-fn check_all_once(records: &[StoredRecord], processes: usize) {
+fn check_exactly_once(records: &[StoredRecord], processes: usize) {
     let mut sequences = BTreeMap::<&str, Vec<u64>>::new();
     for record in records {
         sequences.entry(&record.producer).or_default().push(record.sequence);
     }
-    assert_eq!(sequences.len(), processes, "each process has a name of its own");
+    assert_eq!(sequences.len(), processes, "each process has its own producer id");
     for sequences in sequences.values_mut() {
         sequences.sort_unstable();
-        let counted = sequences.windows(2).all(|pair| pair[1] == pair[0] + 1);
-        assert!(counted, "a sequence is missing: {sequences:?}");
+        let is_consecutive = sequences.windows(2).all(|pair| pair[1] == pair[0] + 1);
+        assert!(is_consecutive, "a sequence is missing: {sequences:?}");
     }
-    // Rollups are left out, because a minute in which a producer was restarted has two rollups.
+    // Rollups are omitted, because a minute in which a producer was restarted has two rollups.
     let samples = || records.iter().filter(|record| record.topic.starts_with("metrics/"));
     let measured: HashSet<_> = samples().map(|r| (r.topic.clone(), r.ts())).collect();
-    assert_eq!(measured.len(), samples().count(), "a sample came under two sequences");
+    assert_eq!(measured.len(), samples().count(), "a sample has two sequence numbers");
 }
 
 /// Checks that the samples of each metric are in time order, and that there is no gap between the
@@ -115,17 +115,17 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
     let share =
         memory["bytes"].as_f64().expect("bytes") / memory["limit_bytes"].as_f64().expect("limit");
     assert!((share * 100.0 - memory["value"].as_f64().expect("percent")).abs() < 0.01, "{memory}");
-    check_all_once(&broker.records(), 1);
+    check_exactly_once(&broker.records(), 1);
 }
 
 #[test]
 fn rollups_and_self_usage_are_sent_too() {
     let (dir, broker) = dir_and_broker();
     let mut producer = ProducerProcess::start(&broker.name(), dir.path());
-    wait_until("a cost", || broker.records_of("cost").pop());
+    wait_until("a cost sample", || broker.records_of("cost").pop());
     producer.signal(Signal::SIGTERM);
     producer.wait();
-    let cost = broker.records_of("cost").pop().expect("a cost").sample;
+    let cost = broker.records_of("cost").pop().expect("a cost sample").sample;
     assert_eq!(cost["unit"], "percent");
     assert!(cost["value"].as_f64().is_some_and(|value| value < 100.0), "{cost}");
     assert!(cost["bytes"].as_u64().is_some_and(|bytes| bytes > 1 << 20), "{cost}");
@@ -133,8 +133,8 @@ fn rollups_and_self_usage_are_sent_too() {
     for metric in METRICS {
         let samples = broker.records_of(metric);
         let rollups = broker.records_in(&format!("rollup/1m/metrics/docker/p1/{metric}"));
-        let counted: u64 = rollups.iter().filter_map(|r| r.sample["count"].as_u64()).sum();
-        assert_eq!(counted, samples.len() as u64, "{metric}: every sample is in one minute");
+        let total: u64 = rollups.iter().filter_map(|r| r.sample["count"].as_u64()).sum();
+        assert_eq!(total, samples.len() as u64, "{metric}: every sample is in one minute");
         for rollup in rollups {
             assert_eq!((&rollup.key[..], rollup.ts() % 60_000), (&b"p1"[..], 0));
             let value = |name: &str| rollup.sample[name].as_f64().expect("a number");
@@ -177,14 +177,15 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     let gap_until = now_ms();
     broker.restart();
     wait_for_after(&broker, gap_until + 2 * 5000);
-    check_all_once(&broker.records(), 1);
+    check_exactly_once(&broker.records(), 1);
     check_no_gap(&broker, gap_until + 2 * 5000);
     // The first samples after the broker stopped are not checked. They may have been sent before the producer noticed
     // that the connection was lost, and are then not marked as late.
     let gap = gap_from + INTERVAL_MS..gap_until;
-    let of_gap: Vec<_> = broker.records().into_iter().filter(|r| gap.contains(&r.ts())).collect();
-    assert!(of_gap.len() > 60, "{} samples in 4.8 s", of_gap.len());
-    assert!(of_gap.iter().all(StoredRecord::is_late));
+    let outage_records: Vec<_> =
+        broker.records().into_iter().filter(|r| gap.contains(&r.ts())).collect();
+    assert!(outage_records.len() > 60, "{} samples in 4.8 s", outage_records.len());
+    assert!(outage_records.iter().all(StoredRecord::is_late));
     let after: Vec<_> =
         broker.records().into_iter().filter(|r| r.ts() > gap_until + 6000).collect();
     assert!(after.iter().all(|record| !record.is_late()), "no longer late");
@@ -217,7 +218,7 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
     let third_from = now_ms();
     broker.restart();
     wait_for_after(&broker, third_from + 2000);
-    check_all_once(&broker.records(), 3);
+    check_exactly_once(&broker.records(), 3);
     check_no_gap(&broker, killed);
     for metric in METRICS {
         let records = broker.records_of(metric);
@@ -235,11 +236,11 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
     let (dir, broker) = dir_and_broker();
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
-    broker.lock().mute_after = Some(0);
+    broker.lock().stop_acking_after = Some(0);
     let muted_from = now_ms();
     wait_for_after(&broker, muted_from + 1000);
     broker.stop();
-    wait_until("the loss", || first.log().contains("no broker is available"));
+    wait_until("the disconnect", || first.log().contains("no broker is available"));
     let lost = now_ms();
     wait_until("late samples", || now_ms() > lost + 1000);
     let killed = now_ms();
@@ -249,7 +250,7 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
     wait_for_after(&broker, killed + 2000);
     let duplicates = broker.lock().duplicates;
     assert!(duplicates >= 16, "unacknowledged records are sent again: {duplicates}");
-    check_all_once(&broker.records(), 2);
+    check_exactly_once(&broker.records(), 2);
     check_no_gap(&broker, killed);
     assert_eq!(broker.lock().below_window, 0);
 }
@@ -259,7 +260,7 @@ fn the_last_samples_are_sent_or_spooled_at_shutdown() {
     let (dir, broker) = dir_and_broker();
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
-    broker.lock().mute_after = Some(0);
+    broker.lock().stop_acking_after = Some(0);
     wait_for_after(&broker, now_ms() + 500);
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().code(), Some(0));
@@ -270,7 +271,7 @@ fn the_last_samples_are_sent_or_spooled_at_shutdown() {
     wait_for_after(&broker, ended + 1000);
     let duplicates = broker.lock().duplicates;
     assert!(duplicates >= 8, "{duplicates}");
-    check_all_once(&broker.records(), 2);
+    check_exactly_once(&broker.records(), 2);
 }
 
 #[test]
@@ -288,7 +289,7 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
     let gap_until = now_ms();
     broker.restart();
     wait_for_after(&broker, gap_until + 1000);
-    check_all_once(&broker.records(), 1);
+    check_exactly_once(&broker.records(), 1);
     check_no_gap(&broker, gap_until);
 }
 
@@ -296,12 +297,12 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
 fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     const SPOOLED: usize = 20_000;
     let dir = tempfile::tempdir().expect("a directory");
-    spool(dir.path(), SPOOLED);
+    write_legacy_spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start_ordered();
     for limit in [5_000, 12_000] {
         let mut producer = ProducerProcess::start(&broker.name(), dir.path());
-        broker.lock().mute_after = Some(limit);
-        wait_until("a part of it", || broker.lock().partitions[0].len() >= limit);
+        broker.lock().stop_acking_after = Some(limit);
+        wait_until("a part of the backlog", || broker.lock().partitions[0].len() >= limit);
         producer.kill();
         broker.stop();
         broker.restart();
@@ -315,7 +316,7 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
 }
 
 /// Fills a spool directory in the format of earlier releases, whose file names contain no producer id.
-fn spool(dir: &Path, records: usize) {
+fn write_legacy_spool(dir: &Path, records: usize) {
     let mut spool = Spool::open(dir, 64 << 20, "p1").expect("a spool");
     for n in 1..=records as u64 {
         let record = OutgoingRecord {
@@ -336,7 +337,7 @@ fn spool(dir: &Path, records: usize) {
     }
 }
 
-/// Checks that the records that [`spool`] wrote have arrived, once and in order.
+/// Checks that the records that [`write_legacy_spool`] wrote have arrived, once and in order.
 fn check_spooled(broker: &FakeBroker, records: usize) {
     let cpu = broker.records_of("cpu");
     let spooled: Vec<u64> =
@@ -345,7 +346,7 @@ fn check_spooled(broker: &FakeBroker, records: usize) {
 }
 
 #[test]
-fn producers_of_one_name_lose_nothing_to_each_other() {
+fn producers_with_the_same_name_lose_no_records() {
     let (dir, broker) = dir_and_broker();
     let first = ProducerProcess::start(&broker.name(), &dir.path().join("1"));
     wait_for_each(&broker, 2);
@@ -359,7 +360,7 @@ fn producers_of_one_name_lose_nothing_to_each_other() {
     assert_eq!(broker.lock().below_window, 0);
     assert_eq!(broker.lock().duplicates, 0);
     drop((first, second));
-    check_all_once(&broker.records(), 2);
+    check_exactly_once(&broker.records(), 2);
 }
 
 #[test]
@@ -371,7 +372,7 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
         .map(|name| {
             let dir = dir.path().join(name);
             std::fs::create_dir(&dir).expect("made");
-            spool(&dir, SPOOLED);
+            write_legacy_spool(&dir, SPOOLED);
             ProducerProcess::start(&broker.name(), &dir)
         })
         .collect();
@@ -386,16 +387,16 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
 }
 
 #[test]
-fn records_refused_for_a_duplicate_id_are_resent_under_a_new_one() {
+fn records_rejected_for_a_duplicate_id_are_resent_under_a_new_one() {
     const SPOOLED: usize = 5_000;
     let dir = tempfile::tempdir().expect("a directory");
-    spool(dir.path(), SPOOLED);
+    write_legacy_spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start_ordered();
     broker.lock().highest.insert("p1".to_owned(), u64::MAX);
     let producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, now_ms());
-    assert!(broker.lock().below_window > 0, "the broker refused some");
+    assert!(broker.lock().below_window > 0, "the broker rejected some records");
     assert_eq!(producer.log().matches("producer id 'p1' is used by another producer").count(), 1);
     check_spooled(&broker, SPOOLED);
-    check_all_once(&broker.records(), 2);
+    check_exactly_once(&broker.records(), 2);
 }

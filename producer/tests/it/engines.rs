@@ -73,14 +73,16 @@ impl Fixture {
 
     /// Waits until a topic has more than `count` new records.
     fn wait_for_more(&self, topic: &str, count: usize) {
-        let seen = self.broker.records_in(topic).len();
-        wait_until("more", || self.broker.records_in(topic).len() > seen + count);
+        let count_before = self.broker.records_in(topic).len();
+        wait_until("further records", || {
+            self.broker.records_in(topic).len() > count_before + count
+        });
     }
 }
 
 /// Waits until the producer notices that the container engine has stopped.
 fn wait_for_disconnect(producer: &ProducerProcess) {
-    wait_until("the loss", || producer.log().contains("the container engine is unavailable"));
+    wait_until("the disconnect", || producer.log().contains("the container engine is unavailable"));
 }
 
 fn exited(code: i64) -> Value {
@@ -183,7 +185,7 @@ fn events_are_requested_with_a_filter_before_the_list() {
 }
 
 #[test]
-fn values_that_bollard_does_not_know_hide_no_container() {
+fn unknown_enum_values_do_not_hide_containers() {
     let fixture = Fixture::new(podman());
     let host_config = json!({"Isolation": "Default", "RestartPolicy": {"Name": "never"}});
     let state = json!({"Status": "running", "Health": {"Status": "reset"}});
@@ -263,26 +265,27 @@ fn a_docker_29_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
 fn an_exit_before_startup_is_classified_by_past_events() {
     let kill = event("kill", ID, 4, &json!({"signal": "9"}));
     let die = event("die", ID, 5, &json!({"exitCode": "137"}));
-    for (remembered, failed) in [(vec![&kill, &die], 0), (vec![&die], 1), (vec![], 0)] {
+    for (past_events, failed) in [(vec![&kill, &die], 0), (vec![&die], 1), (vec![], 0)] {
         let fixture = Fixture::new(docker_29());
         fixture.engine.put(ID, "web", json!({"State": exited(137)}));
-        fixture.engine.replay(&remembered);
+        fixture.engine.replay(&past_events);
         let _producer = fixture.watch(&[]);
         let state = fixture.wait_for("metrics/docker/p1/web/state", |_| true);
-        assert_eq!(state["failed"], failed, "{remembered:?}");
+        assert_eq!(state["failed"], failed, "{past_events:?}");
     }
 }
 
 #[test]
 fn a_podman_stop_without_an_event_is_no_failure() {
     let (fixture, producer) = Fixture::watching_web(podman(), &[]);
-    let describe = format!("/containers/{ID}/json");
-    let described = || fixture.engine.requests().iter().filter(|r| r.ends_with(&describe)).count();
-    let before = described();
+    let inspect_path = format!("/containers/{ID}/json");
+    let inspect_count =
+        || fixture.engine.requests().iter().filter(|r| r.ends_with(&inspect_path)).count();
+    let before = inspect_count();
     let started = "2026-11-26T01:20:36.466780314Z";
     let stopping = json!({"Status": "stopping", "Pid": 0, "StartedAt": started});
     fixture.engine.put(ID, "web", json!({"State": stopping}));
-    wait_until("an inspect request", || described() > before);
+    wait_until("an inspect request", || inspect_count() > before);
     fixture.wait_for_more("metrics/docker/p1/web/state", 1);
     fixture.engine.put(ID, "web", json!({"State": exited(137)}));
     fixture.engine.emit("died", ID, NANOS, json!({"exitCode": "137"}));
@@ -322,7 +325,7 @@ fn a_remote_engine_is_queried_for_stats() {
 }
 
 #[test]
-fn an_engine_that_was_restarted_is_found_again_and_its_list_is_new() {
+fn after_an_engine_restart_the_watcher_reconnects_and_lists_again() {
     let (mut fixture, producer) = Fixture::with_web_container();
     fixture.engine.stop();
     wait_for_disconnect(&producer);
@@ -377,7 +380,7 @@ fn a_late_socket_is_found_and_its_absence_is_logged_once() {
 }
 
 #[test]
-fn include_and_exclude_choose() {
+fn include_and_exclude_select_containers() {
     let fixture = Fixture::new(docker_29());
     fixture.engine.put("aaaa", "web-1", json!({}));
     fixture.engine.put("bbbb", "db", json!({}));
@@ -386,7 +389,7 @@ fn include_and_exclude_choose() {
     fixture.engine.put("dddd", "web-3", labels(json!({"aklight.enable": "false"})));
     let flags = ["--include=web-*", "--exclude=label=tier=test"];
     let producer = fixture.watch(&flags);
-    wait_until("some", || fixture.broker.records_in("metrics/docker/p1/web-1/state").len() > 3);
+    wait_until("samples", || fixture.broker.records_in("metrics/docker/p1/web-1/state").len() > 3);
     let records = fixture.broker.records();
     for name in ["db", "web-2", "web-3"] {
         let level = format!("/{name}");
@@ -396,11 +399,11 @@ fn include_and_exclude_choose() {
 }
 
 #[test]
-fn a_collector_that_is_killed_is_back_and_watches_again() {
+fn a_killed_docker_collector_is_restarted() {
     let (fixture, producer) = Fixture::with_web_container();
     let before = wait_until("the collector", || producer.collector("docker_collector"));
     crate::support::send(before, nix::sys::signal::Signal::SIGKILL);
-    let after = wait_until("another", || {
+    let after = wait_until("a new collector", || {
         producer.collector("docker_collector").filter(|pid| *pid != before)
     });
     assert!(crate::support::is_alive(after));
@@ -430,7 +433,7 @@ fn a_container_that_cannot_be_inspected_is_skipped() {
         .engine
         .set_response(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
     let producer = fixture.watch(&[]);
-    wait_until("some", || fixture.broker.records_in("metrics/docker/p1/web/memory").len() > 3);
+    wait_until("samples", || fixture.broker.records_in("metrics/docker/p1/web/memory").len() > 3);
     fixture.wait_for("metrics/docker/p1/odd/state", |_| true);
     // Although requests about one container fail, the events of the other containers are reported.
     fixture.engine.emit("die", "aaaa", NANOS, json!({"exitCode": "1"}));
@@ -465,7 +468,7 @@ fn a_hanging_container_request_blocks_no_other() {
     engine.emit("die", "bbbb", NANOS, json!({"exitCode": "9"}));
     engine.emit("oom", ID, NANOS + 1, json!({}));
     fixture.wait_for_event("oom");
-    wait_until("it is given up", || both_skipped(&producer.log()));
+    wait_until("both requests to time out", || both_skipped(&producer.log()));
     fixture.wait_for("events/docker/p1/half", |event| event["exit_code"] == 9);
     let times: Vec<u64> = broker.records_in(topic).iter().map(|record| record.ts()).collect();
     assert!(times.last() > first["ts"].as_u64().map(|ts| ts + 5000).as_ref(), "{times:?}");

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use crate::support::{ProducerProcess, dir_and_broker, is_alive, send, wait_until};
 
 #[test]
-fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
+fn collectors_have_process_titles_and_all_processes_have_one_thread() {
     let dir = tempfile::tempdir().expect("a directory");
     let producer = ProducerProcess::start("127.0.0.1:1", dir.path());
     let collectors = producer.collectors();
@@ -27,7 +27,7 @@ fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
 }
 
 #[test]
-fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
+fn a_killed_collector_is_restarted_within_a_second() {
     let (dir, broker) = dir_and_broker();
     let producer = ProducerProcess::start(&broker.name(), dir.path());
     for (name, metric) in [("cpu_collector", "cpu"), ("mem_collector", "memory")] {
@@ -36,16 +36,16 @@ fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
         send(before, Signal::SIGKILL);
         let killed = Instant::now();
         let after =
-            wait_until("another one", || producer.collector(name).filter(|pid| *pid != before));
+            wait_until("a new collector", || producer.collector(name).filter(|pid| *pid != before));
         assert!(killed.elapsed() < Duration::from_secs(1), "{:?}", killed.elapsed());
         assert!(is_alive(after));
-        let seen = broker.records_of(metric).len();
-        wait_until("further samples", || broker.records_of(metric).len() > seen + 1);
+        let count_before = broker.records_of(metric).len();
+        wait_until("further samples", || broker.records_of(metric).len() > count_before + 1);
     }
 }
 
 #[test]
-fn a_collector_that_keeps_dying_costs_a_fork_a_second_at_most() {
+fn restarts_of_a_crash_looping_collector_are_rate_limited() {
     let dir = tempfile::tempdir().expect("a directory");
     let producer = ProducerProcess::start("127.0.0.1:1", dir.path());
     let started = Instant::now();
@@ -63,7 +63,7 @@ fn a_collector_that_keeps_dying_costs_a_fork_a_second_at_most() {
 }
 
 #[test]
-fn a_parent_that_is_killed_takes_its_collectors_with_it() {
+fn collectors_exit_when_the_parent_is_killed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut producer = ProducerProcess::start("127.0.0.1:1", dir.path());
     let collectors = producer.collectors();
@@ -72,7 +72,7 @@ fn a_parent_that_is_killed_takes_its_collectors_with_it() {
     send(collectors[0], Signal::SIGSTOP);
     producer.kill();
     for pid in collectors {
-        wait_until("a collector's end", || !is_alive(pid));
+        wait_until("a collector to exit", || !is_alive(pid));
     }
 }
 
@@ -91,7 +91,7 @@ fn a_signal_stops_all_processes_and_sets_the_exit_code() {
 }
 
 #[test]
-fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
+fn collectors_ignore_sigint() {
     let (dir, broker) = dir_and_broker();
     let mut producer = ProducerProcess::start(&broker.name(), dir.path());
     let collectors = producer.collectors();
@@ -99,8 +99,8 @@ fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
     // check that they ignore the signal and keep measuring until their parent stops them.
     collectors.into_iter().for_each(|pid| send(pid, Signal::SIGINT));
     for metric in ["cpu", "memory"] {
-        let seen = broker.records_of(metric).len();
-        wait_until("samples", || broker.records_of(metric).len() > seen + 2);
+        let count_before = broker.records_of(metric).len();
+        wait_until("samples", || broker.records_of(metric).len() > count_before + 2);
     }
     assert_eq!(producer.collectors(), collectors);
     producer.signal(Signal::SIGINT);
@@ -109,12 +109,12 @@ fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
 }
 
 #[test]
-fn a_second_producer_on_the_same_spool_is_refused_with_a_hint() {
+fn a_second_producer_on_the_same_spool_exits_with_a_hint() {
     let dir = tempfile::tempdir().expect("a directory");
     let first = ProducerProcess::start("127.0.0.1:1", dir.path());
     wait_until("the lock", || dir.path().join("lock").exists());
     first.collectors();
-    wait_until("the first try", || first.log().contains("no broker"));
+    wait_until("the first connection attempt", || first.log().contains("no broker"));
     let mut second = ProducerProcess::start("127.0.0.1:1", dir.path());
     assert_eq!(second.wait().code(), Some(1));
     assert!(second.log().contains("--spool-dir"), "{}", second.log());

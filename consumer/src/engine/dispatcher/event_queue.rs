@@ -1,4 +1,4 @@
-//! The queue of alert events: records about alerts and deliveries that the broker has yet to store.
+//! The queue of alert events: records of alert states and deliveries that the broker has yet to store.
 //!
 //! Invariant: the sequence numbers are consecutive, because the task that sends the events accepts no gap.
 
@@ -56,7 +56,7 @@ impl AlertEventQueue {
         self.events.iter_mut()
     }
 
-    /// Passes each event to the sending task once.
+    /// Passes each event to the sender task once.
     pub(super) fn dispatch(&mut self) {
         let dispatched = self.dispatched_sequence;
         for event in self.events.iter().filter(|event| event.sequence > dispatched) {
@@ -68,7 +68,7 @@ impl AlertEventQueue {
         }
     }
 
-    /// Removes the events up to `sequence`, to which the broker has replied.
+    /// Removes the events up to `sequence`, which the broker has acknowledged.
     pub fn on_published(&mut self, sequence: u64) {
         while self.events.front().is_some_and(|first| first.sequence <= sequence) {
             self.events.pop_front();

@@ -1,13 +1,12 @@
 //! Acknowledgements, mutes and quiet hours.
 //!
 //! If an alert changes while it is muted or in quiet hours, the change is suppressed: it is recorded and printed as
-//! usual, but no message is sent. The rule's state machine is informed that users were not notified, so it reports the
-//! change again with each sample while the alert stays in its new state. A message is sent once the mute or the quiet
-//! hours have ended. Reminders are suppressed in the same way.
+//! usual, but no notification is sent. The rule's state machine is informed that users were not notified, so it reports
+//! the change again with each sample while the alert stays in its new state. A notification is sent once the mute or
+//! the quiet hours have ended. Reminders are suppressed in the same way.
 //!
-//! No more samples will come if the container or the rule was removed. In that case, the message about
-//! the end of the alert is stored, and waits until the mute or the quiet hours end. It is sent earlier
-//! if a user removes the mute.
+//! No more samples will come if the container or the rule was removed. In that case, the resolved notification is
+//! stored, and waits until the mute or the quiet hours end. It is sent earlier if a user removes the mute.
 
 use aklight_common::{Pattern, Topic};
 use tracing::{info, warn};
@@ -60,7 +59,7 @@ impl Suppressions {
         Some(affected)
     }
 
-    /// Removes a mute. If `pattern` is a single topic, removes every mute that silences `rule` for that topic, even a
+    /// Removes a mute. If `pattern` is a single topic, removes every mute that applies to `rule` for that topic, even a
     /// mute that also covers other topics.
     pub fn unmute(&mut self, rule: &str, pattern: &Pattern) {
         let covers =
@@ -69,7 +68,7 @@ impl Suppressions {
             .retain(|mute| (mute.rule.as_str(), &mute.pattern) != (rule, pattern) && !covers(mute));
     }
 
-    /// Removes the mutes that have ended. Returns whether there were any.
+    /// Removes the mutes that have expired. Returns whether there were any.
     pub fn expire_mutes(&mut self, now_ms: u64) -> bool {
         let before = self.mutes.len();
         self.mutes.retain(|mute| mute.until_ms > now_ms);
@@ -97,8 +96,8 @@ impl Suppressions {
         let renamed = |mute: &Mute| {
             Some(Mute { pattern: to.rename_in_pattern(&mute.pattern, from)?, ..mute.clone() })
         };
-        let more: Vec<_> = self.mutes.iter().filter_map(renamed).collect();
-        self.mutes.extend(more.into_iter().take(MUTES_MAX.saturating_sub(self.mutes.len())));
+        let copies: Vec<_> = self.mutes.iter().filter_map(renamed).collect();
+        self.mutes.extend(copies.into_iter().take(MUTES_MAX.saturating_sub(self.mutes.len())));
     }
 
     pub(super) fn acknowledged_by(&self, alert: &Alert) -> Option<&str> {
@@ -108,13 +107,13 @@ impl Suppressions {
         found.map(|it| it.by.as_str())
     }
 
-    /// Returns the time at which the last mute of an alert ends.
+    /// Returns the time at which the last mute of an alert expires.
     pub(super) fn muted_until_ms(&self, alert: &Alert, now_ms: u64) -> Option<u64> {
         let mutes = self.mutes.iter().filter(|mute| mute.covers(&alert.rule, &alert.topic));
         mutes.map(|mute| mute.until_ms).filter(|until_ms| *until_ms > now_ms).max()
     }
 
-    /// Returns the time until which a mute or the quiet hours suppress the messages about an alert.
+    /// Returns the time until which a mute or the quiet hours suppress the notifications about an alert.
     pub(super) fn until_ms(&self, alert: &Alert, now_ms: u64) -> Option<u64> {
         let quiet_ms = self.quiet_hours.as_ref().and_then(|it| it.until_ms(alert.severity, now_ms));
         quiet_ms.max(self.muted_until_ms(alert, now_ms))

@@ -1,39 +1,38 @@
-//! The delivery of one message, as a state machine.
+//! The delivery of one notification, as a state machine.
 //!
 //! The code is pure: it receives a response and the time, and returns the next step.
 //!
 //! ```text
-//! Send: pass the message to the service
+//! Send: pass the notification to the service
 //!     accepted, with an id                ─▶ Poll
 //!     accepted without an id, or arrived  ─▶ delivered
-//!     transient failure                   ─▶ Send, after a pause
+//!     transient failure                   ─▶ Send, after a backoff
 //!     only a template is allowed          ─▶ Send, as a template; failed if none is set up
 //!     refused permanently                 ─▶ failed
 //!     unknown whether it was accepted     ─▶ Lookup
-//! Lookup: does the service have the message?
+//! Lookup: does the service have the notification?
 //!     yes                                 ─▶ as for the response to Send
 //!     no                                  ─▶ Send
-//!     no response for now                 ─▶ Lookup, after a pause
+//!     no response for now                 ─▶ Lookup, after a backoff
 //!     the request is refused              ─▶ failed
-//! Poll: what is the status of the accepted message?
+//! Poll: what is the status of the accepted notification?
 //!     it arrived                          ─▶ delivered
 //!     it failed                           ─▶ as for the response to Send
-//!     not known yet                       ─▶ Poll, after a pause; delivered after the last poll
+//!     not known yet                       ─▶ Poll, after a delay; delivered after the last poll
 //!     the request is refused              ─▶ delivered
 //! ```
 //!
-//! A new message begins with Send. A message that may have been sent before a crash begins with Lookup, or with Poll if
-//! the service's id of it is known. In Send and Lookup, a message fails when it reaches its maximum age. In Poll, the
-//! number of requests is limited, and the job reports the message as delivered unless the service reports a failure.
+//! A new notification begins with Send. A notification that may have been sent before a crash begins with Lookup, or
+//! with Poll if the service's id of it is known. In Send and Lookup, a notification fails when it reaches its maximum
+//! age. In Poll, the number of requests is limited, and the job reports the notification as delivered unless the
+//! service reports a failure.
 //!
-//! Attempts to send are not counted, because an outage may last for any time. After a temporary failure,
-//! the message is tried again until it reaches its maximum age. The pauses between attempts double up to
-//! a limit.
+//! The number of attempts is unlimited, because an outage may last for any time. A transient failure is retried with
+//! capped exponential backoff until the notification reaches its maximum age.
 //!
-//! Some delivery services support no look-up. For them, Send replaces Lookup: the message is sent again under the same
-//! reference. A receiver that accepts messages but responds slowly may get a duplicate with each attempt. To keep
-//! duplicates few, the pauses before these attempts double without a limit. There are about ten attempts in half an
-//! hour.
+//! Some delivery services support no lookup. For them, Send replaces Lookup: the notification is resent under the same
+//! reference. A receiver that accepts notifications but responds slowly may get a duplicate with each attempt. To keep
+//! duplicates few, the backoff before these attempts has no cap. There are about ten attempts in half an hour.
 
 use std::time::Duration;
 
@@ -46,52 +45,52 @@ use crate::notify::delivery::{DeliveryError, DeliveryReceipt};
 /// The next request to the delivery service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeliveryStage {
-    /// Pass the message to the delivery service.
+    /// Pass the notification to the delivery service.
     Send,
-    /// Look up whether the delivery service has the message.
+    /// Look up whether the delivery service has the notification.
     Lookup,
-    /// Poll the status of the message.
+    /// Poll the status of the notification.
     Poll {
-        /// The delivery service's id of the message.
+        /// The delivery service's id of the notification.
         sid: String,
         /// The number of status requests so far.
         polls: usize,
     },
 }
 
-/// What happens to a message after the delivery service has responded, or has failed to.
+/// What happens to a notification after the delivery service has responded, or has failed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobOutcome {
     /// The delivery is not finished. The next request is made when it is due.
     Pending,
-    /// The message is delivered, as far as can be known.
+    /// The notification is delivered, as far as can be known.
     Delivered {
-        /// Whether the message is known to have arrived.
+        /// Whether the notification is known to have arrived.
         confirmed: bool,
     },
-    /// The message is given up, and not tried again automatically.
+    /// The notification is abandoned, and not retried automatically.
     Failed { reason: String },
 }
 
-/// A message and the state of its delivery.
+/// A notification and the state of its delivery.
 #[derive(Debug)]
 pub struct DeliveryJob {
     pub notification: PendingNotification,
     /// The next request to the delivery service.
     pub stage: DeliveryStage,
-    /// Whether an earlier attempt with an unknown result may have passed the message to the delivery service.
+    /// Whether an earlier attempt with an unknown result may have passed the notification to the delivery service.
     pub maybe_sent: bool,
-    /// Whether the message is sent as an approved WhatsApp template instead of as free text.
+    /// Whether the notification is sent as an approved WhatsApp template instead of as free text.
     pub template: bool,
     /// The earliest time of the next request, in milliseconds of a monotonic clock.
     pub due_ms: u64,
     /// The reason why the last attempt failed, if the failure may be temporary.
     pub last_error: Option<String>,
-    /// The time at which the message is reported as delayed if it is still undelivered; `None` if no such report is
-    /// needed any more.
+    /// The time at which the notification is reported as delayed if it is still undelivered; `None` if no such report
+    /// is needed any more.
     pub fallback_at_ms: Option<u64>,
-    /// The ids of the messages that must be sent before this one: earlier messages to the same recipient about the same
-    /// alerts. Otherwise the end of an alert could be reported before its beginning.
+    /// The ids of the notifications that must be sent before this one: earlier notifications to the same recipient
+    /// about the same alerts. Otherwise a resolved notification could overtake the firing one.
     pub blocked_by: Vec<u64>,
     deadline_ms: u64,
     supports_lookup: bool,
@@ -100,7 +99,8 @@ pub struct DeliveryJob {
 }
 
 impl DeliveryJob {
-    /// Creates the job that delivers `notification`. `maybe_sent` is true if the message may have been sent before.
+    /// Creates the job that delivers `notification`. `maybe_sent` is true if the notification may have been sent
+    /// before.
     pub fn new(
         notification: PendingNotification,
         maybe_sent: bool,
@@ -117,7 +117,7 @@ impl DeliveryJob {
             let builder = ExponentialBuilder::new().with_min_delay(policy.backoff_initial);
             builder.with_max_delay(max_delay).without_max_times().with_jitter().build()
         };
-        let fallback_at_ms = now_ms + milliseconds(policy.fallback_after);
+        let fallback_at_ms = now_ms + to_millis(policy.fallback_after);
         Self {
             stage,
             maybe_sent,
@@ -126,7 +126,7 @@ impl DeliveryJob {
             last_error: None,
             fallback_at_ms: (!notification.fell_back).then_some(fallback_at_ms),
             blocked_by: Vec::new(),
-            deadline_ms: now_ms + milliseconds(policy.age_max),
+            deadline_ms: now_ms + to_millis(policy.age_max),
             supports_lookup,
             backoff: backoff(policy.backoff_max),
             backoff_in_doubt: backoff(policy.age_max),
@@ -134,26 +134,27 @@ impl DeliveryJob {
         }
     }
 
-    /// Returns whether the delivery service has yet to confirm that it accepted the message.
+    /// Returns whether the delivery service has yet to confirm that it accepted the notification.
     pub fn is_unaccepted(&self) -> bool {
         !matches!(self.stage, DeliveryStage::Poll { .. })
     }
 
-    /// Returns whether the delivery service certainly does not have the message. Only then may the alerts in the
-    /// message be changed.
+    /// Returns whether the delivery service certainly does not have the notification. Only then may the alerts in the
+    /// notification be changed.
     pub fn is_unsent(&self) -> bool {
         self.stage == DeliveryStage::Send && !self.maybe_sent
     }
 
-    /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the delivery service
-    /// accepts requests. If an unsent message expires sooner, returns its expiry time, so that it is given up on time.
-    pub fn due_from(&self, allowed_ms: u64) -> u64 {
+    /// Returns when this notification must next be handled. `allowed_ms` is the earliest time at which the delivery
+    /// service accepts requests. If an unsent notification expires sooner, returns its expiry time, so that it is
+    /// abandoned on time.
+    pub fn next_due_ms(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);
         if self.is_unaccepted() { due_ms.min(self.deadline_ms) } else { due_ms }
     }
 
-    /// Returns the reason for giving up the message if it has reached its maximum age. The current error of the
-    /// delivery service is used if the message has no failure of its own.
+    /// Returns the reason for abandoning the notification if it has reached its maximum age. The current error of the
+    /// delivery service is used if the notification has no failure of its own.
     pub fn expiry_reason(
         &self,
         service_error: Option<&str>,
@@ -164,15 +165,18 @@ impl DeliveryJob {
             return None;
         }
         let age = humantime::format_duration(policy.age_max);
-        let reason =
-            self.last_error.as_deref().or(service_error).unwrap_or("it waited for other messages");
+        let reason = self
+            .last_error
+            .as_deref()
+            .or(service_error)
+            .unwrap_or("it waited for other notifications");
         Some(match self.stage {
             DeliveryStage::Lookup => format!("it is not known whether it was sent: {reason}"),
-            _ => format!("given up after {age}: {reason}"),
+            _ => format!("abandoned after {age}: {reason}"),
         })
     }
 
-    /// Returns whether this job's message and `other`'s message share an alert and go to the same recipient.
+    /// Returns whether this job's notification and `other`'s notification share an alert and go to the same recipient.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.notification.destination == other.notification.destination
             && self.notification.alerts().any(|alert| other.notification.contains(alert))
@@ -263,7 +267,7 @@ impl DeliveryJob {
             Ok(Ok(DeliveryReceipt { confirmed: true, .. })) => {
                 JobOutcome::Delivered { confirmed: true }
             }
-            // The message has not arrived yet, or there was no response. The status is polled a limited number of
+            // The notification has not arrived yet, or there was no response. The status is polled a limited number of
             // times.
             Ok(Ok(_)) | Err(DeliveryError::Transient { .. } | DeliveryError::Unknown { .. }) => {
                 if let DeliveryStage::Poll { polls, .. } = &mut self.stage {
@@ -271,8 +275,8 @@ impl DeliveryJob {
                 }
                 self.schedule_poll(now_ms, policy)
             }
-            // The delivery service refuses the status request. It had already accepted the message, so the message
-            // counts as delivered, although this is not confirmed.
+            // The delivery service refuses the status request. It had already accepted the notification, so the
+            // notification counts as delivered, although this is not confirmed.
             Err(DeliveryError::OutsideWindow { .. } | DeliveryError::Permanent { .. }) => {
                 JobOutcome::Delivered { confirmed: false }
             }
@@ -283,23 +287,23 @@ impl DeliveryJob {
         let DeliveryStage::Poll { polls, .. } = &self.stage else { return JobOutcome::Pending };
         match policy.status_polls.get(*polls) {
             Some(wait) => {
-                self.due_ms = now_ms + milliseconds(*wait);
+                self.due_ms = now_ms + to_millis(*wait);
                 JobOutcome::Pending
             }
             None => JobOutcome::Delivered { confirmed: false },
         }
     }
 
-    /// Schedules the next attempt after a pause that is not shorter than `at_least`.
-    fn retry(&mut self, reason: String, at_least: Option<Duration>, now_ms: u64) -> JobOutcome {
-        let wait = self.backoff.next().max(at_least).unwrap_or_default();
-        self.due_ms = now_ms + milliseconds(wait);
+    /// Schedules the next attempt after a backoff that is not shorter than `min_delay`.
+    fn retry(&mut self, reason: String, min_delay: Option<Duration>, now_ms: u64) -> JobOutcome {
+        let wait = self.backoff.next().max(min_delay).unwrap_or_default();
+        self.due_ms = now_ms + to_millis(wait);
         self.last_error = Some(reason);
         JobOutcome::Pending
     }
 }
 
-pub(super) fn milliseconds(duration: Duration) -> u64 {
+pub(super) fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -308,13 +312,13 @@ mod tests {
     use super::*;
     use crate::alerts::{Alert, Destination};
 
-    /// Returns how many times a message is sent if every attempt fails with `failure`.
-    fn attempts(failure: &DeliveryError) -> usize {
+    /// Returns how many times a notification is sent if every attempt fails with `failure`.
+    fn count_attempts(failure: &DeliveryError) -> usize {
         let policy = RetryPolicy::default();
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
         let mut job = DeliveryJob::new(notification, false, false, 0, &policy);
         let mut sent = 0;
-        while job.expiry_reason(None, job.due_from(0), &policy).is_none() {
+        while job.expiry_reason(None, job.next_due_ms(0), &policy).is_none() {
             sent += 1;
             job.on_send_result(Err(failure.clone()), false, job.due_ms, &policy);
         }
@@ -326,9 +330,9 @@ mod tests {
         let reason = "why".to_owned();
         let outage =
             DeliveryError::Transient { reason: reason.clone(), retry_after: None, outage: true };
-        let tries = attempts(&outage);
+        let tries = count_attempts(&outage);
         assert!((33..=65).contains(&tries), "{tries}");
-        let duplicates = attempts(&DeliveryError::Unknown { reason });
+        let duplicates = count_attempts(&DeliveryError::Unknown { reason });
         assert!((8..=12).contains(&duplicates), "{duplicates}");
     }
 }

@@ -1,4 +1,4 @@
-//! The task that passes the messages of one channel to the service that delivers them, such as a mail server.
+//! The sender task, which passes the notifications of one channel to its delivery service.
 //!
 //! ```text
 //! engine ──requests──▶ bounded queue ──▶ NotificationSender ──(rate limit, circuit breaker)──▶ service
@@ -6,21 +6,18 @@
 //!    └── Accepted, Delayed, Changed, Delivered, Failed ───┘
 //! ```
 //!
-//! Each message is a job: a small state machine that decides what to do after each response. The task works on one
+//! Each notification is a job: a small state machine that decides what to do after each response. The task works on one
 //! job at a time, and the job that is due first comes first. The processing of records never waits for this task.
-//! Messages about one alert to one recipient are sent in their order.
+//! Notifications about one alert to one recipient are sent in their order.
 //!
-//! While the delivery service accepts nothing, messages wait. A message must describe the current state at the time
-//! when it is sent. So if the alerts of a waiting message change, the message is updated. If the message is no longer
-//! needed, it is removed.
+//! While the delivery service is unavailable, notifications wait and are coalesced: they are updated if their alerts
+//! change, and withdrawn if they are no longer needed.
 //!
-//! If a delivery service has a problem and does not accept a message for a while, the message is
-//! reported as delayed, so that another channel sends its alerts. The sender keeps trying
-//! until the message reaches its maximum age.
+//! A notification that is still undelivered after `fallback_after` is reported as delayed, so that a fallback channel
+//! sends its alerts. Retries continue until it reaches its maximum age.
 //!
-//! Limits: there are at most 256 jobs at once, and further messages wait in the queue. The number of messages a minute
-//! is limited. Nothing is sent while the circuit breaker is open. Before a message is sent, its age, the circuit
-//! breaker and the rate limit are checked. Each request has a timeout.
+//! Limits: there are at most 256 jobs at once, and further notifications wait in the queue. Before a notification is
+//! sent, its age, the circuit breaker and the rate limit are checked. Each request has a timeout.
 
 mod job;
 
@@ -38,59 +35,52 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::{SendError, TryRecvError};
 use tracing::{info, warn};
 
-use self::job::{DeliveryJob, DeliveryStage, JobOutcome, milliseconds};
+use self::job::{DeliveryJob, DeliveryStage, JobOutcome, to_millis};
 use super::delivery::{DeliveryError, OutgoingMessage};
-use super::message::link;
 use super::notifier::Notifier;
+use super::render::build_link;
 use crate::alerts::state::NOTIFICATIONS_MAX;
 use crate::alerts::{Alert, PendingNotification};
 
-/// The maximum number of unfinished messages in the sending task. The consumer's state has the same limit on the unsent
-/// messages of one channel, such as e-mail.
+/// The maximum number of jobs. It equals the limit on the pending notifications of one channel.
 const JOBS_MAX: usize = NOTIFICATIONS_MAX;
 
-/// The number of messages that may be sent in a burst before the rate limit delays further messages.
+/// The burst size of the rate limiter.
 const BURST: u32 = 5;
 
-/// The timeouts, pauses and limits for requests to a delivery service, such as a mail server. Tests use shorter ones.
+/// The timeouts, backoffs and limits for requests to a delivery service. Tests use shorter ones.
 #[derive(Debug, Clone)]
 pub struct RetryPolicy {
     /// How long it may take to connect to the delivery service.
     pub connect_timeout: Duration,
-    /// How long the delivery service may take to respond. A mail server has six times as long, because it checks a mail
-    /// before it responds.
+    /// How long the delivery service may take to respond. A mail server has six times as long, because it checks an
+    /// e-mail before it responds.
     pub request_timeout: Duration,
-    /// The pause before the second attempt. It doubles with each further attempt.
+    /// The initial backoff. It doubles with each attempt.
     pub backoff_initial: Duration,
-    /// The maximum pause between attempts. Jitter can at most double it.
+    /// The maximum backoff. Jitter can at most double it.
     pub backoff_max: Duration,
-    /// The number of consecutive failures that opens the circuit breaker. While the breaker is open, no
-    /// requests are made.
+    /// The number of consecutive failures that opens the circuit breaker.
     pub breaker_failures: u32,
-    /// How long the circuit breaker blocks requests after `breaker_failures` consecutive failures. This time doubles
-    /// whenever the first request after such a pause fails.
+    /// How long the circuit breaker stays open. This time doubles whenever a half-open probe fails.
     pub breaker_open: Duration,
-    /// The maximum time for which the circuit breaker stays open. While the breaker is open, no requests are
-    /// made.
+    /// The maximum time for which the circuit breaker stays open.
     pub breaker_open_max: Duration,
-    /// The pauses between the status requests for a message that the delivery service has accepted. Each
-    /// element is the pause before one status request, counted from the previous request. After the last
-    /// request, the consumer treats the message as sent.
+    /// The delay before each status poll of an accepted notification. After the last poll, it counts as sent.
     pub status_polls: Vec<Duration>,
-    /// How long a message may stay undelivered before the consumer uses the rule's fallback channel. The
-    /// consumer also keeps trying the original channel.
+    /// How long a notification may stay undelivered before the consumer uses the rule's fallback channel. The consumer
+    /// also keeps trying the original channel.
     pub fallback_after: Duration,
-    /// How long the consumer tries to send a message. The time starts again if the consumer is restarted.
-    /// Temporary failures are retried for all of this time. After that, the alert is considered out of date,
-    /// and the message is kept as undeliverable (a dead letter).
+    /// How long transient failures are retried before the notification becomes a dead letter. A restart resets this
+    /// time.
     pub age_max: Duration,
 }
 
 impl Default for RetryPolicy {
     /// Returns timeouts and retry delays that suit alerts to users. An alert should arrive within seconds, or within a
     /// few minutes by a fallback channel. If a delivery service is down for up to half an hour, the alert should arrive
-    /// within a minute of the service's recovery. It can still arrive later, because Twilio may hold a message for up
-    /// to four hours after accepting it.
+    /// within a minute of the service's recovery. It can still arrive later, because Twilio may hold a notification for
+    /// up to four hours after accepting it.
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),
@@ -107,59 +97,59 @@ impl Default for RetryPolicy {
     }
 }
 
-/// A message to be sent.
+/// A notification to be sent.
 #[derive(Debug)]
 pub struct SendRequest {
-    /// The message.
+    /// The notification.
     pub notification: PendingNotification,
-    /// Whether an earlier run of the consumer may have sent the message already.
+    /// Whether an earlier run of the consumer may have sent the notification already.
     pub maybe_sent: bool,
 }
 
-/// A report of the sending task about a message.
+/// A change in the delivery status of a notification.
 #[derive(Debug, Clone, PartialEq)]
 pub enum DeliveryEvent {
-    /// The delivery service has accepted the message, and its status can now be polled.
+    /// The delivery service has accepted the notification, and its status can now be polled.
     Accepted {
-        /// The id of the message in the consumer's state.
+        /// The notification's id.
         id: u64,
-        /// The delivery service's id of the message.
+        /// The delivery service's id of the notification.
         sid: String,
     },
-    /// The message cannot be delivered for now. The sending task keeps trying.
+    /// The notification cannot be delivered for now. The sender task keeps trying.
     Delayed {
-        /// The id of the message in the consumer's state.
+        /// The notification's id.
         id: u64,
-        /// Why the message cannot be delivered for now.
+        /// Why the notification cannot be delivered for now.
         reason: String,
     },
-    /// The alerts in a message changed while the message was waiting to be sent.
+    /// The alerts in a notification changed while the notification was waiting to be sent.
     Changed {
-        /// The id of the message in the consumer's state.
+        /// The notification's id.
         id: u64,
-        /// The alerts that the message contains now; empty if the message is no longer needed.
+        /// The alerts that the notification contains now; empty if the notification is no longer needed.
         alerts: Vec<Alert>,
     },
-    /// The message is delivered, as far as can be known.
+    /// The notification is delivered, as far as can be known.
     Delivered {
-        /// The id of the message in the consumer's state.
+        /// The notification's id.
         id: u64,
-        /// Whether the message is known to have arrived, and not only to have been accepted.
+        /// Whether the notification is known to have arrived, and not only to have been accepted.
         confirmed: bool,
     },
-    /// The message was not delivered, and no further attempt is made.
+    /// The notification was not delivered, and no further attempt is made.
     Failed {
-        /// The id of the message in the consumer's state.
+        /// The notification's id.
         id: u64,
-        /// Why the message was given up.
+        /// Why the notification was abandoned.
         reason: String,
     },
 }
 
-/// Sends the messages of one channel, such as e-mail.
+/// Sends the notifications of one channel, such as e-mail.
 pub struct NotificationSender {
     consumer: String,
-    /// The address of the web UI, for links in messages.
+    /// The address of the web UI, for links in notifications.
     ui_url: Option<String>,
     notifier: Notifier,
     policy: RetryPolicy,
@@ -167,8 +157,7 @@ pub struct NotificationSender {
     limiter: DefaultDirectRateLimiter,
     breaker: CircuitBreaker,
     jobs: Vec<DeliveryJob>,
-    /// The events that wait to be sent to the rule engine. Each is a [`DeliveryEvent::Changed`], which indicates that
-    /// the alerts of a message changed before the message was sent.
+    /// The [`DeliveryEvent::Changed`] events that have yet to be sent to the engine.
     changed: Vec<DeliveryEvent>,
     /// The time before which nothing is sent, because of the rate limit or because the delivery service requested a
     /// delay.
@@ -181,14 +170,14 @@ pub struct NotificationSender {
 }
 
 impl NotificationSender {
-    /// Sets the web UI to which messages link.
+    /// Sets the web UI to which notifications link.
     #[must_use]
     pub(crate) fn with_ui_url(self, ui_url: Option<String>) -> Self {
         Self { ui_url, ..self }
     }
 
-    /// Creates the task that sends the messages of a consumer. `consumer` is the consumer's id, which becomes part of
-    /// each message's reference.
+    /// Creates the task that sends the notifications of a consumer. `consumer` is the consumer's id, which becomes part
+    /// of each notification's reference.
     #[must_use]
     pub fn new(
         consumer: &str,
@@ -219,8 +208,8 @@ impl NotificationSender {
         }
     }
 
-    /// Sends messages until `requests` is closed and every message is finished, or until the receiver of `events` is
-    /// dropped.
+    /// Sends notifications until `requests` is closed and every notification is finished, or until the receiver of
+    /// `events` is dropped.
     pub async fn run(
         mut self,
         mut requests: mpsc::Receiver<SendRequest>,
@@ -248,10 +237,10 @@ impl NotificationSender {
                 return;
             }
             let next = self.next_due(now_ms);
-            if let Some((at, due_ms)) = next
+            if let Some((index, due_ms)) = next
                 && due_ms <= now_ms
             {
-                let job = self.jobs.remove(at);
+                let job = self.jobs.remove(index);
                 if self.process(job, &events).await.is_err() {
                     return;
                 }
@@ -287,26 +276,25 @@ impl NotificationSender {
         self.jobs.push(job);
     }
 
-    /// For each alert of a new message, looks for an older message that contains the same alert and is not sent yet. If
-    /// there is one, the older message gets the alert's new state, and the alert is removed from the new message.
-    /// Returns the new message with the remaining alerts, or `None` if no alerts remain.
+    /// Merges each alert of a new notification into an older, unsent one that contains it. Returns the new notification
+    /// with the remaining alerts, or `None` if none remain.
     fn coalesce(&mut self, notification: PendingNotification) -> Option<PendingNotification> {
         let mut remaining = Vec::new();
         for alert in notification.alerts() {
             let mut jobs = self.jobs.iter_mut().enumerate();
-            let updated = jobs.find_map(|(at, job)| {
+            let updated = jobs.find_map(|(index, job)| {
                 let may_change =
                     job.is_unsent() && job.notification.destination == notification.destination;
-                let alerts = may_change.then(|| job.notification.alerts_after(alert)).flatten()?;
-                Some((at, job.notification.id, alerts))
+                let alerts = may_change.then(|| job.notification.merged_alerts(alert)).flatten()?;
+                Some((index, job.notification.id, alerts))
             });
-            let Some((at, id, alerts)) = updated else {
+            let Some((index, id, alerts)) = updated else {
                 remaining.push(alert.clone());
                 continue;
             };
-            match self.jobs[at].notification.with_alerts(alerts.clone(), &self.consumer) {
-                Some(notification) => self.jobs[at].notification = notification,
-                None => drop(self.jobs.remove(at)),
+            match self.jobs[index].notification.with_alerts(alerts.clone(), &self.consumer) {
+                Some(notification) => self.jobs[index].notification = notification,
+                None => drop(self.jobs.remove(index)),
             }
             self.changed.push(DeliveryEvent::Changed { id, alerts });
         }
@@ -318,22 +306,21 @@ impl NotificationSender {
         notification.with_alerts(remaining, &self.consumer)
     }
 
-    /// Returns the jobs for which `job` has to wait. These are the jobs whose messages must be sent first
-    /// and are not yet known to be accepted by the delivery service.
+    /// Returns the jobs that must be accepted by the delivery service before `job` is sent.
     fn blockers<'a>(&'a self, job: &'a DeliveryJob) -> impl Iterator<Item = &'a DeliveryJob> {
         let unaccepted = self.jobs.iter().filter(|other| other.is_unaccepted());
         unaccepted.filter(|other| job.blocked_by.contains(&other.notification.id))
     }
 
-    /// Sends a `Delayed` event for each message whose delivery has been failing for some time. Each message is reported
-    /// only once.
+    /// Sends a `Delayed` event for each notification whose delivery has been failing for some time. Each notification
+    /// is reported only once.
     async fn report_delayed(
         &mut self,
         now_ms: u64,
         events: &mpsc::Sender<DeliveryEvent>,
     ) -> Result<(), SendError<DeliveryEvent>> {
-        for at in 0..self.jobs.len() {
-            let job = &self.jobs[at];
+        for index in 0..self.jobs.len() {
+            let job = &self.jobs[index];
             let is_overdue =
                 job.is_unaccepted() && job.fallback_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
             let last_error = || {
@@ -341,9 +328,9 @@ impl NotificationSender {
                 jobs.find_map(|job| job.last_error.clone()).or_else(|| self.last_error.clone())
             };
             if let Some(reason) = is_overdue.then(last_error).flatten() {
-                self.jobs[at].fallback_at_ms = None;
+                self.jobs[index].fallback_at_ms = None;
                 events
-                    .send(DeliveryEvent::Delayed { id: self.jobs[at].notification.id, reason })
+                    .send(DeliveryEvent::Delayed { id: self.jobs[index].notification.id, reason })
                     .await?;
             }
         }
@@ -355,15 +342,15 @@ impl NotificationSender {
         let allowed_ms = self.breaker.allowed_from(now_ms);
         let due_times =
             self.jobs.iter().enumerate().filter(|(_, job)| self.blockers(job).next().is_none());
-        let due_times = due_times.map(|(at, job)| {
+        let due_times = due_times.map(|(index, job)| {
             let paused_ms = if job.stage == DeliveryStage::Send { self.paused_until_ms } else { 0 };
-            (job.due_from(allowed_ms.max(paused_ms)), job.notification.id, at)
+            (job.next_due_ms(allowed_ms.max(paused_ms)), job.notification.id, index)
         });
-        due_times.min().map(|(due_ms, _, at)| (at, due_ms))
+        due_times.min().map(|(due_ms, _, index)| (index, due_ms))
     }
 
-    /// Makes one request to the delivery service about one message. Returns an error if the receiver of `events` was
-    /// dropped.
+    /// Makes one request to the delivery service about one notification. Returns an error if the receiver of `events`
+    /// was dropped.
     async fn process(
         &mut self,
         mut job: DeliveryJob,
@@ -375,10 +362,10 @@ impl NotificationSender {
             return events.send(DeliveryEvent::Failed { id, reason }).await;
         }
         if job.stage == DeliveryStage::Send
-            && let Err(not_yet) = self.limiter.check()
+            && let Err(not_until) = self.limiter.check()
         {
-            let wait = not_yet.wait_time_from(DefaultClock::default().now());
-            self.paused_until_ms = now_ms + milliseconds(wait) + 1;
+            let wait = not_until.wait_time_from(DefaultClock::default().now());
+            self.paused_until_ms = now_ms + to_millis(wait) + 1;
             self.jobs.push(job);
             return Ok(());
         }
@@ -386,14 +373,14 @@ impl NotificationSender {
             self.jobs.push(job);
             return Ok(());
         };
-        let step = self.request(&mut job, permit).await;
+        let job_outcome = self.request(&mut job, permit).await;
         let sid = match &job.stage {
             DeliveryStage::Poll { sid, .. } if job.notification.sid.as_ref() != Some(sid) => {
                 Some(sid.clone())
             }
             _ => None,
         };
-        match step {
+        match job_outcome {
             JobOutcome::Pending => {
                 if let Some(sid) = sid {
                     job.notification.sid = Some(sid.clone());
@@ -415,26 +402,26 @@ impl NotificationSender {
         let notification = job.notification.clone();
         let to = notification.destination.display_name();
         let reference = notification.reference(&self.consumer);
-        let link = self.ui_url.as_deref().map(|ui_url| link(&notification, ui_url));
+        let link = self.ui_url.as_deref().map(|ui_url| build_link(&notification, ui_url));
         let (consumer, link) = (self.consumer.as_str(), link.as_deref());
         let outgoing =
             OutgoingMessage { notification: &notification, consumer, reference: &reference, link };
         let has_template = self.notifier.has_template();
         job.template |= has_template && self.outside_window.contains(&to);
         let (policy, now_ms) = (&self.policy, || self.clock.monotonic_ms());
-        let (step, failure) = match job.stage.clone() {
+        let (job_outcome, failure) = match job.stage.clone() {
             DeliveryStage::Send => {
                 let result = self.notifier.send(outgoing, job.template).await;
                 let failure = result.as_ref().err().cloned();
                 (job.on_send_result(result, has_template, now_ms(), policy), failure)
             }
             DeliveryStage::Lookup => {
-                let result = self.notifier.find(outgoing).await;
+                let result = self.notifier.lookup(outgoing).await;
                 let failure = result.as_ref().err().cloned();
                 (job.on_lookup_result(result, has_template, now_ms(), policy), failure)
             }
             DeliveryStage::Poll { sid, .. } => {
-                let result = self.notifier.status(&sid).await;
+                let result = self.notifier.poll_status(&sid).await;
                 let failure = match &result {
                     Ok(status) => status.as_ref().err().cloned(),
                     Err(failure) => Some(failure.clone()),
@@ -445,18 +432,18 @@ impl NotificationSender {
         if job.template {
             self.outside_window.insert(to.clone());
         }
-        self.record_outcome(permit, &to, failure.as_ref(), &step);
-        step
+        self.record_outcome(permit, &to, failure.as_ref(), &job_outcome);
+        job_outcome
     }
 
-    /// Processes the outcome of a request: updates the circuit breaker, and logs a failure. A temporary failure is also
-    /// kept in `last_error`, to explain why other messages wait.
+    /// Processes the outcome of a request: updates the circuit breaker, and logs a failure. A transient failure is also
+    /// kept in `last_error`, to explain why other notifications wait.
     fn record_outcome(
         &mut self,
         permit: BreakerPermit,
         to: &str,
         failure: Option<&DeliveryError>,
-        step: &JobOutcome,
+        job_outcome: &JobOutcome,
     ) {
         let now_ms = self.clock.monotonic_ms();
         let outage = matches!(
@@ -469,12 +456,12 @@ impl NotificationSender {
         );
         self.last_error = failure.filter(|_| is_transient).map(ToString::to_string);
         if let Some(failure) = failure {
-            let will_retry = *step == JobOutcome::Pending;
+            let will_retry = *job_outcome == JobOutcome::Pending;
             let channel = self.notifier.channel().as_str();
-            warn!(channel, to, reason = %failure, will_retry, "sending a message failed");
+            warn!(channel, to, reason = %failure, will_retry, "sending a notification failed");
         }
         if let Some(DeliveryError::Transient { retry_after: Some(after), .. }) = failure {
-            self.paused_until_ms = now_ms + milliseconds(*after);
+            self.paused_until_ms = now_ms + to_millis(*after);
         }
         let was_closed = self.breaker.state() == BreakerState::Closed;
         let outcome = if outage { AttemptOutcome::Failure } else { AttemptOutcome::Success };
@@ -482,7 +469,7 @@ impl NotificationSender {
         let name = self.notifier.name();
         if self.breaker.state() == BreakerState::Open {
             let seconds = (self.breaker.allowed_from(now_ms) - now_ms) as f64 / 1000.0;
-            warn!(seconds, "{name} fails repeatedly: nothing is sent to it for a while");
+            warn!(seconds, "{name} fails repeatedly: the circuit breaker is open");
         } else if !was_closed {
             info!("{name} responds again");
         }

@@ -1,13 +1,11 @@
-//! Sends each message to a webhook as one POST, whose body is rendered from a template.
+//! Sends each notification to a webhook as one POST, whose body is rendered from a template.
 //!
-//! Every attempt to send a message carries the same `Idempotency-Key`, because the message may be sent twice. If the
-//! consumer is killed, or the response does not come, it is unknown whether the message was accepted, and a webhook
-//! offers no way to find out. Delivery is therefore at least once, and a receiver that checks the key sees each message
-//! once.
+//! Delivery is at least once: after a crash or a timeout, a webhook offers no way to find out whether it accepted a
+//! request. Every attempt carries the same `Idempotency-Key`, by which the receiver can deduplicate.
 //!
-//! A response of 2xx means that the message was accepted. After 408, 429 and 5xx it is sent again (after the time in
-//! `Retry-After`, if it is given). Every other response is final. Redirects are not followed, because the message is
-//! meant only for the configured address.
+//! A response of 2xx means that the notification was accepted. After 408, 429 and 5xx it is retried (after the time in
+//! `Retry-After`, if it is given). Every other response is final. Redirects are not followed, because the notification
+//! is meant only for the configured URL.
 
 mod services;
 mod template;
@@ -20,15 +18,16 @@ use self::services::detect_service;
 use self::template::{RenderedRequest, TemplateError, WebhookTemplate};
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use super::http::{
-    HttpClientError, client, parse_url, retry_after, root_cause, untrusted_certificate,
+    HttpClientError, build_client, describe_certificate_error, parse_retry_after, parse_url,
+    root_cause,
 };
-use super::secret::{Secret, SecretFileError, non_empty, secret};
+use super::secret::{RedactedString, SecretFileError, non_empty, read_secret};
 use super::sender::RetryPolicy;
 
-/// The maximum number of messages a minute. Chat services usually accept one message a second.
+/// The maximum number of notifications per minute. Chat services usually accept one notification a second.
 pub(super) const PER_MINUTE: u32 = 60;
 
-/// The header by which a receiver recognizes repeated messages. Source: draft-ietf-httpapi-idempotency-key-header.
+/// The header that holds the idempotency key. Source: draft-ietf-httpapi-idempotency-key-header.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The webhook settings, as given on the command line or in the environment.
@@ -38,7 +37,7 @@ pub struct WebhookArgs {
     /// Where to POST alerts; webhooks are off if this is not set. Separate several addresses with spaces. If an address
     /// holds a token, pass it in the environment or a file
     #[arg(long, env = "AKLIGHT_WEBHOOK_URL", value_name = "URL…", hide_env_values = true)]
-    pub webhook_url: Option<Secret>,
+    pub webhook_url: Option<RedactedString>,
     /// A file that holds the addresses; takes precedence over --webhook-url
     #[arg(long, env = "AKLIGHT_WEBHOOK_URL_FILE", value_name = "FILE")]
     pub webhook_url_file: Option<String>,
@@ -53,8 +52,7 @@ pub struct WebhookArgs {
 pub enum WebhookError {
     #[error(transparent)]
     SecretFile(#[from] SecretFileError),
-    /// The value is not an HTTP address. The error message does not show the value, because the value may
-    /// contain a token.
+    /// The value is not an HTTP URL. The error message does not show the value, because the value may contain a token.
     #[error(
         "a webhook's address is not an http:// or https:// address: write AKLIGHT_WEBHOOK_URL=https://host/path"
     )]
@@ -66,13 +64,13 @@ pub enum WebhookError {
 }
 
 impl WebhookArgs {
-    /// Returns the webhooks. The list is empty if no address is given.
+    /// Returns the webhooks. The list is empty if no URL is given.
     pub fn resolve(
         &self,
         policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> Result<Vec<WebhookClient>, WebhookError> {
-        let urls = secret("the webhook's address", &self.webhook_url, &self.webhook_url_file)?;
+        let urls = read_secret("the webhook's address", &self.webhook_url, &self.webhook_url_file)?;
         let mut webhooks: Vec<WebhookClient> = Vec::new();
         for entry in urls.iter().flat_map(|urls| urls.expose().split_whitespace()) {
             let (service_name, url) = match entry.split_once("+http") {
@@ -89,7 +87,7 @@ impl WebhookArgs {
             let same_host = webhooks.iter().filter(|it| it.url.host_str() == Some(host)).count();
             let name =
                 if same_host == 0 { host.to_owned() } else { format!("{host} {}", same_host + 1) };
-            let http = client(policy)?;
+            let http = build_client(policy)?;
             let (is_matrix, clock) = (service == "matrix", clock.clone());
             webhooks.push(WebhookClient { http, name, url, template, is_matrix, clock });
         }
@@ -125,17 +123,17 @@ impl WebhookClient {
         let key = outgoing.reference.trim_matches(['[', ']']);
         let key = HeaderValue::from_bytes(key.as_bytes())
             .map_err(|_| permanent("the consumer's id is not valid in a header".to_owned()))?;
-        let kind = if text.starts_with(['{', '[']) {
+        let content_type = if text.starts_with(['{', '[']) {
             "application/json"
         } else {
             "text/plain; charset=utf-8"
         };
         let request = if self.is_matrix {
-            self.put(outgoing.reference)
+            self.matrix_request(outgoing.reference)
         } else {
             self.http.post(self.url.clone())
         };
-        let mut request = request.header(CONTENT_TYPE, kind);
+        let mut request = request.header(CONTENT_TYPE, content_type);
         for (name, value) in headers {
             request = request.header(name, value);
         }
@@ -145,14 +143,14 @@ impl WebhookClient {
         if status.is_success() {
             return Ok(DeliveryReceipt { sid: None, confirmed: true });
         }
-        let retry_after = retry_after(response.headers(), self.clock.wall_ms());
+        let retry_after = parse_retry_after(response.headers(), self.clock.wall_ms());
         let reason = format!("the webhook returned {}", status.as_u16());
         Err(match status {
             StatusCode::TOO_MANY_REQUESTS => {
                 DeliveryError::Transient { reason, retry_after, outage: false }
             }
             // A gateway in front of the webhook stopped waiting for the response, so the webhook may have accepted the
-            // message.
+            // notification.
             StatusCode::GATEWAY_TIMEOUT => DeliveryError::Unknown { reason },
             status if status == StatusCode::REQUEST_TIMEOUT || status.is_server_error() => {
                 DeliveryError::Transient { reason, retry_after, outage: true }
@@ -166,9 +164,8 @@ impl WebhookClient {
         })
     }
 
-    /// Creates the request for the chat service Matrix. The URL ends with the reference, so that Matrix accepts the
-    /// message only once.
-    fn put(&self, reference: &str) -> RequestBuilder {
+    /// Creates the request for Matrix. The URL ends with the idempotency key, which Matrix uses as the transaction id.
+    fn matrix_request(&self, reference: &str) -> RequestBuilder {
         let mut url = self.url.clone();
         let token = url.query_pairs().find(|(name, _)| name == "access_token");
         let token = token.map(|(_, token)| token.into_owned()).unwrap_or_default();
@@ -180,10 +177,10 @@ impl WebhookClient {
     }
 }
 
-/// Converts an HTTP error to a failure. The error's own text is left out, because it contains the address, which may
-/// hold a token.
+/// Converts an HTTP error to a failure. The error's own text is left out, because it contains the URL, which may hold a
+/// token.
 fn classify_error(error: &reqwest::Error) -> DeliveryError {
-    if let Some(reason) = untrusted_certificate("the webhook", &root_cause(error)) {
+    if let Some(reason) = describe_certificate_error("the webhook", &root_cause(error)) {
         DeliveryError::Permanent { reason }
     } else if error.is_connect() {
         let reason = format!("the webhook cannot be reached ({})", root_cause(error));

@@ -1,5 +1,5 @@
 //! The webhook services that AKLight supports. For each service, this module defines the request body and recognizes
-//! the service's addresses.
+//! the service's URLs.
 //!
 //! Sources: <https://docs.slack.dev/reference/methods/chat.postMessage>,
 //! <https://docs.discord.com/developers/resources/webhook#execute-webhook>, <https://docs.ntfy.sh/publish/>,
@@ -16,7 +16,7 @@ pub struct WebhookService {
     pub template: &'static str,
     /// The query parameters that the webhook's URL must have for this service.
     pub required_params: &'static [&'static str],
-    /// An example of an address, which is shown if a parameter is missing.
+    /// An example of a URL, which is shown if a parameter is missing.
     pub example: &'static str,
 }
 
@@ -86,7 +86,7 @@ pub const SERVICES: [WebhookService; 9] = [
     },
 ];
 
-/// Returns the name of the service at an address, or `json` if the address is not known.
+/// Returns the name of the service at a URL, or `json` if the URL is not known.
 pub fn detect_service(url: &Url) -> &'static str {
     let (host, path) = (url.host_str().unwrap_or_default(), url.path());
     let is_in_domain = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));

@@ -1,10 +1,10 @@
-//! Renders the body of a webhook request from a user's template or a built-in template. Templates are written in
-//! Jinja and rendered by the crate minijinja.
+//! Renders the body of a webhook request from a user's template or a built-in template. Templates are written in Jinja
+//! and rendered by minijinja.
 //!
 //! A template can use `title` (one line), `text` (one line for each alert), `state` (`firing` or `resolved`),
 //! `severity` (the highest of the alerts that fire, or of all alerts if none fires), `priority` (`urgent`, `high`,
 //! `default`, `low`), `consumer`, `reference`, `link` (to the web UI), `more` (the link on a line of its own, or
-//! nothing), `url` (the parameters after the `?` of the webhook's address, by name), and `alerts`: a list, each with
+//! nothing), `url` (the parameters after the `?` of the webhook's URL, by name), and `alerts`: a list, each with
 //! `state`, `rule`, `topic`, `severity`, `value`, `unit`, `limit`, `text`, `since`, `ts`. A body that begins with `{`
 //! or `[` is sent as JSON, any other body as plain text. Filters:
 //!
@@ -16,7 +16,7 @@
 //! `title` and every `text` are sanitized, so that no service shows a part of them as a mention or a link
 //! ([`crate::notify::sanitize`]). The other values are inserted unchanged.
 //!
-//! When a template is read, it is filled in with an example alert. So errors in the template are found at startup, and
+//! When a template is loaded, it is rendered with an example alert. So errors in the template are found at startup, and
 //! not when the first alert fires.
 
 use std::collections::BTreeMap;
@@ -31,8 +31,10 @@ use serde_json::{Value, json};
 use super::services::SERVICES;
 use crate::alerts::{Alert, Destination, PendingNotification, describe};
 use crate::notify::delivery::OutgoingMessage;
-use crate::notify::message::{highest_severity, lines, sorted_by_severity, state, title};
-use crate::notify::sanitize::{chat, discord, slack};
+use crate::notify::render::{
+    format_lines, format_title, highest_severity, overall_state, sorted_by_severity,
+};
+use crate::notify::sanitize::{escape_chat, escape_discord, escape_slack};
 use crate::notify::truncate::{LengthUnit, truncate_parts};
 use crate::rules::Severity;
 
@@ -41,7 +43,7 @@ use crate::rules::Severity;
 pub struct WebhookTemplate {
     text: String,
     ntfy: bool,
-    /// The parameters after the `?` of the webhook's address.
+    /// The parameters after the `?` of the webhook's URL.
     parameters: BTreeMap<String, String>,
 }
 
@@ -54,9 +56,9 @@ pub struct RenderedRequest {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TemplateError {
-    #[error("the webhook's template '{}' is neither one of {} nor a file that can be read", path.display(), names())]
+    #[error("the webhook's template '{}' is neither one of {} nor a file that can be read", path.display(), service_names())]
     File { path: PathBuf, source: std::io::Error },
-    /// The address lacks a parameter that the service needs.
+    /// The URL lacks a parameter that the service needs.
     #[error("the address of a {name} webhook needs {missing}=… after the '?': write {example}")]
     Parameter { name: &'static str, missing: &'static str, example: &'static str },
     #[error("the webhook's template is invalid: {0:#}")]
@@ -93,9 +95,9 @@ impl WebhookTemplate {
         let alerts: Vec<Value> =
             sorted_by_severity(notification).into_iter().map(alert_json).collect();
         let values = minijinja::value::Serde(json!({
-            "title": title(notification),
-            "text": lines(notification),
-            "state": state(notification),
+            "title": format_title(notification),
+            "text": format_lines(notification),
+            "state": overall_state(notification),
             "severity": highest_severity(notification).as_str(),
             "consumer": consumer,
             "reference": reference.trim_matches(['[', ']']),
@@ -109,16 +111,16 @@ impl WebhookTemplate {
         // A misspelt variable name is an error. Otherwise it would be rendered as empty text in every alert.
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.add_filter("fit", fit_lines);
-        environment.add_filter("slack", |text: &str| slack(text));
-        environment.add_filter("discord", |text: &str| discord(text));
+        environment.add_filter("slack", |text: &str| escape_slack(text));
+        environment.add_filter("discord", |text: &str| escape_discord(text));
         let text = environment.render_str(&self.text, values).map_err(TemplateError::Render)?;
         let headers = if self.ntfy { ntfy_headers(notification, link) } else { Vec::new() };
         Ok(RenderedRequest { text, headers })
     }
 }
 
-/// Implements the template filter `fit`. It keeps as many whole lines as fit into the length `max`, and
-/// appends the number of lines that were left out.
+/// Implements the template filter `fit`. It keeps as many whole lines as fit into the length `max`, and appends the
+/// number of lines that were omitted.
 fn fit_lines(text: &str, max: usize, unit: Option<&str>) -> Result<String, minijinja::Error> {
     let length_unit = match unit {
         None | Some("characters") => LengthUnit::Characters,
@@ -131,10 +133,10 @@ fn fit_lines(text: &str, max: usize, unit: Option<&str>) -> Result<String, minij
     Ok(truncate_parts(text, "\n", max, length_unit))
 }
 
-/// Returns the priority of a message, by the names that ntfy uses.
+/// Returns the priority of a notification, by the names that ntfy uses.
 fn priority(notification: &PendingNotification) -> &'static str {
     match highest_severity(notification) {
-        _ if state(notification) == "resolved" => "default",
+        _ if overall_state(notification) == "resolved" => "default",
         Severity::Critical => "urgent",
         Severity::Warning => "high",
         Severity::Info => "low",
@@ -154,7 +156,7 @@ fn ntfy_headers(
         _ => "white_check_mark",
     };
     let mut headers = vec![
-        ("Title", header_value(&title(notification))),
+        ("Title", header_value(&format_title(notification))),
         ("Priority", priority.to_owned()),
         ("Tags", tag.to_owned()),
     ];
@@ -171,7 +173,7 @@ fn header_value(text: &str) -> String {
 }
 
 /// Returns the names of the services that have a built-in template. The error about an unknown service lists them.
-fn names() -> String {
+fn service_names() -> String {
     SERVICES.each_ref().map(|service| service.name).join(", ")
 }
 
@@ -184,7 +186,7 @@ fn alert_json(alert: &Alert) -> Value {
         "value": alert.value,
         "unit": alert.unit,
         "limit": alert.limit,
-        "text": chat(&describe(alert)),
+        "text": escape_chat(&describe(alert)),
         "since": alert.since_ms,
         "ts": alert.at_ms,
     })
@@ -193,7 +195,7 @@ fn alert_json(alert: &Alert) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::notify::message::tests::{alert, notification_of};
+    use crate::notify::render::tests::{alert, notification_of};
     use crate::rules::ChangeKind;
 
     const LINK: &str = "https://mon.example.org/#/alerts";
@@ -202,7 +204,7 @@ mod tests {
         OutgoingMessage { notification, consumer: "c1", reference: "[c1-7 now]", link: Some(LINK) }
     }
 
-    /// Returns the built-in template of the service `name`, created for that service's example address.
+    /// Returns the built-in template of the service `name`, created for that service's example URL.
     fn built_in(name: &str) -> WebhookTemplate {
         let service = SERVICES.iter().find(|service| service.name == name).expect(name);
         let url = service.example.parse().unwrap_or_else(|_| any_url());
@@ -243,7 +245,7 @@ mod tests {
         assert_eq!(body_of("telegram")["chat_id"], "ID");
         let pushover = body_of("pushover");
         assert_eq!((&pushover["user"], &pushover["priority"]), (&json!("KEY"), &json!(1)));
-        let error = WebhookTemplate::load("telegram", &any_url()).expect_err("nobody to write to");
+        let error = WebhookTemplate::load("telegram", &any_url()).expect_err("no chat id");
         assert!(error.to_string().contains("needs chat_id=…"), "{error}");
     }
 
@@ -281,13 +283,13 @@ mod tests {
         assert!(error.to_string().contains("is invalid"), "{error}");
         std::fs::write(&path, "{{ title }}: {{ alerts|length }}").expect("written");
         let notification = notification_of([alert(ChangeKind::Fired)]);
-        let body = read().expect("valid").render(outgoing(&notification)).expect("filled in");
+        let body = read().expect("valid").render(outgoing(&notification)).expect("rendered");
         assert!(body.text.ends_with(": 1"));
         let error = WebhookTemplate::load("slakc", &any_url()).expect_err("no such service");
         assert!(error.to_string().contains("telegram"), "{error}");
     }
 
-    /// Renders a message that contains the given number of alerts. Each alert has the unit `unit`.
+    /// Renders a notification that contains the given number of alerts. Each alert has the unit `unit`.
     fn render_many(template: &WebhookTemplate, alerts: usize, unit: &str) -> String {
         let one = |n: usize| Alert {
             topic: format!("metrics/docker/t{n}/cpu"),
@@ -316,13 +318,13 @@ mod tests {
         ] {
             let body: Value = serde_json::from_str(&render_many(&template, 99, "%")).expect("JSON");
             let text = body[field].as_str().expect("a text");
-            let shown = text.matches(": CPU use is").count();
-            assert!(text.chars().count() <= max && shown > 5, "{text}");
+            let kept = text.matches(": CPU use is").count();
+            assert!(text.chars().count() <= max && kept > 5, "{text}");
             let lines = text.lines().filter(|line| line.ends_with(" 80, for 5s")).count();
-            assert_eq!(lines, shown, "whole lines: {text}");
-            let more = text.rsplit("… and ").next().and_then(|rest| rest.strip_suffix(" more"));
-            let more: usize = more.expect(text).parse().expect("a number");
-            assert!(more >= 99 - shown && more <= 100 - shown, "{shown} and {more}: {text}");
+            assert_eq!(lines, kept, "whole lines: {text}");
+            let omitted = text.rsplit("… and ").next().and_then(|rest| rest.strip_suffix(" more"));
+            let omitted: usize = omitted.expect(text).parse().expect("a number");
+            assert!(omitted >= 99 - kept && omitted <= 100 - kept, "{kept} and {omitted}: {text}");
         }
     }
 
@@ -344,10 +346,10 @@ mod tests {
     fn an_ntfy_body_stays_within_its_size_limit() {
         let notification = notification_of(vec![alert(ChangeKind::Fired); 80]);
         let text = built_in("ntfy").render(outgoing(&notification)).expect("valid").text;
-        let shown = text.matches("FIRING").count();
-        assert!(text.len() <= 4096 && shown > 30, "{} bytes", text.len());
-        assert!(text.ends_with(&format!("\n… and {} more", 80 - shown)), "{text}");
-        let all = built_in("json").render(outgoing(&notification)).expect("valid").text;
-        assert!(!all.contains(" more"), "{all}");
+        let kept = text.matches("FIRING").count();
+        assert!(text.len() <= 4096 && kept > 30, "{} bytes", text.len());
+        assert!(text.ends_with(&format!("\n… and {} more", 80 - kept)), "{text}");
+        let json_body = built_in("json").render(outgoing(&notification)).expect("valid").text;
+        assert!(!json_body.contains(" more"), "{json_body}");
     }
 }

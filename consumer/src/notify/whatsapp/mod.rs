@@ -1,12 +1,12 @@
 //! Sends WhatsApp messages through Twilio.
 //!
 //! Twilio has no idempotency keys. After a timeout it is unknown whether Twilio accepted a message, so the message is
-//! looked up by recipient, sender and day before it is sent again. The reply `201 queued` does not mean that a message
-//! was delivered: its status is polled until Twilio reports the final result.
+//! looked up by recipient, sender and day before it is resent. The reply `201 queued` does not mean that a message was
+//! delivered: its status is polled until Twilio reports the final result.
 //!
-//! Callbacks from Twilio are not supported, because the consumer would need an address that Twilio can reach.
+//! Status callbacks are not supported, because the consumer would need an address that Twilio can reach.
 //!
-//! Only this module interprets Twilio's replies. Temporary failures are status 429 and code 20429 (too many requests),
+//! Only this module interprets Twilio's replies. Transient failures are status 429 and code 20429 (too many requests),
 //! code 63018 (WhatsApp's own limit), 5xx, and connections that could not be opened. Every other 4xx is treated as
 //! permanent, whatever its error code, because Twilio advises against handling each code separately. After a timeout or
 //! an incomplete reply, the result is unknown.
@@ -19,10 +19,12 @@ use aklight_common::clock::SharedClock;
 use reqwest::{Client, Response, StatusCode, Url};
 use serde::Deserialize;
 
-pub use self::settings::{TwilioArgs, masked};
+pub use self::settings::{TwilioArgs, mask_number};
 use self::settings::{TwilioSettings, TwilioSettingsError};
 use crate::notify::delivery::{DeliveryError, DeliveryReceipt};
-use crate::notify::http::{client, json, retry_after, root_cause, untrusted_certificate};
+use crate::notify::http::{
+    build_client, describe_certificate_error, parse_retry_after, read_json, root_cause,
+};
 use crate::notify::sender::RetryPolicy;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +46,7 @@ mod code {
     pub(super) const OUTSIDE_WINDOW: u32 = 63016;
     /// The sender has reached WhatsApp's limit on messages.
     pub(super) const CHANNEL_LIMIT: u32 = 63018;
-    pub(super) const TOO_MANY: u32 = 20429;
+    pub(super) const TOO_MANY_REQUESTS: u32 = 20429;
 }
 
 /// The number of recent messages that are searched to find out whether Twilio has accepted a message.
@@ -86,9 +88,8 @@ impl TwilioClient {
         policy: &RetryPolicy,
         clock: SharedClock,
     ) -> Result<Self, TwilioSettingsError> {
-        // The client follows no redirects, so that the token is never sent to another server. This restriction does no
-        // harm, because Twilio does not use redirects.
-        let http = client(policy)?;
+        // The client follows no redirects, so that the token is never sent to another server. Twilio uses none.
+        let http = build_client(policy)?;
         Ok(Self { http, settings, clock })
     }
 
@@ -111,7 +112,7 @@ impl TwilioClient {
         let request = self.http.post(self.url("Messages.json", &[])).form(&form);
         let response = self.execute(request).await?;
         // Twilio has accepted the message, even if the body of the reply cannot be read.
-        match json::<MessageJson>(response).await {
+        match read_json::<MessageJson>(response).await {
             Ok(message) => delivery_status(&message),
             Err(_) => Ok(DeliveryReceipt { sid: None, confirmed: false }),
         }
@@ -120,7 +121,7 @@ impl TwilioClient {
     /// Searches the messages that were sent to the recipient `to` on `day` (YYYY-MM-DD) or later. Returns
     /// the status of the message whose text contains `reference`. An error in the outer `Result` means that
     /// the search failed. An error in the inner `Result` means that the message could not be delivered.
-    pub async fn find(
+    pub async fn lookup(
         &self,
         to: &str,
         reference: &str,
@@ -134,7 +135,7 @@ impl TwilioClient {
             ("PageSize", LOOKUP_PAGE_SIZE),
         ];
         let response = self.execute(self.http.get(self.url("Messages.json", &query))).await?;
-        let list: ListJson = json(response).await.map_err(unreadable_response)?;
+        let list: ListJson = read_json(response).await.map_err(unreadable_response)?;
         let has_reference = |message: &&MessageJson| {
             message.body.as_ref().is_some_and(|body| body.contains(reference))
         };
@@ -143,13 +144,13 @@ impl TwilioClient {
 
     /// Requests the status of a message. An error in the outer `Result` means that the request failed. An
     /// error in the inner `Result` means that the message could not be delivered.
-    pub async fn status(
+    pub async fn poll_status(
         &self,
         sid: &str,
     ) -> Result<Result<DeliveryReceipt, DeliveryError>, DeliveryError> {
         let url = self.url(&format!("Messages/{sid}.json"), &[]);
         let response = self.execute(self.http.get(url)).await?;
-        let message: MessageJson = json(response).await.map_err(unreadable_response)?;
+        let message: MessageJson = read_json(response).await.map_err(unreadable_response)?;
         Ok(delivery_status(&message))
     }
 
@@ -172,8 +173,8 @@ impl TwilioClient {
         if status.is_success() {
             return Ok(response);
         }
-        let retry_after = retry_after(response.headers(), self.clock.wall_ms());
-        let ErrorJson { code, message } = json(response).await.unwrap_or_default();
+        let retry_after = parse_retry_after(response.headers(), self.clock.wall_ms());
+        let ErrorJson { code, message } = read_json(response).await.unwrap_or_default();
         let code_text = code.map(|code| format!(", code {code}")).unwrap_or_default();
         let message = message.unwrap_or_default();
         let reason = format!("Twilio returned {}{code_text}: {message}", status.as_u16());
@@ -200,7 +201,7 @@ fn classify_code(
 ) -> DeliveryError {
     match code {
         Some(code::OUTSIDE_WINDOW) => DeliveryError::OutsideWindow { reason },
-        Some(code::CHANNEL_LIMIT | code::TOO_MANY) => {
+        Some(code::CHANNEL_LIMIT | code::TOO_MANY_REQUESTS) => {
             DeliveryError::Transient { reason, retry_after, outage: false }
         }
         _ => DeliveryError::Permanent { reason },
@@ -226,7 +227,7 @@ fn classify_error(error: &reqwest::Error) -> DeliveryError {
     // The error's own text is left out of the reason, because it contains the URL, which identifies the
     // Twilio account.
     let reason = |what: &str| format!("{what} ({})", root_cause(error));
-    if let Some(reason) = untrusted_certificate("Twilio", &root_cause(error)) {
+    if let Some(reason) = describe_certificate_error("Twilio", &root_cause(error)) {
         DeliveryError::Permanent { reason }
     } else if error.is_builder() {
         DeliveryError::Permanent { reason: reason("the request cannot be made") }

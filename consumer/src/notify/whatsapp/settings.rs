@@ -1,7 +1,7 @@
 //! The settings for Twilio.
 
 use crate::notify::http::{HttpClientError, parse_url};
-use crate::notify::secret::{Secret, SecretFileError, all_or_none, non_empty, secret};
+use crate::notify::secret::{RedactedString, SecretFileError, all_or_none, non_empty, read_secret};
 
 /// The Twilio settings, as given on the command line or in the environment. Empty values count as absent, because
 /// Docker Compose files pass on variables that are not set.
@@ -13,7 +13,7 @@ pub struct TwilioArgs {
     pub twilio_account_sid: Option<String>,
     /// The account's token. Pass it in the environment or a file, because other users can see the command line
     #[arg(long, env = "TWILIO_AUTH_TOKEN", value_name = "TOKEN", hide_env_values = true)]
-    pub twilio_auth_token: Option<Secret>,
+    pub twilio_auth_token: Option<RedactedString>,
     /// A file that holds the token; takes precedence over --twilio-auth-token
     #[arg(long, env = "TWILIO_AUTH_TOKEN_FILE", value_name = "FILE")]
     pub twilio_auth_token_file: Option<String>,
@@ -36,7 +36,7 @@ pub struct TwilioArgs {
     pub whatsapp_per_minute: u32,
 }
 
-/// The default for the maximum number of messages a minute. Twilio's WhatsApp sandbox accepts one message in three
+/// The default for the maximum number of messages per minute. Twilio's WhatsApp sandbox accepts one message in three
 /// seconds.
 const PER_MINUTE_DEFAULT: u32 = 20;
 
@@ -46,7 +46,7 @@ const BASE_URL_DEFAULT: &str = "https://api.twilio.com";
 #[derive(Debug, Clone)]
 pub struct TwilioSettings {
     pub account_sid: String,
-    pub auth_token: Secret,
+    pub auth_token: RedactedString,
     /// The sender, as `whatsapp:+…`.
     pub from: String,
     /// The recipients, as `whatsapp:+…`.
@@ -56,7 +56,7 @@ pub struct TwilioSettings {
     pub content_sid: Option<String>,
     /// The base URL of Twilio, without a slash at the end.
     pub base_url: String,
-    /// The maximum number of messages a minute.
+    /// The maximum number of messages per minute.
     pub per_minute: u32,
 }
 
@@ -68,7 +68,7 @@ pub enum TwilioSettingsError {
     Number { variable: &'static str, masked: String },
     #[error(transparent)]
     SecretFile(#[from] SecretFileError),
-    /// The base URL is not an HTTP or HTTPS address. It is not shown, because it may contain a password.
+    /// The base URL is not an HTTP or HTTPS URL. It is not shown, because it may contain a password.
     #[error("TWILIO_BASE_URL is not an http:// or https:// address")]
     Url,
     #[error(transparent)]
@@ -79,7 +79,7 @@ impl TwilioArgs {
     /// Returns the checked settings, or `None` if no required variable is set.
     pub fn resolve(&self) -> Result<Option<TwilioSettings>, TwilioSettingsError> {
         let token =
-            secret("the Twilio token", &self.twilio_auth_token, &self.twilio_auth_token_file)?;
+            read_secret("the Twilio token", &self.twilio_auth_token, &self.twilio_auth_token_file)?;
         let required = [
             ("TWILIO_ACCOUNT_SID", non_empty(&self.twilio_account_sid)),
             ("TWILIO_AUTH_TOKEN", token.map(|secret| secret.expose().to_owned())),
@@ -93,9 +93,12 @@ impl TwilioArgs {
         parse_url(&base_url).ok_or(TwilioSettingsError::Url)?;
         Ok(Some(TwilioSettings {
             account_sid,
-            auth_token: Secret::new(token),
-            from: address("TWILIO_FROM_NUMBER", &from)?,
-            to: to.split(',').map(|n| address("TWILIO_TO_NUMBER", n)).collect::<Result<_, _>>()?,
+            auth_token: RedactedString::new(token),
+            from: parse_number("TWILIO_FROM_NUMBER", &from)?,
+            to: to
+                .split(',')
+                .map(|n| parse_number("TWILIO_TO_NUMBER", n))
+                .collect::<Result<_, _>>()?,
             content_sid: non_empty(&self.twilio_content_sid),
             base_url: base_url.trim_end_matches('/').to_owned(),
             per_minute: self.whatsapp_per_minute,
@@ -104,31 +107,31 @@ impl TwilioArgs {
 }
 
 /// Returns a phone number in Twilio's form for WhatsApp addresses. Numbers have 7 to 15 digits (E.164).
-fn address(variable: &'static str, text: &str) -> Result<String, TwilioSettingsError> {
+fn parse_number(variable: &'static str, text: &str) -> Result<String, TwilioSettingsError> {
     let number = text.trim();
     let number = number.strip_prefix("whatsapp:").unwrap_or(number);
     let digits = number.strip_prefix('+').unwrap_or_default();
     if !(7..=15).contains(&digits.len()) || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(TwilioSettingsError::Number { variable, masked: masked(number) });
+        return Err(TwilioSettingsError::Number { variable, masked: mask_number(number) });
     }
     Ok(format!("whatsapp:{number}"))
 }
 
 /// Masks an address for logs: `whatsapp:+34******89`.
-pub fn masked(address: &str) -> String {
-    const SHOWN_AT_END: usize = 2;
+pub fn mask_number(address: &str) -> String {
+    const UNMASKED_SUFFIX: usize = 2;
     let (channel, number) = match address.rsplit_once(':') {
         Some((channel, number)) => (format!("{channel}:"), number),
         None => (String::new(), address),
     };
     // The plus sign and the country code.
-    const SHOWN_AT_START: usize = 3;
+    const UNMASKED_PREFIX: usize = 3;
     let length = number.chars().count();
-    let hide = |(n, c): (usize, char)| {
-        let shown = n < SHOWN_AT_START || n + SHOWN_AT_END >= length;
-        if shown && length > SHOWN_AT_START + SHOWN_AT_END { c } else { '*' }
+    let mask = |(n, c): (usize, char)| {
+        let is_unmasked = n < UNMASKED_PREFIX || n + UNMASKED_SUFFIX >= length;
+        if is_unmasked && length > UNMASKED_PREFIX + UNMASKED_SUFFIX { c } else { '*' }
     };
-    channel + &number.chars().enumerate().map(hide).collect::<String>()
+    channel + &number.chars().enumerate().map(mask).collect::<String>()
 }
 
 #[cfg(test)]
@@ -147,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn several_recipients_and_a_token_that_is_never_shown() {
-        let settings = args("AC1", "geheim", "+14155238886", "+34600000001, whatsapp:+34600000002")
+    fn recipients_are_parsed_and_the_token_is_redacted() {
+        let settings = args("AC1", "s3cret", "+14155238886", "+34600000001, whatsapp:+34600000002")
             .resolve()
             .expect("valid")
             .expect("set");
         assert_eq!(settings.from, "whatsapp:+14155238886");
         assert_eq!(settings.to, ["whatsapp:+34600000001", "whatsapp:+34600000002"]);
-        assert!(!format!("{settings:?}").contains("geheim"));
+        assert!(!format!("{settings:?}").contains("s3cret"));
     }
 
     #[test]
@@ -186,7 +189,7 @@ mod tests {
 
     #[test]
     fn numbers_are_masked() {
-        assert_eq!(masked("whatsapp:+34600000089"), "whatsapp:+34*******89");
-        assert_eq!(masked("+123"), "****");
+        assert_eq!(mask_number("whatsapp:+34600000089"), "whatsapp:+34*******89");
+        assert_eq!(mask_number("+123"), "****");
     }
 }

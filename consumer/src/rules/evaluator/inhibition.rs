@@ -2,10 +2,11 @@
 //!
 //! In a crash loop, the container's restart count, health and memory use cross their limits in every period. Users who
 //! know that the container is failing need none of these notifications. The inhibited alerts are still recorded and
-//! printed. If one of them outlasts the failure alert, its next sample sends the notification. If one ended
-//! meanwhile, and users knew that it was firing, its end is sent together with the end of the failure.
+//! printed. If one of them outlasts the failure alert, its next sample sends the notification. If one resolved
+//! meanwhile, and users knew that it was firing, its resolution is sent with that of the failure alert.
 //!
-//! An alert is not inhibited if it is more severe than the failure alert, or has a channel that the failure alert lacks.
+//! An alert is not inhibited if it is more severe than the failure alert, or has a channel that the failure alert
+//! lacks.
 
 use std::ops::Bound;
 
@@ -13,7 +14,7 @@ use aklight_common::Topic;
 
 use super::{AlertTransition, RuleEvaluator};
 use crate::rules::condition::FieldValue;
-use crate::rules::state_machine::{AlertPhase, ChangeKind, NotifyScope, StateChange, end};
+use crate::rules::state_machine::{AlertPhase, ChangeKind, NotifyScope, StateChange, end_alert};
 use crate::rules::{Channel, Condition, Rule, TopicSubject, labels};
 
 /// The aspects of a container (see [`labels::aspect`]) whose alerts are inhibited.
@@ -22,13 +23,14 @@ const SYMPTOMS: [&str; 3] = ["restarts", "health", "memory"];
 impl RuleEvaluator {
     /// Restricts the changes of inhibited alerts to the console, and marks their notifications as not sent.
     pub(super) fn inhibit(&mut self, transitions: &mut Vec<AlertTransition>) {
-        let failure_end = transitions.iter().find(|AlertTransition { rule, change, .. }| {
-            is_failure(rule)
-                && change.kind == ChangeKind::Resolved
-                && change.scope != NotifyScope::ConsoleOnly
-        });
-        if let Some(AlertTransition { topic, change, .. }) = failure_end.cloned() {
-            self.release(&topic, change.at_ms, transitions);
+        let failure_resolution =
+            transitions.iter().find(|AlertTransition { rule, change, .. }| {
+                is_failure(rule)
+                    && change.kind == ChangeKind::Resolved
+                    && change.scope != NotifyScope::ConsoleOnly
+            });
+        if let Some(AlertTransition { topic, change, .. }) = failure_resolution.cloned() {
+            self.release_resolutions(&topic, change.at_ms, transitions);
         }
         transitions.retain_mut(|AlertTransition { rule, topic, change }| {
             let notifies = matches!(change.kind, ChangeKind::Fired | ChangeKind::Resolved)
@@ -42,8 +44,8 @@ impl RuleEvaluator {
         });
     }
 
-    /// Adds the inhibited ends of the alerts of the container whose `state` topic is given.
-    fn release(
+    /// Adds the inhibited resolutions of the alerts of the container whose `state` topic is given.
+    fn release_resolutions(
         &mut self,
         state_topic: &Topic,
         now_ms: u64,
@@ -61,7 +63,7 @@ impl RuleEvaluator {
                 if state.phase == AlertPhase::Ok
                     && matches!(&rule.condition, Condition::Value(it) if it.clear.matches(FieldValue::Number(state.value)))
                     && is_symptom(rule, topic)
-                    && let Some(change) = end(state, "", now_ms)
+                    && let Some(change) = end_alert(state, "", now_ms)
                 {
                     state.firing_notified = false;
                     let change = StateChange { reason: None, ..change };

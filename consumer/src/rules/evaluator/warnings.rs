@@ -32,7 +32,7 @@ static BUILT_IN: LazyLock<Vec<Rule>> = LazyLock::new(|| defaults().list);
 pub struct RuleWarning {
     /// A sentence that names the rule and says what to do.
     pub text: String,
-    /// Whether the rule is certainly wrong. Otherwise its source may be quiet, or only some topics lack the field.
+    /// Whether the rule is certainly wrong. Otherwise its source may be idle, or only some topics lack the field.
     pub error: bool,
 }
 

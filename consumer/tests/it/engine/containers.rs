@@ -1,10 +1,10 @@
-//! Tests of containers and hosts that get labels, are renamed, fail, become silent or are removed.
+//! Tests of containers and hosts that get labels, are renamed, fail, stop reporting or are removed.
 
 use super::*;
 
 #[test]
 fn a_label_rule_applies_only_to_its_container_while_it_exists() {
-    let mut harness = TestEngine::new(GENERAL);
+    let mut harness = TestEngine::new(MEMORY_RULE);
     let labels = r#","aklight.alert.memory":"> 50 clear < 40","aklight.alert.notify":"email""#;
     harness.payload("info/docker/p/web", &info(labels));
     harness.sample(WEB, 60.0);
@@ -14,7 +14,7 @@ fn a_label_rule_applies_only_to_its_container_while_it_exists() {
     assert_eq!(requests[0].notification.alert.rule, "label-memory");
     assert_eq!(requests[0].notification.alert.limit, "> 50");
     // Restart the consumer while the alert fires, and do not send the container's labels again. The consumer must still
-    // apply the limits from the labels, so the next two samples must cause no new message.
+    // apply the limits from the labels, so the next two samples must cause no new notification.
     let mut harness = harness.restart();
     harness.sample(WEB, 45.0);
     harness.feed(WEB, 99.0);
@@ -47,12 +47,12 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
     let last = ("info/docker/p/web", last);
     let first = ("info/docker/p/shop", info(r#","formerly":"web""#));
     for infos in [[&last, &first], [&first, &last]] {
-        let mut harness = TestEngine::new(GENERAL);
+        let mut harness = TestEngine::new(MEMORY_RULE);
         harness.payload("info/docker/p/web", &info(""));
         harness.feed(WEB, 99.0);
         assert_eq!(harness.deliver(NOW_MS), 2);
-        harness.act("acknowledge", "+", WEB, 0);
-        harness.act("mute", "+", "metrics/docker/+/web/cpu", NOW_MS + 60_000);
+        harness.send_action("acknowledge", "+", WEB, 0);
+        harness.send_action("mute", "+", "metrics/docker/+/web/cpu", NOW_MS + 60_000);
         harness.engine.commit(NOW_MS);
         harness.take_events("alerts/");
         for (n, (topic, payload)) in (0..).zip(infos) {
@@ -81,7 +81,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
 /// settings must apply to the alerts that the rules file raises for the container.
 #[test]
 fn severity_and_channel_labels_apply_to_general_rules() {
-    let rules = GENERAL.replace("critical", "info");
+    let rules = MEMORY_RULE.replace("critical", "info");
     let mut harness = TestEngine::new(&rules);
     let labels = r#","aklight.alert.severity":"critical","aklight.alert.notify":"email""#;
     // The test covers both orders: the labels of `web` arrive before its first sample, and those of `db` after it. The
@@ -118,15 +118,15 @@ fn severity_and_channel_labels_apply_to_general_rules() {
 
 #[test]
 fn an_off_label_disables_the_general_rule_and_an_invalid_one_does_not() {
-    let mut harness = TestEngine::new(GENERAL);
+    let mut harness = TestEngine::new(MEMORY_RULE);
     harness.payload("info/docker/p/web", &info(r#","aklight.alert.memory":"off""#));
     harness.payload("info/docker/p/db", &info(r#","aklight.alert.memory":"90""#));
     harness.sample(WEB, 99.0);
     harness.feed("metrics/docker/p/db/memory", 99.0);
     let topics = harness.take_alerts(|alert| alert.topic);
     assert_eq!(topics, ["metrics/docker/p/db/memory"; 2]);
-    // The new `info` record lacks the label that had switched off the memory rule for this container. So the rule
-    // applies again, and the sample of 99 makes it fire.
+    // The new `info` record lacks the label that had disabled the memory rule for this container. So the rule applies
+    // again, and the sample of 99 makes it fire.
     harness.payload("info/docker/p/web", &info(""));
     harness.feed(WEB, 99.0);
     assert_eq!(harness.take_requests().len(), 2);
@@ -153,7 +153,7 @@ fn an_oom_kill_fires_with_restarts_and_recent_usage() {
 
 #[test]
 fn an_absence_label_counts_from_the_last_sample() {
-    let general = GENERAL.replace("/memory", "/state").replace("> 95", "== 5");
+    let general = MEMORY_RULE.replace("/memory", "/state").replace("> 95", "== 5");
     let mut harness = TestEngine::new(&general);
     harness.engine.set_receiving_since(Some(NOW_MS - 600_000));
     harness.sample("metrics/docker/p/web/state", 1.0);
@@ -169,11 +169,11 @@ fn an_absence_label_counts_from_the_last_sample() {
 #[test]
 fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
     let rules =
-        GENERAL.replace("/memory", "/state").replace("> 95\"", "== 1\"\nfield = \"failed\"");
+        MEMORY_RULE.replace("/memory", "/state").replace("> 95\"", "== 1\"\nfield = \"failed\"");
     let mut harness = TestEngine::new(&rules);
     let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
     harness.payload("metrics/docker/p/web/state", state);
-    harness.act("acknowledge", "+", "#", 0);
+    harness.send_action("acknowledge", "+", "#", 0);
     harness.engine.commit(NOW_MS);
     let expect = "web on p was OOM-killed";
     harness.assert_printed(expect);
@@ -184,8 +184,8 @@ fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
     assert!(records.len() > 1 && records.iter().all(mentions_oom), "{records:?}");
 }
 
-/// A host stops sending samples while its CPU use is 95 percent. The alert about the CPU ends when the silence is
-/// reported, because it is unknown whether the value is still so high.
+/// A host stops sending samples while its CPU use is 95 percent. The alert about the CPU ends when the absence alert
+/// fires, because it is unknown whether the value is still so high.
 #[test]
 fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
     let mut harness = TestEngine::new(STALENESS_RULES).connected();
@@ -196,18 +196,18 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
     // Another host still sends samples, so its alert does not end.
     harness.sample_at("metrics/docker/other/cpu", NOW_MS + 29_000, 95.0);
     harness.tick(NOW_MS + 30_000);
-    let unknown =
+    let stale_reason =
         "it sends no more samples, so it is not known whether this still holds, after 30s";
     let expect = [
         ("silent", "web has sent nothing for 30 s, limit 30s".to_owned()),
-        ("hot", format!("web: {unknown}")),
-        ("full", format!("db on web: {unknown}")),
+        ("hot", format!("web: {stale_reason}")),
+        ("full", format!("db on web: {stale_reason}")),
     ];
     let expect = expect.map(|(rule, text)| (rule.to_owned(), text));
     assert_eq!(harness.take_emails(), expect);
     harness.tick(NOW_MS + 31_000);
     harness.assert_sent(0, "sent once");
-    // The silent host sends samples again, and its CPU use is as high as before. So the alert `hot` must fire again,
+    // The absent host sends samples again, and its CPU use is as high as before. So the alert `hot` must fire again,
     // and the alert `silent` must end.
     harness.feed_at(CPU, NOW_MS + 40_000, 95.0);
     let rules: Vec<_> = harness.take_emails().into_iter().map(|(rule, _)| rule).collect();
@@ -219,7 +219,7 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
 #[test]
 fn alerts_of_stale_containers_and_file_systems_resolve() {
     let mut harness = TestEngine::new(&rule("full", "#", "fire = '> 80'"));
-    let parts = ["metrics/docker/web/db/memory", "metrics/docker/web/disk/fs/%2Fdata"];
+    let dependents = ["metrics/docker/web/db/memory", "metrics/docker/web/disk/fs/%2Fdata"];
     let others = ["metrics/docker/web/memory", "metrics/docker/web/db-2/memory"];
     let reporting = ["metrics/docker/web/db/state", "metrics/docker/web/disk"];
     let send = |harness: &mut TestEngine, topics: [&str; 2], second: u64, value: f64| {
@@ -228,24 +228,25 @@ fn alerts_of_stale_containers_and_file_systems_resolve() {
         }
         harness.engine.commit(NOW_MS + second * 1000);
     };
-    send(&mut harness, parts, 0, 95.0);
+    send(&mut harness, dependents, 0, 95.0);
     send(&mut harness, others, 0, 95.0);
     assert_eq!(harness.deliver(NOW_MS), 8);
     // After a minute without any samples, the test resumes the topics in `reporting` one second before those in
-    // `parts`. Such a short delay does not mean that `parts` have stopped for good, so their alerts must not end yet.
+    // `dependents`. Such a short delay does not mean that `dependents` have become stale, so their alerts must not end
+    // yet.
     for second in [60, 61] {
         send(&mut harness, reporting, second, 0.0);
     }
-    send(&mut harness, parts, 61, 95.0);
+    send(&mut harness, dependents, 61, 95.0);
     for second in 62..=90 {
         send(&mut harness, reporting, second, 0.0);
     }
-    harness.assert_sent(0, "the parts have not been silent for long enough");
+    harness.assert_sent(0, "the topics are not stale yet");
     send(&mut harness, reporting, 91, 0.0);
-    let unknown =
+    let stale_reason =
         "it sends no more samples, so it is not known whether this still holds, after 1m 31s";
-    let expect =
-        ["db on web", "/data on web"].map(|name| ("full".to_owned(), format!("{name}: {unknown}")));
+    let expect = ["db on web", "/data on web"]
+        .map(|name| ("full".to_owned(), format!("{name}: {stale_reason}")));
     assert_eq!(harness.take_emails(), expect);
 }
 
@@ -257,10 +258,10 @@ fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
     harness.sample("metrics/series/shop/web1/orders/0", 95.0);
     harness.feed("metrics/shop/orders", 95.0);
     assert_eq!(harness.deliver(NOW_MS), 4);
-    for (seconds, ended) in [(299, 0), (300, 1), (301, 0)] {
+    for (seconds, resolved) in [(299, 0), (300, 1), (301, 0)] {
         harness.tick(NOW_MS + seconds * 1000);
         let texts = harness.take_emails();
-        assert_eq!(texts.len(), ended, "after {seconds} s: {texts:?}");
+        assert_eq!(texts.len(), resolved, "after {seconds} s: {texts:?}");
         assert!(
             texts.iter().all(|(_, text)| text.contains("it sends no more samples")),
             "{texts:?}"
@@ -303,7 +304,7 @@ fn a_removed_host_has_no_alerts_until_it_reports_again() {
 #[test]
 fn a_container_that_is_renamed_while_no_consumer_runs_keeps_its_alert() {
     const SHOP: &str = "metrics/docker/p/shop/memory";
-    let mut harness = TestEngine::new(GENERAL);
+    let mut harness = TestEngine::new(MEMORY_RULE);
     harness.payload("info/docker/p/web", &info(""));
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 2);
@@ -312,14 +313,14 @@ fn a_container_that_is_renamed_while_no_consumer_runs_keeps_its_alert() {
     harness.feed(SHOP, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 0, "the alert was already sent");
     harness.feed(SHOP, 5.0);
-    assert_eq!(harness.deliver(NOW_MS), 2, "the end of the alert");
+    assert_eq!(harness.deliver(NOW_MS), 2, "the resolution");
 }
 
 /// A record indicates that a host was removed from monitoring. Older samples of the host's containers may still arrive
 /// after this record, because they are in other partitions. The consumer must ignore these samples.
 #[test]
 fn earlier_samples_of_a_removed_host_are_ignored() {
-    let mut harness = TestEngine::new(GENERAL);
+    let mut harness = TestEngine::new(MEMORY_RULE);
     harness.engine.set_backlog(&[(PartitionId(0), Offset(2))]);
     harness.payload("info/docker/p", r#"{"ts":1,"value":0}"#);
     harness.feed(WEB, 99.0);

@@ -3,11 +3,11 @@
 use super::*;
 
 /// A consumer's host fails, and some of the monitored producers fail at the same time. A second consumer with the same
-/// id takes over. It must report that these producers are silent, although only the first consumer ever received
-/// samples from them.
+/// id takes over. It must report these producers as absent, although only the first consumer ever received samples from
+/// them.
 #[test]
 fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
-    let mut harness = TestEngine::new(ABSENT);
+    let mut harness = TestEngine::new(ABSENCE_RULE);
     let absent = ",\"aklight.alert.absent\":\"10s\"";
     let removal = info(absent).replace("\"value\":1", "\"value\":0");
     let firing_record = |topic: &str| {
@@ -39,47 +39,51 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     assert_eq!(harness.take_statuses("alerts/"), [""; 0]);
     harness.tick(NOW_MS + 31_000);
     let recorded = harness.take_events("alerts/");
-    let missed: Vec<_> = recorded.iter().map(|record| record["topic"].as_str()).collect();
-    assert_eq!(missed, [Some("metrics/docker/host2/cpu"), Some("metrics/docker/host2/web/state")]);
+    let absent_topics: Vec<_> = recorded.iter().map(|record| record["topic"].as_str()).collect();
+    assert_eq!(
+        absent_topics,
+        [Some("metrics/docker/host2/cpu"), Some("metrics/docker/host2/web/state")]
+    );
 }
 
-/// Lets a second consumer take over from `first`, and gives it a sample above the rule's limit at the time `later`.
-/// Returns whether the second consumer then sends a message. Assumes that all messages of `first` were delivered.
-fn notifies_after_takeover(first: &mut TestEngine, rules: &str, later: u64) -> bool {
+/// Lets a second consumer take over from `first`, and gives it a sample above the rule's limit at the time `later_ms`.
+/// Returns whether the second consumer then sends a notification. Assumes that all notifications of `first` were
+/// delivered.
+fn notifies_after_takeover(first: &mut TestEngine, rules: &str, later_ms: u64) -> bool {
     let mut second = TestEngine::new(rules);
     second.engine.take_over(&first.take_records(), NOW_MS);
-    second.feed_at(CPU, later, 91.0);
+    second.feed_at(CPU, later_ms, 91.0);
     !second.take_requests().is_empty()
 }
 
 #[test]
 fn a_successor_sends_only_suppressed_notifications() {
-    let later = NOW_MS + 60_000;
+    let later_ms = NOW_MS + 60_000;
     // The quiet hours are chosen to include `NOW_MS` (02:52:07 UTC), the time of the first sample, and to end before
-    // `later`.
+    // `later_ms`.
     let quiet = format!("[quiet]\nfrom = \"02:00\"\nto = \"02:53\"\nzone = \"UTC\"\n{RULES}");
     let mut harness = TestEngine::new(&quiet);
     harness.feed(CPU, 90.0);
     harness.assert_sent(0, "suppressed in quiet hours");
     assert!(
-        notifies_after_takeover(&mut harness, &quiet, later),
+        notifies_after_takeover(&mut harness, &quiet, later_ms),
         "nobody was notified in the quiet hours"
     );
-    harness.feed_at(CPU, later, 90.0);
-    assert_eq!(harness.deliver(later), 2, "sent after the quiet hours");
-    assert!(!notifies_after_takeover(&mut harness, &quiet, later), "sent only once");
+    harness.feed_at(CPU, later_ms, 90.0);
+    assert_eq!(harness.deliver(later_ms), 2, "sent after the quiet hours");
+    assert!(!notifies_after_takeover(&mut harness, &quiet, later_ms), "sent only once");
 
     let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
     let until = NOW_MS + 50_000;
-    harness.act("mute", "+", "#", until);
+    harness.send_action("mute", "+", "#", until);
     harness.engine.commit(NOW_MS);
     assert_eq!(harness.deliver(NOW_MS), 2, "sent before the mute");
-    assert!(!notifies_after_takeover(&mut harness, RULES, later), "already sent");
+    assert!(!notifies_after_takeover(&mut harness, RULES, later_ms), "already sent");
 }
 
-/// A consumer's host is lost, together with all messages that were waiting on it. Another consumer with the same id
-/// takes over. It sends every message that the broker's records do not show as sent.
+/// A consumer's host is lost, together with all notifications that were waiting on it. Another consumer with the same
+/// id takes over. It sends every notification that the broker's records do not show as sent.
 #[test]
 fn a_successor_resends_unconfirmed_notifications() {
     let mut first = TestEngine::grouping(RULES, 5_000);
@@ -112,12 +116,12 @@ fn a_successor_resends_unconfirmed_notifications() {
         (Channel::Email, true, vec![resolved]),
     ];
     assert_eq!(notified, expect, "the e-mail about `db` was already sent");
-    let again = &requests[0].notification;
-    assert_eq!((again.id, again.reference("c1")), (whatsapp.id, whatsapp.reference("c1")));
-    let text = describe(&again.alert);
+    let resent = &requests[0].notification;
+    assert_eq!((resent.id, resent.reference("c1")), (whatsapp.id, whatsapp.reference("c1")));
+    let text = describe(&resent.alert);
     assert_eq!(text, "db: CPU use is 90.0 %, limit > 80");
-    // The ids of new messages continue after those of the first consumer, so that a new message is
-    // not mistaken for one that was already sent.
+    // The ids of new notifications continue after those of the first consumer, so that a new notification is not
+    // mistaken for one that was already sent.
     second.sample_at("metrics/docker/new/cpu", NOW_MS + 30_000, 90.0);
     second.engine.commit(NOW_MS + 35_000);
     let used_ids: Vec<_> =
@@ -127,28 +131,28 @@ fn a_successor_resends_unconfirmed_notifications() {
         new.len() == 2 && new.iter().all(|request| !used_ids.contains(&request.notification.id)),
         "{new:?}"
     );
-    // A third consumer, which takes over from the second, finds that all messages were sent.
+    // A third consumer, which takes over from the second, finds that all notifications were sent.
     for request in requests.iter().chain(&new) {
         second.confirm(request.notification.id, NOW_MS);
     }
     second.engine.commit(NOW_MS + 35_000);
-    let mut all = second.take_records();
-    all.alerts.extend(predecessor.alerts);
-    all.deliveries.extend(predecessor.deliveries);
+    let mut combined = second.take_records();
+    combined.alerts.extend(predecessor.alerts);
+    combined.deliveries.extend(predecessor.deliveries);
     let mut third = TestEngine::grouping(RULES, 5_000);
-    third.take_over(&all, NOW_MS + 60_000);
+    third.take_over(&combined, NOW_MS + 60_000);
     assert_eq!(third.take_requests().len(), 0);
 }
 
-/// An alert ended and began again before anybody was notified of its end. The value of the new alert must not appear in
-/// the message about the end of the previous one.
+/// An alert resolved and became pending again before anybody was notified. The value of the new alert must not appear
+/// in the resolved notification of the previous one.
 #[test]
 fn a_successor_resolves_without_the_value_of_the_next_alert() {
     let rules = RULES.replace("fire = \"> 80\"", "fire = \"> 80\"\nfor = \"10s\"");
     assert_ne!(rules, RULES);
     let mut first = TestEngine::new(&rules);
-    for (at, value) in [(0, 90.0), (10_000, 91.0), (11_000, 10.0), (12_000, 93.0)] {
-        first.feed_at(CPU, NOW_MS + at, value);
+    for (offset_ms, value) in [(0, 90.0), (10_000, 91.0), (11_000, 10.0), (12_000, 93.0)] {
+        first.feed_at(CPU, NOW_MS + offset_ms, value);
     }
     let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
@@ -157,13 +161,12 @@ fn a_successor_resolves_without_the_value_of_the_next_alert() {
     assert!(notified.iter().all(|text| !text.contains("93")), "{notified:?}");
 }
 
-/// A consumer dies before it has sent its e-mails and before it has stored all its records at the
-/// broker. A second consumer with the same id takes over. It sends the one e-mail that the stored
-/// records mention, and later an e-mail about the end of that alert. Then the first consumer is
-/// started again, and must send nothing.
+/// A consumer dies before it has sent its e-mails and before it has stored all its records at the broker. A second
+/// consumer with the same id takes over. It sends the one e-mail that the stored records mention, and later an e-mail
+/// about the resolution of that alert. Then the first consumer is started again, and must send nothing.
 #[test]
 fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
-    let mut first = TestEngine::new(BY_MAIL);
+    let mut first = TestEngine::new(EMAIL_RULE);
     first.sample(CPU, 90.0);
     first.feed("metrics/docker/db/cpu", 90.0);
     assert_eq!(first.take_requests().len(), 2);
@@ -173,7 +176,7 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
     predecessor.alerts.pop();
     predecessor.deliveries.pop();
     let stopped = first.stop();
-    let mut second = TestEngine::new(BY_MAIL);
+    let mut second = TestEngine::new(EMAIL_RULE);
     second.engine.take_over(&predecessor, NOW_MS + 30_000);
     second.sample_at(CPU, NOW_MS + 30_000, 10.0);
     for _ in 0..2 {
@@ -192,25 +195,25 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
         predecessor.deliveries
     );
 
-    let mut back = stopped.standby(NOW_MS);
-    back.engine.commit(NOW_MS + 60_000);
+    let mut returned = stopped.standby(NOW_MS);
+    returned.engine.commit(NOW_MS + 60_000);
     assert_eq!(
-        (back.take_requests().len(), back.take_statuses("").len()),
+        (returned.take_requests().len(), returned.take_statuses("").len()),
         (0, 0),
         "it is the standby"
     );
-    back.engine.take_over(&predecessor, NOW_MS + 60_000);
-    back.engine.activate(NOW_MS + 60_000);
-    back.engine.commit(NOW_MS + 60_000);
-    assert_eq!(back.take_requests().len(), 0);
-    // `back` is the first consumer after its restart. Its state file still holds records that are queued for the
-    // broker. `back` sends these records under their old sequence numbers, but updates them to the current status of
-    // each alert and e-mail.
-    assert_eq!(back.take_statuses(""), ["sent", "ok", "failed", "ok"]);
+    returned.engine.take_over(&predecessor, NOW_MS + 60_000);
+    returned.engine.activate(NOW_MS + 60_000);
+    returned.engine.commit(NOW_MS + 60_000);
+    assert_eq!(returned.take_requests().len(), 0);
+    // `returned` is the first consumer after its restart. Its state file still holds records that are queued for the
+    // broker. `returned` sends these records under their old sequence numbers, but updates them to the current status
+    // of each alert and e-mail.
+    assert_eq!(returned.take_statuses(""), ["sent", "ok", "failed", "ok"]);
 }
 
-/// A consumer dies before it acknowledges the processed samples to the broker. The consumer that
-/// takes over receives these samples again, but does not repeat the messages that they caused.
+/// A consumer dies before it acknowledges the processed samples to the broker. The consumer that takes over receives
+/// these samples again, but does not repeat the notifications that they caused.
 #[test]
 fn samples_redelivered_after_a_takeover_do_not_notify_again() {
     let mut first = TestEngine::new(RULES);
@@ -227,8 +230,8 @@ fn samples_redelivered_after_a_takeover_do_not_notify_again() {
     assert_eq!((second.take_requests().len(), second.take_statuses("alerts/").len()), (0, 0));
 }
 
-/// A channel gives up on a message, and the consumer dies before the fallback channel has delivered
-/// the alert. The consumer that takes over sends the alert through the fallback channel.
+/// A notification fails permanently, and the consumer dies before the fallback channel has delivered the alert. The
+/// consumer that takes over sends the alert through the fallback channel.
 #[test]
 fn a_successor_sends_a_pending_fallback_notification() {
     let rules = RULES.replace("notify", "fallback = [\"email\"]\nnotify");
@@ -243,8 +246,9 @@ fn a_successor_sends_a_pending_fallback_notification() {
     assert_eq!(requests[0].notification.destination, anna());
 }
 
-/// A consumer dies while it is retrying a message. A fallback channel has already reported the message's alert. The
-/// consumer that takes over keeps trying to send the message, and does not use the fallback channel again.
+/// A consumer dies while it is retrying a notification. A fallback channel has already reported the notification's
+/// alert. The consumer that takes over keeps trying to send the notification, and does not use the fallback channel
+/// again.
 #[test]
 fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
     let rules = RULES.replace("notify", "fallback = [\"email\"]\nnotify");
@@ -267,7 +271,7 @@ fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
 
 #[test]
 fn a_successor_sends_the_resolution_to_the_fallback_channel() {
-    let mut first = TestEngine::new(BY_MAIL);
+    let mut first = TestEngine::new(EMAIL_RULE);
     first.feed(CPU, 90.0);
     let mail = first.take_ids()[0];
     first.delay(mail, "refused", NOW_MS);
@@ -289,7 +293,7 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
         }
         let deliveries = stored.deliveries.clone();
         let predecessor = PredecessorState { alerts, deliveries, ..PredecessorState::default() };
-        let mut second = TestEngine::new(BY_MAIL);
+        let mut second = TestEngine::new(EMAIL_RULE);
         second.take_over(&predecessor, NOW_MS + 30_000);
         assert_eq!(second.take_whatsapp_kinds(), []);
         second.feed_at(CPU, NOW_MS + 40_000, 10.0);
@@ -300,8 +304,8 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
 #[test]
 fn a_successor_continues_pending_durations_by_the_source_clock() {
     let rules = RULES.replace("repeat = \"30s\"", "for = \"1m\"");
-    for slow_ms in [-600_000, 0, 600_000] {
-        let source = |now_ms: u64| now_ms.saturating_add_signed(slow_ms);
+    for skew_ms in [-600_000, 0, 600_000] {
+        let source = |now_ms: u64| now_ms.saturating_add_signed(skew_ms);
         let sample = |now_ms| format!(r#"{{"ts":{},"value":95}}"#, source(now_ms));
         let mut first = TestEngine::new(&rules);
         first.payload(CPU, &sample(NOW_MS));
@@ -315,7 +319,7 @@ fn a_successor_continues_pending_durations_by_the_source_clock() {
             assert_eq!(
                 second.take_requests().is_empty(),
                 after_ms < 60_000,
-                "{slow_ms} {after_ms}"
+                "{skew_ms} {after_ms}"
             );
         }
     }
@@ -336,7 +340,7 @@ fn a_successor_applies_mutes_to_a_renamed_container() {
         actions: vec![message("actions/alerts", &mute)],
         ..PredecessorState::default()
     };
-    let mut harness = TestEngine::new(GENERAL);
+    let mut harness = TestEngine::new(MEMORY_RULE);
     harness.engine.take_over(&predecessor, NOW_MS);
     harness.feed("metrics/docker/p/shop/memory", 99.0);
     assert!(harness.take_requests().is_empty());

@@ -46,14 +46,14 @@ fn a_channel_that_fails_falls_back_to_the_next_that_is_set_up() {
 
 /// If a channel delivers nothing, the fallback channel must report the alert. The fallback channel reports it only
 /// once, even if the failing channel has several recipients. There is no second report when the failing channel later
-/// delivers its messages or gives them up.
+/// delivers its notifications or abandons them.
 #[test]
 fn a_delayed_channel_falls_back_once_and_is_retried() {
-    let mut harness = TestEngine::with_two_recipients(BY_MAIL);
+    let mut harness = TestEngine::with_two_recipients(EMAIL_RULE);
     harness.feed(CPU, 90.0);
-    let mail_ids = harness.take_ids();
-    assert_eq!(mail_ids.len(), 2);
-    harness.delay(mail_ids[0], "refused", NOW_MS);
+    let email_ids = harness.take_ids();
+    assert_eq!(email_ids.len(), 2);
+    harness.delay(email_ids[0], "refused", NOW_MS);
     harness.flush_fallbacks();
     let requests = harness.expect_requests(1);
     let whatsapp = requests[0].notification.id;
@@ -64,9 +64,9 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
     let records = harness.take_events("deliveries/c1/email");
     let mut harness = harness.restart();
     harness.assert_sent(2, "the e-mails are still tried");
-    harness.delay(mail_ids[1], "refused", NOW_MS);
-    harness.fail(mail_ids[0], "too old");
-    harness.accept(mail_ids[1], NOW_MS);
+    harness.delay(email_ids[1], "refused", NOW_MS);
+    harness.fail(email_ids[0], "too old");
+    harness.accept(email_ids[1], NOW_MS);
     harness.flush_fallbacks();
     harness.assert_sent(0, "WhatsApp has already reported the alert");
     assert_eq!(harness.count_printed(FIRED), 0);
@@ -74,21 +74,22 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
     let statuses_to = |to: &str| statuses(records.iter().filter(|record| record["to"] == to));
     // After the restart, the consumer resends all records that the broker had not confirmed. So
     // this test ignores repeated records.
-    assert_eq!(without_repeats(statuses_to("anna@example.org")), ["queued", "delayed", "failed"]);
-    assert_eq!(without_repeats(statuses_to("ben@example.org")), ["queued", "delayed", "sent"]);
+    assert_eq!(dedup(statuses_to("anna@example.org")), ["queued", "delayed", "failed"]);
+    assert_eq!(dedup(statuses_to("ben@example.org")), ["queued", "delayed", "sent"]);
 }
 
-fn without_repeats(mut all: Vec<String>) -> Vec<String> {
+fn dedup(mut statuses: Vec<String>) -> Vec<String> {
     let mut seen = HashSet::new();
-    all.retain(|one| seen.insert(one.clone()));
-    all
+    statuses.retain(|one| seen.insert(one.clone()));
+    statuses
 }
 
-/// Each channel that reported the beginning of an alert also reports its end. Here, a delayed e-mail makes the consumer
-/// fall back to WhatsApp. WhatsApp must then report the end only once, even if the e-mail about the end is delayed too.
+/// Each channel that reported an alert as firing also reports its resolution. Here, a delayed e-mail makes the consumer
+/// fall back to WhatsApp. WhatsApp must then report the resolution only once, even if the e-mail about it is delayed
+/// too.
 #[test]
 fn a_fallback_channel_also_gets_the_resolution() {
-    let mut harness = TestEngine::new(BY_MAIL);
+    let mut harness = TestEngine::new(EMAIL_RULE);
     harness.feed(CPU, 90.0);
     let mail = harness.take_ids()[0];
     harness.delay(mail, "refused", NOW_MS);
@@ -111,7 +112,7 @@ fn a_fallback_channel_also_gets_the_resolution() {
     harness.confirm(requests[1].notification.id, NOW_MS);
     harness.delay(requests[0].notification.id, "refused", NOW_MS);
     harness.flush_fallbacks();
-    harness.assert_sent(0, "WhatsApp has already reported the end");
+    harness.assert_sent(0, "WhatsApp has already reported the resolution");
     // The e-mails about the next alert are delivered without delay, so the fallback channel
     // WhatsApp is not used.
     harness.feed(CPU, 90.0);
@@ -124,12 +125,12 @@ fn a_fallback_channel_also_gets_the_resolution() {
 /// nothing.
 #[test]
 fn an_already_resolved_alert_does_not_fall_back() {
-    let mut harness = TestEngine::new(BY_MAIL);
+    let mut harness = TestEngine::new(EMAIL_RULE);
     harness.feed(CPU, 90.0);
     harness.feed(CPU, 10.0);
-    let mail_ids = harness.take_ids();
-    assert_eq!(mail_ids.len(), 2);
-    for mail in mail_ids {
+    let email_ids = harness.take_ids();
+    assert_eq!(email_ids.len(), 2);
+    for mail in email_ids {
         harness.delay(mail, "refused", NOW_MS);
         harness.flush_fallbacks();
         assert_eq!(harness.take_whatsapp_kinds(), []);
@@ -137,11 +138,11 @@ fn an_already_resolved_alert_does_not_fall_back() {
 }
 
 /// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. A user then mutes the alert.
-/// During the mute, it ends and fires again without any message. After the mute is removed, the alert ends a second
-/// time. The fallback channel must report this end.
+/// During the mute, it ends and fires again without any notification. After the mute is removed, the alert ends a
+/// second time. The fallback channel must report this resolution.
 #[test]
 fn a_fallback_channel_gets_the_resolution_after_a_mute() {
-    let mut harness = TestEngine::new(BY_MAIL);
+    let mut harness = TestEngine::new(EMAIL_RULE);
     harness.feed(CPU, 90.0);
     let id = harness.take_ids()[0];
     harness.delay(id, "refused", NOW_MS);
@@ -165,11 +166,10 @@ fn a_fallback_channel_gets_the_resolution_after_a_mute() {
     assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Resolved]);
 }
 
-/// If a message is delayed and its rule has no fallback channel, the alert is printed on the
-/// console.
+/// If a notification is delayed and its rule has no fallback channel, the alert is printed on the console.
 #[test]
 fn a_delayed_alert_without_a_fallback_is_printed() {
-    let rules = BY_MAIL.replace("fallback", "# fallback");
+    let rules = EMAIL_RULE.replace("fallback", "# fallback");
     let mut harness = TestEngine::with_two_recipients(&rules);
     harness.feed(CPU, 90.0);
     for id in harness.take_ids() {
@@ -180,12 +180,11 @@ fn a_delayed_alert_without_a_fallback_is_printed() {
     harness.assert_printed("delayed (refused)");
 }
 
-/// The fallback channel sends no extra message if it is also a regular channel of the rule, because
-/// it has already reported the alert. If two channels fail, their fallback reports the alert only
-/// once.
+/// The fallback channel sends no extra notification if it is also a regular channel of the rule, because it has already
+/// reported the alert. If two channels fail, their fallback reports the alert only once.
 #[test]
 fn a_fallback_notifies_no_channel_twice() {
-    let by_all = BY_MAIL.replace("notify = [\"email\"]", "");
+    let by_all = EMAIL_RULE.replace("notify = [\"email\"]", "");
     let mut harness = TestEngine::new(&by_all);
     harness.feed(CPU, 90.0);
     let ids = harness.take_ids();
@@ -197,7 +196,7 @@ fn a_fallback_notifies_no_channel_twice() {
     assert_eq!(harness.count_printed(FIRED), 1);
     // In the second case, both channels of a rule fail, and no other channel is left as a fallback. The console must
     // show the alert only once.
-    let both = BY_MAIL.replace("[\"email\"]", "[\"email\", \"whatsapp\"]");
+    let both = EMAIL_RULE.replace("[\"email\"]", "[\"email\", \"whatsapp\"]");
     let mut harness = TestEngine::new(&both);
     harness.feed(CPU, 90.0);
     for id in harness.take_ids() {
@@ -212,9 +211,9 @@ fn a_fallback_notifies_no_channel_twice() {
 #[test]
 fn a_full_channel_queue_does_not_block_other_channels() {
     let mut harness =
-        EngineSetup { is_persistent: false, ..EngineSetup::new(BY_MAIL) }.start(NOW_MS);
-    // Fill the queue of the e-mail channel to its limit, with one message for each alert. The full queue must not block
-    // the message that the fallback channel, WhatsApp, sends below.
+        EngineSetup { is_persistent: false, ..EngineSetup::new(EMAIL_RULE) }.start(NOW_MS);
+    // Fill the queue of the e-mail channel to its limit, with one notification for each alert. The full queue must not
+    // block the notification that the fallback channel, WhatsApp, sends below.
     for n in 0..256 {
         harness.feed(&format!("metrics/docker/m{n}/cpu"), 90.0);
     }

@@ -65,7 +65,8 @@ impl EngineSetup {
         harness
     }
 
-    /// Creates a rule engine that must not send messages yet, because another consumer with the same id may be active.
+    /// Creates a rule engine that must not send notifications yet, because another consumer with the same id may be
+    /// active.
     pub fn standby(self, now_ms: u64) -> TestEngine {
         let (store, state) = StateFile::open(self.dir.path(), "c1", now_ms).expect("opened");
         let rules = parse_rules(&self.rules);
@@ -163,7 +164,7 @@ impl TestEngine {
     }
 
     /// Passes an action of the user Anna to the engine. Only a mute uses `until`.
-    pub fn act(&mut self, action: &str, rule: &str, pattern: &str, until: u64) {
+    pub fn send_action(&mut self, action: &str, rule: &str, pattern: &str, until: u64) {
         let record =
             json!({"action": action, "rule": rule, "match": pattern, "by": "anna", "until": until});
         self.payload("actions/alerts", &record.to_string());
@@ -174,13 +175,13 @@ impl TestEngine {
         self.payload("info/docker/p/web", &format!(r#"{{"ts":{NOW_MS},"value":0}}"#));
     }
 
-    /// Lets the time pass until `now_ms`, and commits.
+    /// Advances the clock to `now_ms`, and commits.
     pub fn tick(&mut self, now_ms: u64) {
         self.engine.on_tick(now_ms);
         self.engine.commit(now_ms);
     }
 
-    /// Commits, and commits again a millisecond later, when the messages of fallback channels are due.
+    /// Commits, and commits again a millisecond later, when the notifications of fallback channels are due.
     pub fn flush_fallbacks(&mut self) {
         self.engine.commit(NOW_MS);
         self.engine.commit(NOW_MS + 1);
@@ -230,7 +231,7 @@ impl TestEngine {
         self.take_requests().iter().map(|request| request.notification.id).collect()
     }
 
-    /// Returns a property of the first alert of each message that was sent since the last call.
+    /// Returns a property of the first alert of each notification that was sent since the last call.
     pub fn take_alerts<T>(&mut self, property: impl Fn(Alert) -> T) -> Vec<T> {
         self.take_requests().into_iter().map(|it| property(it.notification.alert)).collect()
     }
@@ -246,7 +247,7 @@ impl TestEngine {
         whatsapp.flat_map(|it| it.alerts()).map(|alert| alert.kind).collect()
     }
 
-    /// Reports all messages that were sent since the last call as delivered. Returns their number.
+    /// Reports all notifications that were sent since the last call as delivered. Returns their number.
     pub fn deliver(&mut self, now_ms: u64) -> usize {
         let ids = self.take_ids();
         ids.iter().for_each(|id| self.confirm(*id, now_ms));
@@ -254,26 +255,27 @@ impl TestEngine {
         ids.len()
     }
 
-    /// Reports that a message has arrived.
+    /// Reports that a notification has arrived.
     pub fn confirm(&mut self, id: u64, now_ms: u64) {
-        self.engine.on_event(DeliveryEvent::Delivered { id, confirmed: true }, now_ms);
+        self.engine.on_delivery_event(DeliveryEvent::Delivered { id, confirmed: true }, now_ms);
     }
 
-    /// Reports that the delivery service has accepted a message, and that nothing more will be known.
+    /// Reports that the delivery service has accepted a notification, and that nothing more will be known.
     pub fn accept(&mut self, id: u64, now_ms: u64) {
-        self.engine.on_event(DeliveryEvent::Delivered { id, confirmed: false }, now_ms);
+        self.engine.on_delivery_event(DeliveryEvent::Delivered { id, confirmed: false }, now_ms);
     }
 
     pub fn delay(&mut self, id: u64, reason: &str, now_ms: u64) {
-        self.engine.on_event(DeliveryEvent::Delayed { id, reason: reason.to_owned() }, now_ms);
+        self.engine
+            .on_delivery_event(DeliveryEvent::Delayed { id, reason: reason.to_owned() }, now_ms);
     }
 
     pub fn fail(&mut self, id: u64, reason: &str) {
-        self.engine.on_event(DeliveryEvent::Failed { id, reason: reason.to_owned() }, NOW_MS);
+        self.engine
+            .on_delivery_event(DeliveryEvent::Failed { id, reason: reason.to_owned() }, NOW_MS);
     }
 
-    /// Returns the sequence numbers of the records about alerts that were sent to the broker since
-    /// the last call.
+    /// Returns the sequence numbers of the alert events that were sent to the broker since the last call.
     pub fn take_sequences(&mut self) -> Vec<u64> {
         std::iter::from_fn(|| self.alert_events.try_recv().ok()).map(|a| a.sequence).collect()
     }
@@ -282,8 +284,8 @@ impl TestEngine {
         statuses(self.take_events(prefix).iter())
     }
 
-    /// Returns what the consumer has stored at the broker since the last call: the newest record of each alert, and
-    /// all records about message deliveries. A consumer that takes over builds its state from these records.
+    /// Returns what the consumer has stored at the broker since the last call: the newest record of each alert, and all
+    /// records about notification deliveries. A consumer that takes over builds its state from these records.
     pub fn take_records(&mut self) -> PredecessorState {
         let mut predecessor = PredecessorState::default();
         for alert_event in std::iter::from_fn(|| self.alert_events.try_recv().ok()) {
@@ -322,7 +324,7 @@ pub fn emailed_texts(requests: &[SendRequest]) -> Vec<(String, String)> {
     alerts.map(|alert| (alert.rule.clone(), describe(alert))).collect()
 }
 
-/// Returns one word for each record: the state of an alert, or the delivery status of a message.
+/// Returns one word for each record: the state of an alert, or the delivery status of a notification.
 pub fn statuses<'a>(records: impl Iterator<Item = &'a Value>) -> Vec<String> {
     let statuses = records.map(|record| record.get("status").unwrap_or(&record["state"]));
     statuses.map(|status| status.as_str().expect("text").to_owned()).collect()

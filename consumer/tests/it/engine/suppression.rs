@@ -14,8 +14,8 @@ fn an_acknowledged_alert_sends_no_reminders() {
     assert_eq!(records.last().expect("one")["acknowledged_by"], "anna");
     harness.tick(NOW_MS + 40_000);
     harness.assert_sent(0, "no reminder");
-    // There is no reminder of an acknowledged alert after a restart either. The end of the alert is
-    // reported, and the next alert causes reminders again.
+    // There is no reminder of an acknowledged alert after a restart either. The resolution of the alert is reported,
+    // and the next alert causes reminders again.
     let mut harness = harness.restart().connected();
     harness.tick(NOW_MS + 80_000);
     assert!(harness.take_requests().iter().all(|request| request.maybe_sent), "no reminder");
@@ -24,7 +24,7 @@ fn an_acknowledged_alert_sends_no_reminders() {
         harness.engine.commit(NOW_MS + 80_000);
     }
     harness.tick(NOW_MS + 120_000);
-    harness.assert_sent(6, "an end, an alert and a reminder, each by two channels");
+    harness.assert_sent(6, "a resolution, an alert and a reminder, each by two channels");
 }
 
 #[test]
@@ -46,16 +46,16 @@ fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
     harness.sample_at(CPU, until, 90.0);
     harness.feed_at("metrics/docker/other/cpu", until, 10.0);
     let topics = harness.take_alerts(|alert| alert.topic);
-    assert_eq!(topics, [CPU; 2], "an alert that is over needs no message");
+    assert_eq!(topics, [CPU; 2], "a resolved alert needs no notification");
 }
 
 #[test]
 fn a_resolution_without_further_samples_is_sent_after_the_mute() {
-    let mut harness = TestEngine::new(GENERAL);
+    let mut harness = TestEngine::new(MEMORY_RULE);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.take_requests().len(), 2);
     let until = NOW_MS + 60_000;
-    harness.act("mute", "+", "#", until);
+    harness.send_action("mute", "+", "#", until);
     harness.remove_web();
     harness.engine.commit(NOW_MS);
     harness.assert_sent(0, "muted");
@@ -65,16 +65,16 @@ fn a_resolution_without_further_samples_is_sent_after_the_mute() {
     assert_eq!(notified, ["the container was removed"; 2]);
 }
 
-/// Alerts are muted for an hour, but a user removes the mute after 33 seconds. The messages that the mute suppressed
-/// are then sent without waiting for the rest of the hour.
+/// Alerts are muted for an hour, but a user removes the mute after 33 seconds. The notifications that the mute
+/// suppressed are then sent without waiting for the rest of the hour.
 #[test]
 fn an_unmute_releases_a_deferred_resolution_and_reminder() {
-    let mut harness = TestEngine::new(&format!("{RULES}{GENERAL}")).connected();
+    let mut harness = TestEngine::new(&format!("{RULES}{MEMORY_RULE}")).connected();
     harness.sample(CPU, 90.0);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 4);
     let until = NOW_MS + 3_600_000;
-    harness.act("mute", "+", "#", until);
+    harness.send_action("mute", "+", "#", until);
     harness.remove_web();
     // A reminder is due every 30 s. The console shows it despite the mute, and only once.
     for second in [30, 31, 32] {
@@ -82,7 +82,7 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
     }
     harness.assert_sent(0, "muted");
     assert_eq!(harness.printed().matches("for 30s now").count(), 1, "{}", harness.printed());
-    // The messages that wait for the end of the mute survive a restart.
+    // The notifications that wait for the end of the mute survive a restart.
     let now_ms = NOW_MS + 33_000;
     let mut harness = harness.stop().start(now_ms);
     harness.engine.set_receiving_since(Some(now_ms));
@@ -92,10 +92,10 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
         harness.tick(NOW_MS + second * 1000);
     }
     let requests = harness.take_alerts(|alert| (alert.topic, alert.at_ms));
-    let (end, reminder) = ((WEB.to_owned(), NOW_MS), (CPU.to_owned(), now_ms));
+    let (resolution, reminder) = ((WEB.to_owned(), NOW_MS), (CPU.to_owned(), now_ms));
     assert_eq!(
         requests,
-        [end.clone(), end, reminder.clone(), reminder],
+        [resolution.clone(), resolution, reminder.clone(), reminder],
         "each once, without delay"
     );
     // The next reminder comes at the same time as if there had been no mute.
@@ -107,8 +107,8 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
 fn an_unmute_removes_the_mute() {
     let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
-    harness.act("mute", "hot", "#", until);
-    harness.act("unmute", "hot", "#", 0);
+    harness.send_action("mute", "hot", "#", until);
+    harness.send_action("unmute", "hot", "#", 0);
     harness.payload("actions/alerts", "invalid");
     harness.feed(CPU, 90.0);
     assert_eq!(harness.take_requests().len(), 2);
@@ -143,10 +143,10 @@ fn quiet_hours_defer_and_group_all_but_exempt_severities() {
 /// requested it is waiting.
 #[test]
 fn a_test_notification_uses_every_channel_at_once_despite_mutes() {
-    let mut harness = TestEngine::grouping(GENERAL, 5_000);
+    let mut harness = TestEngine::grouping(MEMORY_RULE, 5_000);
     let until = NOW_MS + 60_000;
-    harness.act("mute", "+", "#", until);
-    harness.act("test", "+", "#", 0);
+    harness.send_action("mute", "+", "#", until);
+    harness.send_action("test", "+", "#", 0);
     harness.engine.commit(NOW_MS);
     let requests = harness.take_requests();
     assert_eq!(requests.len(), 2, "by WhatsApp and e-mail");
@@ -161,7 +161,7 @@ fn an_alert_acknowledged_during_a_mute_is_not_sent_afterwards() {
     let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
     for action in ["mute", "acknowledge"] {
-        harness.act(action, "+", "#", until);
+        harness.send_action(action, "+", "#", until);
         harness.sample(CPU, 90.0);
     }
     harness.engine.on_tick(until);
@@ -171,7 +171,7 @@ fn an_alert_acknowledged_during_a_mute_is_not_sent_afterwards() {
 
 #[test]
 fn an_acknowledged_absence_is_recorded_with_its_current_duration() {
-    let mut harness = TestEngine::new(ABSENT).connected();
+    let mut harness = TestEngine::new(ABSENCE_RULE).connected();
     harness.sample(CPU, 37.5);
     harness.engine.on_tick(NOW_MS + 30_000);
     let ack = r##"{"action":"acknowledge","rule":"+","match":"#","by":"anna"}"##;
@@ -181,51 +181,50 @@ fn an_acknowledged_absence_is_recorded_with_its_current_duration() {
     assert_eq!(records.last().expect("one")["value"], 40.0);
 }
 
-/// A message about an alert is waiting to be sent. The message is not sent if one of these things
-/// happens first: the alert is muted, the alert is acknowledged, quiet hours begin, or the rule is
-/// removed.
+/// A notification about an alert is waiting to be sent. The notification is not sent if one of these things happens
+/// first: the alert is muted, the alert is acknowledged, quiet hours begin, or the rule is removed.
 #[test]
 fn a_pending_notification_is_withdrawn_when_suppressed() {
-    let night = format!("[quiet]\nfrom = \"02:52\"\nto = \"02:53\"\nzone = \"UTC\"\n{BY_MAIL}");
-    // `rules` are the rules in effect after the user's `action`. `later` lists the messages that are expected a minute
-    // later, when a new sample is still beyond the limit.
+    let night = format!("[quiet]\nfrom = \"02:52\"\nto = \"02:53\"\nzone = \"UTC\"\n{EMAIL_RULE}");
+    // `rules` are the rules in effect after the user's `action`. `later` lists the notifications that are expected a
+    // minute later, when a new sample is still beyond the limit.
     for (what, action, rules, later) in [
-        ("muted", Some("mute"), BY_MAIL, vec![ChangeKind::Fired]),
-        ("acknowledged", Some("acknowledge"), BY_MAIL, vec![]),
+        ("muted", Some("mute"), EMAIL_RULE, vec![ChangeKind::Fired]),
+        ("acknowledged", Some("acknowledge"), EMAIL_RULE, vec![]),
         ("at night", None, &night, vec![ChangeKind::Fired]),
         ("without a rule", None, "", vec![]),
     ] {
-        let mut harness = TestEngine::grouping(BY_MAIL, 5_000).connected();
+        let mut harness = TestEngine::grouping(EMAIL_RULE, 5_000).connected();
         harness.feed(CPU, 90.0);
         if let Some(action) = action {
-            harness.act(action, "+", "#", NOW_MS + 60_000);
+            harness.send_action(action, "+", "#", NOW_MS + 60_000);
         }
         harness.engine.replace_rules(parse_rules(rules));
         harness.engine.on_tick(NOW_MS + 1_000);
         harness.engine.commit(NOW_MS + 5_000);
         assert!(harness.take_requests().is_empty(), "{what}");
-        let minute = NOW_MS + 60_000;
-        harness.engine.on_tick(minute);
-        harness.feed_at(CPU, minute, 91.0);
-        harness.engine.commit(minute + 5_000);
+        let later_ms = NOW_MS + 60_000;
+        harness.engine.on_tick(later_ms);
+        harness.feed_at(CPU, later_ms, 91.0);
+        harness.engine.commit(later_ms + 5_000);
         let notified = harness.take_alerts(|alert| alert.kind);
         assert_eq!(notified, later, "{what}");
-        // If users were not notified that the alert fires, they are not notified of its end.
-        harness.sample_at(CPU, minute + 6_000, 10.0);
-        harness.engine.commit(minute + 12_000);
+        // If users were not notified that the alert fires, they are not notified of its resolution.
+        harness.sample_at(CPU, later_ms + 6_000, 10.0);
+        harness.engine.commit(later_ms + 12_000);
         assert_eq!(harness.take_requests().len(), later.len(), "{what}");
     }
 }
 
-/// An alert ended while it was muted, and its container was removed, so no further sample can report the end. Users are
-/// notified of it when the mute ends.
+/// An alert ended while it was muted, and its container was removed, so no further sample can report the resolution.
+/// Users are notified of it when the mute ends.
 #[test]
 fn a_suppressed_resolution_is_sent_after_the_container_is_removed() {
-    let mut harness = TestEngine::new(GENERAL);
+    let mut harness = TestEngine::new(MEMORY_RULE);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 2);
     let until = NOW_MS + 60_000;
-    harness.act("mute", "+", "#", until);
+    harness.send_action("mute", "+", "#", until);
     harness.sample(WEB, 10.0);
     harness.remove_web();
     harness.engine.commit(NOW_MS);

@@ -23,7 +23,7 @@ fire = "== dead"
 "#;
 
 /// A timeout for scenarios in which the shortest one would leave little margin on a busy host.
-const LONGER: (&str, &str) = ("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
+const LONG_WATCHDOG_TIMEOUT: (&str, &str) = ("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
 
 /// The requests that the webhook and the heartbeat URL have received.
 #[derive(Default)]
@@ -49,7 +49,7 @@ impl WatchdogFixture {
         let respond = move |request: &Request| {
             let mut received = shared.lock().unwrap();
             match request.url.path() {
-                "/geheim" => received.heartbeats += 1,
+                "/s3cret" => received.heartbeats += 1,
                 _ if received.webhook_is_down => return ResponseTemplate::new(429),
                 _ => received.notifications.push(request.body_json().unwrap()),
             }
@@ -68,16 +68,16 @@ impl WatchdogFixture {
     }
 
     fn start_with(&self, offsets: &str, env: &[(&str, &str)]) -> ConsumerProcess {
-        let (webhook, heartbeat) = (self.server.uri(), format!("{}/geheim", self.server.uri()));
+        let (webhook, heartbeat) = (self.server.uri(), format!("{}/s3cret", self.server.uri()));
         let rules = self.path("rules.toml");
-        let always = [
+        let common_env = [
             ("AKLIGHT_WATCHDOG_TIMEOUT", "10s"),
             ("AKLIGHT_WEBHOOK_URL", &webhook),
             ("AKLIGHT_HEARTBEAT_URL", &heartbeat),
             ("AKLIGHT_RULES", rules.to_str().unwrap()),
             ("AKLIGHT_GROUP_WAIT", "0s"),
         ];
-        ConsumerProcess::start(&self.broker, &self.path(offsets), &[], &[&always, env].concat())
+        ConsumerProcess::start(&self.broker, &self.path(offsets), &[], &[&common_env, env].concat())
     }
 
     fn start(&self) -> ConsumerProcess {
@@ -117,7 +117,7 @@ async fn fault_from_the_start(fault: Fault, cause: &str) {
     let fixture = WatchdogFixture::new().await;
     fixture.broker.set_fault(Some(fault));
     // An attempt to store the lease takes 8 s to fail.
-    let env: &[_] = if fault == Fault::DiskFull { &[LONGER] } else { &[] };
+    let env: &[_] = if fault == Fault::DiskFull { &[LONG_WATCHDOG_TIMEOUT] } else { &[] };
     let consumer = fixture.start_with("offsets", env);
     fixture.until_firing(cause).await;
     consumer.until_line(cause).await;
@@ -125,7 +125,7 @@ async fn fault_from_the_start(fault: Fault, cause: &str) {
     fixture.broker.set_fault(None);
     fixture.until_resolved(cause).await;
     until("a heartbeat", || fixture.heartbeats() > 0).await;
-    assert!(!consumer.log().contains("geheim"), "{}", consumer.log());
+    assert!(!consumer.log().contains("s3cret"), "{}", consumer.log());
 }
 
 /// The broker fails while the consumer evaluates rules, and all alerts are muted.
@@ -172,7 +172,7 @@ async fn one_full_partition() {
     fixture.until_resolved("one full partition").await;
 }
 
-async fn state_that_cannot_be_written() {
+async fn unwritable_state() {
     let fixture = WatchdogFixture::new().await;
     std::fs::write(fixture.path("offsets"), "a file instead of the directory").unwrap();
     let _consumer = fixture.start();
@@ -182,7 +182,7 @@ async fn state_that_cannot_be_written() {
 }
 
 /// The settings of one channel are wrong. After they are corrected, the consumer is restarted.
-async fn wrong_settings_and_a_restart() {
+async fn invalid_settings_and_a_restart() {
     let fixture = WatchdogFixture::new().await;
     let first = fixture.start_with("offsets", &[("TWILIO_ACCOUNT_SID", "AC1")]);
     fixture.until_firing("only partly set up").await;
@@ -209,12 +209,14 @@ async fn unreachable_channel() {
 }
 
 /// No samples arrive. One consumer is active, one is its standby, and one keeps no state.
-async fn quiet_system() {
+async fn idle_system() {
     let fixture = WatchdogFixture::new().await;
-    let active = fixture.start_with("offsets", &[LONGER]);
+    let active = fixture.start_with("offsets", &[LONG_WATCHDOG_TIMEOUT]);
     until("registered", || fixture.broker.lock().registrations > 0).await;
-    let standby = fixture.start_with("standby", &[LONGER, ("AKLIGHT_HEARTBEAT_URL", "")]);
-    let stateless = fixture.start_with("none", &[LONGER, ("AKLIGHT_PERSISTENT", "false")]);
+    let standby =
+        fixture.start_with("standby", &[LONG_WATCHDOG_TIMEOUT, ("AKLIGHT_HEARTBEAT_URL", "")]);
+    let stateless =
+        fixture.start_with("none", &[LONG_WATCHDOG_TIMEOUT, ("AKLIGHT_PERSISTENT", "false")]);
     // Five renewals take longer than the timeout.
     let renewals = fixture.broker.lock().leases().len();
     until("five renewals", || fixture.broker.lock().leases().len() >= renewals + 5).await;
@@ -227,7 +229,7 @@ async fn quiet_system() {
 async fn dead_broker() {
     let fixture = WatchdogFixture::new().await;
     fixture.broker.lock().peers = vec!["alive", "dead"];
-    let _consumer = fixture.start_with("offsets", &[LONGER]);
+    let _consumer = fixture.start_with("offsets", &[LONG_WATCHDOG_TIMEOUT]);
     fixture.until_firing("broker 3 is dead").await;
     fixture.broker.lock().peers.pop();
     fixture.until_resolved("a removed broker").await;
@@ -260,10 +262,10 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
         fault_while_muted(Fault::SubscriptionStalled, "delivers no records").boxed_local(),
         blocked_main_loop().boxed_local(),
         one_full_partition().boxed_local(),
-        state_that_cannot_be_written().boxed_local(),
-        wrong_settings_and_a_restart().boxed_local(),
+        unwritable_state().boxed_local(),
+        invalid_settings_and_a_restart().boxed_local(),
         unreachable_channel().boxed_local(),
-        quiet_system().boxed_local(),
+        idle_system().boxed_local(),
         dead_broker().boxed_local(),
         lost_majority().boxed_local(),
     ];

@@ -22,9 +22,9 @@ pub fn certificate() -> Certificate {
     let algorithm = &ECDSA_P256_SHA256_ASN1_SIGNING;
     let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).expect("a key");
     let key = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref()).expect("the key");
-    let content = content(key.public_key().as_ref());
+    let content = tbs_certificate(key.public_key().as_ref());
     let signature = key.sign(&random, &content).expect("signed");
-    let der = sequence(&[&content, &ecdsa_with_sha256(), &bits(signature.as_ref())]);
+    let der = sequence(&[&content, &ecdsa_with_sha256(), &bit_string(signature.as_ref())]);
     let pem = format!(
         "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
         STANDARD.encode(&der)
@@ -41,30 +41,32 @@ pub fn certificate() -> Certificate {
 }
 
 /// Returns the part of the certificate that is signed. Source: RFC 5280, 4.1.
-fn content(public_key: &[u8]) -> Vec<u8> {
+fn tbs_certificate(public_key: &[u8]) -> Vec<u8> {
     let name = {
-        let common_name = sequence(&[&[0x06, 3, 0x55, 4, 3], &tagged(0x0c, b"AKLight's test")]);
-        sequence(&[&tagged(0x31, &common_name)])
+        let common_name = sequence(&[&[0x06, 3, 0x55, 4, 3], &encode_der(0x0c, b"AKLight's test")]);
+        sequence(&[&encode_der(0x31, &common_name)])
     };
-    let validity = sequence(&[&tagged(0x17, b"200101000000Z"), &tagged(0x17, b"491231235959Z")]);
+    let validity =
+        sequence(&[&encode_der(0x17, b"200101000000Z"), &encode_der(0x17, b"491231235959Z")]);
     let p256 = sequence(&[
         &[0x06, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1],
         &[0x06, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7],
     ]);
     let alternative_names = {
-        let names = sequence(&[&tagged(0x82, b"localhost"), &tagged(0x87, &[127, 0, 0, 1])]);
-        sequence(&[&[0x06, 3, 0x55, 0x1d, 17], &tagged(0x04, &names)])
+        let names =
+            sequence(&[&encode_der(0x82, b"localhost"), &encode_der(0x87, &[127, 0, 0, 1])]);
+        sequence(&[&[0x06, 3, 0x55, 0x1d, 17], &encode_der(0x04, &names)])
     };
     sequence(&[
         // The X.509 version (3, which is encoded as 2), and the certificate's serial number.
-        &tagged(0xa0, &[0x02, 1, 2]),
+        &encode_der(0xa0, &[0x02, 1, 2]),
         &[0x02, 1, 1],
         &ecdsa_with_sha256(),
         &name,
         &validity,
         &name,
-        &sequence(&[&p256, &bits(public_key)]),
-        &tagged(0xa3, &sequence(&[&alternative_names])),
+        &sequence(&[&p256, &bit_string(public_key)]),
+        &encode_der(0xa3, &sequence(&[&alternative_names])),
     ])
 }
 
@@ -72,16 +74,16 @@ fn ecdsa_with_sha256() -> Vec<u8> {
     sequence(&[&[0x06, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]])
 }
 
-fn bits(bytes: &[u8]) -> Vec<u8> {
-    tagged(0x03, &[&[0], bytes].concat())
+fn bit_string(bytes: &[u8]) -> Vec<u8> {
+    encode_der(0x03, &[&[0], bytes].concat())
 }
 
 fn sequence(parts: &[&[u8]]) -> Vec<u8> {
-    tagged(0x30, &parts.concat())
+    encode_der(0x30, &parts.concat())
 }
 
 /// Encodes a value in DER.
-fn tagged(tag: u8, value: &[u8]) -> Vec<u8> {
+fn encode_der(tag: u8, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(value.len()).expect("short").to_be_bytes();
     let length = match length {
         [0, short @ ..0x80] => vec![short],

@@ -13,9 +13,9 @@ pub struct MailServerConfig {
     /// e-mail. When the list is used up, the server replies with 250.
     pub responses: Vec<&'static str>,
     /// Recipients whose address contains this text are refused.
-    pub refused: &'static str,
+    pub refused_recipient: &'static str,
     /// The number of connections that are accepted but get no greeting.
-    pub silent: usize,
+    pub unresponsive_connections: usize,
     pub tls_mode: TlsMode,
 }
 
@@ -24,7 +24,7 @@ pub struct MailServerConfig {
 pub enum TlsMode {
     #[default]
     Plain,
-    /// TLS from the beginning.
+    /// Implicit TLS.
     Tls(Arc<ServerConfig>),
     /// The connection is upgraded to TLS by STARTTLS. E-mails are refused until then.
     StartTls(Arc<ServerConfig>),
@@ -48,7 +48,7 @@ impl MailServer {
         std::thread::spawn(move || {
             let mut ignored = Vec::new();
             for stream in listener.incoming().flatten() {
-                if ignored.len() < behavior.silent {
+                if ignored.len() < behavior.unresponsive_connections {
                     ignored.push(stream);
                     continue;
                 }
@@ -109,7 +109,10 @@ fn serve_connection(
                 requires_tls = false;
             }
             "MAIL" | "RCPT" if requires_tls => session.reply("530 STARTTLS first")?,
-            "RCPT" if !behavior.refused.is_empty() && line.contains(behavior.refused) => {
+            "RCPT"
+                if !behavior.refused_recipient.is_empty()
+                    && line.contains(behavior.refused_recipient) =>
+            {
                 session.reply("550 5.1.1 no such user")?;
             }
             "MAIL" | "RCPT" => {

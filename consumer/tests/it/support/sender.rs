@@ -1,4 +1,4 @@
-//! Runs the task that sends notifications.
+//! Runs the sender task.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use wiremock::matchers::method;
 use wiremock::{Mock, MockServer, ResponseTemplate};
 
 /// A timeout that no test reaches unless something hangs, even on a busy host.
-pub const LONG: Duration = Duration::from_secs(20);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn fast_policy() -> RetryPolicy {
     RetryPolicy {
@@ -30,11 +30,11 @@ pub fn fast_policy() -> RetryPolicy {
     }
 }
 
-pub fn resolve(args: &ChannelArgs, policy: &RetryPolicy) -> Vec<Notifier> {
+pub fn build_notifiers(args: &ChannelArgs, policy: &RetryPolicy) -> Vec<Notifier> {
     args.resolve(policy, &SystemClock::shared()).expect("valid")
 }
 
-/// Passes messages to the task that sends messages. Returns the events that the task reports, in order.
+/// Passes notifications to the sender task. Returns the events that the task reports, in order.
 pub async fn send_all(
     notifier: Notifier,
     policy: RetryPolicy,
@@ -42,24 +42,24 @@ pub async fn send_all(
     maybe_sent: bool,
 ) -> Vec<DeliveryEvent> {
     let (requests_tx, queue) = mpsc::channel(16);
-    let (events_in, mut events) = mpsc::channel(16);
+    let (events_tx, mut events) = mpsc::channel(16);
     let sender = NotificationSender::new("c1", notifier, policy, SystemClock::shared());
-    tokio::spawn(sender.run(queue, events_in));
+    tokio::spawn(sender.run(queue, events_tx));
     for notification in notifications {
         requests_tx.send(SendRequest { notification, maybe_sent }).await.expect("taken");
     }
     drop(requests_tx);
-    let mut seen = Vec::new();
-    let all = async {
+    let mut received = Vec::new();
+    let collect_events = async {
         while let Some(event) = events.recv().await {
-            seen.push(event);
+            received.push(event);
         }
     };
-    tokio::time::timeout(LONG, all).await.expect("the sender finishes");
-    seen
+    tokio::time::timeout(LONG_TIMEOUT, collect_events).await.expect("the sender finishes");
+    received
 }
 
-/// Asserts that the only event is the failure of the message `id`. Returns the reason.
+/// Asserts that the only event is the failure of the notification `id`. Returns the reason.
 #[track_caller]
 pub fn failure_reason(events: &[DeliveryEvent], id: u64) -> &str {
     match events {

@@ -28,7 +28,7 @@ impl MessageBodies {
 pub fn twilio_env(base_url: &str) -> [(&'static str, &str); 5] {
     [
         ("TWILIO_ACCOUNT_SID", "AC1"),
-        ("TWILIO_AUTH_TOKEN", "geheim"),
+        ("TWILIO_AUTH_TOKEN", "s3cret"),
         ("TWILIO_FROM_NUMBER", "+14155238886"),
         ("TWILIO_TO_NUMBER", "+34600000089"),
         ("TWILIO_BASE_URL", base_url),

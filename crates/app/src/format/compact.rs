@@ -1,7 +1,7 @@
 //! Formats numbers for tables and charts: short, and where possible with a constant width.
 
 /// The factor between a unit of bytes and the next larger one.
-const BYTES_PER_UNIT: f64 = 1024.0;
+const UNIT_FACTOR: f64 = 1024.0;
 
 /// Formats a percentage with about three digits: `0.4`, `12.5`, `250`.
 pub fn percent(value: f64) -> String {
@@ -22,7 +22,7 @@ pub fn bytes(value: f64) -> String {
         if value < 999.5 {
             break;
         }
-        value /= BYTES_PER_UNIT;
+        value /= UNIT_FACTOR;
         unit = next;
     }
     if unit == 'B' || value >= 99.95 {
@@ -45,17 +45,16 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// Returns a text that says how slow or fast a host's clock is. The text is empty if the clock is
-/// correct.
-pub fn clock_skew(behind_ms: i64) -> String {
-    // The measured clock error varies, because each sample takes a different time to arrive. Rounding to
-    // whole minutes keeps the text from changing all the time.
-    let skew = match behind_ms.unsigned_abs() {
+/// Formats the clock skew of a host whose clock lags by `lag_ms`. The text is empty if there is no skew.
+pub fn clock_skew(lag_ms: i64) -> String {
+    // The measured skew varies, because each sample takes a different time to arrive. Rounding to whole minutes keeps
+    // the text from changing all the time.
+    let skew = match lag_ms.unsigned_abs() {
         ms @ ..60_000 => ms,
         ms => (ms / 1000 + 30) / 60 * 60_000,
     };
     let skew = duration(skew);
-    match behind_ms {
+    match lag_ms {
         0 => String::new(),
         1.. => format!("clock {skew} slow"),
         _ => format!("clock {skew} fast"),
@@ -91,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_short() {
-        let format_all = |values: &[f64], show: fn(f64) -> String| {
-            values.iter().map(|value| show(*value)).collect::<Vec<_>>().join(" ")
+    fn percentages_bytes_and_durations_are_compact() {
+        let format_all = |values: &[f64], formatter: fn(f64) -> String| {
+            values.iter().map(|value| formatter(*value)).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(format_all(&[0.0, 0.44, 12.5, 99.97, 250.4], percent), "0.0 0.4 12.5 100 250");
         assert_eq!(

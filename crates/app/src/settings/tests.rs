@@ -38,7 +38,7 @@ struct BrokerFlags {
     #[arg(long)]
     quiet: bool,
     #[arg(long, requires = "quiet")]
-    hush: Option<String>,
+    needs_quiet: Option<String>,
     #[arg(long, env = "AKLIGHT_TEST_AGE", alias = "test-age-hours")]
     age: Option<String>,
     #[arg(long, env = "AKLIGHT_TEST_AUTH", alias = "test-closed")]
@@ -49,12 +49,12 @@ struct BrokerFlags {
     rest: Vec<String>,
 }
 
-fn with_file(content: &str, more: &[&str]) -> Result<BrokerFlags, String> {
+fn with_file(content: &str, extra_args: &[&str]) -> Result<BrokerFlags, String> {
     let mut file = tempfile::Builder::new().suffix(".toml").tempfile().expect("a file");
     file.write_all(content.as_bytes()).expect("written");
     let path = file.path().to_str().expect("a name").to_owned();
     let mut args = vec!["ak", "broker", "--config", &path];
-    args.extend(more);
+    args.extend(extra_args);
     match parse_from::<TestCli>(args) {
         Ok(TestCli { command: TestCommand::Broker(flags) }) => Ok(flags),
         Ok(other) => panic!("parsed as {other:?}"),
@@ -163,7 +163,7 @@ fn in_a_contradictory_environment() {
 }
 
 #[test]
-fn an_array_is_a_list_however_the_flag_takes_it() {
+fn an_array_is_converted_to_the_list_form_of_its_flag() {
     let file = "data-dir='/d'\npeers=['a','b']\nbrokers=['c:1','d:2']\npattern=['e,f','g']";
     let flags = with_file(file, &[]).expect("parsed");
     assert_eq!(flags.peers, ["a", "b"]);
@@ -172,7 +172,7 @@ fn an_array_is_a_list_however_the_flag_takes_it() {
 }
 
 #[test]
-fn an_unknown_key_names_its_line_and_the_right_one() {
+fn an_unknown_key_is_reported_with_its_line_and_a_suggestion() {
     assert_error("# settings\n\ndata_dri = '/d'", &["F:3:", "'data_dri'", "'data-dir'"]);
     assert_error("zzzzzzzz = 1", &["F:1:", "the settings are data-dir, port"]);
 }
@@ -198,7 +198,7 @@ fn invalid_toml_names_its_line() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named() {
+fn a_missing_file_is_named_in_the_error() {
     let error =
         parse_from::<TestCli>(["ak", "other", "--config=/no/such.toml"]).expect_err("missing");
     assert!(error.to_string().contains("/no/such.toml cannot be read"), "{error}");
@@ -206,25 +206,25 @@ fn a_file_that_is_not_there_is_named() {
 
 #[test]
 fn a_value_is_validated_without_its_required_flags() {
-    let flags = with_file("data-dir='/d'\nhush='x'", &[]).expect("parsed");
-    assert_eq!(flags.hush.as_deref(), Some("x"));
+    let flags = with_file("data-dir='/d'\nneeds-quiet='x'", &[]).expect("parsed");
+    assert_eq!(flags.needs_quiet.as_deref(), Some("x"));
 }
 
 #[test]
 fn help_shows_what_a_file_sets_but_no_secret() {
-    let file = "data-dir='/d'\nport=7007\ntoken='hush-hush'";
+    let file = "data-dir='/d'\nport=7007\ntoken='s3cret'";
     let mut config = tempfile::NamedTempFile::new().expect("a file");
     config.write_all(file.as_bytes()).expect("written");
     let path = config.path().to_str().expect("a name");
     let help =
         parse_from::<TestCli>(["ak", "broker", "--config", path, "--help"]).expect_err("help");
     let help = help.to_string();
-    assert!(help.contains("[default: 7007]") && !help.contains("hush-hush"), "{help}");
-    assert_eq!(with_file(file, &[]).expect("parsed").token.as_deref(), Some("hush-hush"));
+    assert!(help.contains("[default: 7007]") && !help.contains("s3cret"), "{help}");
+    assert_eq!(with_file(file, &[]).expect("parsed").token.as_deref(), Some("s3cret"));
 }
 
 #[test]
-fn nearest_guesses_only_what_is_near() {
+fn nearest_suggests_only_similar_names() {
     assert_eq!(nearest("lisen", &["listen", "listen-http"]), Some("listen"));
     assert_eq!(nearest("colour", &["listen", "port"]), None);
 }

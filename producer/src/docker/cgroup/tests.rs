@@ -8,8 +8,8 @@ const MEMINFO: &str = "MemTotal:  1048576 kB\nMemAvailable:  786432 kB\n";
 const NET_DEV: &str =
     "  lo: 9 1 0 0 0 0 0 0 9 1 0 0 0 0 0 0\n eth0: 10 1 2 3 0 0 0 0 20 1 4 5 0 0 0 0\n";
 
-/// Returns a host with version 2 of control groups, and a container in `group`. The argument
-/// `proc_cgroup` is the content of the file `/proc/PID/cgroup` of the container's process.
+/// Returns a host with cgroup v2, and a container in `group`. The argument `proc_cgroup` is the content of the file
+/// `/proc/PID/cgroup` of the container's process.
 fn v2(group: &str, proc_cgroup: &str) -> FakeFs {
     let tree = FakeFs::new(&[
         ("/proc/stat", STAT),
@@ -47,7 +47,7 @@ fn read(tree: &FakeFs, id: &str, pid: i32) -> Option<ContainerReading> {
     Some(files.read(&tree.root(), &mut Vec::new(), now, &host_cpu, true).expect("a reading"))
 }
 
-/// Checks the values that every container of these tests has, in both versions of control groups.
+/// Checks the values that every container of these tests has, in both cgroup versions.
 fn check(reading: Option<ContainerReading>, pressure: [Option<f64>; 3]) {
     let reading = reading.expect("files");
     let cpu = reading.cpu.expect("cpu");
@@ -76,20 +76,20 @@ fn v2_groups_are_found_wherever_engines_put_them() {
     ] {
         let pressure = [Some(1.5), Some(0.25), Some(0.0)];
         check(read(&v2(&group, &format!("0::/{group}\n")), ID, 77), pressure);
-        // Control groups below the container's group belong to the container too. Examples are the
-        // groups of a systemd that runs in the container, and Podman's group `container`.
+        // Cgroups below the container's group belong to the container too. Examples are the groups of a systemd that
+        // runs in the container, and Podman's group `container`.
         check(read(&v2(&group, &format!("0::/{group}/init.scope\n")), ID, 77), pressure);
         // If the producer runs in its own cgroup namespace, the container's path is relative to the root of that
-        // namespace. The producer then searches for a control group whose name contains the container's id.
+        // namespace. The producer then searches for a cgroup whose name contains the container's id.
         let level = group.rsplit('/').next().expect("a level");
         check(read(&v2(&group, &format!("0::/../../{level}\n")), ID, 77), pressure);
     }
 }
 
 #[test]
-fn podmans_monitor_is_not_the_container() {
-    // The control group of Podman's monitor process also has the container's id in its name. The test puts it nearer to
-    // the root than the container's group, so that a search for the id meets it first. The search must skip it.
+fn the_conmon_cgroup_is_skipped() {
+    // The cgroup of Podman's monitor process also has the container's id in its name. The test puts it nearer to the
+    // root than the container's group, so that a search for the id meets it first. The search must skip it.
     let group = format!("machine.slice/pod.slice/libpod-{ID}.scope");
     let tree = v2(&group, &format!("0::/../libpod-{ID}.scope\n"));
     tree.put(&format!("/sys/fs/cgroup/machine.slice/libpod-conmon-{ID}.scope/memory.current"), "9");
@@ -106,7 +106,7 @@ fn v1_controllers_are_separate_directories_and_the_unified_one_has_the_pressure(
         ("/sys/fs/cgroup/unified/cgroup.controllers", ""),
     ]);
     let proc_cgroup = ["9:name=systemd", "4:memory", "3:cpu,cpuacct", "2:blkio", "1:pids", "0:"];
-    let proc_cgroup = proc_cgroup.map(|head| format!("{head}:/docker/{ID}\n")).concat();
+    let proc_cgroup = proc_cgroup.map(|prefix| format!("{prefix}:/docker/{ID}\n")).concat();
     tree.put("/proc/77/cgroup", &proc_cgroup);
     for (file, text) in [
         ("cpu,cpuacct/X/cpuacct.usage", "5000000\n"),

@@ -20,7 +20,7 @@ fn host_files() -> FakeFs {
     tree
 }
 
-/// Creates the files of a container's control group.
+/// Creates the files of a container's cgroup.
 fn put_group(tree: &FakeFs, id: &str) {
     for (file, text) in [
         ("cpu.stat", "usage_usec 0\n"),
@@ -165,9 +165,9 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
     fixture.tick();
     fixture.restart();
     let listed = [ID, "33", "44"].map(str::to_owned).into();
-    let gone = fixture.apply(DockerUpdate::Listed(listed));
-    assert_eq!(topics(&gone), ["info/docker/p/removed"]);
-    assert_eq!((&gone[0].1["value"], &gone[0].1["id"]), (&0.into(), &"22".into()));
+    let removed = fixture.apply(DockerUpdate::Listed(listed));
+    assert_eq!(topics(&removed), ["info/docker/p/removed"]);
+    assert_eq!((&removed[0].1["value"], &removed[0].1["id"]), (&0.into(), &"22".into()));
     let renamed = fixture.inspected(running(ID, "old_web"), None);
     assert_eq!(topics(&renamed), ["info/docker/p/web", "info/docker/p/old_web"]);
     assert_eq!((&renamed[0].1["value"], &renamed[0].1["renamed"]), (&0.into(), &"old_web".into()));
@@ -183,7 +183,7 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
 }
 
 #[test]
-fn a_stop_request_is_remembered_when_the_engine_has_lost_it() {
+fn a_stop_request_survives_restarts_of_the_engine_and_the_producer() {
     for (signal, failed) in [(Some(9), 0), (None, 1)] {
         let mut fixture = Fixture::with_web();
         let kill = signal.map(|signal| EventAction::Kill(Some(signal)));
@@ -212,7 +212,7 @@ fn a_stop_request_is_remembered_when_the_engine_has_lost_it() {
 }
 
 #[test]
-fn an_exit_seen_before_its_event_is_classified_when_the_event_arrives() {
+fn an_exit_detected_before_its_event_is_classified_when_the_event_arrives() {
     for (signal, failed) in [(Some(9), 0), (None, 1)] {
         let mut fixture = Fixture::with_web();
         fixture.tick();
@@ -230,8 +230,8 @@ fn an_exit_seen_before_its_event_is_classified_when_the_event_arrives() {
 }
 
 /// If Podman restarts a container at once, it does not report an OOM kill, and the cgroup files that would show the
-/// kill are gone. The producer then assumes an OOM kill if the container was close to its memory limit and the kernel
-/// has killed a process on this host.
+/// kill no longer exist. The producer then assumes an OOM kill if the container was close to its memory limit and the
+/// kernel has killed a process on this host.
 #[test]
 fn an_oom_kill_is_inferred_near_the_memory_limit() {
     for (bytes, kills, expected) in [(900, 8, 1), (900, 7, 0), (500, 8, 0)] {
@@ -338,8 +338,8 @@ fn a_late_exit_is_no_older_than_the_previous_state() {
     let mut fixture = Fixture::with_web();
     let before = fixture.tick();
     let state = find(&before, "/state");
-    let end = ContainerEvent { action: EventAction::Die(Some(1)), ts_ms: 900 };
-    let records = fixture.apply(DockerUpdate::Inspected(Box::new(restarted(1)), Some(end)));
+    let die = ContainerEvent { action: EventAction::Die(Some(1)), ts_ms: 900 };
+    let records = fixture.apply(DockerUpdate::Inspected(Box::new(restarted(1)), Some(die)));
     assert_eq!((&records[0].1["event"], &records[0].1["ts"]), (&"die".into(), &900.into()));
     assert_eq!((&state["ts"], &records[1].1["ts"]), (&1000.into(), &1001.into()));
     assert_eq!(records[1].1["failed"], 1);
@@ -369,8 +369,8 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
         fixture.tick();
         let records = scenario(&mut fixture);
         assert_eq!((&records[0].1["oom_killed"], &records[0].1["failed"]), (&1.into(), &1.into()));
-        // The container engine may forget the out-of-memory kill. The producer's state samples must still report
-        // the kill until the container is started again.
+        // The container engine may forget the OOM kill. The producer's state samples must still report the kill until
+        // the container is started again.
         fixture.inspected(exited(137), None);
         assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 1);
         fixture.inspected(restarted(0), Some(EventAction::Start));
@@ -381,7 +381,7 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
 }
 
 #[test]
-fn a_count_that_could_not_be_read_for_a_while_is_no_kill() {
+fn a_temporarily_unreadable_oom_counter_is_not_a_kill() {
     let kills = |fixture: &Fixture, text: &str| {
         fixture.tree.put(&format!("/sys/fs/cgroup/docker/{ID}/memory.events"), text);
     };
@@ -422,7 +422,7 @@ fn an_automatic_restart_is_reported_instead_of_a_start() {
     assert_eq!(events(&records), ["die"]);
     assert_eq!(records[0].1["exit_code"], 1);
     let (topic, state) = &records[1];
-    assert!(topic.ends_with("/state"), "the end has a state sample: {topic}");
+    assert!(topic.ends_with("/state"), "the exit has a state sample: {topic}");
     assert_eq!((&state["state"], &state["failed"]), (&"exited".into(), &1.into()));
     let records = fixture.inspected(restarted(1), Some(EventAction::Start));
     assert_eq!(events(&records), ["restart"]);
@@ -497,7 +497,7 @@ fn a_container_removed_on_exit_is_reported_with_its_last_details() {
 }
 
 #[test]
-fn a_new_name_is_a_new_topic_and_the_old_one_ends() {
+fn a_rename_switches_topics_and_marks_the_old_name_absent() {
     let mut fixture = Fixture::with_web();
     let records = fixture.inspected(running(ID, "shop"), Some(EventAction::Change));
     assert_eq!(topics(&records), ["info/docker/p/web", "info/docker/p/shop"]);
@@ -526,16 +526,16 @@ fn a_container_that_stops_matching_is_reported_as_removed() {
 #[test]
 fn without_an_engine_only_readable_containers_are_reported() {
     let mut fixture = Fixture::with_web();
-    let mut other = running("ffff", "gone");
+    let mut other = running("ffff", "stopped");
     other.pid = None;
     "exited".clone_into(&mut other.state);
     fixture.inspected(other, None);
-    assert!(fixture.tick().iter().any(|(topic, _)| topic.contains("/gone/")));
+    assert!(fixture.tick().iter().any(|(topic, _)| topic.contains("/stopped/")));
     fixture.apply(DockerUpdate::Disconnected("it does not respond".to_owned()));
     let records = fixture.tick();
     assert!(topics(&records).contains(&"metrics/docker/p/web/cpu"));
     assert!(topics(&records).contains(&"metrics/docker/p/web/state"));
-    assert!(!records.iter().any(|(topic, _)| topic.contains("/gone/")));
+    assert!(!records.iter().any(|(topic, _)| topic.contains("/stopped/")));
 }
 
 #[test]
@@ -715,7 +715,7 @@ fn a_crash_and_restart_without_events_is_reported_once() {
 }
 
 #[test]
-fn the_file_of_an_earlier_version_reveals_a_crash_but_repeats_no_old_exit() {
+fn with_a_legacy_state_file_a_crash_is_reported_but_an_old_exit_is_not() {
     let exited = ContainerDetails { finished_ms: Some(500), ..exited(3) };
     let crashed = ContainerDetails { finished_ms: Some(500), ..restarted(1) };
     let saved = serde_json::json!({ID: {"name": "web", "started_ms": exited.started_ms}});

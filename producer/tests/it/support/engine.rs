@@ -42,10 +42,10 @@ impl SharedEngineState {
 pub struct FakeEngine {
     socket: PathBuf,
     shared: Arc<SharedEngineState>,
-    accepting: Option<JoinHandle<()>>,
+    accept_thread: Option<JoinHandle<()>>,
 }
 
-/// Returns an event as container engines write it. The fields `status` and `id` are left out deliberately, because
+/// Returns an event as container engines write it. The fields `status` and `id` are omitted deliberately, because
 /// engines no longer send them since API version 1.52.
 pub fn event(action: &str, id: &str, nanos: u64, attributes: &Value) -> Value {
     json!({"Type": "container", "Action": action, "scope": "local", "time": nanos / 1_000_000_000,
@@ -65,7 +65,7 @@ impl FakeEngine {
     pub fn start(dir: &Path, version: Value) -> Self {
         let shared = Arc::<SharedEngineState>::default();
         let socket = dir.join("engine.sock");
-        let mut engine = Self { socket, shared, accepting: None };
+        let mut engine = Self { socket, shared, accept_thread: None };
         engine.set_response("/version", version);
         engine.set_response("/containers/json", json!([]));
         engine.restart();
@@ -91,8 +91,7 @@ impl FakeEngine {
         self.shared.state().failing.insert(path.to_owned());
     }
 
-    /// Makes requests for a path hang from now on, as if something in the container engine
-    /// waited for ever.
+    /// Makes requests for a path hang from now on, as if something in the container engine waited forever.
     pub fn hang(&self, path: &str) {
         self.shared.state().hanging.insert(path.to_owned());
     }
@@ -105,8 +104,8 @@ impl FakeEngine {
             "State": {"Status": "running", "Running": true, "Pid": 0,
                 "StartedAt": "2026-11-26T01:20:36.466780314Z"},
             "Config": {"Image": "nginx:1", "Labels": {}}});
-        let more = inspected.as_object().expect("an object").clone();
-        description.as_object_mut().expect("an object").extend(more);
+        let overrides = inspected.as_object().expect("an object").clone();
+        description.as_object_mut().expect("an object").extend(overrides);
         let listed = json!({"Id": id, "Names": [format!("/{name}")],
             "Image": description["Config"]["Image"], "State": description["State"]["Status"],
             "Labels": description["Config"]["Labels"]});
@@ -114,7 +113,7 @@ impl FakeEngine {
         let mut state = self.shared.state();
         let list = state.responses.get_mut("/containers/json").and_then(Value::as_array_mut);
         let list = list.expect("a list");
-        list.retain(|one| one["Id"] != id);
+        list.retain(|entry| entry["Id"] != id);
         list.push(listed);
     }
 
@@ -122,7 +121,7 @@ impl FakeEngine {
         let mut state = self.shared.state();
         state.responses.remove(&format!("/containers/{id}/json"));
         let list = state.responses.get_mut("/containers/json").and_then(Value::as_array_mut);
-        list.expect("a list").retain(|one| one["Id"] != id);
+        list.expect("a list").retain(|entry| entry["Id"] != id);
     }
 
     /// Sets the past events. The fake engine sends them to each client that opens the event stream after this call.
@@ -148,8 +147,8 @@ impl FakeEngine {
     pub fn stop(&mut self) {
         self.shared.stopping.store(true, Ordering::SeqCst);
         let _ = UnixStream::connect(&self.socket);
-        if let Some(accepting) = self.accepting.take() {
-            accepting.join().expect("accepted");
+        if let Some(accept_thread) = self.accept_thread.take() {
+            accept_thread.join().expect("accepted");
         }
         let _ = std::fs::remove_file(&self.socket);
         for stream in self.shared.state().streams.drain(..) {
@@ -162,7 +161,7 @@ impl FakeEngine {
         self.shared.stopping.store(false, Ordering::SeqCst);
         let listener = UnixListener::bind(&self.socket).expect("a socket");
         let shared = self.shared.clone();
-        self.accepting = Some(std::thread::spawn(move || {
+        self.accept_thread = Some(std::thread::spawn(move || {
             for stream in listener.incoming() {
                 if shared.stopping.load(Ordering::SeqCst) {
                     return;
@@ -187,23 +186,24 @@ fn chunk(event: &Value) -> String {
 
 fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
     let mut reader = BufReader::new(stream.try_clone().expect("a clone"));
-    let mut first = String::new();
-    if reader.read_line(&mut first).unwrap_or(0) == 0 {
+    let mut request_line = String::new();
+    if reader.read_line(&mut request_line).unwrap_or(0) == 0 {
         return;
     }
     let mut line = String::new();
     while reader.read_line(&mut line).is_ok_and(|read| read > 2) {
         line.clear();
     }
-    let first = first.trim().trim_end_matches(" HTTP/1.1").to_owned();
-    let path = first.split(' ').nth(1).unwrap_or_default().split('?').next().unwrap_or_default();
+    let request_line = request_line.trim().trim_end_matches(" HTTP/1.1").to_owned();
+    let path =
+        request_line.split(' ').nth(1).unwrap_or_default().split('?').next().unwrap_or_default();
     let path = match path.strip_prefix("/v1.").and_then(|rest| rest.split_once('/')) {
         Some((_, rest)) => format!("/{rest}"),
         None => path.to_owned(),
     };
     let (response, failing, hanging) = {
         let mut state = shared.state();
-        state.requests.push(first);
+        state.requests.push(request_line);
         let json = || state.responses.get(&path).map(|json| json.to_string().into_bytes());
         let response = state.bodies.get(&path).cloned().or_else(json);
         (response, state.failing.contains(&path), state.hanging.contains(&path))
@@ -214,8 +214,8 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
         return;
     }
     if path == "/events" {
-        let head = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
-        stream.write_all(head.as_bytes()).expect("written");
+        let headers = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
+        stream.write_all(headers.as_bytes()).expect("written");
         let mut state = shared.state();
         stream.write_all(state.past_events.concat().as_bytes()).expect("written");
         state.streams.push(stream);
@@ -231,6 +231,6 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
         Some(body) => ("200 OK", body),
         None => ("404 Not Found", br#"{"message": "No such container"}"#.to_vec()),
     };
-    let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len());
-    let _ = stream.write_all(&[head.into_bytes(), body].concat());
+    let headers = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len());
+    let _ = stream.write_all(&[headers.into_bytes(), body].concat());
 }

@@ -1,7 +1,7 @@
 //! Ends the alerts of a removed container, so that a crash loop is one incident even if each run is a new container of
 //! the same name, as under `docker run --rm` or a systemd unit.
 //!
-//! Most alerts end at once. An alert whose rule has `clear_for` may be held, and continues if the name comes back:
+//! Most alerts end at once. An alert whose rule has `clear_for` may be held, and continues if the name is reused:
 //!
 //! | the alert | is held |
 //! |---|---|
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use aklight_common::Topic;
 
 use super::{AlertTransition, RuleEvaluator};
-use crate::rules::state_machine::{TopicState, end};
+use crate::rules::state_machine::{AlertInstanceState, end_alert};
 use crate::rules::{Condition, Container, Rule};
 
 /// The reason why an alert ends when its container is removed.
@@ -23,7 +23,7 @@ const REMOVED: &str = "the container was removed";
 /// Two steps of a script, such as removing a container and creating it again, are at most this far apart.
 const RECREATE_GRACE_MS: u64 = 10_000;
 
-/// How long the alerts of a removed container are remembered. Every `docker run --rm` may have another name.
+/// How long the alerts of a removed container are retained. Every `docker run --rm` may have another name.
 const RETENTION_MS: u64 = 3_600_000;
 
 impl RuleEvaluator {
@@ -37,7 +37,7 @@ impl RuleEvaluator {
                 if clear_for_ms(rule) > 0 && (state.is_firing() || state.ended_ms > 0) {
                     state.removed_ms = now_ms;
                 } else {
-                    let change = end(&std::mem::take(state), REMOVED, now_ms);
+                    let change = end_alert(&std::mem::take(state), REMOVED, now_ms);
                     transitions.extend(change.map(|it| AlertTransition::new(rule, &topic, it)));
                 }
             }
@@ -50,14 +50,14 @@ impl RuleEvaluator {
 }
 
 /// Whether these are the states of a topic whose container was removed.
-pub(super) fn is_removed(states: &[(Arc<Rule>, TopicState)]) -> bool {
+pub(super) fn is_removed(states: &[(Arc<Rule>, AlertInstanceState)]) -> bool {
     states.iter().any(|(_, state)| state.removed_ms > 0)
 }
 
-/// Ends the alerts of a removed container that are no longer held. Returns whether the states are still needed.
+/// Ends the alerts of a removed container whose grace period has expired. Returns whether the states are still needed.
 pub(super) fn end_after_grace(
     topic: &Topic,
-    states: &mut [(Arc<Rule>, TopicState)],
+    states: &mut [(Arc<Rule>, AlertInstanceState)],
     now_ms: u64,
     transitions: &mut Vec<AlertTransition>,
 ) -> bool {
@@ -71,11 +71,15 @@ pub(super) fn end_after_grace(
         };
         let removed_for_ms = now_ms.saturating_sub(state.removed_ms);
         if removed_for_ms >= grace_ms
-            && let Some(change) = end(state, REMOVED, now_ms)
+            && let Some(change) = end_alert(state, REMOVED, now_ms)
         {
             transitions.push(AlertTransition::new(rule, topic, change));
-            let TopicState { removed_ms, sample_ms, .. } = *state;
-            *state = TopicState { removed_ms, ended_ms: sample_ms, ..TopicState::default() };
+            let AlertInstanceState { removed_ms, sample_ms, .. } = *state;
+            *state = AlertInstanceState {
+                removed_ms,
+                ended_ms: sample_ms,
+                ..AlertInstanceState::default()
+            };
         }
         is_needed |= removed_for_ms < grace_ms.max(RETENTION_MS);
     }

@@ -1,8 +1,8 @@
-//! A file of the kernel that is read repeatedly.
+//! A procfs or cgroup file that is read repeatedly.
 //!
 //! The file is opened once and read from its start each time. This takes one system call per reading instead of four.
-//! It also avoids the path lookup, which is most of the cost of reading a control group. When a group is removed,
-//! reading its open files fails (ENODEV), so that no old values are returned.
+//! It also avoids the path lookup, which is most of the cost of reading a cgroup. When a group is removed, reading its
+//! open files fails (ENODEV), so that no old values are returned.
 //!
 //! Files of `/proc/PID/net` are opened for each reading instead, because an open one would keep a dead container's
 //! network alive.
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::{FsRoot, ReadError};
 
-/// The number of bytes to read at a time. It is more than any file of a control group holds.
+/// The number of bytes to read at a time. It is more than any file of a cgroup holds.
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// Half a page. If a read of a `/proc` or cgroup file returns less than this, it has reached the end of the file. A
@@ -22,10 +22,10 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// fit (seq_file), and no line of these files is longer than half a page.
 const SHORT_READ_BYTES: usize = 2 << 10;
 
-/// The number of bytes after which reading stops. It is only a safeguard, because no file of a control group is longer.
+/// The number of bytes after which reading stops. It is only a safeguard, because no file of a cgroup is longer.
 const FILE_BYTES_MAX: usize = 1 << 20;
 
-/// A file of the kernel that stays open and is read repeatedly.
+/// A procfs or cgroup file that stays open and is read repeatedly.
 #[derive(Debug)]
 pub struct KernelFile {
     path: PathBuf,
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn no_file_is_none() {
+    fn opening_a_missing_file_returns_none() {
         assert!(KernelFile::open(&FakeFs::new(&[]).root(), "/f").is_none());
     }
 }

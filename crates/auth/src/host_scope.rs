@@ -1,6 +1,6 @@
 //! The permission `machine NAME`: everything that a producer with `--id NAME` sends, and nothing about another host.
 //!
-//! Patterns cannot express all of it, because the host's name is only a part of the label `instance` of a series:
+//! Patterns cannot express all of it, because the host's name is only a part of the `instance` label of a series:
 //! `NAME` for StatsD, `NAME:PORT` for a local exporter, and `CONTAINER@NAME:PORT` for a container.
 
 use aklight_common::Pattern;
@@ -16,12 +16,12 @@ const NAME_BYTES_MAX: usize = 64;
 pub(crate) struct HostScope(String);
 
 impl HostScope {
-    /// Checks a name. `@` and `:` are rejected, because the label `instance` would be ambiguous with them.
+    /// Checks a name. `@` and `:` are rejected, because the `instance` label would be ambiguous with them.
     pub(crate) fn new(name: &str) -> Result<Self, String> {
         let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         is_valid.then(|| Self(name.to_owned())).ok_or_else(|| {
-            format!("a host name has 1 to {NAME_BYTES_MAX} letters, digits and the signs . _ -")
+            format!("a host name must have 1 to {NAME_BYTES_MAX} letters, digits and the characters . _ -")
         })
     }
 

@@ -67,10 +67,10 @@ impl Authenticator {
     /// `id.secret`.
     #[must_use]
     pub fn built_in_replacement(&self, id: &str, stored: &str) -> Option<String> {
-        let (view, stored) = (self.state.snapshot(), stored.trim());
-        let key = view.directory.as_ref()?.account(id).filter(|key| key.is_built_in())?;
+        let (snapshot, stored) = (self.state.snapshot(), stored.trim());
+        let key = snapshot.directory.as_ref()?.account(id).filter(|key| key.is_built_in())?;
         let is_same_key = stored.rsplit_once('.').is_some_and(|(name, _)| name == id);
-        let current = view.secrets.key(id, key.generation);
+        let current = snapshot.secrets.key(id, key.generation);
         (self.state.has_secret && is_same_key && current != stored).then_some(current)
     }
 }

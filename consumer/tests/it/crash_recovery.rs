@@ -1,4 +1,4 @@
-//! Tests of what users receive if a consumer is killed at any time, or if two consumers have the same name.
+//! Tests that notifications are neither lost nor duplicated after a crash or a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +25,7 @@ clear = "< 70"
 
 /// How long the fake Twilio and webhook servers take to respond. It is long enough that the consumer can be killed
 /// before the response.
-const SLOW: Duration = Duration::from_millis(100);
+const RESPONSE_DELAY: Duration = Duration::from_millis(100);
 
 /// How many times a test run kills the consumer.
 const ROUNDS: u64 = 30;
@@ -45,9 +45,9 @@ fn next_random(state: &mut u64) -> u64 {
     *state
 }
 
-/// Returns whether the WhatsApp message `body` reports that an alert about `host` fired or ended. A message with a
-/// single alert must contain `banner` (such as `THRESHOLD EXCEEDED`). A message with several alerts must have a line
-/// that starts with `word` (such as `FIRING`).
+/// Returns whether the WhatsApp message `body` reports that an alert about `host` fired or ended. A notification with a
+/// single alert must contain `banner` (such as `THRESHOLD EXCEEDED`). A notification with several alerts must have a
+/// line that starts with `word` (such as `FIRING`).
 fn reports(body: &str, banner: &str, word: &str, host: &str) -> bool {
     let is_single = body.contains(banner) && !body.contains(" alerts\n") && body.contains(host);
     is_single || body.lines().any(|line| line.starts_with(word) && line.contains(host))
@@ -68,34 +68,34 @@ async fn idempotency_keys(webhook: &MockServer) -> BTreeMap<(String, String), BT
     keys_by_alert
 }
 
-/// The consumer is killed 30 times, each time while one alert begins and another ends. Each change
-/// must result in exactly one message at Twilio, one idempotency key at the webhook, and one record
-/// at the broker.
+/// The consumer is killed 30 times, each time while one alert fires and another resolves. Each change must result in
+/// exactly one notification at Twilio, one idempotency key at the webhook, and one record at the broker.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     let seed = seed();
     println!("KILLS_SEED={seed}");
     let mut state = seed | 1;
-    let (server, bodies) = twilio(SLOW, SLOW).await;
+    let (server, bodies) = twilio(RESPONSE_DELAY, RESPONSE_DELAY).await;
     let webhook = MockServer::start().await;
-    let slow = ResponseTemplate::new(200).set_delay(SLOW);
+    let slow = ResponseTemplate::new(200).set_delay(RESPONSE_DELAY);
     Mock::given(method("POST")).respond_with(slow).mount(&webhook).await;
     let (uri, hook) = (server.uri(), webhook.uri());
-    let more = [("AKLIGHT_WEBHOOK_URL", hook.as_str()), ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800")];
-    let env = [&twilio_env(&uri)[..], &more].concat();
+    let extra_env =
+        [("AKLIGHT_WEBHOOK_URL", hook.as_str()), ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800")];
+    let env = [&twilio_env(&uri)[..], &extra_env].concat();
     let (broker, dir) = broker_and_dir();
     let rules = write_rules(dir.path(), RULES);
     let args = ["--group-wait", "20ms", "--rules", &rules];
     let mut lines = Vec::new();
     let name = |round: u64| format!("web{round:02}");
-    let at_twilio = |banner: &str, word: &str, host: &str| {
+    let twilio_count = |banner: &str, word: &str, host: &str| {
         bodies.all().iter().filter(|body| reports(body, banner, word, host)).count()
     };
-    // The test waits until both channels have the message before it ends the alert. If the alert ended earlier, the
-    // consumer would drop the message.
+    // The test waits until both channels have the notification before it ends the alert. If the alert ended earlier,
+    // the consumer would drop the notification.
     let until_sent = async |round: u64| {
         let subject = format!("{}: CPU use", name(round));
-        until("Twilio has the alert", || at_twilio(FIRED, "FIRING", &subject) > 0).await;
+        until("Twilio has the alert", || twilio_count(FIRED, "FIRING", &subject) > 0).await;
         let alert = (format!("metrics/docker/{}/cpu", name(round)), "firing".to_owned());
         let at_webhook = async {
             while !idempotency_keys(&webhook).await.contains_key(&alert) {
@@ -121,9 +121,9 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     until_sent(ROUNDS - 1).await;
     broker.sample(&name(ROUNDS - 1), now_ms(), 50.0);
     let hosts: Vec<_> = (0..ROUNDS).map(name).collect();
-    until("all alerts and ends are sent", || {
+    until("all alerts and resolutions are sent", || {
         hosts.iter().all(|host| {
-            at_twilio(FIRED, "FIRING", host) > 0 && at_twilio(RESOLVED, "RESOLVED", host) > 0
+            twilio_count(FIRED, "FIRING", host) > 0 && twilio_count(RESOLVED, "RESOLVED", host) > 0
         })
     })
     .await;
@@ -134,7 +134,8 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     let keys_by_alert = idempotency_keys(&webhook).await;
     for host in &hosts {
         let topic = format!("metrics/docker/{host}/cpu");
-        let counts = (at_twilio(FIRED, "FIRING", host), at_twilio(RESOLVED, "RESOLVED", host));
+        let counts =
+            (twilio_count(FIRED, "FIRING", host), twilio_count(RESOLVED, "RESOLVED", host));
         assert_eq!(counts, (1, 1), "seed {seed}, {host} at Twilio: {:#?}", bodies.all());
         for state in ["firing", "ok"] {
             let keys = keys_by_alert.get(&(topic.clone(), state.to_owned()));
@@ -165,8 +166,8 @@ impl FailoverFixture {
         // Both consumers read this file. It is in the second host's directory (`second_dir`), so that it remains if the
         // first host's directory (`first_dir`) is lost.
         let file = write_rules(second_dir.path(), rules);
-        let always = ["--rules", file.as_str()];
-        let args = always.iter().chain(args).map(|arg| (*arg).to_owned()).collect();
+        let common_args = ["--rules", file.as_str()];
+        let args = common_args.iter().chain(args).map(|arg| (*arg).to_owned()).collect();
         let env = env.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         Self { broker, first_dir, second_dir, args, env }
     }
@@ -222,18 +223,18 @@ async fn one_of_two_consumers_is_active_and_the_other_takes_over() {
     assert_eq!(first.lines().len(), 1, "the end of 'web' is not repeated: {:?}", first.lines());
 }
 
-/// A producer stops sending, and the active consumer ends at the same time. A second consumer takes
-/// over and reports that the producer is silent.
+/// A producer stops sending, and the active consumer ends at the same time. A second consumer takes over and reports
+/// the producer as absent.
 #[tokio::test(flavor = "multi_thread")]
 async fn absence_that_begins_before_a_takeover_fires() {
-    let silent = "[[rule]]\nname = \"silent\"\nmatch = \"metrics/docker/+/cpu\"\nabsent = \"10s\"";
-    let fixture = FailoverFixture::new(silent, &["--patterns", "metrics/docker/host2/#"], &[]);
+    let rules = "[[rule]]\nname = \"silent\"\nmatch = \"metrics/docker/+/cpu\"\nabsent = \"10s\"";
+    let fixture = FailoverFixture::new(rules, &["--patterns", "metrics/docker/host2/#"], &[]);
     let (broker, first, second) = fixture.start_pair().await;
     broker.sample("host2", now_ms(), 5.0);
     broker.sample("host3", now_ms(), 5.0);
     until("a sample is acknowledged", || broker.lock().positions["c1"][&0] > 0).await;
     first.signal(Signal::SIGTERM);
-    assert!(first.wait().1.is_empty(), "the silence is not long enough yet");
+    assert!(first.wait().1.is_empty(), "the absence is not long enough yet");
     until("the second takes over", || broker.lock().registrations == 2).await;
     second.until_line("host2 has sent nothing").await;
     until("recorded", || !broker.alert_states("silent").is_empty()).await;
@@ -256,9 +257,9 @@ async fn a_consumer_suspended_past_its_lease_exits_without_notifying() {
     assert_eq!(broker.alert_states("hot"), ["firing"]);
 }
 
-/// A consumer's host is lost at one of two times: while a message is waiting to be sent, or after Twilio has received
-/// the message but before it responds. A second consumer with the same id takes over and reports the alert. No message
-/// arrives twice.
+/// A consumer's host is lost at one of two times: while a notification is waiting to be sent, or after Twilio has
+/// received the notification but before it responds. A second consumer with the same id takes over and reports the
+/// alert. No notification arrives twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_pending_on_a_lost_host_are_sent_once_by_the_successor() {
     tokio::join!(lose_host("5s"), lose_host("0s"));
@@ -291,14 +292,14 @@ async fn lose_host(group_wait: &str) {
     assert_eq!(bodies.all().len(), 1, "--group-wait {group_wait}: {:#?}", bodies.all());
     broker.sample("web", now_ms(), 91.0);
     broker.sample("web", now_ms(), 50.0);
-    until("the end is sent", || bodies.count_containing(RESOLVED) == 1).await;
+    until("the resolution is sent", || bodies.count_containing(RESOLVED) == 1).await;
     assert_eq!(bodies.all().len(), 2, "--group-wait {group_wait}: {:#?}", bodies.all());
     assert_eq!(second.count(FIRED), 0);
     if is_lost {
         return;
     }
-    // The first consumer is started again with its old state file, which still lists the alert's message as unsent. It
-    // must not send that message, because the second consumer has already done so.
+    // The first consumer is started again with its old state file, which still lists the alert's notification as
+    // unsent. It must not send that notification, because the second consumer has already done so.
     let first = fixture.start(&fixture.first_dir);
     until("the first waits", || first.log().contains("waiting as standby")).await;
     second.kill();
@@ -310,12 +311,12 @@ async fn lose_host(group_wait: &str) {
 }
 
 /// A consumer is restarted while no broker responds, so it does not know whether another consumer with the same id is
-/// active. After a while, it sends its waiting messages anyway.
+/// active. After a while, it sends its waiting notifications anyway.
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
     let webhook = MockServer::start().await;
-    let out = Mock::given(method("POST")).respond_with(ResponseTemplate::new(503));
-    let out = out.mount_as_scoped(&webhook).await;
+    let outage = Mock::given(method("POST")).respond_with(ResponseTemplate::new(503));
+    let outage = outage.mount_as_scoped(&webhook).await;
     let hook = webhook.uri();
     let fixture = FailoverFixture::new(RULES, &[], &[("AKLIGHT_WEBHOOK_URL", &hook)]);
     let first = fixture.start(&fixture.first_dir);
@@ -323,10 +324,11 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
     fixture.broker.sample("web", now_ms(), 90.0);
     until("recorded", || fixture.broker.alert_states("hot") == ["firing"]).await;
     first.kill();
-    drop(out);
+    drop(outage);
     Mock::given(method("POST")).respond_with(ResponseTemplate::new(200)).mount(&webhook).await;
     let offline = FailoverFixture { broker: FakeBroker::unreachable(), ..fixture };
-    let again = offline.start(&offline.first_dir);
-    until("it is sent", || again.log().contains("messages that the last run did not send")).await;
+    let restarted = offline.start(&offline.first_dir);
+    until("it is sent", || restarted.log().contains("pending notifications of the previous run"))
+        .await;
     until("no message waits", || !state_file(offline.first_dir.path()).contains("\nnotice|")).await;
 }

@@ -13,9 +13,9 @@ use nix::sys::time::TimeValLike;
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// The memory, in bytes, that the load leaves free for the rest of the host and for this process itself.
-/// With a smaller reserve, the kernel would kill a process to free memory.
-const RESERVE: u64 = 32 * MIB;
+/// The memory, in bytes, that the load leaves free for the rest of the host and for this process itself. With a smaller
+/// reserve, the OOM killer would be invoked.
+const RESERVE_BYTES: u64 = 32 * MIB;
 
 /// Returns the number of CPUs that this process may use. Its affinity and its container's quota are taken into account.
 pub(crate) fn cores() -> usize {
@@ -29,8 +29,8 @@ pub(crate) fn cpu_seconds() -> f64 {
     })
 }
 
-/// Returns the largest resident size that this process ever had, in bytes. `getrusage` is not used, because its value
-/// can come from the program that started this process.
+/// Returns the peak RSS of this process, in bytes. `getrusage` is not used, because its value can come from the program
+/// that started this process.
 pub(crate) fn peak_rss() -> u64 {
     field_kib(&read(Path::new("/proc/self/status")), "VmHWM:").unwrap_or(0)
 }
@@ -42,7 +42,7 @@ pub(crate) fn memory_available() -> u64 {
     let groups =
         cgroup_available(Path::new("/sys/fs/cgroup"), &read(Path::new("/proc/self/cgroup")));
     let min = host.into_iter().chain(groups).min().unwrap_or(u64::MAX);
-    min.saturating_sub(RESERVE)
+    min.saturating_sub(RESERVE_BYTES)
 }
 
 /// Returns how much memory the cgroups of this process have left, or `None` without a limit. Supports versions 1 and 2.
@@ -50,8 +50,9 @@ pub(crate) fn memory_available() -> u64 {
 /// Inside a container, /proc/self/cgroup may name a path of the host. That path does not exist in the container, where
 /// the container's own cgroup is mounted as the root. So every directory from the path up to the root is read, if it
 /// exists.
-fn cgroup_available(root: &Path, own: &str) -> Option<u64> {
-    own.lines()
+fn cgroup_available(root: &Path, proc_cgroup: &str) -> Option<u64> {
+    proc_cgroup
+        .lines()
         .filter_map(|line| {
             let mut parts = line.splitn(3, ':');
             let (_, controllers, path) = (parts.next()?, parts.next()?, parts.next()?);
@@ -73,7 +74,7 @@ fn cgroup_available(root: &Path, own: &str) -> Option<u64> {
 struct CgroupFiles {
     limit: &'static str,
     used: &'static str,
-    /// The name of the field in memory.stat that shows how much file cache the kernel would free first.
+    /// The name of the field in memory.stat that shows how much file cache the kernel would reclaim first.
     cache: &'static str,
 }
 
@@ -111,18 +112,18 @@ fn field_kib(text: &str, name: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn check(own: &str, files: &[(&str, &str)], expect: Option<u64>) {
+    fn check(proc_cgroup: &str, files: &[(&str, &str)], expect: Option<u64>) {
         let root = tempfile::tempdir().expect("a directory");
         for (name, content) in files {
             let path = root.path().join(name);
             fs::create_dir_all(path.parent().expect("a parent")).expect("made");
             fs::write(path, content).expect("written");
         }
-        assert_eq!(cgroup_available(root.path(), own), expect, "{own}");
+        assert_eq!(cgroup_available(root.path(), proc_cgroup), expect, "{proc_cgroup}");
     }
 
     #[test]
-    fn the_tightest_cgroup_counts() {
+    fn the_cgroup_with_the_least_available_memory_applies() {
         check(
             "0::/a/b\n",
             &[
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn version_one_and_a_path_of_the_host_are_understood() {
+    fn cgroup_v1_with_a_host_path_is_supported() {
         check(
             "5:cpu,cpuacct:/docker/x\n4:memory:/docker/x\n",
             &[

@@ -1,5 +1,4 @@
-//! Holds memory that is really resident. It is allocated in blocks, every page is written, and the pages are written
-//! again so that they stay resident.
+//! The memory load: allocates memory in blocks, and touches every page periodically to keep it resident.
 //!
 //! Invariant: `touched_mib` is at most the requested size, and all of it is resident unless the kernel swaps. The
 //! memory is freed when [`MemoryLoad`] is dropped.
@@ -9,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::control::RunControl;
-use crate::host::MIB;
+use crate::host_resources::MIB;
 
 /// The size of one block in MiB. Blocks are small, so that a request to stop is noticed soon while memory is being
 /// filled.
@@ -20,9 +19,9 @@ const BLOCK_MIB: u64 = 8;
 const PAGE_BYTES: usize = 4096;
 
 /// How often all pages are written again, so that the kernel does not swap them out as unused.
-const REFRESH: Duration = Duration::from_secs(1);
+const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The error for memory that the system does not provide.
+/// A failed allocation.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "only {allocated} of {requested} MiB could be allocated: request less, or raise `ulimit -v`"
@@ -50,17 +49,17 @@ impl MemoryLoad {
     pub(crate) fn keep_resident(&self, control: &RunControl) -> Result<(), AllocError> {
         let mut allocated = 0;
         while allocated < self.requested_mib {
-            if control.is_ended() {
+            if control.is_stopped() {
                 return Ok(());
             }
             let mib = BLOCK_MIB.min(self.requested_mib - allocated);
-            let block =
-                fresh_block(mib).ok_or(AllocError { allocated, requested: self.requested_mib })?;
+            let block = allocate_block(mib)
+                .ok_or(AllocError { allocated, requested: self.requested_mib })?;
             self.blocks.lock().push(block);
             allocated += mib;
         }
         let mut round = 0_u8;
-        while self.requested_mib > 0 && control.wait_for_end(REFRESH).is_none() {
+        while self.requested_mib > 0 && control.wait_for_stop(TOUCH_INTERVAL).is_none() {
             round = round.wrapping_add(1);
             self.blocks.lock().iter_mut().for_each(|block| touch(block, round));
         }
@@ -68,7 +67,7 @@ impl MemoryLoad {
     }
 }
 
-fn fresh_block(mib: u64) -> Option<Vec<u8>> {
+fn allocate_block(mib: u64) -> Option<Vec<u8>> {
     let bytes = usize::try_from(mib * MIB).ok()?;
     let mut block = Vec::new();
     block.try_reserve_exact(bytes).ok()?;

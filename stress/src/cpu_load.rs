@@ -11,7 +11,7 @@ const STEPS: u32 = 200_000;
 /// Keeps one core busy until the run ends, except while `control` pauses the load.
 pub(crate) fn burn(control: &RunControl) {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    while control.may_work() {
+    while control.wait_while_idle() {
         for _ in 0..STEPS {
             // Marsaglia's xorshift. Each step needs the result of the last one, so the compiler cannot skip any.
             state ^= state << 13;

@@ -1,6 +1,6 @@
-//! Writes the text of alerts for each channel. All functions are pure.
+//! Renders the text of alerts for each channel. All functions are pure.
 //!
-//! Invariant: [`describe`], [`line()`] and `title` are one line each, whatever the topic, the unit or a
+//! Invariant: [`describe`], [`format_line`] and `format_title` are one line each, whatever the topic, the unit or a
 //! label contains. So the sender of a record cannot forge a line of AKLight's output.
 
 use std::cmp::Reverse;
@@ -11,19 +11,18 @@ use aklight_common::text::{one_line, shorten};
 use serde_json::json;
 
 use super::delivery::OutgoingMessage;
-use super::sanitize::{chat, whatsapp};
-use super::subject::subject;
+use super::sanitize::{escape_chat, escape_whatsapp};
+use super::subject::describe_subject;
 use super::truncate::{LengthUnit, truncate_parts};
 use crate::alerts::{Alert, PendingNotification, describe, summarize};
 use crate::rules::{ChangeKind, Severity, TopicSubject};
 
-/// The words that begin the line of a firing alert.
+/// The banner of a firing alert.
 pub(crate) const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
-/// The words that begin the line of an alert that is over.
+/// The banner of a resolved alert.
 pub(crate) const RESOLVED: &str = "--- RESOLVED ---";
 
-/// Returns the words that begin an alert's line in a message, or `None` if users are not notified of this kind of
-/// change.
+/// Returns the banner that begins an alert's line, or `None` if users are not notified of this kind of change.
 pub(crate) const fn banner(kind: ChangeKind) -> Option<&'static str> {
     match kind {
         ChangeKind::Fired | ChangeKind::Reminder => Some(FIRED),
@@ -36,13 +35,13 @@ pub(crate) const fn banner(kind: ChangeKind) -> Option<&'static str> {
 /// <https://www.twilio.com/docs/api/errors/21658>.
 const WHATSAPP_CHARS_MAX: usize = 1_600;
 
-/// Returns the link to the web UI for a message. If the message has a single alert about a container, the link leads to
-/// that container. Otherwise it leads to the list of all alerts.
-pub(crate) fn link(notification: &PendingNotification, ui_url: &str) -> String {
+/// Returns the link to the web UI for a notification. If the notification has a single alert about a container, the
+/// link leads to that container. Otherwise it leads to the list of all alerts.
+pub(crate) fn build_link(notification: &PendingNotification, ui_url: &str) -> String {
     let ui_url = ui_url.trim_end_matches('/');
     let topic = Topic::new(&notification.alert.topic).ok();
     match topic.as_ref().and_then(TopicSubject::from_topic) {
-        Some(TopicSubject::Sample(container, _)) if notification.more.is_empty() => {
+        Some(TopicSubject::Sample(container, _)) if notification.other_alerts.is_empty() => {
             // A name may already contain percent escapes, such as `%2F`. The `%` is escaped again, so that decoding the
             // link gives the name unchanged.
             let encoded = |name: &str| name.replace('%', "%25");
@@ -52,36 +51,36 @@ pub(crate) fn link(notification: &PendingNotification, ui_url: &str) -> String {
     }
 }
 
-/// Returns the text of a WhatsApp message: as many of its alerts as fit, and the number of alerts that were left out.
-pub(crate) fn body(outgoing: OutgoingMessage<'_>) -> String {
+/// Returns the text of a WhatsApp message: as many of its alerts as fit, and the number of alerts that were omitted.
+pub(crate) fn whatsapp_body(outgoing: OutgoingMessage<'_>) -> String {
     let OutgoingMessage { notification, reference, link, .. } = outgoing;
     let link = link.map(|link| format!("{link}\n")).unwrap_or_default();
-    let state_banner = if state(notification) == "resolved" { RESOLVED } else { FIRED };
-    let text = if notification.more.is_empty() {
+    let state_banner = if overall_state(notification) == "resolved" { RESOLVED } else { FIRED };
+    let text = if notification.other_alerts.is_empty() {
         let Alert { rule, severity, .. } = &notification.alert;
         format!("{} ({})\n{}", one_line(rule), severity.as_str(), describe(&notification.alert))
     } else {
-        format!("{} alerts\n{}", notification.alerts().count(), lines(notification))
+        format!("{} alerts\n{}", notification.alerts().count(), format_lines(notification))
     };
     let overhead = state_banner.len() + link.chars().count() + reference.len() + "\n\n".len();
     let budget = WHATSAPP_CHARS_MAX.saturating_sub(overhead);
-    let text = truncate_parts(&whatsapp(&text), "\n", budget, LengthUnit::Characters);
+    let text = truncate_parts(&escape_whatsapp(&text), "\n", budget, LengthUnit::Characters);
     format!("{state_banner}\n{text}\n{link}{reference}")
 }
 
 /// Returns the numbered variables of a WhatsApp template as JSON: the state, firing or resolved (1), the rule (2), the
 /// severity (3), the description (4), and the reference (5).
-pub(crate) fn variables(notification: &PendingNotification, reference: &str) -> String {
-    let more = match notification.more.len() {
+pub(crate) fn whatsapp_variables(notification: &PendingNotification, reference: &str) -> String {
+    let suffix = match notification.other_alerts.len() {
         0 => String::new(),
-        more => format!("; and {more} more"),
+        count => format!("; and {count} more"),
     };
-    let first = headline(notification).next().unwrap_or(&notification.alert);
+    let first = title_alerts(notification).next().unwrap_or(&notification.alert);
     json!({
-        "1": state(notification).to_uppercase(),
+        "1": overall_state(notification).to_uppercase(),
         "2": first.rule,
         "3": highest_severity(notification).as_str(),
-        "4": whatsapp(&format!("{}{more}", describe(first))),
+        "4": escape_whatsapp(&format!("{}{suffix}", describe(first))),
         "5": reference,
     })
     .to_string()
@@ -91,16 +90,16 @@ pub(crate) fn variables(notification: &PendingNotification, reference: &str) -> 
 /// accept in a subject. A phone shows even fewer characters.
 const TITLE_CHARS_MAX: usize = 200;
 
-/// Summarizes a message in one line, for example as the subject of an e-mail: `FIRING (critical): web on
-/// nas stopped with exit code 7`. If the message has both firing and resolved alerts, the title
-/// describes the firing ones and gives only the number of the resolved ones.
-pub(crate) fn title(notification: &PendingNotification) -> String {
+/// Summarizes a notification in one line, for example as the subject of an e-mail:
+/// `FIRING (critical): web on nas stopped with exit code 7`. If the notification has both firing and resolved alerts,
+/// the title describes the firing ones and gives only the number of the resolved ones.
+pub(crate) fn format_title(notification: &PendingNotification) -> String {
     if notification.alert.is_test() {
         return "Test notification from AKLight".to_owned();
     }
-    let state = state(notification).to_uppercase();
+    let state = overall_state(notification).to_uppercase();
     let severity = highest_severity(notification).as_str();
-    let alerts: Vec<_> = headline(notification).collect();
+    let alerts: Vec<_> = title_alerts(notification).collect();
     let resolved = match notification.alerts().count() - alerts.len() {
         0 => String::new(),
         resolved => format!("; {resolved} resolved"),
@@ -108,7 +107,8 @@ pub(crate) fn title(notification: &PendingNotification) -> String {
     let (count, summary) = if let [alert] = alerts[..] {
         (String::new(), summarize(alert))
     } else {
-        let summary: BTreeSet<_> = alerts.iter().map(|alert| subject(&alert.topic)).collect();
+        let summary: BTreeSet<_> =
+            alerts.iter().map(|alert| describe_subject(&alert.topic)).collect();
         let summary: Vec<_> = summary.into_iter().collect();
         (format!("{} alerts: ", alerts.len()), summary.join(", "))
     };
@@ -116,30 +116,36 @@ pub(crate) fn title(notification: &PendingNotification) -> String {
     let budget = TITLE_CHARS_MAX.saturating_sub(prefix.chars().count() + resolved.len());
     // The commas of a single alert divide a sentence, not a list, so its parts are not counted.
     let separator = if alerts.len() == 1 { "\n" } else { ", " };
-    let summary =
-        truncate_parts(&chat(&one_line(&summary)), separator, budget, LengthUnit::Characters);
+    let summary = truncate_parts(
+        &escape_chat(&one_line(&summary)),
+        separator,
+        budget,
+        LengthUnit::Characters,
+    );
     shorten(&format!("{prefix}{summary}{resolved}"), TITLE_CHARS_MAX, |_| 1).into_owned()
 }
 
-/// Returns every alert of a message on a line of its own, in a form that is safe for chats and mails.
+/// Returns every alert of a notification on a line of its own, in a form that is safe for chats and e-mails.
 #[must_use]
-pub fn lines(notification: &PendingNotification) -> String {
-    let lines: Vec<_> =
-        sorted_by_severity(notification).into_iter().map(|alert| chat(&line(alert))).collect();
+pub fn format_lines(notification: &PendingNotification) -> String {
+    let lines: Vec<_> = sorted_by_severity(notification)
+        .into_iter()
+        .map(|alert| escape_chat(&format_line(alert)))
+        .collect();
     lines.join("\n")
 }
 
-/// Returns the alerts of a message in the order in which they are listed: firing before resolved, and the most severe
-/// first. If a service's length limit is reached, the last ones are omitted.
+/// Returns the alerts of a notification in the order in which they are listed: firing before resolved, and the most
+/// severe first. If a service's length limit is reached, the last ones are omitted.
 pub(crate) fn sorted_by_severity(notification: &PendingNotification) -> Vec<&Alert> {
     let mut alerts: Vec<_> = notification.alerts().collect();
     alerts.sort_by_key(|alert| (alert.kind == ChangeKind::Resolved, Reverse(alert.severity)));
     alerts
 }
 
-/// An alert in one line: `FIRING [critical] cpu-high: web: CPU use is 93.1 %, …`.
+/// Formats an alert as one line: `FIRING [critical] cpu-high: web: CPU use is 93.1 %, …`.
 #[must_use]
-pub fn line(alert: &Alert) -> String {
+pub fn format_line(alert: &Alert) -> String {
     let state = match alert.kind {
         _ if alert.is_test() => "TEST",
         ChangeKind::Resolved => "RESOLVED",
@@ -148,22 +154,22 @@ pub fn line(alert: &Alert) -> String {
     format!("{state} [{}] {}: {}", alert.severity.as_str(), one_line(&alert.rule), describe(alert))
 }
 
-/// Returns `resolved` if all alerts of a message are over, and `firing` otherwise.
+/// Returns `resolved` if all alerts of a notification are resolved, and `firing` otherwise.
 #[must_use]
-pub fn state(notification: &PendingNotification) -> &'static str {
+pub fn overall_state(notification: &PendingNotification) -> &'static str {
     let resolved = notification.alerts().all(|alert| alert.kind == ChangeKind::Resolved);
     if resolved { "resolved" } else { "firing" }
 }
 
 /// Returns the alerts that the title describes: those that fire, or all if none fires.
-fn headline(notification: &PendingNotification) -> impl Iterator<Item = &Alert> {
-    let all_resolved = state(notification) == "resolved";
+fn title_alerts(notification: &PendingNotification) -> impl Iterator<Item = &Alert> {
+    let all_resolved = overall_state(notification) == "resolved";
     notification.alerts().filter(move |alert| all_resolved || alert.kind != ChangeKind::Resolved)
 }
 
-/// Returns the worst severity of the alerts that the title describes.
+/// Returns the highest severity of the alerts that the title describes.
 pub(crate) fn highest_severity(notification: &PendingNotification) -> Severity {
-    headline(notification).map(|alert| alert.severity).max().unwrap_or(Severity::Info)
+    title_alerts(notification).map(|alert| alert.severity).max().unwrap_or(Severity::Info)
 }
 
 #[cfg(test)]
@@ -189,7 +195,7 @@ pub(crate) mod tests {
     pub(crate) fn notification_of(alerts: impl IntoIterator<Item = Alert>) -> PendingNotification {
         let mut alerts = alerts.into_iter();
         let first = PendingNotification::new(7, Destination::Console, alerts.next().expect("one"));
-        PendingNotification { more: alerts.collect(), ..first }
+        PendingNotification { other_alerts: alerts.collect(), ..first }
     }
 
     fn fired() -> Alert {
@@ -204,25 +210,26 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_message_links_to_its_container() {
+    fn a_notification_links_to_its_container() {
         let web = Alert { topic: "metrics/docker/nas/my%20web/cpu".to_owned(), ..fired() };
         let mut notification = notification_of([web]);
         let ui_url = "https://mon.example.org/aklight/";
-        let url = link(&notification, ui_url);
+        let url = build_link(&notification, ui_url);
         assert_eq!(url, "https://mon.example.org/aklight/#/c/nas/my%2520web");
-        let text = body(OutgoingMessage { link: Some(&url), ..outgoing(&notification, "[ref]") });
+        let text =
+            whatsapp_body(OutgoingMessage { link: Some(&url), ..outgoing(&notification, "[ref]") });
         assert!(text.ends_with("/#/c/nas/my%2520web\n[ref]"), "{text}");
-        notification.more.push(fired());
-        assert_eq!(link(&notification, ui_url), "https://mon.example.org/aklight/#/alerts");
+        notification.other_alerts.push(fired());
+        assert_eq!(build_link(&notification, ui_url), "https://mon.example.org/aklight/#/alerts");
     }
 
     #[test]
-    fn a_message_has_subject_value_limit_and_duration() {
+    fn a_notification_has_subject_value_limit_and_duration() {
         let notification = notification_of([fired()]);
         let reference = notification.reference("c1");
         assert_eq!(reference, "[c1-7 2026-11-21T02:52:12Z]");
         assert_eq!(
-            body(outgoing(&notification, &reference)),
+            whatsapp_body(outgoing(&notification, &reference)),
             "*** THRESHOLD EXCEEDED ***\ncpu-high (critical)\n\
              web: CPU use is 93.1 %, limit > 80, for 5s\n[c1-7 2026-11-21T02:52:12Z]"
         );
@@ -230,14 +237,14 @@ pub(crate) mod tests {
             describe(&Alert { value: 12.0, ..alert(ChangeKind::Resolved) }),
             "web: CPU use is back at 12.0 %, limit > 80, after 5s"
         );
-        let silent = Alert {
+        let absent = Alert {
             absence: true,
             value: 31.0,
             unit: "s".to_owned(),
             limit: "30s".to_owned(),
             ..fired()
         };
-        assert_eq!(describe(&silent), "web has sent nothing for 31 s, limit 30s");
+        assert_eq!(describe(&absent), "web has sent nothing for 31 s, limit 30s");
         let unhealthy = Alert {
             value_kind: ValueKind::Equality,
             limit: "unhealthy".to_owned(),
@@ -298,26 +305,29 @@ pub(crate) mod tests {
         for alert in alerts {
             let notification = notification_of([alert]);
             let alert = &notification.alert;
-            for text in [describe(alert), title(&notification), line(alert)] {
+            for text in [describe(alert), format_title(&notification), format_line(alert)] {
                 assert!(!text.contains(aklight_common::text::is_control_char), "{text}");
             }
             assert!(describe(&notification.alert).chars().count() <= DESCRIPTION_CHARS_MAX);
-            assert!(title(&notification).chars().count() <= TITLE_CHARS_MAX);
-            let text = body(outgoing(&notification, "[ref]"));
+            assert!(format_title(&notification).chars().count() <= TITLE_CHARS_MAX);
+            let text = whatsapp_body(outgoing(&notification, "[ref]"));
             assert!(text.encode_utf16().count() <= WHATSAPP_CHARS_MAX);
         }
     }
 
     #[test]
-    fn alerts_of_one_message_share_a_title_and_fit_into_it() {
+    fn grouped_alerts_share_a_title_and_are_truncated_to_fit() {
         let mut notification = notification_of([fired()]);
-        assert_eq!(title(&notification), "FIRING (critical): web: CPU use is 93.1 %, limit > 80");
+        assert_eq!(
+            format_title(&notification),
+            "FIRING (critical): web: CPU use is 93.1 %, limit > 80"
+        );
         let long = Alert { custom_text: "a cause, ".repeat(50), ..fired() };
-        assert!(!title(&notification_of([long])).contains(" more"));
+        assert!(!format_title(&notification_of([long])).contains(" more"));
         let (topic, rule) = ("metrics/docker/db/cpu".to_owned(), "other".to_owned());
-        notification.more = vec![Alert { topic, rule, ..fired() }; 40];
-        assert_eq!(title(&notification), "FIRING (critical): 41 alerts: db, web");
-        let text = body(outgoing(&notification, "[ref]"));
+        notification.other_alerts = vec![Alert { topic, rule, ..fired() }; 40];
+        assert_eq!(format_title(&notification), "FIRING (critical): 41 alerts: db, web");
+        let text = whatsapp_body(outgoing(&notification, "[ref]"));
         assert!(
             text.starts_with("*** THRESHOLD EXCEEDED ***\n41 alerts\nFIRING [critical] cpu-high: ")
         );
@@ -331,9 +341,9 @@ pub(crate) mod tests {
         let mut notification = notification_of([alert(ChangeKind::Resolved)]);
         let info = Alert { severity: Severity::Info, ..fired() };
         let worst = Alert { rule: "worst".to_owned(), ..fired() };
-        notification.more = vec![info; 48];
-        notification.more.push(worst);
-        let text = lines(&notification);
+        notification.other_alerts = vec![info; 48];
+        notification.other_alerts.push(worst);
+        let text = format_lines(&notification);
         assert!(text.starts_with("FIRING [critical] worst: "), "{text}");
         assert!(text.lines().last().is_some_and(|last| last.starts_with("RESOLVED")), "{text}");
     }
@@ -342,15 +352,15 @@ pub(crate) mod tests {
     #[test]
     fn the_title_describes_the_firing_alerts() {
         let resolved = alert(ChangeKind::Resolved);
-        let silent = Alert { rule: "silent".to_owned(), severity: Severity::Info, ..fired() };
-        let notification = notification_of([resolved.clone(), silent]);
+        let absent = Alert { rule: "silent".to_owned(), severity: Severity::Info, ..fired() };
+        let notification = notification_of([resolved.clone(), absent]);
         let expect = "FIRING (info): web: CPU use is 93.1 %, limit > 80; 1 resolved";
         assert_eq!(
-            (title(&notification).as_str(), highest_severity(&notification)),
+            (format_title(&notification).as_str(), highest_severity(&notification)),
             (expect, Severity::Info)
         );
-        assert!(variables(&notification, "[ref]").contains("\"2\":\"silent\""));
-        let all_resolved = PendingNotification { more: vec![resolved], ..notification };
-        assert_eq!(title(&all_resolved), "RESOLVED (critical): 2 alerts: web");
+        assert!(whatsapp_variables(&notification, "[ref]").contains("\"2\":\"silent\""));
+        let all_resolved = PendingNotification { other_alerts: vec![resolved], ..notification };
+        assert_eq!(format_title(&all_resolved), "RESOLVED (critical): 2 alerts: web");
     }
 }
