@@ -25,13 +25,13 @@ pub struct Reply {
 pub mod reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Answer {
-        /// What was asked for.
+        /// The response body.
         #[prost(bytes, tag = "1")]
         Body(::prost::bytes::Bytes),
-        /// Nothing was done, and why.
+        /// The request was rejected without any effect. Holds the reason.
         #[prost(string, tag = "2")]
         Refused(::prost::alloc::string::String),
-        /// Whether anything was done is not known, and why.
+        /// The outcome of the request is unknown. Holds the reason.
         #[prost(string, tag = "3")]
         Unknown(::prost::alloc::string::String),
     }
@@ -116,7 +116,7 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// One message, one answer.
+        /// Sends one message, and receives one reply.
         pub async fn call(
             &mut self,
             request: impl tonic::IntoRequest<super::Envelope>,
@@ -178,7 +178,7 @@ pub mod peer_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
     #[async_trait]
     pub trait Peer: std::marker::Send + std::marker::Sync + 'static {
-        /// One message, one answer.
+        /// Sends one message, and receives one reply.
         async fn call(
             &self,
             request: tonic::Request<super::Envelope>,

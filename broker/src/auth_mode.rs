@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use aklight_auth::{AuthConfig, Authenticator, SECRET_FILE, SecretError, Secrets};
+use aklight_auth::{AuthConfig, Authenticator, ClusterSecrets, SECRET_FILE, SecretError};
 use aklight_common::clock::SharedClock;
 use aklight_log::RealDisk;
 use aklight_net::host_of;
@@ -76,19 +76,19 @@ impl AuthMode {
             None
         };
         let secrets = match (hint, is_single_broker) {
-            (Some(_), true) => Some(Secrets::read_or_create(&file)?),
+            (Some(_), true) => Some(ClusterSecrets::read_or_create(&file)?),
             (Some(hint), false) => {
                 let missing = || AuthConfigError::NoSecret { file: file.clone(), hint };
-                Some(Secrets::read(&file)?.ok_or_else(missing)?)
+                Some(ClusterSecrets::read(&file)?.ok_or_else(missing)?)
             }
             // A data directory that cannot be read is reported when the store opens it, with better advice.
             (None, _) if !file.exists() => None,
-            (None, _) => Secrets::read(&file)?,
+            (None, _) => ClusterSecrets::read(&file)?,
         };
         let sources = CertificateSources {
             secret_file: secrets.is_some().then_some(file),
             user_cert_files: args.tls_cert.clone().zip(args.tls_key.clone()),
-            hosts: hosts(config, advertised),
+            hosts: certificate_hosts(config, advertised),
         };
         let auth_config = AuthConfig {
             allows_anonymous: auth_disabled,
@@ -152,7 +152,7 @@ fn listen_addresses(config: &BrokerConfig) -> impl Iterator<Item = SocketAddr> {
 }
 
 /// Returns the host names and addresses under which clients may reach this broker.
-fn hosts(config: &BrokerConfig, advertised: &str) -> Vec<String> {
+fn certificate_hosts(config: &BrokerConfig, advertised: &str) -> Vec<String> {
     let hostname = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let addresses =
         listen_addresses(config).map(|address| address.ip()).filter(|ip| !ip.is_unspecified());

@@ -49,16 +49,16 @@ use crate::{peer, runtime};
 
 /// The number of file descriptors reserved for the logs' small files, listeners, connections to other
 /// brokers, and the runtime. Clients, HTTP and log segments are counted separately.
-const OTHER_FILES: u64 = 256;
+const RESERVED_FDS: u64 = 256;
 
 /// How long a shutdown waits for the HTTP server to stop, and then for the peer server. The time is short, because
 /// containers are killed if they do not stop in time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of connections that the kernel queues until the broker accepts them. It equals the
+/// The length of the accept queue. It equals the
 /// default limit of open connections. So even if all clients reconnect at once after a restart, none has to
 /// retry.
-const BACKLOG: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// Why a broker does not start.
 #[derive(Debug, thiserror::Error)]
@@ -154,7 +154,7 @@ impl Broker {
         } else {
             Arc::new(NoPeers)
         };
-        let environment = environment(clock.clone(), transport, authenticator);
+        let environment = build_environment(clock.clone(), transport, authenticator);
         let config = match disk_bytes(&config.store.data_dir) {
             Ok(bytes) => config.with_disk_size(bytes),
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
@@ -170,11 +170,15 @@ impl Broker {
         let node = Node::start(config, addresses, environment, handler, telemetry).await?;
         drop(reject_task);
         let partitions = node.store().partitions();
-        let reserved = OTHER_FILES + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
-        let connections_max =
-            raise_file_limit(limits.connections_max, protocols.protocol_count(), reserved, &events);
+        let reserved = RESERVED_FDS + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
+        let connections_max = fit_connections_to_fd_limit(
+            limits.connections_max,
+            protocols.protocol_count(),
+            reserved,
+            &events,
+        );
         let needed = (connections_max * protocols.protocol_count()) as u64 + reserved;
-        http_handler.set_messaging_fd_budget(spare_files(needed));
+        http_handler.set_messaging_fd_budget(messaging_fd_budget(needed));
         let limits = ClientLimits { connections_max, ..limits };
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
@@ -227,10 +231,10 @@ struct ProtocolListeners {
 
 impl ProtocolListeners {
     fn listen(config: &BrokerConfig) -> Result<Self, StartError> {
-        let all = |flag, addresses: &[SocketAddr]| {
+        let listen_all = |flag, addresses: &[SocketAddr]| {
             addresses.iter().map(|address| listen(flag, *address)).collect::<Result<Vec<_>, _>>()
         };
-        let kafka = all("--listen-kafka", &config.listeners.kafka)?;
+        let kafka = listen_all("--listen-kafka", &config.listeners.kafka)?;
         let mut advertised = config.listeners.kafka_advertise.clone();
         if advertised.is_empty() {
             // A listener on loopback advertises its own address, because clients cannot reach it through the host of
@@ -241,7 +245,7 @@ impl ProtocolListeners {
             };
             advertised = kafka.iter().map(bound_address).map(address).collect();
         }
-        let mqtt = all("--listen-mqtt", &config.listeners.mqtt)?;
+        let mqtt = listen_all("--listen-mqtt", &config.listeners.mqtt)?;
         Ok(Self { kafka, advertised, mqtt, keep_alive_max: config.listeners.mqtt_keep_alive_max })
     }
 
@@ -282,7 +286,7 @@ impl ProtocolListeners {
 }
 
 /// Returns an environment with the real disk and the given clock, network and authenticator.
-fn environment(
+fn build_environment(
     clock: SharedClock,
     transport: Arc<dyn PeerTransport>,
     authenticator: Arc<Authenticator>,
@@ -325,7 +329,7 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
         let telemetry = Telemetry::new(clock.clone());
         loop {
             // The start can take a long time, because the brokers of a new cluster wait for each other.
-            // A signal can end the program during this wait.
+            // A signal can stop the process during this wait.
             let starting = Broker::start(config.clone(), clock.clone(), telemetry.clone());
             let broker = tokio::select! {
                 started = starting => started?,
@@ -339,7 +343,7 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
                 _ = interrupt.recv() => Some(EXIT_INTERRUPTED),
                 Ok(shutdown_reason) = shutdown_reason.wait_for(Option::is_some) => { reason = *shutdown_reason; None }
             };
-            // A second signal ends the program at once. This is safe, because acknowledged records are already written
+            // A second signal exits at once. This is safe, because acknowledged records are already written
             // to the log files.
             tokio::select! {
                 () = broker.shutdown() => {}
@@ -373,10 +377,10 @@ fn listen(flag: &'static str, address: SocketAddr) -> Result<TcpListener, StartE
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // With this option, a restarted broker can open its port while the kernel still keeps the old connections.
+    // A restarted broker must be able to bind its port while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 fn bound_address(listener: &TcpListener) -> SocketAddr {
@@ -407,36 +411,35 @@ fn advertised_http_address(advertised: &str, http: SocketAddr) -> String {
 /// Returns the maximum number of log segments that retention leaves in a partition. Each segment keeps a
 /// file open. If retention has no byte limit, the result assumes an hour of data at one gigabyte a minute.
 fn segments_max(config: &StoreConfig) -> u64 {
-    const UNLIMITED: u64 = 60 << 30;
-    let bytes = config.retention.bytes.unwrap_or(UNLIMITED);
+    const ASSUMED_BYTES: u64 = 60 << 30;
+    let bytes = config.retention.bytes.unwrap_or(ASSUMED_BYTES);
     // The `+ 2` counts the segment that is being written, and the segment that retention is about to delete.
     bytes / config.log.segment_bytes + 2
 }
 
 /// Raises the limit of open files to `required`, or as far as the system allows. Returns the new limit.
-fn raise_open_files(required: u64) -> Option<u64> {
+fn raise_fd_limit(required: u64) -> Option<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     let raised = required.min(hard).max(soft);
     Some(setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised))
 }
 
-/// Returns the number of files that the HTTP clients that send or receive messages can use after `needed` files are set
-/// aside. Raises the limit of open files for them.
-fn spare_files(needed: u64) -> usize {
-    let limit = raise_open_files(needed + http::MESSAGING_MAX as u64).unwrap_or_default();
+/// Raises the open file limit for HTTP messaging clients. Returns the descriptors left for them beyond `needed`.
+fn messaging_fd_budget(needed: u64) -> usize {
+    let limit = raise_fd_limit(needed + http::MESSAGING_MAX as u64).unwrap_or_default();
     limit.saturating_sub(needed).min(http::MESSAGING_MAX as u64) as usize
 }
 
-/// Raises the limit of open files, if necessary, so that every connection can have a file. Returns the number of
+/// Raises the limit of open files, if necessary, so that every connection can have a descriptor. Returns the number of
 /// connections that the system allows for each protocol. `protocols` is the number of protocols.
-fn raise_file_limit(
+fn fit_connections_to_fd_limit(
     connections: usize,
     protocols: usize,
     reserved: u64,
     events: &EventLog,
 ) -> usize {
     let required = (connections * protocols) as u64 + reserved;
-    let Some(soft) = raise_open_files(required).filter(|soft| *soft < required) else {
+    let Some(soft) = raise_fd_limit(required).filter(|soft| *soft < required) else {
         return connections;
     };
     // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so at

@@ -196,7 +196,7 @@ pub struct BrokerArgs {
     pub security: SecurityArgs,
 }
 
-/// The checked settings of a broker.
+/// The validated settings of a broker.
 #[derive(Debug, Clone)]
 pub struct BrokerConfig {
     pub(crate) store: StoreConfig,
@@ -284,13 +284,14 @@ impl BrokerArgs {
             })
         });
         let listen_peer = match (&self.listen_peer, listen) {
-            // Without `--peers`, the broker opens no port for other brokers.
+            // Without `--peers`, the broker opens no peer port.
             _ if peers.is_empty() => None,
             (Some(peer), _) => parse_address("--listen-peer", peer, &mut errors),
             (None, listen) => {
                 let own = peers.iter().find(|peer| peer.id.0 == self.node_id);
                 let own = own.and_then(|peer| port_of(&peer.address));
-                let derived = listen.zip(own).map(|(on, port)| SocketAddr::new(on.ip(), port));
+                let derived =
+                    listen.zip(own).map(|(address, port)| SocketAddr::new(address.ip(), port));
                 errors.extend(derived.and_then(|derived| unreachable_peer_error(derived, &peers)));
                 derived
             }
@@ -333,7 +334,7 @@ impl BrokerArgs {
             peers,
             partitions: self.partitions,
             log: LogOptions { segment_bytes: self.segment_size.0, fsync, ..LogOptions::default() },
-            compresses: self.compression == Compression::Lz4,
+            compression_enabled: self.compression == Compression::Lz4,
             consumer_expiry: self.expiry().filter(|time| !time.is_zero()),
             disk_bytes: None,
             retention: Retention {
@@ -388,9 +389,9 @@ const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 impl BrokerConfig {
     /// Adapts the segment size and the retention limit to the size of the disk.
     pub(crate) fn with_disk_size(mut self, disk_bytes: u64) -> Self {
-        let longest = (disk_bytes / MIN_SEGMENTS_PER_DISK).max(SEGMENT_BYTES_MIN);
+        let segment_bytes_max = (disk_bytes / MIN_SEGMENTS_PER_DISK).max(SEGMENT_BYTES_MIN);
         let StoreConfig { log, retention, .. } = &mut self.store;
-        log.segment_bytes = log.segment_bytes.min(longest);
+        log.segment_bytes = log.segment_bytes.min(segment_bytes_max);
         // The log refuses records when less than `reserve_bytes` of the disk is free. The reserve is raised by the size
         // of one segment, so that there is always space to write a segment's compressed copy.
         log.reserve_bytes += log.segment_bytes;
@@ -550,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_any_size_are_read_or_refused() {
+    fn huge_numbers_are_parsed_or_rejected() {
         for (flag, unit, is_refused) in [
             ("--node-id", "", false),
             ("--fsync-interval", "s", false),

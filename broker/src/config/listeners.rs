@@ -28,7 +28,7 @@ pub struct ListenerArgs {
     pub mqtt_max_keepalive: u16,
 }
 
-/// The checked settings for Kafka and MQTT clients.
+/// The validated settings for Kafka and MQTT clients.
 #[derive(Debug, Clone, Default)]
 pub struct ListenerConfig {
     /// The addresses that Kafka clients connect to.

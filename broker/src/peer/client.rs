@@ -26,7 +26,7 @@ use tonic::{Status, Streaming};
 use super::links::{LinkPool, PeerLink};
 use super::wire::{self, check_length};
 
-/// Carries messages over gRPC, by default without TLS. Its futures must be polled within a tokio runtime.
+/// Sends messages over gRPC, by default without TLS. Its futures must be polled within a tokio runtime.
 #[derive(Default)]
 pub struct GrpcTransport {
     links: Arc<LinkPool>,
@@ -53,7 +53,7 @@ impl PeerTransport for GrpcTransport {
             let link = links.get(&address, lane)?;
             let message = wire::Envelope::from(message);
             let result = timeout(ttl, link.client().call(message)).await;
-            let reply = outcome(&links, &link, result, ttl)?;
+            let reply = check_result(&links, &link, result, ttl)?;
             link.record_response();
             reply.into_inner().into()
         }
@@ -70,12 +70,12 @@ impl PeerTransport for GrpcTransport {
         let (links, address) = (self.links.clone(), to.address.clone());
         async move {
             let link = links.get(&address, kind.lane())?;
-            let refused = Arc::new(OnceLock::new());
-            let messages = until_oversized(messages, refused.clone());
+            let oversize_error = Arc::new(OnceLock::new());
+            let messages = until_oversized(messages, oversize_error.clone());
             let opened = timeout(ttl, link.client().stream(messages)).await;
-            let replies = outcome(&links, &link, opened, ttl)?.into_inner();
+            let replies = check_result(&links, &link, opened, ttl)?.into_inner();
             link.record_response();
-            let reader = ReplyReader { links, link, replies, refused };
+            let reader = ReplyReader { links, link, replies, oversize_error };
             Ok(stream::unfold(Some(reader), ReplyReader::next).boxed())
         }
         .boxed()
@@ -89,7 +89,7 @@ struct ReplyReader {
     replies: Streaming<wire::Reply>,
     /// The error for a message that could not be sent. The caller receives it after the replies to all earlier
     /// messages.
-    refused: Arc<OnceLock<PeerError>>,
+    oversize_error: Arc<OnceLock<PeerError>>,
 }
 
 impl ReplyReader {
@@ -102,10 +102,10 @@ impl ReplyReader {
                 let rest = response.is_ok().then_some(reader);
                 Some((response, rest))
             }
-            Ok(None) => reader.refused.get().map(|error| (Err(error.clone()), None)),
+            Ok(None) => reader.oversize_error.get().map(|error| (Err(error.clone()), None)),
             Err(status) => {
                 reader.links.remove(&reader.link);
-                Some((Err(unreachable(&reader.link, &status)), None))
+                Some((Err(unreachable_error(&reader.link, &status)), None))
             }
         }
     }
@@ -114,18 +114,18 @@ impl ReplyReader {
 /// Passes on the messages of a stream, and ends the stream at the first message that is too long to be sent.
 fn until_oversized(
     messages: BoxStream<'static, Envelope>,
-    refused: Arc<OnceLock<PeerError>>,
+    oversize_error: Arc<OnceLock<PeerError>>,
 ) -> impl Stream<Item = wire::Envelope> + Send {
-    // The stream ends at the first message that is too long, so `refused` is set only once.
-    messages.scan(refused, |refused, message| {
-        let checked = check_length(&message).map_err(|error| refused.set(error));
+    // The stream ends at the first message that is too long, so `oversize_error` is set only once.
+    messages.scan(oversize_error, |oversize_error, message| {
+        let checked = check_length(&message).map_err(|error| oversize_error.set(error));
         ready(checked.is_ok().then(|| wire::Envelope::from(message)))
     })
 }
 
-/// Returns the reply or the error of a call. The call's connection (`link`) is discarded after several timeouts in a
+/// Returns the reply or the error of a call. The link is discarded after several timeouts in a
 /// row, or at once after any other failure.
-fn outcome<T>(
+fn check_result<T>(
     links: &LinkPool,
     link: &Arc<PeerLink>,
     sent: Result<Result<T, Status>, tokio::time::error::Elapsed>,
@@ -135,7 +135,7 @@ fn outcome<T>(
         Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => {
             links.remove(link);
-            Err(unreachable(link, &status))
+            Err(unreachable_error(link, &status))
         }
         Err(_) => {
             links.record_timeout(link);
@@ -146,7 +146,7 @@ fn outcome<T>(
 }
 
 /// Returns an error with the text of the innermost cause, because "transport error" alone does not help.
-fn unreachable(link: &PeerLink, status: &Status) -> PeerError {
+fn unreachable_error(link: &PeerLink, status: &Status) -> PeerError {
     let mut reason = match status.message() {
         "" => status.code().description().to_owned(),
         text => text.to_owned(),

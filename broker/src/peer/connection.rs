@@ -1,11 +1,11 @@
 //! One connection to another broker, over HTTP/2, with the interface that tonic needs.
 //!
-//! [`H2Service`] is the service that tonic's generated client calls. It uses h2 directly, because tonic's own
-//! channel (which is hyper's client) cannot cancel a stream whose receiver has stopped reading. The sender
-//! then waits for capacity in the flow-control window, and does not notice that the call was cancelled. The
-//! stream stays open forever and occupies part of the connection's window. A broker that repeats its request
-//! would accumulate such streams. In this module, the body of the reply holds a guard. When the body is
-//! dropped, the guard resets the stream, even if the sender is waiting.
+//! [`H2Service`] is the service that tonic's generated client calls. It uses h2 directly, because tonic's hyper-based
+//! channel cannot cancel a stream whose receiver has stopped reading. The sender then waits for capacity in the
+//! flow-control window, and does not notice that the call was cancelled. The stream stays open forever and occupies
+//! part of the connection's window. A broker that repeats its request would accumulate such streams. In this module,
+//! the body of the reply holds a guard. When the body is dropped, the guard resets the stream, even if the sender is
+//! waiting.
 //!
 //! This module does not reconnect. When a connection is broken, [`H2Connection::is_broken`] reports it, and
 //! the caller creates a new connection.
@@ -128,26 +128,27 @@ async fn open(address: &str, tls: Option<PeerTls>) -> io::Result<PeerTlsStream<B
 /// Connects to one of the addresses of a name.
 async fn dial(address: &str) -> io::Result<TcpStream> {
     let timed_out = |what: &str| io::Error::new(io::ErrorKind::TimedOut, what.to_owned());
-    let found = timeout(CONNECT_TIMEOUT, lookup_host(address)).await;
-    let found: Vec<_> =
-        found.map_err(|_| timed_out("its name is not resolved in time"))??.collect();
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
-    let attempt_timeout = CONNECT_TIMEOUT / u32::try_from(found.len().max(1)).unwrap_or(u32::MAX);
-    for address in found {
+    let addresses = timeout(CONNECT_TIMEOUT, lookup_host(address)).await;
+    let addresses: Vec<_> =
+        addresses.map_err(|_| timed_out("its name is not resolved in time"))??.collect();
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
+    let attempt_timeout =
+        CONNECT_TIMEOUT / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
+    for address in addresses {
         match timeout(attempt_timeout, TcpStream::connect(address)).await {
             Ok(Ok(socket)) => {
-                prepare(&socket)?;
+                configure_socket(&socket)?;
                 return Ok(socket);
             }
-            Ok(Err(error)) => last = error,
-            Err(_) => last = timed_out("connection timed out"),
+            Ok(Err(error)) => last_error = error,
+            Err(_) => last_error = timed_out("connection timed out"),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Sets the socket options that both ends of a connection need.
-pub(super) fn prepare(socket: &TcpStream) -> io::Result<()> {
+pub(super) fn configure_socket(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     // Without this option, the kernel retransmits unacknowledged data for a quarter of an hour, with ever longer
     // pauses. It would therefore be slow to notice that the network works again.
@@ -191,10 +192,10 @@ async fn send(
     sender: SendRequest<Bytes>,
     request: Request<RequestBody>,
 ) -> Result<Response<ResponseBody>, BoxError> {
-    let (head, body) = request.into_parts();
+    let (parts, body) = request.into_parts();
     // This waits if the other side's limit on open streams has been reached.
     let (response, stream) =
-        sender.ready().await?.send_request(Request::from_parts(head, ()), false)?;
+        sender.ready().await?.send_request(Request::from_parts(parts, ()), false)?;
     let ended = CancellationToken::new();
     let guard = ended.clone().drop_guard();
     tokio::spawn(async move {
@@ -286,16 +287,16 @@ mod tests {
         let connection =
             H2Connection::new(&listener.local_addr().expect("bound").to_string(), None);
         assert!(connection.connected.clone().now_or_never().is_none());
-        let forever = Duration::from_secs(30);
-        let (mut other_end, _) = listener.accept().await.expect("connected");
+        let time_limit = Duration::from_secs(30);
+        let (mut server_socket, _) = listener.accept().await.expect("connected");
         let mut preface = [0; 3];
-        let read = timeout(forever, other_end.read_exact(&mut preface)).await;
-        read.expect("it goes on").expect("connected");
+        let read = timeout(time_limit, server_socket.read_exact(&mut preface)).await;
+        read.expect("in time").expect("connected");
         assert_eq!(&preface, b"PRI");
         assert!(connection.connected.clone().await.is_ok());
         assert!(!connection.is_broken());
-        drop(other_end);
-        timeout(forever, connection.until_broken()).await.expect("it breaks");
+        drop(server_socket);
+        timeout(time_limit, connection.until_broken()).await.expect("it breaks");
     }
 
     #[tokio::test]

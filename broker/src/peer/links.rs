@@ -1,10 +1,9 @@
-//! Manages the connections (links) to other brokers. Messages are divided into classes (lanes), such as
-//! heartbeats or snapshots. There is one connection for each combination of address and lane. It is made
-//! when it is first needed.
+//! The pool of connections to other brokers. There is one link for each address and lane (a traffic class, such as
+//! heartbeats or snapshots), which connects on first use.
 //!
-//! A connection that fails is dropped. The next message makes a new connection at once, without a pause. The
+//! A connection that fails is dropped. The next message makes a new connection without backoff. The
 //! new connection resolves the broker's name again, because the old address may no longer be valid. If the
-//! other host is down or the network is cut, a connection may accept messages but deliver no replies.
+//! other host is down or the network is partitioned, a connection may accept messages but deliver no replies.
 //! Such a connection is dropped after [`TIMEOUTS_MAX`] timeouts.
 //!
 //! Invariant: At most [`LINKS_MAX`] links are kept. Dropping a link does no harm, because calls in progress
@@ -23,16 +22,15 @@ use super::WIRE_BYTES_MAX;
 use super::connection::{H2Connection, H2Service};
 use super::wire::peer_client::PeerClient;
 
-/// The maximum number of connections (links) at once. This is enough for sixteen brokers with four classes
-/// of messages each. At this limit, a new connection replaces the least recently used one, such as a
-/// connection to a removed broker.
+/// The maximum number of links. This is enough for sixteen brokers with four lanes each. At this limit, a new
+/// connection replaces the least recently used one, such as a connection to a removed broker.
 const LINKS_MAX: usize = 64;
 
 /// The number of consecutive timeouts after which a connection is dropped. For heartbeats, this many timeouts take
 /// about a second. If a broker is merely slow, some of its replies arrive in time, so its connection is kept.
 const TIMEOUTS_MAX: u32 = 4;
 
-/// A connection to one broker, for one class of messages (lane).
+/// A connection to one broker, for one lane.
 pub(super) struct PeerLink {
     pub(super) address: String,
     lane: RpcLane,
@@ -51,9 +49,8 @@ pub(super) struct LinkPool {
 #[derive(Default)]
 struct PoolState {
     links: HashMap<(String, RpcLane), PoolEntry>,
-    /// A logical clock that is incremented whenever a connection (link) is used. Each use stores the current
-    /// value in the link's `last_used`, so the link with the lowest `last_used` is the least recently used.
-    now: u64,
+    /// The logical clock for LRU eviction. Each use of a link increments it and stores it in `last_used`.
+    use_counter: u64,
 }
 
 struct PoolEntry {
@@ -66,21 +63,21 @@ impl LinkPool {
         Self { state: Mutex::default(), tls }
     }
 
-    /// Returns the connection to this address for this class of messages. If no connection works, creates
+    /// Returns the connection for this address and lane. If no connection works, creates
     /// a new one, which starts to connect.
     pub(super) fn get(&self, address: &str, lane: RpcLane) -> Result<Arc<PeerLink>, PeerError> {
         let key = (address.to_owned(), lane);
         let mut state = self.state.lock();
-        state.now += 1;
-        let now = state.now;
+        state.use_counter += 1;
+        let use_counter = state.use_counter;
         if let Some(entry) = state.links.get_mut(&key)
             && !entry.link.connection.is_broken()
         {
-            entry.last_used = now;
+            entry.last_used = use_counter;
             return Ok(entry.link.clone());
         }
         let link = Arc::new(PeerLink::new(address, lane, self.tls.clone())?);
-        state.links.insert(key, PoolEntry { link: link.clone(), last_used: now });
+        state.links.insert(key, PoolEntry { link: link.clone(), last_used: use_counter });
         if state.links.len() > LINKS_MAX {
             let oldest = state.links.iter().min_by_key(|(_, entry)| entry.last_used);
             if let Some(key) = oldest.map(|(key, _)| key.clone()) {
@@ -170,12 +167,12 @@ mod tests {
         let (_listener, address) = listener().await;
         let links = LinkPool::default();
         let get = |n| links.get(&address(n), RpcLane::Append).expect("an address");
-        let all: Vec<_> = (0..LINKS_MAX).map(get).collect();
+        let created: Vec<_> = (0..LINKS_MAX).map(get).collect();
         get(0);
         get(LINKS_MAX);
         assert_eq!(links.state.lock().links.len(), LINKS_MAX);
-        assert!(Arc::ptr_eq(&all[0], &get(0)));
-        assert!(!Arc::ptr_eq(&all[1], &get(1)));
+        assert!(Arc::ptr_eq(&created[0], &get(0)));
+        assert!(!Arc::ptr_eq(&created[1], &get(1)));
     }
 
     #[tokio::test]

@@ -5,8 +5,8 @@
 //! receiving broker   network ─▶ serve ─▶ PeerHandler
 //! ```
 //!
-//! - `client` sends one message and gets one reply, or sends a stream of messages and gets a stream of replies.
-//! - `links` keeps one connection for each address and class of messages, and drops those that fail.
+//! - `client` makes unary and bidirectional streaming calls.
+//! - `links` keeps one connection for each address and lane, and drops those that fail.
 //! - `connection` is a single connection, over h2.
 //! - `server` accepts connections and passes their messages to a handler.
 //! - `wire` converts envelopes and replies to the messages of `proto/peer.proto`, and back.
@@ -16,10 +16,10 @@
 //!
 //! # Flow control
 //!
-//! Each class of messages (lane) has its own connection, so a snapshot that fills one does not delay heartbeats. Within
+//! Each lane (traffic class) has its own connection, so a snapshot that fills one does not delay heartbeats. Within
 //! a connection, each stream has a window. If a handler stops reading messages, their sender has to wait once
-//! `STREAM_WINDOW` bytes are on the way. The same is true for replies that are not read. All streams of a connection
-//! share `CONNECTION_WINDOW`. When so many streams have stopped that they fill it, the other streams of the lane stop
+//! `STREAM_WINDOW` bytes are in flight. The same is true for replies that are not read. All streams of a connection
+//! share `CONNECTION_WINDOW`. When so many streams have stalled that they fill it, the other streams of the lane stall
 //! too.
 //!
 //! # Authentication
@@ -60,7 +60,7 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long the reply to a ping may take. The same limit applies to the TCP acknowledgement of sent data. That
-/// acknowledgement never arrives if the other host has lost power or the network is cut.
+/// acknowledgement never arrives if the other host has lost power or the network is partitioned.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

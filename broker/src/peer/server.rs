@@ -1,8 +1,8 @@
 //! Accepts connections of other brokers, and passes their messages to a [`PeerHandler`].
 //!
-//! Each connection runs in a task of its own, and so does each message or stream on it. If the sending broker gives up
-//! or disconnects, the handler of its message is dropped at an `await`. The handler must therefore not leave an
-//! operation half done at any `await`. Work that must continue belongs in a task of its own.
+//! Each connection runs in a task of its own, and so does each message or stream on it. If the sending broker cancels
+//! the call or disconnects, the handler of its message is dropped at an `await`. The handler must therefore not leave
+//! an operation half done at any `await`. Work that must continue belongs in a task of its own.
 //!
 //! A shutdown has these steps: new connections are no longer accepted; streams end with an error, because
 //! they could last forever; messages that are being handled have [`DRAIN_TIMEOUT`] to finish; then all connections
@@ -42,15 +42,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::connection::prepare;
+use super::connection::configure_socket;
 use super::wire::peer_server::{Peer, PeerServer};
 use super::wire::{self, Reply};
 use super::{
     CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW, WIRE_BYTES_MAX,
 };
 
-/// The maximum number of connections at once. Each other broker opens several connections, one for each class of
-/// messages (such as heartbeats or snapshots). Its old connections may still be closing while it connects again.
+/// The maximum number of connections at once. Each other broker opens several connections, one for each lane. Its old
+/// connections may still be closing while it connects again.
 const CONNECTIONS_MAX: usize = 128;
 
 /// The maximum number of connections that have not finished their TLS handshake.
@@ -120,7 +120,7 @@ pub async fn serve(
     let handler = PeerConnectionHandler { server, tls, limiter, abort, failure: failure.clone() };
     let remaining = accept_loop.run(handler).await;
     if remaining > 0 {
-        tracing::debug!(remaining, "closing connections of other brokers");
+        tracing::debug!(remaining, "closing peer connections");
     }
     failure.lock().take().map_or(Ok(()), Err)
 }
@@ -140,7 +140,7 @@ impl ConnectionHandler for PeerConnectionHandler {
         let served =
             authenticate(socket, permit, self.tls.as_ref(), &self.limiter, self.server.clone());
         if let Some(Err(error)) = self.abort.run_until_cancelled(served).await {
-            tracing::debug!(%error, "a connection of another broker broke");
+            tracing::debug!(%error, "a peer connection failed");
         }
     }
 
@@ -150,7 +150,7 @@ impl ConnectionHandler for PeerConnectionHandler {
             *self.failure.lock() = Some(error);
             self.server.stopping.cancel();
         } else {
-            tracing::warn!(%error, "a connection of another broker cannot be accepted");
+            tracing::warn!(%error, "cannot accept a peer connection");
         }
     }
 }
@@ -164,7 +164,7 @@ async fn authenticate(
     limiter: &Arc<ConnectionLimiter>,
     server: PeerRpcServer,
 ) -> io::Result<()> {
-    prepare(&socket)?;
+    configure_socket(&socket)?;
     let Some(tls) = tls else {
         let (stream, revoked) = (MaybeTlsStream::Plain(socket), CancellationToken::new());
         return serve_stream(PeerTlsStream { stream, revoked }, server, permit).await;
@@ -275,8 +275,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<wire::Envelope>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let broken = Arc::new(OnceLock::new());
-        let messages = until_error(request.into_inner(), broken.clone());
+        let read_error = Arc::new(OnceLock::new());
+        let messages = until_error(request.into_inner(), read_error.clone());
         let permit = self.permit.clone();
         let responses = self.handler.stream(messages.boxed());
         let responses = responses.inspect(move |response| {
@@ -285,7 +285,7 @@ impl Peer for PeerService {
             }
         });
         let responses = responses.boxed();
-        let replies = ReplyStream { responses, broken, stopping: self.stopping.clone() };
+        let replies = ReplyStream { responses, read_error, stopping: self.stopping.clone() };
         Ok(Response::new(stream::unfold(Some(replies), ReplyStream::next).boxed()))
     }
 }
@@ -293,11 +293,11 @@ impl Peer for PeerService {
 /// Passes on the messages of a stream, and ends the stream at the first message that cannot be read.
 fn until_error(
     messages: Streaming<wire::Envelope>,
-    broken: Arc<OnceLock<Status>>,
+    read_error: Arc<OnceLock<Status>>,
 ) -> impl Stream<Item = Envelope> + Send {
-    messages.scan(broken, |broken, message| {
-        // The stream ends at the first error, so `broken` is set only once.
-        ready(message.map_err(|status| broken.set(status)).ok().map(Envelope::from))
+    messages.scan(read_error, |read_error, message| {
+        // The stream ends at the first error, so `read_error` is set only once.
+        ready(message.map_err(|status| read_error.set(status)).ok().map(Envelope::from))
     })
 }
 
@@ -305,7 +305,7 @@ fn until_error(
 struct ReplyStream {
     responses: ResponseStream,
     /// The error for a message that could not be read. It is sent after the responses to all earlier messages.
-    broken: Arc<OnceLock<Status>>,
+    read_error: Arc<OnceLock<Status>>,
     stopping: CancellationToken,
 }
 
@@ -317,7 +317,7 @@ impl ReplyStream {
                 let rest = response.is_ok().then_some(replies);
                 Some((Ok(Reply::from(response)), rest))
             }
-            Some(None) => replies.broken.get().map(|status| (Err(status.clone()), None)),
+            Some(None) => replies.read_error.get().map(|status| (Err(status.clone()), None)),
             None => Some((Err(Status::unavailable("this broker is stopping")), None)),
         }
     }

@@ -61,8 +61,8 @@ impl TestHandler {
     async fn respond(&self, message: Envelope) -> Result<Bytes, PeerError> {
         self.received.fetch_add(1, Ordering::SeqCst);
         let response = match &message.body[..] {
-            b"refuse" => Err(PeerError::Refused("I do not lead it".to_owned())),
-            b"fail" => Err(PeerError::Unreachable("who leads it is gone".to_owned())),
+            b"refuse" => Err(PeerError::Refused("not the leader".to_owned())),
+            b"fail" => Err(PeerError::Unreachable("the leader is unreachable".to_owned())),
             b"wait" => std::future::pending().await,
             b"panic" => panic!("as requested"),
             b"a MiB" => Ok(Bytes::from(vec![1; MIB])),
@@ -84,7 +84,7 @@ impl TestHandler {
             .boxed()
     }
 
-    fn count(&self) -> usize {
+    fn active_count(&self) -> usize {
         self.active.load(Ordering::SeqCst)
     }
 }
@@ -155,7 +155,7 @@ fn command(body: &'static str) -> Envelope {
 }
 
 /// Returns a stream that sends one message, and then stays open.
-fn one_then_silence() -> BoxStream<'static, Envelope> {
+fn one_then_pending() -> BoxStream<'static, Envelope> {
     stream::iter([command("one")]).chain(stream::pending()).boxed()
 }
 
@@ -197,16 +197,16 @@ fn refused(response: Result<Bytes, PeerError>) -> String {
 #[tokio::test]
 async fn brokers_call_one_another() {
     let (one, two) = (TestServer::start().await, TestServer::start().await);
-    let (at_one, at_two) = (GrpcTransport::default(), GrpcTransport::default());
+    let (transport_one, transport_two) = (GrpcTransport::default(), GrpcTransport::default());
     let message = command("who");
     let expected = Bytes::from(format!("{message:?}"));
-    assert_eq!(call(&at_one, &two.peer(), message.clone()).await, Ok(expected.clone()));
-    assert_eq!(call(&at_two, &one.peer(), message).await, Ok(expected));
-    assert_eq!(call(&at_two, &one.peer(), command("")).await, Ok(Bytes::new()));
+    assert_eq!(call(&transport_one, &two.peer(), message.clone()).await, Ok(expected.clone()));
+    assert_eq!(call(&transport_two, &one.peer(), message).await, Ok(expected));
+    assert_eq!(call(&transport_two, &one.peer(), command("")).await, Ok(Bytes::new()));
 }
 
 #[tokio::test]
-async fn a_name_is_an_address_too() {
+async fn a_host_name_is_resolved() {
     let broker = TestServer::start().await;
     let address = format!("localhost:{}", broker.address.port());
     let peer = Peer { id: BrokerId(1), address };
@@ -218,9 +218,9 @@ async fn a_refusal_and_an_unknown_outcome_are_distinguished() {
     let broker = TestServer::start().await;
     let transport = GrpcTransport::default();
     let response = call(&transport, &broker.peer(), command("refuse")).await;
-    assert_eq!(refused(response), "I do not lead it");
+    assert_eq!(refused(response), "not the leader");
     let response = call(&transport, &broker.peer(), command("fail")).await;
-    assert_eq!(unreachable(response), "who leads it is gone");
+    assert_eq!(unreachable(response), "the leader is unreachable");
 }
 
 #[tokio::test]
@@ -239,13 +239,13 @@ async fn a_response_comes_before_the_next_message_is_sent() {
     let (sender, messages) = channel();
     let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     for body in ["one", "two", "three"] {
-        sender.send(command(body)).await.expect("taken");
+        sender.send(command(body)).await.expect("sent");
         let response = timeout(TEST_TIMEOUT, responses.next()).await.expect("in time");
         assert_eq!(response, Some(Ok(Bytes::from(body))));
     }
     drop(sender);
     assert_eq!(responses.next().await, None);
-    until("the handler ends", || broker.handler.count() == 0).await;
+    until("the handler ends", || broker.handler.active_count() == 0).await;
 }
 
 #[tokio::test]
@@ -254,9 +254,9 @@ async fn an_error_is_the_last_response() {
     let messages = stream::iter(["one", "refuse", "never"].map(command)).chain(stream::pending());
     let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     assert_eq!(responses.next().await, Some(Ok(Bytes::from("one"))));
-    assert_eq!(refused(next(&mut responses).await), "I do not lead it");
+    assert_eq!(refused(next(&mut responses).await), "not the leader");
     assert_eq!(responses.next().await, None);
-    until("the handler ends", || broker.handler.count() == 0).await;
+    until("the handler ends", || broker.handler.active_count() == 0).await;
     assert_eq!(broker.handler.received.load(Ordering::SeqCst), 2);
 }
 
@@ -310,7 +310,7 @@ async fn a_handler_that_does_not_read_makes_the_sender_wait() {
     let sent = sent.load(Ordering::SeqCst);
     assert!(sent <= 2 * window + 2, "{sent} messages of 1 MiB");
     drop(responses);
-    until("the handler ends", || broker.handler.count() == 0).await;
+    until("the handler ends", || broker.handler.active_count() == 0).await;
 }
 
 #[tokio::test]
@@ -326,36 +326,36 @@ async fn unread_responses_make_the_handler_wait() {
     for _ in 0..100 {
         call(&transport, &broker.peer(), command("ping")).await.expect("a response");
     }
-    let more = responded() - before - 100;
-    assert!(before + more <= 2 * window + 2, "{before} and {more} responses of 1 MiB");
+    let additional = responded() - before - 100;
+    assert!(before + additional <= 2 * window + 2, "{before} and {additional} responses of 1 MiB");
     // The handler had to wait because its responses were not read. They must all arrive once the test reads them.
     assert_eq!(responses.take(20).filter(|a| std::future::ready(a.is_ok())).count().await, 20);
 }
 
 #[tokio::test]
-async fn dropped_responses_end_the_messages_and_the_handler() {
+async fn dropping_the_responses_cancels_the_request_stream_and_the_handler() {
     let broker = TestServer::start().await;
     let alive = Arc::new(AtomicUsize::new(0));
     let guard = ActiveGuard::new(&alive);
-    let messages = one_then_silence().map(move |message| {
+    let messages = one_then_pending().map(move |message| {
         let _ = &guard;
         message
     });
     let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     assert!(next(&mut responses).await.is_ok());
-    assert_eq!((alive.load(Ordering::SeqCst), broker.handler.count()), (1, 1));
+    assert_eq!((alive.load(Ordering::SeqCst), broker.handler.active_count()), (1, 1));
     drop(responses);
     until("messages are dropped", || alive.load(Ordering::SeqCst) == 0).await;
-    until("the handler ends", || broker.handler.count() == 0).await;
+    until("the handler ends", || broker.handler.active_count() == 0).await;
 }
 
 #[tokio::test]
-async fn a_timeout_of_the_sender_ends_the_handler() {
+async fn a_sender_timeout_cancels_the_handler() {
     let broker = TestServer::start().await;
     let ttl = Duration::from_millis(50);
     let response = GrpcTransport::default().call(&broker.peer(), command("wait"), ttl).await;
     assert!(unreachable(response).contains("within 50 ms"));
-    until("the handler ends", || broker.handler.count() == 0).await;
+    until("the handler ends", || broker.handler.active_count() == 0).await;
 }
 
 #[tokio::test]
@@ -366,7 +366,7 @@ async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
     for _ in 0..5 {
         assert!(call(&transport, &peer, command("hello")).await.is_ok());
         let address = broker.kill().await;
-        let gone = async {
+        let last_error = async {
             // The first message may still use the old connection to the killed broker, and its error is then not
             // "refused". So the test sends several messages. Each must fail before its time limit expires.
             let mut reason = String::new();
@@ -376,7 +376,7 @@ async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
             reason
         };
         let reason =
-            timeout(TEST_TIMEOUT / 2, gone).await.expect("reported before the ttl is over");
+            timeout(TEST_TIMEOUT / 2, last_error).await.expect("reported before the ttl is over");
         assert!(reason.contains("refused") && reason.contains(&peer.address), "{reason}");
         broker = TestServer::start_at(address).await;
         let response = call(&transport, &peer, command("are you back?")).await;
@@ -389,16 +389,16 @@ async fn a_stream_reports_that_its_broker_died() {
     let transport = GrpcTransport::default();
     let broker = TestServer::start().await;
     let peer = broker.peer();
-    let mut responses = open(&transport, &peer, one_then_silence()).await;
+    let mut responses = open(&transport, &peer, one_then_pending()).await;
     assert!(next(&mut responses).await.is_ok());
     let address = broker.kill().await;
     unreachable(next(&mut responses).await);
     assert_eq!(responses.next().await, None);
-    let opened = transport.stream(&peer, RpcKind::Produce, one_then_silence(), TEST_TIMEOUT).await;
+    let opened = transport.stream(&peer, RpcKind::Produce, one_then_pending(), TEST_TIMEOUT).await;
     assert!(matches!(opened, Err(PeerError::Unreachable(_))));
     let _broker = TestServer::start_at(address).await;
     assert!(
-        open(&transport, &peer, one_then_silence()).await.next().await.expect("a response").is_ok()
+        open(&transport, &peer, one_then_pending()).await.next().await.expect("a response").is_ok()
     );
 }
 
@@ -407,7 +407,7 @@ async fn a_peer_that_never_responds_is_reconnected() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::default());
-    let thrice = async {
+    let three_connects = async {
         // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the failure
         // only by the missing responses.
         let mut connections = Vec::new();
@@ -417,7 +417,7 @@ async fn a_peer_that_never_responds_is_reconnected() {
             connections.extend(listener.accept().now_or_never());
         }
     };
-    timeout(TEST_TIMEOUT, thrice).await.expect("it connects again");
+    timeout(TEST_TIMEOUT, three_connects).await.expect("it connects again");
 }
 
 #[tokio::test]
@@ -457,19 +457,19 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
 }
 
 #[tokio::test]
-async fn a_handler_that_panics_harms_only_its_own_message() {
+async fn a_handler_panic_fails_only_its_own_call() {
     let broker = TestServer::start().await;
     let transport = GrpcTransport::default();
     let (sender, messages) = channel();
     let mut responses = open(&transport, &broker.peer(), messages).await;
     unreachable(call(&transport, &broker.peer(), command("panic")).await);
-    sender.send(command("still there?")).await.expect("taken");
+    sender.send(command("still there?")).await.expect("sent");
     assert!(next(&mut responses).await.is_ok());
     assert!(call(&transport, &broker.peer(), command("hello")).await.is_ok());
 }
 
 #[tokio::test]
-async fn garbage_is_cut_off_and_harms_nobody() {
+async fn garbage_closes_only_its_own_connection() {
     let broker = TestServer::start().await;
     let transport = GrpcTransport::default();
     assert!(call(&transport, &broker.peer(), command("before")).await.is_ok());
@@ -485,26 +485,26 @@ async fn garbage_is_cut_off_and_harms_nobody() {
         socket.write_all(bytes).await.expect("sent");
         let mut rest = Vec::new();
         // A read error is ignored, because the broker may either close or reset the connection.
-        let _ = timeout(TEST_TIMEOUT, socket.read_to_end(&mut rest)).await.expect("cut off");
+        let _ = timeout(TEST_TIMEOUT, socket.read_to_end(&mut rest)).await.expect("closed");
     }
     assert!(call(&transport, &broker.peer(), command("after")).await.is_ok());
 }
 
 #[tokio::test]
-async fn silent_unauthenticated_clients_do_not_keep_brokers_out() {
+async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
     let broker = TestServer::start().await;
     let (address, peer) = (broker.address, broker.peer());
     let transport = GrpcTransport::default();
     assert!(call(&transport, &peer, command("first")).await.is_ok());
-    let mut silent = Vec::new();
+    let mut no_data = Vec::new();
     for _ in 0..200 {
-        silent.push(TcpStream::connect(address).await.expect("connected"));
+        no_data.push(TcpStream::connect(address).await.expect("connected"));
     }
     assert!(call(&transport, &peer, command("still there")).await.is_ok(), "it is not evicted");
     assert!(call(&GrpcTransport::default(), &peer, command("a new one")).await.is_ok());
     // Anybody may send a Handshake message. A connection that has sent only Handshake messages is therefore not
     // trusted, and cannot displace the connection of a real broker.
-    let mut responses = open(&transport, &peer, one_then_silence()).await;
+    let mut responses = open(&transport, &peer, one_then_pending()).await;
     assert!(next(&mut responses).await.is_ok());
     let mut outsiders = Vec::new();
     for _ in 0..200 {
@@ -512,42 +512,42 @@ async fn silent_unauthenticated_clients_do_not_keep_brokers_out() {
         assert!(call(&outsider, &peer, envelope(RpcKind::Handshake, "who are you?")).await.is_ok());
         outsiders.push(outsider);
     }
-    assert!(responses.next().now_or_never().is_none(), "the stream goes on");
+    assert!(responses.next().now_or_never().is_none(), "the stream stays open");
 }
 
 #[tokio::test]
-async fn a_connection_that_sends_nothing_is_cut_off_and_an_idle_one_is_not() {
+async fn a_connection_that_never_sends_is_closed_and_an_idle_one_is_not() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let broker = TestServer::spawn(listener, Duration::from_millis(300));
     let (address, peer) = (broker.address, broker.peer());
     let (sender, messages) = channel();
-    let mut quiet = open(&GrpcTransport::default(), &peer, messages).await;
+    let mut idle = open(&GrpcTransport::default(), &peer, messages).await;
 
-    let mut silent = TcpStream::connect(address).await.expect("connected");
-    let _ = timeout(TEST_TIMEOUT, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
-    // The connection `silent` never sent anything, so it timed out. The connection `quiet` has been idle for longer,
+    let mut no_data = TcpStream::connect(address).await.expect("connected");
+    let _ = timeout(TEST_TIMEOUT, no_data.read_to_end(&mut Vec::new())).await.expect("closed");
+    // The connection `no_data` never sent anything, so it timed out. The connection `idle` has been idle for longer,
     // but it has opened a stream, so it must still work.
-    sender.send(command("still there?")).await.expect("taken");
-    assert!(next(&mut quiet).await.is_ok());
+    sender.send(command("still there?")).await.expect("sent");
+    assert!(next(&mut idle).await.is_ok());
 }
 
 #[tokio::test]
-async fn shutdown_waits_for_no_stream_call_or_silent_connection() {
+async fn shutdown_does_not_wait_for_streams_hung_calls_or_unused_connections() {
     let broker = TestServer::start().await;
     let (transport, peer) = (GrpcTransport::default(), broker.peer());
-    let mut responses = open(&transport, &peer, one_then_silence()).await;
+    let mut responses = open(&transport, &peer, one_then_pending()).await;
     assert!(next(&mut responses).await.is_ok());
-    let _silent = TcpStream::connect(broker.address).await.expect("connected");
-    let endless = transport.call(&peer, command("wait"), TEST_TIMEOUT);
-    let endless = tokio::spawn(endless);
-    until("both are in progress", || broker.handler.count() == 2).await;
+    let _no_data = TcpStream::connect(broker.address).await.expect("connected");
+    let pending_call = transport.call(&peer, command("wait"), TEST_TIMEOUT);
+    let pending_call = tokio::spawn(pending_call);
+    until("both are in progress", || broker.handler.active_count() == 2).await;
 
     broker.stopping.cancel();
     let reason = unreachable(next(&mut responses).await);
     assert!(reason.contains("stopping"), "{reason}");
     let served = timeout(TEST_TIMEOUT, broker.serving).await.expect("it ends");
     served.expect("no panic").expect("no failure");
-    unreachable(endless.await.expect("no panic"));
+    unreachable(pending_call.await.expect("no panic"));
     until("handlers end", || broker.handler.active.load(Ordering::SeqCst) == 0).await;
     let reason = unreachable(call(&transport, &peer, command("hello")).await);
     assert!(reason.contains("refused"), "{reason}");

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use aklight_auth::{SECRET_FILE, Secrets};
+use aklight_auth::{ClusterSecrets, SECRET_FILE};
 use aklight_http::{Route, RoutePolicy, routes};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -100,7 +100,7 @@ impl TestBroker {
         Self::start(&["--require-auth"])
     }
 
-    fn secrets(&self) -> Secrets {
+    fn secrets(&self) -> ClusterSecrets {
         read_secrets(self.dir.path())
     }
 
@@ -135,13 +135,13 @@ impl TestBroker {
     }
 
     /// Creates a key, and returns it as `id.secret`.
-    fn key(&self, id: &str, permissions: &[&str]) -> String {
+    fn create_key(&self, id: &str, permissions: &[&str]) -> String {
         let key = json!({"id": id, "permissions": permissions});
         self.request_json("POST /auth/keys", &self.root(), key).expect_status(201).field("key")
     }
 
     /// Creates a user, and returns the response to a login with a session.
-    fn user(&self, name: &str, permissions: &[&str]) -> HttpResponse {
+    fn create_user(&self, name: &str, permissions: &[&str]) -> HttpResponse {
         let user = json!({"username": name, "password": PASSWORD, "permissions": permissions});
         self.request_json("POST /auth/register", &self.root(), user).expect_status(201);
         self.log_in(name, PASSWORD).expect_status(200)
@@ -162,9 +162,10 @@ impl TestBroker {
     }
 
     fn audit(&self) -> Vec<Value> {
-        let all = self.request("GET /api/records?match=$SYS/audit&limit=1000", &self.root());
-        let all = all.expect_status(200).json()["records"].as_array().cloned().expect("records");
-        all.into_iter().map(|record| record["payload"].clone()).collect()
+        let response = self.request("GET /api/records?match=$SYS/audit&limit=1000", &self.root());
+        let response =
+            response.expect_status(200).json()["records"].as_array().cloned().expect("records");
+        response.into_iter().map(|record| record["payload"].clone()).collect()
     }
 
     fn wait_for_audit(&self, account: &str, action: &str, allowed: bool) {
@@ -190,17 +191,18 @@ fn is_query(route: &Route) -> bool {
     route.path.starts_with("/api/v1/") && route.path != "/api/v1/write"
 }
 
-fn action(route: &Route) -> String {
+fn route_name(route: &Route) -> String {
     format!("{} {}", route.method, route.path)
 }
 
 /// Returns headers with credentials that must get status 401. All of them claim to be an administrator's.
 fn invalid_credentials(fixture: &TestBroker) -> Vec<(&'static str, String)> {
-    let (root, foreign) = (fixture.root(), Secrets::random().key("root", 0));
-    let (gone, deleted) = (fixture.user("gone", &["admin"]), fixture.key("deleted", &["admin"]));
+    let (root, foreign) = (fixture.root(), ClusterSecrets::random().key("root", 0));
+    let (deleted_user, deleted) =
+        (fixture.create_user("gone", &["admin"]), fixture.create_key("deleted", &["admin"]));
     fixture.request("DELETE /auth/users/gone", &root).expect_status(200);
     fixture.request("DELETE /auth/keys/deleted", &root).expect_status(200);
-    let ada = fixture.user("ada", &["admin"]);
+    let ada = fixture.create_user("ada", &["admin"]);
     let cookie = ada.cookie();
     let session = cookie.trim().rsplit_once('=').expect("a token").1;
     let now = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
@@ -216,8 +218,8 @@ fn invalid_credentials(fixture: &TestBroker) -> Vec<(&'static str, String)> {
         ("the same as Basic", basic(&foreign)),
         ("a wrong signature", signed),
         ("an unknown scheme", "Authorization: Digest x\r\n".to_owned()),
-        ("a deleted user's token", bearer(&gone.field("access_token"))),
-        ("a deleted user's cookie", gone.cookie()),
+        ("a deleted user's token", bearer(&deleted_user.field("access_token"))),
+        ("a deleted user's cookie", deleted_user.cookie()),
         ("a deleted key", bearer(&deleted)),
         ("a password as Basic", basic(&format!("ada.{PASSWORD}"))),
         ("a link's token", bearer(&fixture.link_token("ada"))),
@@ -238,11 +240,11 @@ fn assert_auth_required(routes: &[Route]) {
     let fixture = TestBroker::with_auth();
     let invalid = invalid_credentials(&fixture);
     let (no_permissions, viewer) =
-        (fixture.key("nothing", &[]), fixture.key("viewer", &["viewer"]));
+        (fixture.create_key("nothing", &[]), fixture.create_key("viewer", &["viewer"]));
     let cross_site = format!("{}Sec-Fetch-Site: same-site\r\n", fixture.root());
     let mut rejected: BTreeMap<String, usize> = BTreeMap::new();
     for route in routes {
-        let action = action(route);
+        let action = route_name(route);
         let request = action
             .replace("{*name}", "{name}")
             .replace("{name}", "main.js")
@@ -277,7 +279,7 @@ fn assert_auth_required(routes: &[Route]) {
         }
     }
     // Entries are written in order, so this one comes after all others.
-    fixture.key("last", &[]);
+    fixture.create_key("last", &[]);
     fixture.wait_for_audit("root", "see the secret of the key last", true);
     let mut recorded = BTreeMap::new();
     for entry in fixture.audit().iter().filter(|entry| entry["allowed"] == false) {
@@ -291,13 +293,13 @@ fn assert_auth_required(routes: &[Route]) {
 #[test]
 fn unauthenticated_clients_cannot_flood_the_audit_log() {
     let fixture = TestBroker::with_auth();
-    let viewer = fixture.key("viewer", &["viewer"]);
+    let viewer = fixture.create_key("viewer", &["viewer"]);
     (0..1020).for_each(|_| _ = fixture.request("GET /auth/me", "").expect_status(401));
     fixture.request("GET /auth/users", &bearer(&viewer)).expect_status(403);
-    let mut nc = fixture.broker.connect();
-    assert_eq!(nc.request(&format!("AUTH|{}", fixture.secrets().key("root", 0))), "OK");
+    let mut client = fixture.broker.connect();
+    assert_eq!(client.request(&format!("AUTH|{}", fixture.secrets().key("root", 0))), "OK");
     wait_until("the refusal is recorded", || {
-        nc.listing("LAST|$SYS/audit")[0].contains("GET /auth/users")
+        client.listing("LAST|$SYS/audit")[0].contains("GET /auth/users")
     });
 }
 
@@ -329,7 +331,7 @@ fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
     let signed = "Authorization: AWS4-HMAC-SHA256 x\r\n";
     let _authenticated: Vec<_> = (0..9).map(|_| begin(&fixture.root())).collect();
     let _unauthenticated: Vec<_> = (0..4).map(|_| begin(signed)).collect();
-    // The fifth waits in vain. The broker reads its body only to discard it.
+    // The fifth times out waiting for a permit. The broker reads its body only to discard it.
     let rejected = begin(signed).skip(1).map(|line| line.expect("read"));
     let head: Vec<_> = rejected.take_while(|line| !line.is_empty()).collect();
     assert!(head[0].contains("503") && head.contains(&"retry-after: 1".to_owned()), "{head:?}");
@@ -338,7 +340,7 @@ fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
 #[test]
 fn an_sqs_client_is_rejected_in_its_own_protocol() {
     let fixture = TestBroker::with_auth();
-    let sender = bearer(&fixture.key("sender", &["write $queue/jobs"]));
+    let sender = bearer(&fixture.create_key("sender", &["write $queue/jobs"]));
     let queue = r#"{"QueueName":"jobs","QueueUrl":"jobs"}"#;
     let send_action = |credential: &str, action: &str| {
         fixture.raw("POST /", &format!("{credential}X-Amz-Target: AmazonSQS.{action}\r\n"), queue)
@@ -400,7 +402,7 @@ fn openapi_lists_every_route_and_marks_public_ones() {
     }
     let routes = routes().into_iter().map(|route| {
         let is_public = matches!(route.policy, RoutePolicy::Public | RoutePolicy::Login);
-        (action(&route).replace("{*", "{"), is_public)
+        (route_name(&route).replace("{*", "{"), is_public)
     });
     assert_eq!(documented, routes.collect());
     let forbidden = &document["paths"]["/fault"]["post"]["responses"]["403"]["description"];
@@ -414,7 +416,7 @@ fn openapi_lists_every_route_and_marks_public_ones() {
 #[test]
 fn a_key_works_as_bearer_as_basic_and_for_a_token() {
     let fixture = TestBroker::with_auth();
-    let key = fixture.key("scraper@home", &["viewer"]);
+    let key = fixture.create_key("scraper@home", &["viewer"]);
     let encoded = key.replace('@', "%40");
     let (id, secret) = encoded.rsplit_once('.').expect("a key");
     let token = |headers: &str, form: &str| fixture.raw("POST /oauth/token", headers, form);
@@ -434,7 +436,7 @@ fn a_key_works_as_bearer_as_basic_and_for_a_token() {
 #[test]
 fn a_key_that_renews_itself_receives_its_new_secret() {
     let fixture = TestBroker::with_auth();
-    let old = bearer(&fixture.key("ops", &["admin"]));
+    let old = bearer(&fixture.create_key("ops", &["admin"]));
     let new =
         fixture.request_json("PATCH /auth/keys/ops", &old, json!({"renew": true})).field("key");
     fixture.request("GET /auth/me", &old).expect_status(401);
@@ -458,7 +460,7 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
     let cross_site = format!("{cookie}Origin: http://x:3000\r\n");
     fixture.request("POST /auth/logout", &cross_site).expect_status(403);
 
-    let bob = fixture.user("bob", &["viewer"]).cookie();
+    let bob = fixture.create_user("bob", &["viewer"]).cookie();
     let sessions = |cookie: &str| fixture.request("GET /auth/sessions", cookie).json();
     assert_eq!(sessions(&cookie).as_array().map(Vec::len), Some(2));
     assert_eq!(sessions(&bob).as_array().map(Vec::len), Some(1));
@@ -478,7 +480,7 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
 #[test]
 fn a_new_password_ends_sessions_and_tokens() {
     let fixture = TestBroker::with_auth();
-    let old = fixture.user("ada", &["viewer"]);
+    let old = fixture.create_user("ada", &["viewer"]);
     assert!(!old.header("set-cookie").expect("a cookie").contains("Secure"));
     let change = json!({"username": "ada", "password": PASSWORD, "new_password": "another one"});
     fixture.request_json("POST /auth/password", "", change).expect_status(200);
@@ -491,7 +493,7 @@ fn a_new_password_ends_sessions_and_tokens() {
 #[test]
 fn logins_are_limited_however_a_name_is_spelled() {
     let fixture = TestBroker::start(&["--require-auth", "--max-logins", "2"]);
-    fixture.user("ada", &["viewer"]);
+    fixture.create_user("ada", &["viewer"]);
     fixture.log_in(" ADA", "a wrong guess").expect_status(401);
     let rejected = fixture.log_in("Ada\t", PASSWORD).expect_status(429);
     assert!(rejected.header("retry-after").is_some_and(|wait| wait.parse::<u32>().is_ok()));
@@ -507,7 +509,7 @@ fn read_until(reader: &mut BufReader<TcpStream>, text: &str) -> String {
 #[test]
 fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
     let fixture = TestBroker::with_auth();
-    let key = bearer(&fixture.key("shop", &["read metrics/shop/#"]));
+    let key = bearer(&fixture.create_key("shop", &["read metrics/shop/#"]));
     let mut stream =
         fixture.send(&format!("GET /api/live?match=%23 HTTP/1.1\r\nHost: x\r\n{key}\r\n"));
     read_until(&mut stream, "event: hello");
@@ -527,22 +529,23 @@ fn a_scrape_shows_what_may_be_read() {
     for name in ["mine/web/cpu", "mine/web/state", "theirs/web/cpu", "theirs/web/state"] {
         fixture.post_metric(&format!("docker/{name}"));
     }
-    let scrape =
-        |id, permission| fixture.request("GET /metrics", &bearer(&fixture.key(id, &[permission])));
+    let scrape = |id, permission| {
+        fixture.request("GET /metrics", &bearer(&fixture.create_key(id, &[permission])))
+    };
     let visible =
         |text: &str| ["\"mine\"", "\"theirs\"", "aklight_build"].map(|it| text.contains(it));
     assert_eq!(visible(&scrape("all", "read #").text), [true; 3]);
     assert_eq!(visible(&scrape("one", "read metrics/docker/mine/#").text), [true, false, false]);
     assert_eq!(visible(&scrape("jobs", "read jobs/status/a").expect_status(200).text), [false; 3]);
     scrape("none", "read shop/#").expect_status(403);
-    let narrow = bearer(&fixture.key("narrow", &["read metrics/#"]));
+    let narrow = bearer(&fixture.create_key("narrow", &["read metrics/#"]));
     fixture.request("GET /debug/events", &narrow).expect_status(403);
 }
 
 #[test]
 fn user_actions_are_attributed_and_never_partly_applied() {
     let fixture = TestBroker::with_auth();
-    let ada = fixture.user("ada", &["admin"]).cookie();
+    let ada = fixture.create_user("ada", &["admin"]).cookie();
     let action = json!({"action": "acknowledge", "rule": "cpu", "match": "#", "by": "bob"});
     fixture.request_json("POST /api/alerts/actions", &ada, action).expect_status(200);
     let stored = fixture.request("GET /api/last?match=actions/alerts", &ada).json();
@@ -551,7 +554,8 @@ fn user_actions_are_attributed_and_never_partly_applied() {
 
     // Each of these keys has one of the two permissions that it takes to forget a consumer.
     let (id, topic) = (["consumer *", "write metrics/a"], ["write consumers/#"]);
-    let (id, topic) = (bearer(&fixture.key("id", &id)), bearer(&fixture.key("topic", &topic)));
+    let (id, topic) =
+        (bearer(&fixture.create_key("id", &id)), bearer(&fixture.create_key("topic", &topic)));
     let forget = |by: &str| fixture.request_json("POST /api/forget", by, json!({"consumer": "c1"}));
     forget(&id).expect_status(403);
     forget(&topic).expect_status(403);
@@ -566,10 +570,10 @@ fn user_actions_are_attributed_and_never_partly_applied() {
 }
 
 #[test]
-fn nobody_grants_more_than_they_have() {
+fn an_account_cannot_grant_permissions_that_it_lacks() {
     let fixture = TestBroker::with_auth();
-    let shop = bearer(&fixture.key("shop", &["admin shop/#", "read shop/#"]));
-    fixture.user("ada", &["admin"]);
+    let shop = bearer(&fixture.create_key("shop", &["admin shop/#", "read shop/#"]));
+    fixture.create_user("ada", &["admin"]);
     let key = |permissions| {
         fixture.request_json("POST /auth/keys", &shop, json!({"id": "k", "rights": [permissions]}))
     };
@@ -657,7 +661,7 @@ fn unauthenticated_clients_evict_no_authenticated_one_and_use_little_memory() {
 #[test]
 fn a_starting_broker_shows_its_events_to_root() {
     let dir = tempfile::tempdir().expect("a directory");
-    let secrets = Secrets::read_or_create(&dir.path().join(SECRET_FILE)).expect("created");
+    let secrets = ClusterSecrets::read_or_create(&dir.path().join(SECRET_FILE)).expect("created");
 
     let [http, own, absent] = [(); 3].map(|()| aklight_app::ports::reserve(0).expect("a port"));
     let (listen, peers) = (http.to_string(), format!("1@{own},2@{absent}"));
@@ -687,8 +691,11 @@ fn files_with(dir: &Path, text: &str) -> Vec<String> {
 fn a_secret_appears_in_no_response_log_line_or_file() {
     let mut fixture =
         TestBroker::start(&["--require-auth", "--compression", "none", "--log-level", "debug"]);
-    let (root, ada, key) =
-        (fixture.root(), fixture.user("ada", &["admin"]), fixture.key("k", &["admin"]));
+    let (root, ada, key) = (
+        fixture.root(),
+        fixture.create_user("ada", &["admin"]),
+        fixture.create_key("k", &["admin"]),
+    );
     let (link, cookie, token) =
         (fixture.link_token("ada"), ada.cookie(), ada.field("access_token"));
     let secret_of = |text: &str| text.trim().rsplit('.').next().expect("a secret").to_owned();
@@ -722,7 +729,7 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
     fixture.wait_for_audit("ada", "log in with a link", true);
     for route in routes().iter().filter(|route| route.method == "GET" && route.path != "/api/live")
     {
-        let request = format!("{}?match=%23|$SYS/%23", action(route).replace(['{', '}'], ""));
+        let request = format!("{}?match=%23|$SYS/%23", route_name(route).replace(['{', '}'], ""));
         for headers in [&cookie, &bearer(&token), &bearer(&key)] {
             capture(fixture.request(&request, headers));
         }
@@ -761,7 +768,8 @@ fn anyone_can_register_and_log_in_when_auth_is_off() {
 #[test]
 fn a_cookie_without_the_session_header_is_rejected() {
     let fixture = TestBroker::with_auth();
-    let (ada, bob) = (fixture.user("ada", &["admin"]), fixture.user("bob", &["viewer"]));
+    let (ada, bob) =
+        (fixture.create_user("ada", &["admin"]), fixture.create_user("bob", &["viewer"]));
     let cookie = ada.bare_cookie();
     let key = json!({"id": "x", "rights": ["admin"]});
     fixture.request_json("POST /auth/keys", &cookie, key).expect_status(401);
@@ -779,7 +787,7 @@ fn a_cookie_without_the_session_header_is_rejected() {
 #[test]
 fn logins_at_two_ports_of_a_host_do_not_replace_each_other() {
     let fixture = TestBroker::start(&["--require-auth", "--http-hosts", "nas.lan"]);
-    fixture.user("ada", &["viewer"]);
+    fixture.create_user("ada", &["viewer"]);
     let login = json!({"username": "ada", "password": PASSWORD, "session": true});
     let logins = [7070, 7071].map(|port| {
         let origin = format!("Origin: http://nas.lan:{port}\r\n");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use aklight_auth::{ROOT, Secrets};
+use aklight_auth::{ClusterSecrets, ROOT};
 use aklight_common::series::{MetricFamily, MetricType, Series};
 use aklight_protocol::jobs::Job;
 use aklight_protocol::wire::Command;
@@ -43,7 +43,7 @@ const COMMANDS: [(&str, &str); 22] = [
 ];
 
 /// Numbers the commands. A new command does not compile until it has a number, and then needs a line in `COMMANDS`.
-fn number(command: &Command<'_>) -> Option<usize> {
+fn command_index(command: &Command<'_>) -> Option<usize> {
     Some(match command {
         Command::Auth { .. } | Command::Quit => return None,
         Command::RegisterProducer { .. } => 0,
@@ -73,13 +73,13 @@ fn number(command: &Command<'_>) -> Option<usize> {
 /// A secret in a file, for the brokers of one test.
 struct AuthFixture {
     dir: TempDir,
-    secrets: Secrets,
+    secrets: ClusterSecrets,
 }
 
 impl AuthFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let secrets = Secrets::read_or_create(&dir.path().join("secret")).expect("created");
+        let secrets = ClusterSecrets::read_or_create(&dir.path().join("secret")).expect("created");
         Self { dir, secrets }
     }
 
@@ -149,9 +149,9 @@ fn start_with_auth() -> (AuthFixture, BrokerProcess) {
 }
 
 fn logged_in(broker: SocketAddr, credential: &str) -> LineClient {
-    let mut nc = LineClient::connect(broker);
-    assert_eq!(nc.request(&format!("AUTH|{credential}")), "OK");
-    nc
+    let mut client = LineClient::connect(broker);
+    assert_eq!(client.request(&format!("AUTH|{credential}")), "OK");
+    client
 }
 
 /// Returns the topics in the lines of a listing.
@@ -162,8 +162,8 @@ fn topics(lines: &[String]) -> Vec<&str> {
 
 #[test]
 fn no_command_is_executed_without_a_valid_credential_and_permission() {
-    for (at, (line, _)) in COMMANDS.iter().enumerate() {
-        assert_eq!(number(&Command::decode(line.as_bytes()).expect(line)), Some(at));
+    for (index, (line, _)) in COMMANDS.iter().enumerate() {
+        assert_eq!(command_index(&Command::decode(line.as_bytes()).expect(line)), Some(index));
     }
     let (fixture, broker) = start_with_auth();
     let user = json!({ "username": "gone", "password": "correct horse" });
@@ -172,7 +172,7 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
         success_json(support::post(broker.http, "/auth/login", &user.to_string()));
     fixture.request(&broker, "DELETE /auth/users/gone", &json!({}));
     let others = [
-        Secrets::random().key(ROOT, 0),
+        ClusterSecrets::random().key(ROOT, 0),
         deleted_user_login["access_token"].as_str().expect("a token").to_owned(),
     ];
     let invalid = invalid_tokens(&fixture.secrets).map(|(_, token)| token);
@@ -181,24 +181,27 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
     let valid = token_of(&fixture.secrets, 0);
     assert_eq!(logged_in(broker.address, &valid).request("PING|1"), "PONG|1");
 
-    let mut expect = Vec::new();
+    let mut expected_actions = Vec::new();
     for (line, expected) in COMMANDS {
         broker.connect().refused(line, "unauthorized");
-        expect.push(line.split('|').next().expect("a name"));
+        expected_actions.push(line.split('|').next().expect("a name"));
         for credential in &invalid {
-            let mut nc = broker.connect();
-            nc.refused(&format!("AUTH|{credential}\n{line}"), "unauthorized");
-            assert_eq!(nc.line(), None, "{line} gets no reply");
-            expect.push("AUTH");
+            let mut client = broker.connect();
+            client.refused(&format!("AUTH|{credential}\n{line}"), "unauthorized");
+            assert_eq!(client.line(), None, "{line} gets no reply");
+            expected_actions.push("AUTH");
         }
         let response = logged_in(broker.address, &without_permissions).request(line);
         assert!(response.starts_with(expected), "{line}: {response}");
     }
     let forbidden = COMMANDS.iter().filter(|(_, response)| *response == "ERR|forbidden").count();
-    let denials = fixture.denials(&broker, expect.len() + forbidden);
+    let denials = fixture.denials(&broker, expected_actions.len() + forbidden);
     let (authenticated, unauthenticated): (Vec<_>, Vec<_>) =
         denials.iter().partition(|(account, _)| account == "none");
-    assert_eq!(unauthenticated.iter().map(|(_, action)| action).collect::<Vec<_>>(), expect);
+    assert_eq!(
+        unauthenticated.iter().map(|(_, action)| action).collect::<Vec<_>>(),
+        expected_actions
+    );
     assert_eq!(authenticated.len(), forbidden, "{authenticated:?}");
     assert_eq!(fixture.root(broker.address).listing("TOPICS|#"), ["END|0"]);
 }
@@ -206,18 +209,18 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
 #[test]
 fn an_unauthenticated_client_gets_a_few_lines_and_a_few_kilobytes() {
     let (fixture, broker) = start_with_auth();
-    let mut nc = broker.connect();
-    assert!(nc.refused("ping", "unauthorized").contains("AUTH|id.secret"));
+    let mut client = broker.connect();
+    assert!(client.refused("ping", "unauthorized").contains("AUTH|id.secret"));
     let key = fixture.secrets.key(ROOT, 0);
-    assert_eq!(nc.request(&format!("\r\nAUTH|{key}\r\nPING|1\nPING")), "OK");
-    nc.expect("PONG|1");
+    assert_eq!(client.request(&format!("\r\nAUTH|{key}\r\nPING|1\nPING")), "OK");
+    client.expect("PONG|1");
 
-    let mut nc = broker.connect();
-    nc.send(&["PING|1"; 10].join("\n"));
-    assert_eq!(std::iter::from_fn(|| nc.line()).count(), 3);
-    let mut nc = broker.connect();
-    nc.send_bytes(&[b'x'; 4096]);
-    assert_eq!(std::iter::from_fn(|| nc.line()).count(), 1);
+    let mut client = broker.connect();
+    client.send(&["PING|1"; 10].join("\n"));
+    assert_eq!(std::iter::from_fn(|| client.line()).count(), 3);
+    let mut client = broker.connect();
+    client.send_bytes(&[b'x'; 4096]);
+    assert_eq!(std::iter::from_fn(|| client.line()).count(), 1);
 }
 
 #[test]
@@ -235,31 +238,35 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     );
     root.expect_acks(4);
 
-    let mut nc = logged_in(broker.address, &key);
-    nc.send("PRODUCE|shop/a||1\nPRODUCE|bank/a||1\nPRODUCE|shop/a/b||1\nPRODUCE|shop/b||1");
-    let responses = [(); 4].map(|()| nc.line().expect("a reply")[..3].to_owned());
+    let mut client = logged_in(broker.address, &key);
+    client.send("PRODUCE|shop/a||1\nPRODUCE|bank/a||1\nPRODUCE|shop/a/b||1\nPRODUCE|shop/b||1");
+    let responses = [(); 4].map(|()| client.line().expect("a reply")[..3].to_owned());
     assert_eq!(responses, ["ACK", "ERR", "ERR", "ACK"]);
     let allowed = ["shop/cpu", "bank/cpu", "shop/a", "shop/b"];
     assert_eq!(topics(&[(); 4].map(|()| live.line().expect("a record"))), allowed);
-    assert_eq!(topics(&nc.listing("FETCH|#|0")), allowed);
+    assert_eq!(topics(&client.listing("FETCH|#|0")), allowed);
     for listing in ["LAST|#", "TOPICS|#"] {
-        assert_eq!(BTreeSet::from_iter(topics(&nc.listing(listing))), allowed.into(), "{listing}");
+        assert_eq!(
+            BTreeSet::from_iter(topics(&client.listing(listing))),
+            allowed.into(),
+            "{listing}"
+        );
     }
-    assert_eq!(topics(&nc.listing("FETCH|bank/#|0")), ["bank/cpu"]);
+    assert_eq!(topics(&client.listing("FETCH|bank/#|0")), ["bank/cpu"]);
     for line in ["FETCH|bank/a|0", "LAST|$SYS/#", "REGISTER_PRODUCER|p1", "REGISTER_CONSUMER|c2|1"]
     {
-        nc.refused(line, "forbidden");
+        client.refused(line, "forbidden");
     }
     for line in ["REGISTER_PRODUCER|shop:1", "REGISTER_PRODUCER|till-1", "REGISTER_CONSUMER|c1|1"] {
-        assert!(nc.request(line).starts_with("OK"), "{line}");
+        assert!(client.request(line).starts_with("OK"), "{line}");
     }
     let mut many = logged_in(broker.address, &key);
     let is_registered =
         |n: &u32| many.request(&format!("REGISTER_CONSUMER|shop:{n}|1")).starts_with("OK");
     assert_eq!((0..20).chain([0]).filter(is_registered).count(), 16 + 1);
     fixture.request(&broker, "PATCH /auth/keys/shop", &json!({ "rights": ["write shop/+"] }));
-    nc.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
-    nc.refused("ACK|shop/a|0|0", "forbidden");
+    client.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
+    client.refused("ACK|shop/a|0|0", "forbidden");
 }
 
 #[test]
@@ -304,8 +311,8 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
     assert!(live.line().is_some_and(|line| line.ends_with("|before")));
     waiting.send("FETCH|+/later|0|*|10|20000");
 
-    let less = json!({ "rights": ["read shop/#", "write shop/#"] }).to_string();
-    success_json(fixture.http(cluster.http_address(1), "PATCH /auth/keys/shop", &less));
+    let narrowed = json!({ "rights": ["read shop/#", "write shop/#"] }).to_string();
+    success_json(fixture.http(cluster.http_address(1), "PATCH /auth/keys/shop", &narrowed));
     wait_until("broker 3 has the change", || {
         writer.request("TOPICS|bank").starts_with("ERR|forbidden") || writer.line().is_none()
     });
@@ -319,9 +326,9 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
     }
 
     success_json(fixture.http(cluster.http_address(2), "DELETE /auth/keys/shop", ""));
-    for mut nc in [live, writer] {
-        assert!(nc.line().is_some_and(|line| line.starts_with("ERR|unauthorized|")));
-        assert_eq!(nc.line(), None);
+    for mut client in [live, writer] {
+        assert!(client.line().is_some_and(|line| line.starts_with("ERR|unauthorized|")));
+        assert_eq!(client.line(), None);
     }
 }
 
@@ -374,9 +381,9 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
     for (id, permissions) in
         [("named", &["producer shop:*", "producer jobs.*"][..]), ("ops", &["admin"])]
     {
-        let mut nc = fixture.log_in_with(&broker, id, permissions);
+        let mut client = fixture.log_in_with(&broker, id, permissions);
         for id in ["shop:k.1.0.1", &job, &rows] {
-            assert_eq!(nc.request(&format!("REGISTER_PRODUCER|{id}")), "OK");
+            assert_eq!(client.request(&format!("REGISTER_PRODUCER|{id}")), "OK");
         }
     }
 }
@@ -384,7 +391,7 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
 #[test]
 fn the_key_of_a_host_writes_only_about_that_host() {
     let (fixture, broker) = start_with_auth();
-    let mut nc = fixture.log_in_with(&broker, "key", &["machine web1"]);
+    let mut client = fixture.log_in_with(&broker, "key", &["machine web1"]);
     let plain = |topic| format!("PRODUCE|{topic}||1");
     let series = |instance: &str| {
         let family = MetricFamily { name: "up", kind: MetricType::Gauge, unit: "" };
@@ -400,16 +407,16 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     let topics = ["metrics/docker/web1/c/cpu", "info/docker/web1/c", "events/docker/web1/c"];
     let topics = topics.into_iter().chain(["rollup/5m/metrics/docker/web1/cpu"]).map(plain);
     for line in topics.chain(["web1", "web1:9100", "c@web1:80", &own].map(sample)) {
-        assert!(nc.request(&line).starts_with("ACK|"), "{line}");
+        assert!(client.request(&line).starts_with("ACK|"), "{line}");
     }
     let topics = ["info/docker/db1", "metrics/docker/db1/cpu", "rollup/1m/metrics/docker/db1/cpu"];
     let samples = ["db1", "web10:9100", "web1@db1:80", "myweb1:80", &foreign].map(sample);
     let forged = line(&series(&foreign), &series(&own));
     for line in topics.map(plain).into_iter().chain(samples).chain([forged]) {
-        nc.refused(&line, "forbidden");
+        client.refused(&line, "forbidden");
     }
-    assert_eq!(nc.request("REGISTER_PRODUCER|web1.0123456789abcdef"), "OK");
-    nc.refused("REGISTER_PRODUCER|web1.example.com.0123456789abcdef", "forbidden");
+    assert_eq!(client.request("REGISTER_PRODUCER|web1.0123456789abcdef"), "OK");
+    client.refused("REGISTER_PRODUCER|web1.example.com.0123456789abcdef", "forbidden");
 }
 
 #[test]
@@ -417,30 +424,30 @@ fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
     let (fixture, broker) = start_with_auth();
     let mute = r##"{"action":"mute","rule":"+","match":"#","by":"ada","until":5}"##;
     let oncall = fixture.log_in_with(&broker, "oncall", &["read #", "write #"]);
-    for (account, mut nc) in [("oncall", oncall), (ROOT, fixture.root(broker.address))] {
+    for (account, mut client) in [("oncall", oncall), (ROOT, fixture.root(broker.address))] {
         // The action is not the first record of its batch.
-        nc.send(&format!("PRODUCE|a||1\nPRODUCE|actions/alerts||{mute}"));
-        nc.expect_acks(2);
-        let stored = nc.listing("LAST|actions/alerts").remove(0);
+        client.send(&format!("PRODUCE|a||1\nPRODUCE|actions/alerts||{mute}"));
+        client.expect_acks(2);
+        let stored = client.listing("LAST|actions/alerts").remove(0);
         let by = format!(r#""by":"{account}""#);
         assert!(stored.contains(&by) && !stored.contains("ada"), "{stored}");
         fixture.wait_for_audit(&broker, account, "act on alerts: mute + for # until 5");
         // A consumer would read this array as the fields of an action.
-        nc.refused(r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##, "bad_command");
+        client.refused(r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##, "bad_command");
     }
 }
 
 #[test]
 fn forgetting_a_host_or_a_consumer_is_audited() {
     let (fixture, broker) = start_with_auth();
-    let mut nc = fixture.log_in_with(&broker, "ops", &["write #"]);
+    let mut client = fixture.log_in_with(&broker, "ops", &["write #"]);
     for (topic, state) in [
         ("info/docker/db1/web", ""),
         ("consumers/running", "active"),
         ("consumers/gone", "forgotten"),
         ("info/docker/db1", ""),
     ] {
-        nc.acked(&format!(r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#));
+        client.acked(&format!(r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#));
     }
     fixture.wait_for_audit(&broker, "ops", "forget consumers/gone");
     fixture.wait_for_audit(&broker, "ops", "forget info/docker/db1");

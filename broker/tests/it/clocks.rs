@@ -1,4 +1,4 @@
-//! Tests a broker whose clock is wrong by days. Nothing is deleted, and recent records are found,
+//! Tests a broker whose clock is skewed by days. Nothing is deleted, and recent records are found,
 //! both while the clock is wrong and after it was corrected.
 
 use aklight_client::{Client, ClientConfig, Message};
@@ -23,12 +23,12 @@ fn time_of(message: &Message) -> Option<u64> {
 }
 
 #[test]
-fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
+fn clock_skew_evicts_no_consumer_at_the_consumer_limit() {
     const CONSUMERS_MAX: usize = 10_000;
     let dir = tempfile::tempdir().expect("a directory");
     let broker = InProcessBroker::start(dir.path(), 0);
-    let mut nc = LineClient::connect(broker.address);
-    let position = nc.request("REGISTER_CONSUMER|first|1");
+    let mut client = LineClient::connect(broker.address);
+    let position = client.request("REGISTER_CONSUMER|first|1");
     broker.produce("unread", 1);
     // Each registration waits for a disk sync. Many clients register at once, so that one sync covers several
     // registrations.
@@ -36,9 +36,11 @@ fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
     std::thread::scope(|scope| {
         for ids in ids.chunks(200) {
             scope.spawn(move || {
-                let mut nc = LineClient::connect(address);
+                let mut client = LineClient::connect(address);
                 for id in ids {
-                    assert!(nc.request(&format!("REGISTER_CONSUMER|c{id}|1")).starts_with("OK|"));
+                    assert!(
+                        client.request(&format!("REGISTER_CONSUMER|c{id}|1")).starts_with("OK|")
+                    );
                 }
             });
         }
@@ -46,9 +48,9 @@ fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
     broker.shutdown();
 
     let broker = InProcessBroker::start(dir.path(), 40 * DAY_MS);
-    let mut nc = LineClient::connect(broker.address);
-    nc.refused("REGISTER_CONSUMER|newcomer|1", "busy");
-    assert_eq!(nc.request("REGISTER_CONSUMER|first|1"), position);
+    let mut client = LineClient::connect(broker.address);
+    client.refused("REGISTER_CONSUMER|newcomer|1", "busy");
+    assert_eq!(client.request("REGISTER_CONSUMER|first|1"), position);
     broker.shutdown();
 }
 
@@ -58,11 +60,11 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
     for skew_days in [1, 9, 4000, -9] {
         let dir = tempfile::tempdir().expect("a directory");
         let broker = InProcessBroker::start(dir.path(), 0);
-        let mut nc = LineClient::connect(broker.address);
+        let mut client = LineClient::connect(broker.address);
         for n in 0..3000 {
-            nc.send(&format!("PRODUCE|old/{}|k|{}", n % 7, "x".repeat(1000)));
+            client.send(&format!("PRODUCE|old/{}|k|{}", n % 7, "x".repeat(1000)));
         }
-        nc.expect_acks(3000);
+        client.expect_acks(3000);
         broker.shutdown();
 
         let broker = InProcessBroker::start(dir.path(), skew_days * DAY_MS);
@@ -108,20 +110,20 @@ fn the_newest_record_is_found_however_often_the_clock_was_set() {
 }
 
 #[test]
-fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
+fn offset_for_time_tolerates_skewed_timestamps() {
     let dir = tempfile::tempdir().expect("a directory");
     let broker = InProcessBroker::start(dir.path(), 0);
     let now = now_ms();
-    let mut nc = LineClient::connect(broker.address);
+    let mut line_client = LineClient::connect(broker.address);
     // There is one sample a second. Every fifth one comes from a host whose clock is a day behind or ahead. These
     // wrong timestamps must not mislead the search by time below.
     for n in 0..4000_u64 {
         let skew = [-DAY_MS, DAY_MS][usize::from(n % 10 == 0)];
         let ts = now - (4000 - n) * 1000;
         let ts = if n % 5 == 0 { ts.saturating_add_signed(skew) } else { ts };
-        nc.send(&format!("PRODUCE|m/{}|k|{{\"ts\":{ts}}}", n % 5));
+        line_client.send(&format!("PRODUCE|m/{}|k|{{\"ts\":{ts}}}", n % 5));
     }
-    nc.expect_acks(4000);
+    line_client.expect_acks(4000);
     let config = ClientConfig::new(vec![broker.address.to_string()], "c");
     let found = broker.runtime.block_on(async {
         let mut client = Client::connect(config).await.expect("connected");

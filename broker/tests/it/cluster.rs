@@ -17,8 +17,8 @@ const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(12);
 fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
     let mut cluster = Cluster::planned(3, TWO_PARTITIONS);
     cluster.spawn(1);
-    let waits = cluster.process(1).wait_for_log("waiting for broker 2");
-    assert!(waits.contains("cannot be reached"), "the reason is missing: {waits}");
+    let log_line = cluster.process(1).wait_for_log("waiting for broker 2");
+    assert!(log_line.contains("cannot be reached"), "the reason is missing: {log_line}");
     assert_eq!(cluster.get(1, "/livez").0, 200);
     assert_eq!(cluster.get(1, "/readyz").0, 503);
     let (status, text) = cluster.get(1, "/cluster");
@@ -26,25 +26,25 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
     assert!(text.contains("\"error\":\"this broker is starting"), "{text}");
     // A client of the line protocol must also get an error while the broker is starting, instead of waiting without a
     // reply.
-    let mut nc = cluster.nc(1);
-    let lines = nc.line().expect("a line");
+    let mut client = cluster.connect(1);
+    let lines = client.line().expect("a line");
     assert!(lines.starts_with("ERR|unavailable|this broker is starting"), "{lines}");
-    assert_eq!(nc.line(), None);
+    assert_eq!(client.line(), None);
     cluster.start_all();
     cluster.process(1).wait_for_log("serves clients on ");
 
     for id in cluster.ids() {
-        let mut nc = cluster.nc(id);
+        let mut client = cluster.connect(id);
         for n in 0..10 {
-            nc.acked(&format!("PRODUCE|from/{id}|key{n}|{n}"));
+            client.acked(&format!("PRODUCE|from/{id}|key{n}|{n}"));
         }
     }
-    let all = cluster.records(1);
-    assert_eq!(all.len(), 3 * 10);
-    assert_same(&cluster.records(2), &all);
-    assert_same(&cluster.records(3), &all);
+    let records = cluster.records(1);
+    assert_eq!(records.len(), 3 * 10);
+    assert_same(&cluster.records(2), &records);
+    assert_same(&cluster.records(3), &records);
     for id in cluster.ids() {
-        let listing = cluster.nc(id).listing("CLUSTER");
+        let listing = cluster.connect(id).listing("CLUSTER");
         let alive = listing.iter().filter(|l| l.starts_with("BROKER|") && l.ends_with("|alive"));
         assert_eq!(alive.count(), 3, "{listing:?}");
         let leaders = ["partition 0", "partition 1"].map(|group| cluster.agreed_leader(group));
@@ -58,8 +58,8 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
 #[test]
 fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
-    let mut nc = cluster.nc(3);
-    nc.acked("PRODUCE|t|k|before");
+    let mut client = cluster.connect(3);
+    client.acked("PRODUCE|t|k|before");
     // Broker 3 is made the leader of the metadata and of all partitions. It must then detect the
     // loss of the majority by itself, because no new leader can inform it.
     for group in ["metadata", "partition 0", "partition 1"] {
@@ -74,21 +74,21 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     wait_until("it reports that it is not ready", || cluster.get(3, "/readyz").0 == 503);
     for command in ["PRODUCE|t|k|alone", "PRODUCE|t|other|alone", "REGISTER_CONSUMER|c|1"] {
         let started = Instant::now();
-        nc.refused(command, "unavailable");
+        client.refused(command, "unavailable");
         assert!(started.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", started.elapsed());
     }
     // Twenty records with headers are sent together while there is no majority. The broker must refuse them all
     // quickly, and not wait for a separate timeout for each of them.
     let started = Instant::now();
-    nc.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
+    client.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
     for _ in 0..20 {
-        assert!(nc.line().expect("a reply").starts_with("ERR|unavailable|"));
+        assert!(client.line().expect("a reply").starts_with("ERR|unavailable|"));
         assert!(started.elapsed() < 2 * UNAVAILABLE_WITHIN, "{:?}", started.elapsed());
     }
     // A client that continues to send without waiting for the reply gets `unavailable` too.
-    let mut steady = cluster.nc(3);
-    let pace = Some(Duration::from_millis(300));
-    steady.socket.set_read_timeout(pace).expect("a timeout");
+    let mut steady = cluster.connect(3);
+    let read_timeout = Some(Duration::from_millis(300));
+    steady.socket.set_read_timeout(read_timeout).expect("a timeout");
     let started = Instant::now();
     let response = loop {
         steady.send("PRODUCE|t|k|and on");
@@ -100,39 +100,43 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     assert!(response.starts_with("ERR|unavailable|"), "{response}");
     drop(steady);
     // Records that are known to be committed can still be read.
-    let stored = nc.listing("FETCH|t|0");
+    let stored = client.listing("FETCH|t|0");
     assert!(stored[0].ends_with("|k|before"), "{stored:?}");
     cluster.post_refused(3, "/cluster/add", &json!({ "id": 4, "peer": "127.0.0.1:9" }), 503, "");
     cluster.start_one(1);
-    wait_until("a majority stores records", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    wait_until("a majority stores records", || {
+        client.request("PRODUCE|t|k|after").starts_with("ACK|")
+    });
     cluster.agreed_leader("metadata");
-    assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     wait_until("it reports that it is ready", || cluster.get(3, "/readyz").0 == 200);
 }
 
 #[test]
 fn a_member_with_an_empty_disk_is_refused() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
-    let mut nc = cluster.nc(1);
-    nc.acked("PRODUCE|t|k|v");
+    let mut client = cluster.connect(1);
+    client.acked("PRODUCE|t|k|v");
     cluster.kill(2);
     for log in ["metadata.log", "partition_0.log"] {
-        let (here, aside) = (cluster.data_dir(2).join(log), cluster.data_dir(2).join("aside"));
-        std::fs::rename(&here, &aside).expect("a log is set aside");
+        let (original, moved) = (cluster.data_dir(2).join(log), cluster.data_dir(2).join("aside"));
+        std::fs::rename(&original, &moved).expect("a log is set aside");
         cluster.spawn(2);
         cluster.process(2).expect_failure(&[&format!("{log} is missing")]);
-        std::fs::rename(&aside, &here).expect("it is put back");
+        std::fs::rename(&moved, &original).expect("it is put back");
     }
     std::fs::remove_dir_all(cluster.data_dir(2)).expect("its disk is lost");
     cluster.spawn(2);
     let advice = "aklight cluster replace 2 NEW@HOST:7090";
     cluster.process(2).expect_failure(&["broker 2 is a member of cluster", advice]);
     // The other brokers still work.
-    wait_until("the two others take records", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    wait_until("the two others accept records", || {
+        client.request("PRODUCE|t|k|v").starts_with("ACK|")
+    });
 }
 
 #[test]
-fn a_member_is_not_started_without_the_others() {
+fn a_member_does_not_start_without_its_peers_flag() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     cluster.stop(2);
     let mut single = BrokerProcess::spawn(&cluster.data_dir(2), &["--node-id", "2"]);
@@ -140,7 +144,7 @@ fn a_member_is_not_started_without_the_others() {
 }
 
 #[test]
-fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
+fn leadership_is_transferred_and_returns_to_the_preferred_leader() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     for to in [3, 2] {
         // The request is sent to broker 1, because any broker accepts it, not only the leader.
@@ -149,7 +153,7 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
         assert_eq!(text, format!("broker {to} leads partition 0"));
         assert_eq!(cluster.agreed_leader("partition 0"), to);
     }
-    cluster.nc(1).acked("PRODUCE|t|k|v");
+    cluster.connect(1).acked("PRODUCE|t|k|v");
     let transfer = "/cluster/transfer-leader";
     let refused = |body, status, reason| cluster.post_refused(1, transfer, &body, status, reason);
     refused(json!({ "group": "partition 7", "to": 1 }), 400, "from 0 to 1");
@@ -160,7 +164,7 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     wait_until("another broker leads", || {
         cluster.leader(1, "partition 0").is_some_and(|leader| leader != 2)
     });
-    wait_until("the end of broker 2 is noticed", || {
+    wait_until("broker 2 is reported as unreachable", || {
         let body = json!({ "group": "partition 0", "to": 2 });
         let (status, text) = cluster.post(1, transfer, &body);
         status == 409 && text.contains("is unreachable and cannot lead")
@@ -169,11 +173,11 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     // The earlier transfer made broker 2 the preferred leader, so it must become the leader again some time after its
     // restart.
     wait_until("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
-    cluster.nc(1).acked("PRODUCE|t|k|v");
+    cluster.connect(1).acked("PRODUCE|t|k|v");
 }
 
 #[test]
-fn a_change_request_must_be_valid_json_with_valid_values() {
+fn an_admin_request_must_be_valid_json_with_valid_values() {
     let cluster = Cluster::start(1, TWO_PARTITIONS);
     let path = "POST /cluster/remove HTTP/1.1\r\n";
     let (status, text) = cluster.http(1, path, "{\"id\":1}");
@@ -204,7 +208,7 @@ fn a_fault_is_refused_unless_the_broker_allows_it() {
         assert_eq!(status, 403, "{text}");
         assert!(text.contains("broker 2") && text.contains("--allow-faults"), "{text}");
     }
-    cluster.nc(2).acked("PRODUCE|t|k|v");
+    cluster.connect(2).acked("PRODUCE|t|k|v");
 }
 
 #[test]
@@ -221,24 +225,28 @@ fn injected_faults_take_effect_and_can_be_cleared() {
         cluster.leader(other, "partition 0").filter(|next| *next != leader)
     });
     assert_ne!(next, leader);
-    let mut nc = cluster.nc(other);
-    wait_until("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
-    let mut cut_off = cluster.nc(leader);
-    cut_off.refused("PRODUCE|t|k|alone", "unavailable");
-    let shown = cluster.view(leader).expect("an HTTP response");
-    let own = shown["brokers"].as_array().expect("a list").iter().find(|b| b["id"] == leader);
+    let mut client = cluster.connect(other);
+    wait_until("the others accept records", || {
+        client.request("PRODUCE|t|k|without").starts_with("ACK|")
+    });
+    let mut isolated = cluster.connect(leader);
+    isolated.refused("PRODUCE|t|k|alone", "unavailable");
+    let own_view = cluster.view(leader).expect("an HTTP response");
+    let own = own_view["brokers"].as_array().expect("a list").iter().find(|b| b["id"] == leader);
     assert_eq!(own.expect("itself")["fault"], "isolate");
     fault(leader, "alive");
-    wait_until("it takes records again", || {
-        cut_off.request("PRODUCE|t|k|again").starts_with("ACK|")
+    wait_until("it accepts records again", || {
+        isolated.request("PRODUCE|t|k|again").starts_with("ACK|")
     });
     assert_same(&cluster.records(leader), &cluster.records(other));
 
     fault(leader, "dead");
-    assert_eq!(cut_off.line(), None, "clients are cut off");
-    wait_until("the others take records", || nc.request("PRODUCE|t|k|still").starts_with("ACK|"));
+    assert_eq!(isolated.line(), None, "clients are disconnected");
+    wait_until("the others accept records", || {
+        client.request("PRODUCE|t|k|still").starts_with("ACK|")
+    });
     wait_until("the fault is noticed", || {
-        let view = cluster.view(other).expect("it shows");
+        let view = cluster.view(other).expect("a cluster view");
         let brokers = view["brokers"].as_array().expect("a list");
         brokers.iter().any(|b| b["id"] == leader && b["state"] == "dead")
     });
@@ -250,40 +258,42 @@ fn injected_faults_take_effect_and_can_be_cleared() {
     let slow = json!({ "broker": other, "fault": "slow", "ms": 50 });
     cluster.post_ok(leader, "/fault", &slow);
     wait_until("the fault is shown", || {
-        let view = cluster.view(leader).expect("it shows");
+        let view = cluster.view(leader).expect("a cluster view");
         view["brokers"].as_array().expect("a list").iter().any(|b| b["fault"] == "slow 50")
     });
-    nc.acked("PRODUCE|t|k|slowly");
+    client.acked("PRODUCE|t|k|slowly");
 }
 
 #[test]
 fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
     let mut cluster = Cluster::start(3, &["--consumer-expiry", "2s"]);
-    let register = |nc: &mut LineClient, id: &str| {
+    let register = |client: &mut LineClient, id: &str| {
         wait_until("the consumer is registered", || {
-            Some(nc.request(&format!("REGISTER_CONSUMER|{id}|1")))
+            Some(client.request(&format!("REGISTER_CONSUMER|{id}|1")))
                 .filter(|ok| ok.starts_with("OK|"))
         })
     };
     // These consumers stay connected, so they must not expire. They register before the consumer "gone", which must
     // expire. So if they wrongly expired, they would do so first.
     let _idle = [1, 2, 3].map(|id| {
-        let mut nc = cluster.nc(id);
-        register(&mut nc, &format!("connected{id}"));
-        nc
+        let mut client = cluster.connect(id);
+        register(&mut client, &format!("connected{id}"));
+        client
     });
-    let reason = cluster.nc(1).refused("FORGET_CONSUMER|connected2", "forbidden");
+    let reason = cluster.connect(1).refused("FORGET_CONSUMER|connected2", "forbidden");
     assert!(reason.contains("is connected"), "{reason}");
     let registered = Instant::now();
-    let start = register(&mut cluster.nc(1), "gone");
-    wait_until("a record is stored", || cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
+    let start = register(&mut cluster.connect(1), "gone");
+    wait_until("a record is stored", || {
+        cluster.connect(1).request("PRODUCE|t|k|v").starts_with("ACK|")
+    });
     let has_deleted =
         |id| cluster.get(id, "/debug/events").1.contains("consumer 'gone' are deleted");
     wait_until("the consumer has expired", || cluster.ids().into_iter().any(has_deleted));
     assert!(registered.elapsed() >= Duration::from_secs(2), "it expired too early");
     for id in cluster.ids() {
-        assert_eq!(register(&mut cluster.nc(id), &format!("connected{id}")), start);
+        assert_eq!(register(&mut cluster.connect(id), &format!("connected{id}")), start);
     }
     cluster.kill(1);
-    assert_ne!(register(&mut cluster.nc(2), "gone"), start, "it begins at the end of the log");
+    assert_ne!(register(&mut cluster.connect(2), "gone"), start, "it begins at the end of the log");
 }

@@ -15,18 +15,18 @@ fn payload(n: u64) -> String {
     format!(r#"{{"ts":{ts},"v":{whole}.{tenths},"unit":"percent","host":"web{host}","cores":4}}"#)
 }
 
-fn produce(nc: &mut LineClient, numbers: std::ops::Range<u64>) {
+fn produce(client: &mut LineClient, numbers: std::ops::Range<u64>) {
     let lines = numbers.clone().map(|n| {
         format!("PRODUCE|metrics/docker/web{}/cpu|web{}|{}\n", n % 50, n % 50, payload(n))
     });
-    nc.send(&lines.collect::<String>());
+    client.send(&lines.collect::<String>());
     for n in numbers {
-        assert_eq!(nc.line(), Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % 50)));
+        assert_eq!(client.line(), Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % 50)));
     }
 }
 
-fn records(nc: &mut LineClient, pattern: &str) -> Vec<FetchedRecord> {
-    nc.fetch_all(pattern, 0, 0, 10_000)
+fn records(client: &mut LineClient, pattern: &str) -> Vec<FetchedRecord> {
+    client.fetch_all(pattern, 0, 0, 10_000)
 }
 
 /// Returns the size of all segments in bytes.
@@ -41,11 +41,11 @@ fn bytes(dir: &Path) -> u64 {
 fn history_takes_less_space_and_reads_as_before_across_kills() {
     const COUNT: u64 = 60_000;
     let (dir, broker) = start_broker(&FLAGS);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for from in (0..COUNT).step_by(2000) {
-        produce(&mut nc, from..from + 2000);
+        produce(&mut client, from..from + 2000);
     }
-    let stored = records(&mut nc, "#");
+    let stored = records(&mut client, "#");
     assert_eq!(stored.len() as u64, COUNT);
     for (n, record) in (0..).zip(&stored) {
         assert_eq!((record.offset, &record.payload), (n, &payload(n)));
@@ -57,15 +57,15 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
     assert_eq!(web7_records.len() as u64, COUNT / 50);
 
-    assert_eq!(records(&mut nc, "#"), stored);
-    assert_eq!(records(&mut nc, "metrics/docker/web7/cpu"), web7_records);
+    assert_eq!(records(&mut client, "#"), stored);
+    assert_eq!(records(&mut client, "metrics/docker/web7/cpu"), web7_records);
     broker.kill();
     // Compressed segments can still be read after compression was turned off.
     let flags = [&FLAGS[..], &["--compression", "none"]].concat();
     let broker = BrokerProcess::start_with(dir.path(), &flags);
-    let mut nc = broker.connect();
-    assert_eq!(records(&mut nc, "#"), stored);
-    assert_eq!(records(&mut nc, "+/docker/web7/#"), web7_records);
-    produce(&mut nc, COUNT..COUNT + 10);
+    let mut client = broker.connect();
+    assert_eq!(records(&mut client, "#"), stored);
+    assert_eq!(records(&mut client, "+/docker/web7/#"), web7_records);
+    produce(&mut client, COUNT..COUNT + 10);
     broker.terminate();
 }

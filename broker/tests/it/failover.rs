@@ -1,5 +1,5 @@
 //! Any broker may die, or all of them at once. Acknowledged records are still stored, clients
-//! continue at another broker exactly where they were, and a broker that was away catches up.
+//! continue at another broker exactly where they were, and a broker that was down catches up.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ fn when_a_leader_is_killed_the_others_continue_and_nothing_acknowledged_is_lost(
 }
 
 #[test]
-fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_known() {
+fn acknowledged_records_and_deduplication_survive_killing_all_brokers() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let load = LoadGenerator::start(&cluster.clients());
     load.wait_for_more(2 * ACKS);
@@ -47,10 +47,10 @@ fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_
     // The PRODUCE_ONCE producer sends all its records again, to each broker. No record may be stored twice.
     let once = acks.iter().find(|acks| acks.name == "once").expect("it worked");
     for id in cluster.ids() {
-        let mut nc = cluster.nc(id);
-        assert_eq!(nc.request("REGISTER_PRODUCER|once"), "OK");
+        let mut client = cluster.connect(id);
+        assert_eq!(client.request("REGISTER_PRODUCER|once"), "OK");
         for number in once.numbers() {
-            assert_eq!(nc.request(&once.line(number)), once.expected_ack(number));
+            assert_eq!(client.request(&once.line(number)), once.expected_ack(number));
         }
     }
     assert_same(&cluster.records(1), &stored);
@@ -59,71 +59,71 @@ fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_
 #[test]
 fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
-    let at = cluster.agreed_leader("metadata");
-    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != at).collect();
-    let mut nc = cluster.nc(at);
-    assert_eq!(nc.request("REGISTER_CONSUMER|reader|1"), "OK|0:0,1:0");
-    assert_eq!(nc.request("SUBSCRIBE|t"), "OK");
-    let mut producer = cluster.nc(others[0]);
+    let broker_id = cluster.agreed_leader("metadata");
+    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != broker_id).collect();
+    let mut client = cluster.connect(broker_id);
+    assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:0,1:0");
+    assert_eq!(client.request("SUBSCRIBE|t"), "OK");
+    let mut producer = cluster.connect(others[0]);
     for n in 0..20 {
         producer.acked(&format!("PRODUCE|t|key{n}|{n}"));
     }
-    let received: Vec<_> = (0..20).map(|_| message(&mut nc)).collect();
+    let received: Vec<_> = (0..20).map(|_| read_message(&mut client)).collect();
     // The consumer acknowledges the first half, and uses PING to wait until the acknowledgements are stored. After the
     // failover, it must get only the second half again.
     let mut next = [0, 0];
     for (partition, offset, _) in &received[..10] {
-        nc.send(&format!("ACK|t|{offset}|{partition}"));
+        client.send(&format!("ACK|t|{offset}|{partition}"));
         next[*partition] = offset + 1;
     }
-    assert_eq!(nc.request("PING|done"), "PONG|done");
-    cluster.kill(at);
+    assert_eq!(client.request("PING|done"), "PONG|done");
+    cluster.kill(broker_id);
 
     for id in others {
-        let mut nc = cluster.nc(id);
+        let mut client = cluster.connect(id);
         let position = format!("OK|0:{},1:{}", next[0], next[1]);
         wait_until("the metadata has a leader again", || {
-            let response = nc.request("REGISTER_CONSUMER|reader|1");
+            let response = client.request("REGISTER_CONSUMER|reader|1");
             assert!(response == position || response.starts_with("ERR|unavailable|"), "{response}");
             response == position
         });
-        assert_eq!(nc.request("SUBSCRIBE|t"), "OK");
-        let mut again: Vec<_> = (0..10).map(|_| message(&mut nc)).collect();
+        assert_eq!(client.request("SUBSCRIBE|t"), "OK");
+        let mut redelivered: Vec<_> = (0..10).map(|_| read_message(&mut client)).collect();
         let mut rest = received[10..].to_vec();
-        again.sort();
+        redelivered.sort();
         rest.sort();
-        assert_eq!(again, rest, "only the records that were not acknowledged");
+        assert_eq!(redelivered, rest, "only the records that were not acknowledged");
     }
 }
 
 #[test]
-fn an_acknowledgement_ahead_of_a_broker_that_is_cut_off_may_be_tried_again() {
+fn an_ack_beyond_the_log_of_an_isolated_broker_is_retryable() {
     let cluster = Cluster::start(3, &["--partitions", "1", "--allow-faults"]);
     let leader = cluster.agreed_leader("partition 0");
-    let at = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
+    let broker_id = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
     let fault = |fault: &str| {
-        cluster.post_ok(leader, "/fault", &json!({ "broker": at, "fault": fault }));
+        cluster.post_ok(leader, "/fault", &json!({ "broker": broker_id, "fault": fault }));
     };
-    let mut nc = cluster.nc(at);
-    assert_eq!(nc.request("REGISTER_CONSUMER|reader|1"), "OK|0:0");
+    let mut client = cluster.connect(broker_id);
+    assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:0");
     fault("isolate");
     // A consumer may read a record at one broker and acknowledge it at another one. Here, the isolated broker gets the
     // acknowledgement before it has the record. It must reply with `unavailable`, so that the consumer tries again.
-    let mut producer = cluster.nc(leader);
-    wait_until("the others take records", || producer.request("PRODUCE|t|k|v") == "ACK|t|0|0");
-    nc.refused("ACK|t|0|0", "unavailable");
+    let mut producer = cluster.connect(leader);
+    wait_until("the others accept records", || producer.request("PRODUCE|t|k|v") == "ACK|t|0|0");
+    client.refused("ACK|t|0|0", "unavailable");
     fault("alive");
     wait_until("the ACK is accepted", || {
-        nc.send("ACK|t|0|0");
-        let response = nc.request("PING|done");
+        client.send("ACK|t|0|0");
+        let response = client.request("PING|done");
         if response != "PONG|done" {
             assert!(response.starts_with("ERR|unavailable|"), "{response}");
-            nc.expect("PONG|done");
+            client.expect("PONG|done");
         }
         response == "PONG|done"
     });
-    assert_eq!(nc.request("REGISTER_CONSUMER|reader|1"), "OK|0:1");
-    nc.refused("ACK|t|7|0", "offset_out_of_range");
+    assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:1");
+    client.refused("ACK|t|7|0", "offset_out_of_range");
 }
 
 fn wait_for_end_offset(cluster: &Cluster, id: u64, end: usize) {
@@ -144,16 +144,16 @@ fn write_while_isolated(cluster: &Cluster, attempt: u32) -> Option<(u64, [String
     let fault = |fault: &str| {
         cluster.post_ok(leader, "/fault", &json!({ "broker": leader, "fault": fault }));
     };
-    let mut isolated = cluster.nc(leader);
-    wait_until("it takes records", || isolated.request("PRODUCE|t|k|before").starts_with("ACK|"));
+    let mut isolated = cluster.connect(leader);
+    wait_until("it accepts records", || isolated.request("PRODUCE|t|k|before").starts_with("ACK|"));
     let log = partition_log(cluster, leader);
     fault("isolate");
     let texts = [0, 1, 2].map(|n| format!("alone-{attempt}-{n}"));
     for text in &texts {
         isolated.send(&format!("PRODUCE|t|k|{text}"));
-        let soon = Instant::now() + Duration::from_secs(2);
+        let deadline = Instant::now() + Duration::from_secs(2);
         while !file_contains(&log, text.as_bytes()) {
-            if Instant::now() > soon {
+            if Instant::now() > deadline {
                 fault("alive");
                 return None;
             }
@@ -173,10 +173,12 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
         .expect("a leader writes three records while it is isolated");
     let other = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
     let log = partition_log(&cluster, leader);
-    let mut nc = cluster.nc(other);
-    wait_until("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
+    let mut client = cluster.connect(other);
+    wait_until("the others accept records", || {
+        client.request("PRODUCE|t|k|without").starts_with("ACK|")
+    });
     for n in 0..20 {
-        nc.acked(&format!("PRODUCE|t|k|without-{n}"));
+        client.acked(&format!("PRODUCE|t|k|without-{n}"));
     }
     cluster.kill(leader);
     corrupt(&log, texts[1].as_bytes());
@@ -193,25 +195,25 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     assert_same(&cluster.records(leader), &stored);
 }
 
-fn message(nc: &mut LineClient) -> (usize, u64, String) {
-    let line = nc.line().expect("a message");
+fn read_message(client: &mut LineClient) -> (usize, u64, String) {
+    let line = client.line().expect("a message");
     let fields: Vec<_> = line.split('|').collect();
     assert_eq!(fields[0], "MESSAGE", "{line}");
-    let number = |at: usize| fields[at].parse::<u64>().expect("a number");
+    let number = |index: usize| fields[index].parse::<u64>().expect("a number");
     (number(3) as usize, number(2), fields[5].to_owned())
 }
 
 #[test]
-fn a_broker_that_was_away_catches_up_from_the_log() {
+fn a_restarted_broker_catches_up_from_the_log() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
-    let mut nc = cluster.nc(1);
-    nc.acked("PRODUCE|t|k|before");
+    let mut client = cluster.connect(1);
+    client.acked("PRODUCE|t|k|before");
     cluster.kill(3);
-    wait_until("two brokers work", || nc.request("PRODUCE|t|k|between").starts_with("ACK|"));
+    wait_until("two brokers work", || client.request("PRODUCE|t|k|between").starts_with("ACK|"));
     for n in 0..500 {
-        nc.send(&format!("PRODUCE|t|key{n}|{n}"));
+        client.send(&format!("PRODUCE|t|key{n}|{n}"));
     }
-    nc.expect_acks(500);
+    client.expect_acks(500);
     cluster.start_all();
     assert_same(&cluster.records(3), &cluster.records(1));
 }
@@ -221,19 +223,19 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     // Compression is turned off. The payloads are all alike, so compressed segments would be tiny
     // and would take long to reach the retention limit.
     let mut cluster = Cluster::start(3, &TWO_SEGMENTS);
-    let mut nc = cluster.nc(1);
-    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
-    assert_eq!(nc.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
+    let mut client = cluster.connect(1);
+    assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+    assert_eq!(client.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
     wait_for_end_offset(&cluster, 3, 1);
     cluster.kill(3);
     let payload = "x".repeat(64 << 10);
     for n in 2..100 {
         wait_until("two brokers work", || {
-            nc.request(&format!("PRODUCE_ONCE|{n}|t|k|{payload}")).starts_with("ACK|")
+            client.request(&format!("PRODUCE_ONCE|{n}|t|k|{payload}")).starts_with("ACK|")
         });
     }
     wait_until("retention drops what broker 3 lacks", || {
-        [1, 2].iter().all(|id| log_range(&mut cluster.nc(*id)).start > 0)
+        [1, 2].iter().all(|id| log_range(&mut cluster.connect(*id)).start > 0)
     });
     cluster.start_all();
     let retained = cluster.records(1);
@@ -247,13 +249,13 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     };
     assert_same(&from_start(&on_broker_3), &from_start(&on_broker_1));
     // Broker 3 also has a copy of the producers' sequence numbers. So when it becomes the leader,
-    // it must recognize repeated records.
+    // it must recognize duplicates.
     let transfer = json!({ "group": "partition 0", "to": 3 });
     cluster.post_ok(1, "/cluster/transfer-leader", &transfer);
-    let mut nc = cluster.nc(3);
-    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
-    assert_eq!(nc.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
-    assert_eq!(nc.request("PRODUCE_ONCE|2|t|k|nor is this"), "ACK|t|1|0");
+    let mut client = cluster.connect(3);
+    assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+    assert_eq!(client.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
+    assert_eq!(client.request("PRODUCE_ONCE|2|t|k|nor is this"), "ACK|t|1|0");
 }
 
 #[test]
@@ -262,7 +264,7 @@ fn corruption_that_a_reader_finds_is_repaired_and_reported() {
     let mut cluster = Cluster::start(3, &flags);
     let payload = "x".repeat(64 << 10);
     for n in 0..20 {
-        cluster.nc(1).acked(&format!("PRODUCE|t|k|number {n} {payload}"));
+        cluster.connect(1).acked(&format!("PRODUCE|t|k|number {n} {payload}"));
     }
     wait_for_end_offset(&cluster, 3, 20);
     // A broker reads records from memory if it has just written them. So broker 3 is restarted, to make it read the
@@ -271,7 +273,7 @@ fn corruption_that_a_reader_finds_is_repaired_and_reported() {
     cluster.start_one(3);
     let log = partition_log(&cluster, 3);
     corrupt(&log, b"number 2 ");
-    cluster.nc(3).listing("FETCH|t|0|0|20|0");
+    cluster.connect(3).listing("FETCH|t|0|0|20|0");
     cluster.process(3).wait_for_log("this broker restarts");
     cluster.process(3).wait_for_log("is repaired");
     cluster.wait_until_ready();

@@ -34,8 +34,8 @@ fn a_second_broker_on_the_same_directory_is_refused() {
 #[test]
 fn a_port_in_use_is_named_with_its_flag() {
     let dir = tempfile::tempdir().expect("a directory");
-    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = taken.local_addr().expect("bound").to_string();
+    let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = occupied.local_addr().expect("bound").to_string();
     let texts = ["--listen", "another program has this port"];
     assert_start_fails(dir.path(), &["--listen", &address], &texts);
     assert_start_fails(dir.path(), &["--listen-http", &address], &["--listen-http"]);
@@ -80,8 +80,8 @@ fn a_directory_of_another_broker_or_another_number_of_partitions_is_refused() {
 fn one_connection_too_many_gets_a_retryable_error() {
     let (_dir, broker) = start_broker(&["--max-connections", "3"]);
     let mut accepted: Vec<_> = (0..3).map(|_| broker.connect()).collect();
-    for nc in &mut accepted {
-        assert_eq!(nc.request("PING|in"), "PONG|in");
+    for client in &mut accepted {
+        assert_eq!(client.request("PING|in"), "PONG|in");
     }
     let mut refused = broker.connect();
     assert!(refused.line().expect("a line").starts_with("ERR|busy|"));
@@ -118,18 +118,18 @@ fn five_thousand_connections_leave_the_broker_serving() {
 }
 
 #[test]
-fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
+fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
     let (_dir, broker) = start_broker(&["--slow-client-timeout", "1s"]);
     let mut stalled = broker.connect();
     assert_eq!(stalled.request("SUBSCRIBE|#"), "OK");
-    let (mut quick, mut producer) = (broker.connect(), broker.connect());
-    assert_eq!(quick.request("SUBSCRIBE|#"), "OK");
+    let (mut fast, mut producer) = (broker.connect(), broker.connect());
+    assert_eq!(fast.request("SUBSCRIBE|#"), "OK");
     let payload = "x".repeat(100_000);
     // The broker notices that the client `stalled` never reads only when the kernel's buffers for that connection are
     // full. The test sends 30 MB of records to fill them.
     for n in 0..300 {
         producer.acked(&format!("PRODUCE|t|k|{payload}"));
-        assert!(quick.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
+        assert!(fast.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
     }
     broker.wait_for_log("was cut off");
     let rss = resident_bytes(broker.pid());
@@ -141,11 +141,11 @@ fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
         last = line;
     }
     assert!(last.starts_with("MESSAGE|") || last.starts_with("ERR|busy|cut off"), "{last:.40}");
-    assert_eq!(quick.request("PING|x"), "PONG|x");
+    assert_eq!(fast.request("PING|x"), "PONG|x");
 }
 
 #[test]
-fn a_client_that_reads_slowly_is_not_cut_off() {
+fn a_client_that_reads_slowly_is_not_disconnected() {
     let (_dir, broker) = start_broker(&["--slow-client-timeout", "4s"]);
     let (mut slow, mut producer) = (broker.connect(), broker.connect());
     assert_eq!(slow.request("SUBSCRIBE|t"), "OK");
@@ -180,39 +180,39 @@ fn written_bytes(segment: &[u8]) -> usize {
 }
 
 /// Returns a data directory in which a killed broker has stored `count` records, each in a batch of its own.
-fn killed_after(count: u32, payload_prefix: &str) -> tempfile::TempDir {
+fn data_dir_after_kill(count: u32, payload_prefix: &str) -> tempfile::TempDir {
     let (dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    (0..count).for_each(|n| nc.acked(&format!("PRODUCE|t|k|{payload_prefix}{n}")));
+    let mut client = broker.connect();
+    (0..count).for_each(|n| client.acked(&format!("PRODUCE|t|k|{payload_prefix}{n}")));
     broker.kill();
     dir
 }
 
 #[test]
 fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
-    let dir = killed_after(100, "payload number ");
+    let dir = data_dir_after_kill(100, "payload number ");
     let path = segment(dir.path());
     corrupt(&path, b"payload number 50");
     let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let events = get(broker.http, "/debug/events").1;
     assert!(events.contains(r#""kind":"corruption""#), "{events}");
-    let aside = fs::read_dir(path.parent().expect("a directory"))
+    let is_quarantined = fs::read_dir(path.parent().expect("a directory"))
         .expect("listed")
         .any(|entry| entry.expect("read").file_name().to_string_lossy().contains(".damaged-"));
-    assert!(aside, "the corrupt bytes are set aside");
+    assert!(is_quarantined, "the corrupt bytes are quarantined");
     let partition = partition_of("k");
-    let listing = nc.listing(&format!("FETCH|t|0|{partition}|1000|0"));
+    let listing = client.listing(&format!("FETCH|t|0|{partition}|1000|0"));
     assert_eq!(listing.last().expect("an END"), &format!("END|50|{partition}:50"));
-    let text = nc.refused(&format!("FETCH|t|50|{partition}|1000|0"), "offset_out_of_range");
+    let text = client.refused(&format!("FETCH|t|50|{partition}|1000|0"), "offset_out_of_range");
     assert!(text.contains("51"), "{text}");
-    assert_eq!(nc.listing(&format!("FETCH|t|51|{partition}|1000|0")).len(), 50);
-    assert!(nc.request("PRODUCE|t|k|goes on").starts_with("ACK|t|100|"));
+    assert_eq!(client.listing(&format!("FETCH|t|51|{partition}|1000|0")).len(), 50);
+    assert!(client.request("PRODUCE|t|k|goes on").starts_with("ACK|t|100|"));
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_what_was_acknowledged_stays() {
-    let dir = killed_after(10, "");
+fn a_torn_tail_is_truncated_and_acknowledged_records_remain() {
+    let dir = data_dir_after_kill(10, "");
     // Simulate an interrupted write by adding an incomplete batch to the log. The broker must discard it when it
     // starts, and keep the ten records before it.
     edit_file(&segment(dir.path()), |bytes| {
@@ -220,9 +220,9 @@ fn a_torn_tail_is_cut_and_what_was_acknowledged_stays() {
         bytes.copy_within(..40, written);
     });
     let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    assert_eq!(nc.listing("FETCH|t|0").len(), 11);
-    assert!(nc.request("PRODUCE|t|k|goes on").starts_with("ACK|t|10|"));
+    let mut client = broker.connect();
+    assert_eq!(client.listing("FETCH|t|0").len(), 11);
+    assert!(client.request("PRODUCE|t|k|goes on").starts_with("ACK|t|10|"));
 }
 
 #[test]
@@ -230,11 +230,11 @@ fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some(mounted) = Tmpfs::mount(dir.path(), "16m") else { return };
     let broker = BrokerProcess::start(&dir.path().join("data"));
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let payload = "x".repeat(100_000);
     let mut acknowledged = 0;
     let refused = loop {
-        let response = nc.request(&format!("PRODUCE|t|k|{payload}"));
+        let response = client.request(&format!("PRODUCE|t|k|{payload}"));
         if response.starts_with("ACK|") {
             acknowledged += 1;
             assert!(acknowledged < 200, "16 MiB are full by now");
@@ -244,16 +244,16 @@ fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
     };
     assert!(refused.starts_with("ERR|busy|") && refused.contains("free"), "{refused}");
     // The broker still serves reads, registrations of consumers, and PING.
-    assert_eq!(nc.listing("TOPICS|#")[0], format!("TOPIC|t|{acknowledged}"));
-    assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
-    assert_eq!(nc.request("PING|x"), "PONG|x");
+    assert_eq!(client.listing("TOPICS|#")[0], format!("TOPIC|t|{acknowledged}"));
+    assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    assert_eq!(client.request("PING|x"), "PONG|x");
     let (status, reasons) = get(broker.http, "/readyz");
     assert!(status == 503 && reasons.contains("disk is full"), "{status} {reasons}");
     mounted.resize("64m");
     assert_eq!(get(broker.http, "/readyz").0, 200);
-    let response = nc.request(&format!("PRODUCE|t|k|{payload}"));
+    let response = client.request(&format!("PRODUCE|t|k|{payload}"));
     assert!(response.starts_with(&format!("ACK|t|{acknowledged}|")), "{response}");
-    drop(nc);
+    drop(client);
     broker.kill();
     let broker = BrokerProcess::start(&dir.path().join("data"));
     assert_eq!(broker.connect().listing("TOPICS|#")[0], format!("TOPIC|t|{}", acknowledged + 1));
@@ -289,7 +289,7 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
 }
 
 #[test]
-fn sigterm_ends_it_cleanly_while_clients_are_connected() {
+fn sigterm_shuts_down_cleanly_while_clients_are_connected() {
     let (_dir, broker) = start_broker(&[]);
     let mut subscriber = broker.connect();
     subscriber.request("SUBSCRIBE|#");
@@ -305,7 +305,7 @@ fn sigterm_ends_it_cleanly_while_clients_are_connected() {
 }
 
 #[test]
-fn sigterm_does_not_wait_for_half_a_request() {
+fn sigterm_does_not_wait_for_a_partial_request() {
     let (_dir, broker) = start_broker(&[]);
     let _half = send_raw(broker.http, "GET /livez HT");
     broker.connect().acked("PRODUCE|t|k|v");
@@ -323,10 +323,10 @@ fn wait_for_checkpoint_of_consumer(dir: &Path) {
 #[test]
 fn corruption_covered_by_a_checkpoint_changes_nothing() {
     let (dir, broker) = start_broker(&["--partitions", "5"]);
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
     for n in 0..50 {
-        nc.acked(&format!("PRODUCE|t||{n}"));
+        client.acked(&format!("PRODUCE|t||{n}"));
     }
     wait_for_checkpoint_of_consumer(dir.path());
     broker.kill();
@@ -337,22 +337,22 @@ fn corruption_covered_by_a_checkpoint_changes_nothing() {
     // despite the corruption, because a checkpoint also holds that list.
     corrupt(&dir.path().join("partition_0.log").join(segment), b"configs");
     let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    assert_eq!(nc.listing("CLUSTER").len(), 7);
-    assert_eq!(nc.listing("TOPICS|t"), ["TOPIC|t|50", "END|1"]);
-    assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
+    let mut client = broker.connect();
+    assert_eq!(client.listing("CLUSTER").len(), 7);
+    assert_eq!(client.listing("TOPICS|t"), ["TOPIC|t|50", "END|1"]);
+    assert_eq!(client.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
 }
 
 #[test]
-fn metadata_that_no_checkpoint_holds_is_not_guessed() {
+fn corrupt_metadata_after_the_checkpoint_fails_the_start() {
     let (dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    nc.request("REGISTER_CONSUMER|c|1");
+    let mut client = broker.connect();
+    client.request("REGISTER_CONSUMER|c|1");
     wait_for_checkpoint_of_consumer(dir.path());
     for n in 0..3 {
-        let ack = nc.request(&format!("PRODUCE|t|k|{n}"));
-        nc.send(&ack);
-        assert_eq!(nc.request("PING|x"), "PONG|x");
+        let ack = client.request(&format!("PRODUCE|t|k|{n}"));
+        client.send(&ack);
+        assert_eq!(client.request("PING|x"), "PONG|x");
     }
     broker.kill();
     let metadata = dir.path().join("metadata.log");
@@ -364,40 +364,40 @@ fn metadata_that_no_checkpoint_holds_is_not_guessed() {
 }
 
 #[test]
-fn a_zeroed_page_costs_its_records_and_no_other() {
-    let dir = killed_after(400, "");
+fn a_zeroed_page_loses_only_its_own_records() {
+    let dir = data_dir_after_kill(400, "");
     edit_file(&segment(dir.path()), |bytes| bytes[8192..16384].fill(0));
     for _ in 0..2 {
         let broker = BrokerProcess::start(dir.path());
-        let mut nc = broker.connect();
+        let mut client = broker.connect();
         let partition = partition_of("k");
-        let before = nc.listing(&format!("FETCH|t|0|{partition}|1000|0"));
+        let before = client.listing(&format!("FETCH|t|0|{partition}|1000|0"));
         let lost_from = before.len() - 1;
         let request = format!("FETCH|t|{lost_from}|{partition}|1000|0");
-        let text = nc.refused(&request, "offset_out_of_range");
+        let text = client.refused(&request, "offset_out_of_range");
         let resume: usize = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(&text);
-        let after = nc.listing(&format!("FETCH|t|{resume}|{partition}|1000|0"));
-        assert!(after.len() > 400 - resume, "{} behind {resume}", after.len());
+        let after = client.listing(&format!("FETCH|t|{resume}|{partition}|1000|0"));
+        assert!(after.len() > 400 - resume, "{} records after {resume}", after.len());
         assert_eq!(after[0].split('|').nth(5), Some(resume.to_string().as_str()));
-        assert!(nc.request("PRODUCE|t|k|more").starts_with("ACK|t|40"));
+        assert!(client.request("PRODUCE|t|k|more").starts_with("ACK|t|40"));
         broker.kill();
     }
 }
 
 #[test]
 fn a_lost_tail_is_reported_and_its_offsets_are_not_used_again() {
-    let dir = killed_after(100, "");
+    let dir = data_dir_after_kill(100, "");
     edit_file(&segment(dir.path()), |bytes| bytes.truncate(written_bytes(bytes) / 2));
     let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let partition = partition_of("k");
     // The broker reports the lost records at once, even though no new record has been written yet.
-    let text = nc.refused(&format!("FETCH|t|99|{partition}|1000|0"), "offset_out_of_range");
+    let text = client.refused(&format!("FETCH|t|99|{partition}|1000|0"), "offset_out_of_range");
     assert!(text.contains("corrupt") && text.contains("100"), "{text}");
-    assert!(nc.request("PRODUCE|t|k|after").starts_with("ACK|t|100|"));
-    let retained = nc.listing(&format!("FETCH|t|0|{partition}|1000|0")).len() - 1;
+    assert!(client.request("PRODUCE|t|k|after").starts_with("ACK|t|100|"));
+    let retained = client.listing(&format!("FETCH|t|0|{partition}|1000|0")).len() - 1;
     assert!((40..60).contains(&retained), "{retained}");
-    nc.refused(&format!("FETCH|t|{retained}|{partition}|1000|0"), "offset_out_of_range");
-    assert_eq!(nc.listing(&format!("FETCH|t|100|{partition}|10|0")).len(), 2);
+    client.refused(&format!("FETCH|t|{retained}|{partition}|1000|0"), "offset_out_of_range");
+    assert_eq!(client.listing(&format!("FETCH|t|100|{partition}|10|0")).len(), 2);
     assert_eq!(broker.terminate().code(), Some(0));
 }

@@ -32,7 +32,7 @@ impl SseClient {
     fn next(&mut self) -> Option<(String, Value)> {
         let mut name = String::new();
         for line in (&mut self.0).lines() {
-            match line.expect("the stream goes on").split_once(": ") {
+            match line.expect("the stream stays open").split_once(": ") {
                 Some(("event", event)) => event.clone_into(&mut name),
                 Some(("data", data)) => return Some((name, data.parse().expect("JSON"))),
                 _ => {}
@@ -45,11 +45,11 @@ impl SseClient {
 #[test]
 fn last_shows_the_newest_record_of_each_topic() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    produce(&mut nc, "a/x", &json!({"value": 1}));
-    produce(&mut nc, "a/x", &json!({"value": 2}));
-    nc.request("PRODUCE|a/y||<b>no JSON</b>");
-    produce(&mut nc, "b/z", &json!({"value": 4}));
+    let mut client = broker.connect();
+    produce(&mut client, "a/x", &json!({"value": 1}));
+    produce(&mut client, "a/x", &json!({"value": 2}));
+    client.request("PRODUCE|a/y||<b>no JSON</b>");
+    produce(&mut client, "b/z", &json!({"value": 4}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23");
     let returned: Vec<_> = last["records"].as_array().expect("a list").iter().collect();
     let payloads: Vec<_> = returned.iter().map(|record| record["payload"].clone()).collect();
@@ -58,15 +58,15 @@ fn last_shows_the_newest_record_of_each_topic() {
     assert!(returned[0]["time"].as_u64() <= last["now"].as_u64());
     assert_eq!(last["omitted"], 0);
     // With a limit, the topics with the newest records are shown, still sorted by name.
-    produce(&mut nc, "a/x", &json!({"value": 5}));
+    produce(&mut client, "a/x", &json!({"value": 5}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&limit=2");
     let returned = last["records"].as_array().expect("a list").iter();
     let returned: Vec<_> = returned.map(|record| record["topic"].clone()).collect();
     assert_eq!((returned, &last["omitted"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
     // With a `where` condition, a topic is shown if its newest record meets the condition, however
     // old that record is.
-    produce(&mut nc, "b/y", &json!({"state": "firing"}));
-    produce(&mut nc, "b/z", &json!({"state": "ok"}));
+    produce(&mut client, "b/y", &json!({"state": "firing"}));
+    produce(&mut client, "b/z", &json!({"state": "ok"}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&where=state%3Dfiring");
     assert_eq!(last["records"].as_array().expect("a list").len(), 1);
     assert_eq!(last["records"][0]["topic"], "b/y");
@@ -76,16 +76,16 @@ fn last_shows_the_newest_record_of_each_topic() {
 }
 
 #[test]
-fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
+fn a_short_history_buckets_samples_by_their_timestamps() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let from = now_ms() - 100_000;
     // The sample of second 2 is deliberately sent late, after that of second 30. The history must place it by its
     // timestamp, not by its arrival.
     for (second, value) in [(1, 10.0), (30, 4.0), (2, 30.0), (31, 8.0)] {
         let ts = from + second * 1000;
         let sample = json!({"ts": ts, "value": value, "unit": "percent", "bytes": value * 100.0});
-        produce(&mut nc, "metrics/docker/h/web/memory", &sample);
+        produce(&mut client, "metrics/docker/h/web/memory", &sample);
     }
     let path = format!(
         "/api/history?match=metrics/docker/h/%2B/memory&from={from}&to={}&points=4&fields=value,bytes",
@@ -103,22 +103,26 @@ fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
 }
 
 #[test]
-fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
+fn a_long_history_uses_1m_rollups_and_then_recent_samples() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let to = now_ms();
-    let minute = |back: u64| (to / 60_000 - back) * 60_000;
-    for back in [50, 3, 2] {
-        let record = json!({"ts": minute(back), "value": back, "min": 0, "max": 99, "count": 60, "unit": "percent"});
-        produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &record);
+    let minute = |minutes_ago: u64| (to / 60_000 - minutes_ago) * 60_000;
+    for minutes_ago in [50, 3, 2] {
+        let record = json!({"ts": minute(minutes_ago), "value": minutes_ago, "min": 0, "max": 99, "count": 60, "unit": "percent"});
+        produce(&mut client, "rollup/1m/metrics/docker/h/cpu", &record);
     }
-    // The first sample is already part of a one-minute summary (rollup), so the history must not count it again. The
+    // The first sample is already part of a one-minute rollup, so the history must not count it again. The
     // second one is newer than all rollups, so it must appear as the last point.
     for ts in [minute(2) + 5000, to - 1000] {
-        produce(&mut nc, "metrics/docker/h/cpu", &json!({"ts": ts, "value": 7, "unit": "percent"}));
+        produce(
+            &mut client,
+            "metrics/docker/h/cpu",
+            &json!({"ts": ts, "value": 7, "unit": "percent"}),
+        );
     }
-    // If a topic has no one-minute summaries (rollups), its history is computed from its samples.
-    produce(&mut nc, "metrics/docker/g/cpu", &json!({"ts": to - 2_000_000, "value": 5}));
+    // If a topic has no one-minute rollups, its history is computed from its samples.
+    produce(&mut client, "metrics/docker/g/cpu", &json!({"ts": to - 2_000_000, "value": 5}));
     let from = to - 3_600_000;
     let path = format!("/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points=1000");
     let history = json(broker.http, &path);
@@ -136,36 +140,36 @@ fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
 }
 
 #[test]
-fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
+fn a_day_uses_5m_rollups_and_falls_back_to_1m_rollups_and_samples() {
     const MINUTE: u64 = 60_000;
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let to = now_ms() / (5 * MINUTE) * (5 * MINUTE);
-    let rollup = |back: u64, value: u64| json!({"ts": to - back * MINUTE, "value": value, "min": 0, "max": 99, "count": 1});
-    let sample = |back_ms: u64, value: u64| json!({"ts": to - back_ms, "value": value});
-    for (back, value) in [(1000, 200), (25, 5), (15, 3)] {
-        produce(&mut nc, "rollup/5m/metrics/docker/h/cpu", &rollup(back, value));
+    let rollup = |minutes_ago: u64, value: u64| json!({"ts": to - minutes_ago * MINUTE, "value": value, "min": 0, "max": 99, "count": 1});
+    let sample = |ms_ago: u64, value: u64| json!({"ts": to - ms_ago, "value": value});
+    for (minutes_ago, value) in [(1000, 200), (25, 5), (15, 3)] {
+        produce(&mut client, "rollup/5m/metrics/docker/h/cpu", &rollup(minutes_ago, value));
     }
     // The first of these one-minute rollups is already included in the newest five-minute rollup, so the history must
     // not count it again. The second one must be used, because it fills a gap in the five-minute rollups. Such gaps
     // occur when a producer restarts.
-    for (back, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
-        produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &rollup(back, value));
+    for (minutes_ago, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
+        produce(&mut client, "rollup/1m/metrics/docker/h/cpu", &rollup(minutes_ago, value));
     }
     // The first of these two samples must be ignored, because the newest one-minute rollup already covers its minute.
-    for (back_ms, value) in [(MINUTE + 1, 50), (1000, 7)] {
-        produce(&mut nc, "metrics/docker/h/cpu", &sample(back_ms, value));
+    for (ms_ago, value) in [(MINUTE + 1, 50), (1000, 7)] {
+        produce(&mut client, "metrics/docker/h/cpu", &sample(ms_ago, value));
     }
     // The oldest data of this topic has only a one-minute rollup, as if its producer had made no five-minute rollups at
     // that time. The history must include this data too.
-    produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(1200, 80));
-    produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(5, 40));
-    produce(&mut nc, "rollup/5m/metrics/docker/old/cpu", &rollup(5, 60));
+    produce(&mut client, "rollup/1m/metrics/docker/old/cpu", &rollup(1200, 80));
+    produce(&mut client, "rollup/1m/metrics/docker/old/cpu", &rollup(5, 40));
+    produce(&mut client, "rollup/5m/metrics/docker/old/cpu", &rollup(5, 60));
     // The history must fall back to finer data where five-minute rollups are missing. To test this, `young` gets only a
     // one-minute rollup and a sample, and `g` gets only a sample.
-    produce(&mut nc, "rollup/1m/metrics/docker/young/cpu", &rollup(4, 4));
-    produce(&mut nc, "metrics/docker/young/cpu", &sample(1000, 5));
-    produce(&mut nc, "metrics/docker/g/cpu", &sample(2_000_000, 6));
+    produce(&mut client, "rollup/1m/metrics/docker/young/cpu", &rollup(4, 4));
+    produce(&mut client, "metrics/docker/young/cpu", &sample(1000, 5));
+    produce(&mut client, "metrics/docker/g/cpu", &sample(2_000_000, 6));
     let from = to - 86_400_000;
     let series = |points: u64| {
         let path = format!(
@@ -199,9 +203,9 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
 #[test]
 fn rx_and_tx_history_combines_rollups_and_recent_samples() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let to = now_ms();
-    let minute = |back: u64| (to / 60_000 - back) * 60_000;
+    let minute = |minutes_ago: u64| (to / 60_000 - minutes_ago) * 60_000;
     // The older rollup (`before`) deliberately has only a total, without the received and the sent bytes. The history
     // of these two fields must skip it, and begin with the newer rollup (`since`).
     let before = json!({"ts": minute(50), "value": 9, "min": 9, "max": 9, "count": 60});
@@ -209,17 +213,17 @@ fn rx_and_tx_history_combines_rollups_and_recent_samples() {
         "rx_bytes_s": 5, "rx_bytes_s_min": 1, "rx_bytes_s_max": 6,
         "tx_bytes_s": 2, "tx_bytes_s_min": 0, "tx_bytes_s_max": 3});
     for record in [before, since] {
-        produce(&mut nc, "rollup/1m/metrics/docker/h/web/network", &record);
+        produce(&mut client, "rollup/1m/metrics/docker/h/web/network", &record);
     }
     let newest = json!({"ts": to - 1000, "value": 12, "rx_bytes_s": 8, "tx_bytes_s": 4});
-    produce(&mut nc, "metrics/docker/h/web/network", &newest);
+    produce(&mut client, "metrics/docker/h/web/network", &newest);
     let from = to - 3_600_000;
     let path = format!(
         "/api/history?match=metrics/docker/h/web/%2B&from={from}&to={to}&points=1000&fields=value,rx_bytes_s,tx_bytes_s"
     );
     let history = json(broker.http, &path);
     let series: Vec<_> =
-        history["series"].as_array().expect("a list").iter().map(numbers).collect();
+        history["series"].as_array().expect("a list").iter().map(field_and_values).collect();
     assert_eq!(
         series,
         [
@@ -231,7 +235,7 @@ fn rx_and_tx_history_combines_rollups_and_recent_samples() {
 }
 
 /// Returns the field name of a time series from `/api/history`, and its points without their times.
-fn numbers(line: &Value) -> Value {
+fn field_and_values(line: &Value) -> Value {
     let points = line["points"].as_array().expect("a list").iter();
     let points: Vec<_> = points.map(|point| json!([point[1], point[2], point[3]])).collect();
     json!([line["field"], points])
@@ -240,13 +244,13 @@ fn numbers(line: &Value) -> Value {
 #[test]
 fn records_come_newest_first_from_every_partition() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for n in 0..20 {
         // Records without a key go to the two partitions round-robin. Each round sends an odd number of records, so the
         // `events/` records alternate between the partitions too.
-        nc.request(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
-        nc.request("PRODUCE|other||{}");
-        nc.request("PRODUCE|other||{}");
+        client.request(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
+        client.request("PRODUCE|other||{}");
+        client.request("PRODUCE|other||{}");
     }
     let records = json(broker.http, "/api/records?match=events/%23&limit=5");
     let numbers = records["records"].as_array().expect("a list").iter();
@@ -264,13 +268,13 @@ fn records_come_newest_first_from_every_partition() {
 #[test]
 fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    produce(&mut nc, "a", &json!({"value": "before"}));
+    let mut client = broker.connect();
+    produce(&mut client, "a", &json!({"value": "before"}));
     let mut events = SseClient::open(broker.http, "/api/live?match=a|b/%23");
     assert_eq!(events.next().expect("begins").0, "hello");
     let sent = Instant::now();
-    produce(&mut nc, "c", &json!({"value": "not subscribed"}));
-    produce(&mut nc, "b/x", &json!({"value": 1}));
+    produce(&mut client, "c", &json!({"value": "not subscribed"}));
+    produce(&mut client, "b/x", &json!({"value": 1}));
     let (name, records) = events.next().expect("goes on");
     assert_eq!(name, "records");
     assert!(sent.elapsed() < Duration::from_secs(2), "{:?}", sent.elapsed());
@@ -291,16 +295,16 @@ fn a_slow_stream_client_is_notified_and_disconnected() {
     let (_dir, broker) = start_broker(&[]);
     let mut events = SseClient::open(broker.http, "/api/live?match=t");
     assert_eq!(events.next().expect("begins").0, "hello");
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     // Send 100,000 records of 300 bytes while the client reads nothing. This overflows the socket buffers, and puts the
     // event stream so far behind that the broker must close it.
     let record = format!("PRODUCE|t|k|{}\n", "x".repeat(300));
     for _ in 0..100 {
-        nc.send_bytes(record.repeat(1000).as_bytes());
+        client.send_bytes(record.repeat(1000).as_bytes());
     }
-    nc.send("PING|all");
-    while nc.line().expect("a response") != "PONG|all" {}
+    client.send("PING|all");
+    while client.line().expect("a response") != "PONG|all" {}
     // The broker must disconnect this slow client, so the event after the records must be `cut`. If the connection
     // stayed open, that event would be `alive`.
     let mut rest = std::iter::from_fn(|| events.next());
@@ -312,11 +316,12 @@ fn a_slow_stream_client_is_notified_and_disconnected() {
 #[test]
 fn a_query_over_the_read_budget_is_marked_partial() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let fill = "x".repeat(1_000_000);
     let line = format!("PRODUCE|t|k|{}", json!({"value": 1, "fill": fill}));
-    (0..72).for_each(|_| nc.send(&line));
-    (0..72).for_each(|n| assert_eq!(nc.line(), Some(format!("ACK|t|{n}|{}", partition_of("k")))));
+    (0..72).for_each(|_| client.send(&line));
+    (0..72)
+        .for_each(|n| assert_eq!(client.line(), Some(format!("ACK|t|{n}|{}", partition_of("k")))));
     let records = json(broker.http, "/api/records?match=t&limit=1000");
     assert_eq!(records["whole"], false);
     assert!(records["omitted"].as_u64() > Some(0), "{}", records["omitted"]);
@@ -522,7 +527,7 @@ fn containers_have_the_names_that_dashboards_expect() {
     ] {
         let hosts = ["--http-hosts", "prometheus.example.com"];
         let (_dir, broker) = start_broker(&[&["--metric-names", names], &hosts[..]].concat());
-        let mut nc = broker.connect();
+        let mut client = broker.connect();
         let ts = now_ms();
         let memory = |bytes: u32| json!({"ts": ts, "value": 1, "unit": "percent", "bytes": bytes});
         for (topic, payload) in [
@@ -532,7 +537,7 @@ fn containers_have_the_names_that_dashboards_expect() {
             ("metrics/docker/h/gone/memory", memory(1)),
             ("info/docker/h/gone", json!({"ts": ts, "value": 0, "id": "def", "image": "nginx"})),
         ] {
-            produce(&mut nc, topic, &payload);
+            produce(&mut client, topic, &payload);
         }
         let response =
             raw(broker.http, "GET /metrics HTTP/1.1\r\nHost: prometheus.example.com\r\n");
@@ -552,11 +557,11 @@ fn containers_have_the_names_that_dashboards_expect() {
 #[test]
 fn a_forgotten_host_has_no_containers_until_it_reports_again() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let mut sample = || {
         let payload =
             json!({"ts": now_ms(), "value": 50, "unit": "percent", "interval_ms": 60_000});
-        produce(&mut nc, "metrics/docker/old/web/cpu", &payload);
+        produce(&mut client, "metrics/docker/old/web/cpu", &payload);
     };
     let is_exported = || get(broker.http, "/metrics").1.contains("host_name=\"old\"");
     sample();
@@ -581,21 +586,23 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
 #[test]
 fn idle_topics_do_not_count_towards_the_series_limit() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for n in 0..2100 {
-        nc.send(&format!("PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"));
+        client.send(&format!("PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"));
     }
-    nc.expect_acks(2100);
-    let all = json(broker.http, "/api/last?match=metrics/%23");
-    let all = all["records"].as_array().expect("a list");
-    let values: Vec<_> = all.iter().map(|record| record["payload"]["value"].as_u64()).collect();
+    client.expect_acks(2100);
+    let all_records = json(broker.http, "/api/last?match=metrics/%23");
+    let all_records = all_records["records"].as_array().expect("a list");
+    let values: Vec<_> =
+        all_records.iter().map(|record| record["payload"]["value"].as_u64()).collect();
     assert_eq!(values, (0..2100).map(Some).collect::<Vec<_>>(), "sorted by topic");
-    let newest = all.iter().filter_map(|record| record["time"].as_u64()).max().expect("some");
+    let newest =
+        all_records.iter().filter_map(|record| record["time"].as_u64()).max().expect("some");
     while now_ms() <= newest {
         std::hint::spin_loop();
     }
     let from = now_ms();
-    produce(&mut nc, "metrics/docker/h/new/cpu", &json!({"value": 7}));
+    produce(&mut client, "metrics/docker/h/new/cpu", &json!({"value": 7}));
     let last = json(broker.http, &format!("/api/last?match=metrics/%23&from={from}"));
     assert_eq!(last["records"].as_array().expect("a list").len(), 1, "{last}");
     assert_eq!(last["records"][0]["payload"]["value"], 7);
@@ -607,11 +614,11 @@ fn idle_topics_do_not_count_towards_the_series_limit() {
 #[test]
 fn a_history_of_many_series_has_fewer_steps() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for n in 0..300 {
-        nc.send(&format!("PRODUCE|many/{n}|k|{{\"value\":1,\"a\":2}}"));
+        client.send(&format!("PRODUCE|many/{n}|k|{{\"value\":1,\"a\":2}}"));
     }
-    nc.expect_acks(300);
+    client.expect_acks(300);
     let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
     let path = format!("match=many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
     let history = json(broker.http, &format!("/api/history?{path}"));
@@ -626,20 +633,20 @@ fn a_history_of_many_series_has_fewer_steps() {
 #[test]
 fn a_history_of_all_time_has_no_more_steps_than_requested() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     // The test includes the lowest and the highest possible timestamps, because a client may send any value and the
     // broker must still respond.
     for ts in [0, 1, now_ms(), u64::MAX - 1, u64::MAX] {
         for topic in ["t", "rollup/1m/t", "rollup/5m/t"] {
-            produce(&mut nc, topic, &json!({"ts": ts, "value": 1, "count": 1}));
+            produce(&mut client, topic, &json!({"ts": ts, "value": 1, "count": 1}));
         }
     }
     // The test stores more data than one request may read. The broker then reads only the first records of each time
     // step. Even so, the response must not have more steps than requested (`points`).
     let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
     let line = format!("PRODUCE|t|k|{fill}");
-    (0..72).for_each(|_| nc.send(&line));
-    nc.expect_acks(72);
+    (0..72).for_each(|_| client.send(&line));
+    client.expect_acks(72);
     for (from, to) in
         [(0, 253_402_300_799_999), (1, 253_402_300_799_999), (0, 1), (59_999, 999_999)]
     {
@@ -659,13 +666,13 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
 #[test]
 fn an_oversized_history_keeps_its_newest_values_and_is_marked_sampled() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let (now, fill) = (now_ms(), "x".repeat(1_000_000));
     let old = json!({"ts": now - 600_000, "value": 1, "fill": fill});
     let line = format!("PRODUCE|t|k|{old}");
-    (0..72).for_each(|_| nc.send(&line));
-    nc.expect_acks(72);
-    produce(&mut nc, "t", &json!({"ts": now - 30_000, "value": 77}));
+    (0..72).for_each(|_| client.send(&line));
+    client.expect_acks(72);
+    produce(&mut client, "t", &json!({"ts": now - 30_000, "value": 77}));
     let newest = json(broker.http, "/api/last?match=t");
     let newest = newest["records"][0]["time"].as_u64().expect("a time");
     // The query divides its period into 900 steps of 960 ms. With this much data, the broker reads only the first
@@ -680,15 +687,15 @@ fn an_oversized_history_keeps_its_newest_values_and_is_marked_sampled() {
 }
 
 #[test]
-fn samples_behind_the_last_minute_are_shown_however_late_it_is() {
+fn samples_after_the_last_rollup_are_returned_if_the_range_ends_in_the_future() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     // The requested time range ends ten minutes from now, so the newest sample was stored long
     // before the end of the range. It must be shown all the same.
     let (now, minute) = (now_ms(), now_ms() / 60_000 * 60_000);
     let record = json!({"ts": minute - 120_000, "value": 2, "count": 60, "unit": "percent"});
-    produce(&mut nc, "rollup/1m/t", &record);
-    produce(&mut nc, "t", &json!({"ts": now - 1000, "value": 7, "unit": "percent"}));
+    produce(&mut client, "rollup/1m/t", &record);
+    produce(&mut client, "t", &json!({"ts": now - 1000, "value": 7, "unit": "percent"}));
     let to = now + 600_000;
     let path = format!("/api/history?match=t&points=1000&from={}&to={to}", now - 600_000);
     let history = json(broker.http, &path);
@@ -701,11 +708,11 @@ fn samples_behind_the_last_minute_are_shown_however_late_it_is() {
 #[test]
 fn records_are_paged_without_losing_one() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for n in 0..300 {
-        nc.send(&format!("PRODUCE|events/x|{}|{{\"n\":{n}}}", n % 3));
+        client.send(&format!("PRODUCE|events/x|{}|{{\"n\":{n}}}", n % 3));
     }
-    nc.expect_acks(300);
+    client.expect_acks(300);
     let (mut numbers, mut before) = (Vec::new(), String::new());
     for _ in 0..100 {
         let page = json(broker.http, &format!("/api/records?match=events/%23&limit=7{before}"));
@@ -724,15 +731,15 @@ fn records_are_paged_without_losing_one() {
 #[test]
 fn records_over_the_read_budget_come_with_the_next_request() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let fill = "x".repeat(1_000_000);
     for n in 0..72 {
-        nc.send(&format!("PRODUCE|t|k|{}", json!({"n": n, "fill": fill})));
+        client.send(&format!("PRODUCE|t|k|{}", json!({"n": n, "fill": fill})));
     }
-    nc.expect_acks(72);
+    client.expect_acks(72);
     let page = json(broker.http, "/api/records?match=t&limit=20");
     let returned = page["records"].as_array().expect("a list").len();
-    // If the writes were slow, the read limit ends the search at the border of a period, before 20 records are found.
+    // If the writes were slow, the read limit ends the search at the boundary of a period, before 20 records are found.
     let omitted = page["omitted"].as_u64().expect("a count") as usize;
     assert!(returned < 20 && returned + omitted <= 20, "{returned} and {omitted}");
     let number = |record: &Value| record["payload"]["n"].as_u64().expect("a number");
@@ -745,11 +752,11 @@ fn records_over_the_read_budget_come_with_the_next_request() {
 #[test]
 fn records_that_do_not_fit_into_a_response_are_not_buffered() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     // JSON takes six bytes for each byte of this payload.
     let payload = "\u{1}".repeat(500_000);
     for n in 0..60 {
-        nc.acked(&format!("PRODUCE|t/{n}|k|{payload}"));
+        client.acked(&format!("PRODUCE|t/{n}|k|{payload}"));
     }
     let before = broker.peak_kib();
     let reply = json(broker.http, "/api/last?match=t/%23");
@@ -792,7 +799,7 @@ fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
 #[test]
 fn metrics_show_jobs_and_the_workers_of_a_live_server() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let scrape = || get(broker.http, "/metrics").1;
     assert!(!scrape().contains("aklight_job"));
     let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",
@@ -802,15 +809,15 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
                          "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }] });
     let worker =
         json!({ "name": "w1", "slots": 4, "busy": 1, "done": 90, "failed": 5, "score": 87 });
-    let conn = |ts: u64| {
+    let server_status = |ts: u64| {
         json!({ "ts": ts, "valid_ms": 600_000, "server": "s1", "instance": "", "queries": 1,
                 "workers": [worker, worker] })
     };
-    produce(&mut nc, "jobs/status/words", &status);
-    produce(&mut nc, "jobs/status/odd", &json!(1));
-    produce(&mut nc, "jobs/server", &conn(now_ms()));
+    produce(&mut client, "jobs/status/words", &status);
+    produce(&mut client, "jobs/status/odd", &json!(1));
+    produce(&mut client, "jobs/server", &server_status(now_ms()));
     let text = scrape();
-    for expect in [
+    for expected_line in [
         r#"aklight_job_state{job_name="words",state="running"} 1"#,
         r#"aklight_job_state{job_name="words",state="failed"} 0"#,
         r#"aklight_job_tasks{job_name="words"} 6"#,
@@ -821,10 +828,14 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
         r#"aklight_jobs_worker_score_ratio{worker="w1"} 0.87"#,
         "aklight_jobs_server_present{} 1",
     ] {
-        assert_eq!(text.lines().filter(|line| *line == expect).count(), 1, "{expect}\n{text}");
+        assert_eq!(
+            text.lines().filter(|line| *line == expected_line).count(),
+            1,
+            "{expected_line}\n{text}"
+        );
     }
     assert!(!text.contains(r#""odd""#), "{text}");
-    produce(&mut nc, "jobs/server", &conn(now_ms() - 700_000));
+    produce(&mut client, "jobs/server", &server_status(now_ms() - 700_000));
     let text = scrape();
     assert!(text.contains("aklight_jobs_server_present{} 0\n"), "{text}");
     assert!(!text.contains("aklight_jobs_worker"), "{text}");

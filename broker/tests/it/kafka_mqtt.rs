@@ -45,15 +45,15 @@ impl KafkaMqttBroker {
         MqttTestClient::connect(self.mqtt, options)
     }
 
-    fn kill_and_start(self, flags: &[&str]) -> Self {
+    fn kill_and_restart(self, flags: &[&str]) -> Self {
         self.broker.kill();
         Self::start_in(self.dir, flags)
     }
 }
 
 /// Writes to a broker with `TWO_SEGMENTS` until retention has deleted all records that it has now.
-fn outlive_retention(nc: &mut LineClient) {
-    let (end, filler) = (log_range(nc).end, format!("PRODUCE|filler||{}", "x".repeat(100_000)));
-    (0..40).for_each(|_| nc.acked(&filler));
-    wait_until("retention deletes the records", || log_range(nc).start >= end);
+fn outlive_retention(client: &mut LineClient) {
+    let (end, filler) = (log_range(client).end, format!("PRODUCE|filler||{}", "x".repeat(100_000)));
+    (0..40).for_each(|_| client.acked(&filler));
+    wait_until("retention deletes the records", || log_range(client).start >= end);
 }

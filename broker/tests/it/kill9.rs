@@ -16,7 +16,7 @@ const ACKS_PER_ROUND: usize = 100;
 const WINDOW: u64 = 64;
 
 #[test]
-fn nothing_acknowledged_is_lost_doubled_or_out_of_order_over_fifty_kills() {
+fn no_acknowledged_record_is_lost_duplicated_or_reordered_over_fifty_kills() {
     let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
     let mut broker = BrokerProcess::start_on(port, dir.path(), &[]);
     let load = LoadGenerator::with_window(&[broker.address], WINDOW);

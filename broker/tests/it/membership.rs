@@ -10,9 +10,9 @@ use crate::support::load::LoadGenerator;
 use crate::support::{BrokerProcess, TWO_PARTITIONS, read_identity, start_broker, wait_until};
 
 /// Waits until a broker reports exactly these voting members for each Raft group.
-fn wait_for_voters(cluster: &Cluster, at: u64, voters: &[u64]) {
+fn wait_for_voters(cluster: &Cluster, broker_id: u64, voters: &[u64]) {
     wait_until(&format!("the voters are {voters:?}"), || {
-        cluster.view(at).is_some_and(|view| {
+        cluster.view(broker_id).is_some_and(|view| {
             let groups = view["groups"].as_array().expect("a list");
             groups.iter().all(|group| group["voters"] == json!(voters))
         })
@@ -20,7 +20,7 @@ fn wait_for_voters(cluster: &Cluster, at: u64, voters: &[u64]) {
 }
 
 #[test]
-fn a_fourth_is_added_and_one_is_removed_under_load() {
+fn a_broker_is_added_and_another_is_removed_under_load() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let load = LoadGenerator::start(&cluster.clients());
     load.wait_for_more(20);
@@ -41,7 +41,7 @@ fn a_fourth_is_added_and_one_is_removed_under_load() {
     cluster.post_refused(2, "/cluster/remove", &json!({ "id": 2 }), 409, "");
     cluster.post_ok(3, "/cluster/remove", &json!({ "id": 2 }));
     wait_for_voters(&cluster, 3, &[1, 3, 4]);
-    // No Raft group needs broker 2 any more after its removal, so its process ends.
+    // No Raft group needs broker 2 any more after its removal, so its process exits.
     cluster.process(2).expect_failure(&["broker 2 was removed from its cluster and has ended"]);
     load.wait_for_more(20);
     for used_id in [2, 3] {
@@ -55,7 +55,7 @@ fn a_fourth_is_added_and_one_is_removed_under_load() {
     // Make broker 2 forget its removal, as if it had been down when it was removed. It still cannot rejoin, because the
     // other brokers notify it of the removal.
     let was_removed = clear_identity_flag(&cluster.data_dir(2), "is_removed");
-    assert!(was_removed, "noted before it ended");
+    assert!(was_removed, "recorded before it exited");
     cluster.spawn(2);
     cluster.process(2).expect_failure(&["was removed"]);
     // Broker 2 must have stored its removal. To check this, stop all other brokers, so that none can notify it again.
@@ -75,9 +75,9 @@ fn clear_identity_flag(data_dir: &Path, flag: &str) -> bool {
 #[test]
 fn a_lost_broker_is_replaced_by_an_empty_one() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
-    let mut nc = cluster.nc(1);
+    let mut client = cluster.connect(1);
     for n in 0..50 {
-        nc.acked(&format!("PRODUCE|t|key{n}|{n}"));
+        client.acked(&format!("PRODUCE|t|key{n}|{n}"));
     }
     let peer = cluster.plan([4]).to_string();
     let replace = json!({ "dead": 2, "id": 4, "peer": peer });
@@ -95,8 +95,8 @@ fn a_lost_broker_is_replaced_by_an_empty_one() {
     // The new broker counts towards the majority, so the cluster survives the loss of another
     // broker.
     cluster.kill(3);
-    let mut nc = cluster.nc(4);
-    wait_until("two brokers work", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    let mut client = cluster.connect(4);
+    wait_until("two brokers work", || client.request("PRODUCE|t|k|after").starts_with("ACK|"));
 }
 
 #[test]
@@ -119,9 +119,9 @@ fn a_copy_of_a_data_directory_does_not_join_while_the_original_runs() {
 #[test]
 fn a_broker_is_removed_as_soon_as_the_other_can_replace_it() {
     let mut cluster = Cluster::start(1, TWO_PARTITIONS);
-    let mut nc = cluster.nc(1);
+    let mut client = cluster.connect(1);
     for n in 0..200 {
-        nc.acked(&format!("PRODUCE|t|key{n}|{n}"));
+        client.acked(&format!("PRODUCE|t|key{n}|{n}"));
     }
     cluster.add(2);
     // The removal of broker 1 is requested as soon as broker 2 runs. It must not succeed before the
@@ -134,8 +134,10 @@ fn a_broker_is_removed_as_soon_as_the_other_can_replace_it() {
     });
     cluster.process(1).expect_failure(&[]);
     assert_eq!(cluster.records(2).len(), 200);
-    let mut nc = cluster.nc(2);
-    wait_until("the new one goes on", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    let mut client = cluster.connect(2);
+    wait_until("the new broker accepts records", || {
+        client.request("PRODUCE|t|k|after").starts_with("ACK|")
+    });
 }
 
 #[test]
@@ -144,7 +146,7 @@ fn a_member_that_names_only_itself_is_not_treated_as_a_single_broker() {
     cluster.add(2);
     cluster.add(3);
     wait_for_voters(&cluster, 1, &[1, 2, 3]);
-    wait_until("the other members are noted", || {
+    wait_until("the other members are recorded", || {
         let identity = read_identity(&cluster.data_dir(1));
         identity["others"].as_array().is_some_and(|others| others.len() == 2)
     });
@@ -160,24 +162,24 @@ fn a_single_broker_records_its_identity_and_that_its_partitions_exist() {
     let stored = || read_identity(dir.path());
     // The broker stores the fields `incarnation` and `cluster` in `broker.json` before it serves clients, so the test
     // checks them at once. It stores the other fields later, so the test waits for `is_complete`.
-    let at_first = stored();
+    let initial = stored();
     for name in ["incarnation", "cluster"] {
-        assert_eq!(at_first[name].as_str().map(str::len), Some(32), "{name} of {at_first}");
+        assert_eq!(initial[name].as_str().map(str::len), Some(32), "{name} of {initial}");
     }
-    wait_until("it is noted that all partitions are here", || stored()["is_complete"] == true);
+    wait_until("all partitions are recorded as created", || stored()["is_complete"] == true);
 }
 
 #[test]
 fn an_interrupted_first_start_does_not_fix_the_number_of_partitions() {
-    for (flags, expect) in [(&[][..], 2), (&["--partitions", "4"][..], 4)] {
+    for (flags, expected) in [(&[][..], 2), (&["--partitions", "4"][..], 4)] {
         let dir = tempfile::tempdir().expect("a directory");
-        let begun = dir.path().join("partition_0.log");
-        std::fs::create_dir(&begun).expect("made");
-        std::fs::write(begun.join("vote.new"), b"").expect("written");
+        let partial_log = dir.path().join("partition_0.log");
+        std::fs::create_dir(&partial_log).expect("made");
+        std::fs::write(partial_log.join("vote.new"), b"").expect("written");
         let broker = BrokerProcess::start_with(dir.path(), flags);
         let output = broker.connect().listing("CLUSTER");
         let partitions = output.iter().filter(|line| line.starts_with("PARTITION|")).count();
-        assert_eq!(partitions, expect, "{flags:?}: {output:?}");
+        assert_eq!(partitions, expected, "{flags:?}: {output:?}");
     }
 }
 
@@ -190,12 +192,12 @@ fn a_single_broker_stopped_before_creating_its_partitions_creates_them() {
     clear_identity_flag(dir.path(), "is_complete");
     std::fs::remove_dir_all(dir.path().join("partition_0.log")).expect("removed");
     let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    (0..20).for_each(|n| nc.acked(&format!("PRODUCE|t|{n}|x")));
+    let mut client = broker.connect();
+    (0..20).for_each(|n| client.acked(&format!("PRODUCE|t|{n}|x")));
 }
 
 #[test]
-fn the_last_are_not_removed() {
+fn the_last_broker_cannot_be_removed() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     cluster.kill(3);
     // The request may fail at first, so it is repeated until it succeeds. Repeating is safe, because each request waits
@@ -208,6 +210,6 @@ fn the_last_are_not_removed() {
     cluster.post_ok(1, "/cluster/remove", &json!({ "id": 2 }));
     wait_for_voters(&cluster, 1, &[1]);
     cluster.post_refused(1, "/cluster/remove", &json!({ "id": 1 }), 409, "");
-    let mut nc = cluster.nc(1);
-    wait_until("one broker works", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    let mut client = cluster.connect(1);
+    wait_until("one broker works", || client.request("PRODUCE|t|k|v").starts_with("ACK|"));
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 #[test]
-fn the_generated_code_is_that_of_the_definition() {
+fn the_generated_code_is_up_to_date() {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
     let out = tempfile::tempdir().expect("a directory");
     let descriptors = protox::compile(["peer.proto"], [&proto]).expect("it compiles");

@@ -8,14 +8,14 @@ use crate::support::{
 #[test]
 fn a_record_is_acknowledged_and_can_be_fetched() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_PRODUCER|nc"), "OK");
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|nc"), "OK");
     let p = partition_of("web");
     for (offset, payload) in ["12.5", "13"].into_iter().enumerate() {
-        let ack = nc.request(&format!("PRODUCE|metrics/docker/web/cpu|web|{payload}"));
+        let ack = client.request(&format!("PRODUCE|metrics/docker/web/cpu|web|{payload}"));
         assert_eq!(ack, format!("ACK|metrics/docker/web/cpu|{offset}|{p}"));
     }
-    let listing = nc.listing("FETCH|metrics/#|0");
+    let listing = client.listing("FETCH|metrics/#|0");
     let next = if p == 0 { "0:2,1:0" } else { "0:0,1:2" };
     assert_eq!(
         listing,
@@ -25,30 +25,30 @@ fn a_record_is_acknowledged_and_can_be_fetched() {
             format!("END|2|{next}"),
         ]
     );
-    assert_eq!(nc.request("QUIT"), "BYE");
-    assert_eq!(nc.line(), None);
+    assert_eq!(client.request("QUIT"), "BYE");
+    assert_eq!(client.line(), None);
 }
 
 #[test]
 fn without_a_key_records_are_assigned_round_robin() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let partitions: Vec<_> = (0..4)
-        .map(|n| nc.request(&format!("PRODUCE|a||{n}")))
+        .map(|n| client.request(&format!("PRODUCE|a||{n}")))
         .map(|ack| ack.rsplit('|').next().expect("a partition").to_owned())
         .collect();
     assert_eq!(partitions, ["0", "1", "0", "1"]);
 }
 
 #[test]
-fn any_byte_goes_through_key_and_payload() {
+fn keys_and_payloads_are_binary_safe() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    nc.send_bytes(b"PRODUCE|t|k\\p\\\\|raw|pipe \\n\\r\\\\ \x00\xff\r\n");
-    assert!(nc.line().expect("a reply").starts_with("ACK|t|0|"));
-    nc.send("LAST|t");
+    let mut client = broker.connect();
+    client.send_bytes(b"PRODUCE|t|k\\p\\\\|raw|pipe \\n\\r\\\\ \x00\xff\r\n");
+    assert!(client.line().expect("a reply").starts_with("ACK|t|0|"));
+    client.send("LAST|t");
     let mut line = Vec::new();
-    std::io::BufRead::read_until(&mut std::io::BufReader::new(&nc.socket), b'\n', &mut line)
+    std::io::BufRead::read_until(&mut std::io::BufReader::new(&client.socket), b'\n', &mut line)
         .expect("read");
     let text = b"|k\\p\\\\|raw\\ppipe \\n\\r\\\\ \x00\xff\n";
     assert!(line.windows(text.len()).any(|w| w == text), "{}", line.escape_ascii());
@@ -57,7 +57,7 @@ fn any_byte_goes_through_key_and_payload() {
 #[test]
 fn bad_input_gets_its_code_and_the_connection_continues() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for (command, code) in [
         ("NOPE", "bad_command"),
         ("produce|a|b|c", "bad_command"),
@@ -72,11 +72,11 @@ fn bad_input_gets_its_code_and_the_connection_continues() {
         ("PRODUCE_ONCE|1|a|k|v", "not_registered"),
         ("PRODUCE_ONCE|x|a|k|v", "bad_number"),
     ] {
-        nc.refused(command, code);
+        client.refused(command, code);
     }
-    nc.send_bytes(b"PRODUCE|bad\xff|k|v\n");
-    assert!(nc.line().expect("a reply").starts_with("ERR|bad_topic|"));
-    assert_eq!(nc.request("\r\nPING|still here"), "PONG|still here");
+    client.send_bytes(b"PRODUCE|bad\xff|k|v\n");
+    assert!(client.line().expect("a reply").starts_with("ERR|bad_topic|"));
+    assert_eq!(client.request("\r\nPING|still here"), "PONG|still here");
 }
 
 #[test]
@@ -88,36 +88,36 @@ fn the_broker_reports_its_time() {
 }
 
 #[test]
-fn since_finds_the_first_record_that_came_in_after_a_time() {
+fn since_finds_the_first_record_received_after_a_time() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let time = |response: String| response["TIME|".len()..].parse::<u64>().expect("a time");
-    assert_eq!(nc.request("PRODUCE|t|a|old"), "ACK|t|0|0");
-    let between = time(nc.request("TIME")) + 1;
-    while time(nc.request("TIME")) < between {}
-    assert_eq!(nc.request("PRODUCE|t|a|new"), "ACK|t|1|0");
-    assert_eq!(nc.request("SINCE|0"), "OK|0:0,1:0");
-    assert_eq!(nc.request(&format!("SINCE|{between}")), "OK|0:1,1:0");
-    assert_eq!(nc.request(&format!("SINCE|{}", u64::MAX)), "OK|0:2,1:0");
+    assert_eq!(client.request("PRODUCE|t|a|old"), "ACK|t|0|0");
+    let between = time(client.request("TIME")) + 1;
+    while time(client.request("TIME")) < between {}
+    assert_eq!(client.request("PRODUCE|t|a|new"), "ACK|t|1|0");
+    assert_eq!(client.request("SINCE|0"), "OK|0:0,1:0");
+    assert_eq!(client.request(&format!("SINCE|{between}")), "OK|0:1,1:0");
+    assert_eq!(client.request(&format!("SINCE|{}", u64::MAX)), "OK|0:2,1:0");
 }
 
 #[test]
 fn a_consumer_that_was_forgotten_begins_at_the_end() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut nc, mut consumer) = (broker.connect(), broker.connect());
+    let (mut client, mut consumer) = (broker.connect(), broker.connect());
     let first = consumer.request("REGISTER_CONSUMER|c|1");
-    let refused = nc.refused("FORGET_CONSUMER|c", "forbidden");
+    let refused = client.refused("FORGET_CONSUMER|c", "forbidden");
     assert!(refused.starts_with("the consumer 'c' is connected"), "{refused}");
     let has_new_format = || get(broker.http, "/debug/events").1.contains("support format 1");
     assert!(!has_new_format(), "a refused request must not raise the format version");
     consumer.request("QUIT");
-    nc.acked("PRODUCE|t|k|v");
+    client.acked("PRODUCE|t|k|v");
     assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is known");
     // The broker may take some time to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
     // then. So the command is retried.
-    wait_until("it is forgotten", || nc.request("FORGET_CONSUMER|c") == "OK");
+    wait_until("it is forgotten", || client.request("FORGET_CONSUMER|c") == "OK");
     assert!(has_new_format());
-    let refused = nc.refused("FORGET_CONSUMER|c", "not_registered");
+    let refused = client.refused("FORGET_CONSUMER|c", "not_registered");
     assert!(refused.starts_with("no persistent consumer is called"), "{refused}");
     assert_ne!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is new");
 }
@@ -125,19 +125,19 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
 #[test]
 fn headers_and_null_are_shown_on_request_also_after_a_restart() {
     let (dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    nc.refused("PRODUCE_ONCE_WITH|1|a=b|t|k|v", "not_registered");
-    nc.refused("PRODUCE_WITH|a=%zz|t|k|v", "bad_escape");
-    nc.refused("PRODUCE_WITH|=b|t|k|v", "bad_command");
+    let mut client = broker.connect();
+    client.refused("PRODUCE_ONCE_WITH|1|a=b|t|k|v", "not_registered");
+    client.refused("PRODUCE_WITH|a=%zz|t|k|v", "bad_escape");
+    client.refused("PRODUCE_WITH|=b|t|k|v", "bad_command");
     let p = partition_of("k");
     // After HEADERS, the records that a client gets by SUBSCRIBE, FETCH and LAST have headers.
     let mut reader = broker.connect();
     assert_eq!(reader.request("HEADERS"), "OK");
     assert_eq!(reader.request("SUBSCRIBE|t"), "OK");
-    assert_eq!(nc.request("PRODUCE_WITH|a=1&a=x%7Cy&b|t|k|v|w"), format!("ACK|t|0|{p}"));
-    assert_eq!(nc.request("REGISTER_PRODUCER|nc"), "OK");
+    assert_eq!(client.request("PRODUCE_WITH|a=1&a=x%7Cy&b|t|k|v|w"), format!("ACK|t|0|{p}"));
+    assert_eq!(client.request("REGISTER_PRODUCER|nc"), "OK");
     for _ in 0..2 {
-        assert_eq!(nc.request("PRODUCE_ONCE_WITH|1||t|k|\\0"), format!("ACK|t|1|{p}"));
+        assert_eq!(client.request("PRODUCE_ONCE_WITH|1||t|k|\\0"), format!("ACK|t|1|{p}"));
     }
     let (first, second) =
         (format!("MESSAGE|t|0|{p}|k|v\\pw|a=1&a=x%7Cy&b="), format!("MESSAGE|t|1|{p}|k|\\0"));
@@ -160,10 +160,10 @@ fn headers_and_null_are_shown_on_request_also_after_a_restart() {
 #[test]
 fn the_largest_numbers_get_a_reply() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
-    nc.acked("PRODUCE|a|k|v");
-    assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+    client.acked("PRODUCE|a|k|v");
+    assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     for number in ["0", "4294967295", "4294967296", "18446744073709551615", "18446744073709551616"]
     {
         for command in [
@@ -174,9 +174,9 @@ fn the_largest_numbers_get_a_reply() {
             format!("ACK|a|{number}|0"),
             format!("ACK|a|0|{number}"),
         ] {
-            nc.send(&command);
-            nc.send("PING|behind");
-            while nc.line().unwrap_or_else(|| panic!("{command} ends the connection"))
+            client.send(&command);
+            client.send("PING|behind");
+            while client.line().unwrap_or_else(|| panic!("{command} ends the connection"))
                 != "PONG|behind"
             {}
         }
@@ -186,43 +186,43 @@ fn the_largest_numbers_get_a_reply() {
 #[test]
 fn a_line_of_two_mebibytes_is_refused_in_order() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    nc.send(&format!("PING|before\nPRODUCE|t|k|{}\nPING|after", "x".repeat(2 << 20)));
-    nc.expect("PONG|before");
-    assert!(nc.line().expect("a reply").starts_with("ERR|too_large|"));
-    nc.expect("PONG|after");
+    let mut client = broker.connect();
+    client.send(&format!("PING|before\nPRODUCE|t|k|{}\nPING|after", "x".repeat(2 << 20)));
+    client.expect("PONG|before");
+    assert!(client.line().expect("a reply").starts_with("ERR|too_large|"));
+    client.expect("PONG|after");
     let payload = "x".repeat((1 << 20) - "PRODUCE|t|k|".len());
-    assert!(nc.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|t|0|"));
-    nc.refused(&format!("PRODUCE|t|k|{payload}x"), "too_large");
+    assert!(client.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|t|0|"));
+    client.refused(&format!("PRODUCE|t|k|{payload}x"), "too_large");
 }
 
 #[test]
 fn replies_come_in_the_order_of_the_commands() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let commands: String = (0..500).map(|n| format!("PRODUCE|t|k|{n}\nPING|{n}\nNOPE\n")).collect();
-    nc.send_bytes(commands.as_bytes());
+    client.send_bytes(commands.as_bytes());
     for n in 0..500 {
-        assert!(nc.line().expect("a reply").starts_with(&format!("ACK|t|{n}|")));
-        nc.expect(&format!("PONG|{n}"));
-        assert!(nc.line().expect("a reply").starts_with("ERR|bad_command|"));
+        assert!(client.line().expect("a reply").starts_with(&format!("ACK|t|{n}|")));
+        client.expect(&format!("PONG|{n}"));
+        assert!(client.line().expect("a reply").starts_with("ERR|bad_command|"));
     }
 }
 
 #[test]
-fn cumulative_acknowledgements_count_what_is_stored_and_errors_stand_between() {
+fn cumulative_acks_count_stored_records_and_stay_in_order_with_errors() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     let mut commands = String::new();
     for n in 0..100 {
         let topic = if n == 60 { "a//b" } else { "a/b" };
         commands += &format!("PRODUCE|{topic}|k|{n}\n");
     }
-    nc.send_bytes(format!("{commands}PING|end\n").as_bytes());
+    client.send_bytes(format!("{commands}PING|end\n").as_bytes());
     let (mut before, mut after, mut refused) = (0, 0, false);
     loop {
-        let line = nc.line().expect("a reply");
+        let line = client.line().expect("a reply");
         if let Some(count) = line.strip_prefix("ACKS|") {
             let count: u32 = count.parse().expect("a number");
             *(if refused { &mut after } else { &mut before }) += count;
@@ -239,41 +239,41 @@ fn cumulative_acknowledgements_count_what_is_stored_and_errors_stand_between() {
 #[test]
 fn produce_once_appends_once_whatever_the_connection() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
-    let first = nc.request("PRODUCE_ONCE|10000|t|k|v");
-    assert_eq!(nc.request("PRODUCE_ONCE|10000|t|k|v"), first);
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+    let first = client.request("PRODUCE_ONCE|10000|t|k|v");
+    assert_eq!(client.request("PRODUCE_ONCE|10000|t|k|v"), first);
     // The broker accepts a sequence number far below the producer's highest one. Otherwise, a
     // single huge number would prevent the producer from ever using lower numbers.
-    let second = nc.request("PRODUCE_ONCE|1|t|k|v");
+    let second = client.request("PRODUCE_ONCE|1|t|k|v");
     assert!(second.starts_with("ACK|t|1|"));
-    assert_eq!(nc.request("PRODUCE_ONCE|1|t|k|v"), second);
+    assert_eq!(client.request("PRODUCE_ONCE|1|t|k|v"), second);
     let mut other = broker.connect();
     assert_eq!(other.request("REGISTER_PRODUCER|p"), "OK");
     assert_eq!(other.request("PRODUCE_ONCE|10000|t|k|v"), first);
     // Without a key, the partition is the sequence modulo the number of partitions.
-    assert!(nc.request("PRODUCE_ONCE|10003|x||v").ends_with("|1"));
-    assert!(nc.request("PRODUCE_ONCE|10002|x||v").ends_with("|0"));
+    assert!(client.request("PRODUCE_ONCE|10003|x||v").ends_with("|1"));
+    assert!(client.request("PRODUCE_ONCE|10002|x||v").ends_with("|0"));
     // Each producer has its own sequences.
     assert_eq!(other.request("REGISTER_PRODUCER|q"), "OK");
     assert!(other.request("PRODUCE_ONCE|1|t|k|v").starts_with("ACK|t|3|"));
 }
 
 #[test]
-fn a_sequence_that_may_be_a_repeat_is_refused() {
+fn a_sequence_below_the_deduplication_window_is_refused() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     let records: Vec<_> = (1..=8_192 + 5).map(|n| format!("PRODUCE_ONCE|{n}|t|k|v")).collect();
-    nc.send(&records.join("\n"));
-    nc.send("PING|all");
-    while nc.line().as_deref() != Some("PONG|all") {}
-    nc.refused("PRODUCE_ONCE|5|t|k|v", "bad_sequence");
-    assert_eq!(nc.request("PRODUCE_ONCE|6|t|k|v"), "ACKS|1");
+    client.send(&records.join("\n"));
+    client.send("PING|all");
+    while client.line().as_deref() != Some("PONG|all") {}
+    client.refused("PRODUCE_ONCE|5|t|k|v", "bad_sequence");
+    assert_eq!(client.request("PRODUCE_ONCE|6|t|k|v"), "ACKS|1");
 }
 
 #[test]
-fn subscribers_get_what_matches_from_then_on_and_once() {
+fn subscribers_get_each_new_matching_record_once() {
     let (_dir, broker) = start_broker(&[]);
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     producer.request("PRODUCE|metrics/a|k|old");
@@ -317,12 +317,12 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
     let (dir, broker) = start_broker(&[]);
     let mut producer = broker.connect();
     let p = partition_of("k");
-    let at = |position: u64| {
+    let positions_reply = |position: u64| {
         if p == 0 { format!("OK|0:{position},1:0") } else { format!("OK|0:0,1:{position}") }
     };
     producer.request("PRODUCE|t|k|before");
     let mut consumer = broker.connect();
-    assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), at(1));
+    assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), positions_reply(1));
     for n in 0..10 {
         producer.request(&format!("PRODUCE|t|k|{n}"));
     }
@@ -339,7 +339,7 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     let mut consumer = broker.connect();
-    assert_eq!(consumer.request("REGISTER_CONSUMER|c|persistent"), at(5));
+    assert_eq!(consumer.request("REGISTER_CONSUMER|c|persistent"), positions_reply(5));
     assert_eq!(consumer.request("SUBSCRIBE|#"), "OK");
     for n in 4..10 {
         consumer.expect(&format!("MESSAGE|t|{}|{p}|k|{n}", n + 1));
@@ -349,48 +349,48 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
 #[test]
 fn fetch_pages_waits_and_returns_the_next_offsets() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let p = partition_of("k");
     for n in 0..1500 {
-        nc.send(&format!("PRODUCE|t/{}|k|{n}", n % 3));
+        client.send(&format!("PRODUCE|t/{}|k|{n}", n % 3));
     }
-    nc.expect_acks(1500);
-    let listing = nc.listing("FETCH|#|0");
+    client.expect_acks(1500);
+    let listing = client.listing("FETCH|#|0");
     assert_eq!(listing.len(), 1001);
-    let listing = nc.listing(&format!("FETCH|t/1|1000|{p}|100|0"));
+    let listing = client.listing(&format!("FETCH|t/1|1000|{p}|100|0"));
     assert_eq!(listing.len(), 101);
     assert_eq!(listing[0], format!("MESSAGE|t/1|1000|{p}|k|1000"));
     assert_eq!(listing[100], format!("END|100|{p}:1298"));
-    assert_eq!(nc.listing(&format!("FETCH|#|1500|{p}|10|0")), [format!("END|0|{p}:1500")]);
-    assert_eq!(nc.listing(&format!("FETCH|none|0|{p}|10|0")), [format!("END|0|{p}:1500")]);
+    assert_eq!(client.listing(&format!("FETCH|#|1500|{p}|10|0")), [format!("END|0|{p}:1500")]);
+    assert_eq!(client.listing(&format!("FETCH|none|0|{p}|10|0")), [format!("END|0|{p}:1500")]);
     // A waiting FETCH returns when a record comes in.
-    nc.send(&format!("FETCH|#|1500|{p}|10|20000"));
+    client.send(&format!("FETCH|#|1500|{p}|10|20000"));
     let mut other = broker.connect();
     other.request("PRODUCE|late|k|x");
-    nc.expect(&format!("MESSAGE|late|1500|{p}|k|x"));
-    nc.expect(&format!("END|1|{p}:1501"));
+    client.expect(&format!("MESSAGE|late|1500|{p}|k|x"));
+    client.expect(&format!("END|1|{p}:1501"));
     // If no record comes in, the FETCH returns when its time limit ends.
-    assert_eq!(nc.listing(&format!("FETCH|none|1501|{p}|10|50")), [format!("END|0|{p}:1501")]);
+    assert_eq!(client.listing(&format!("FETCH|none|1501|{p}|10|50")), [format!("END|0|{p}:1501")]);
 }
 
 #[test]
 fn last_and_topics_know_every_matching_topic() {
     let (dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for n in 0..4 {
-        nc.request(&format!("PRODUCE|a/x||{n}"));
+        client.request(&format!("PRODUCE|a/x||{n}"));
     }
-    nc.request("PRODUCE|a/y|k|only");
-    nc.request("PRODUCE|$hidden|k|h");
-    let check = |nc: &mut LineClient| {
-        assert_eq!(nc.listing("TOPICS|#"), ["TOPIC|a/x|4", "TOPIC|a/y|1", "END|2"]);
-        assert_eq!(nc.listing("TOPICS|$hidden"), ["TOPIC|$hidden|1", "END|1"]);
-        let last = nc.listing("LAST|a/+");
+    client.request("PRODUCE|a/y|k|only");
+    client.request("PRODUCE|$hidden|k|h");
+    let check = |client: &mut LineClient| {
+        assert_eq!(client.listing("TOPICS|#"), ["TOPIC|a/x|4", "TOPIC|a/y|1", "END|2"]);
+        assert_eq!(client.listing("TOPICS|$hidden"), ["TOPIC|$hidden|1", "END|1"]);
+        let last = client.listing("LAST|a/+");
         assert!(last[0].starts_with("MESSAGE|a/x|") && last[0].ends_with("||3"), "{last:?}");
         assert!(last[1].ends_with("|k|only"), "{last:?}");
         assert_eq!(last[2], "END|2");
     };
-    check(&mut nc);
+    check(&mut client);
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     check(&mut broker.connect());
@@ -402,9 +402,9 @@ fn last_and_topics_know_every_matching_topic() {
 #[test]
 fn cluster_names_the_broker_and_its_partitions() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    nc.request("PRODUCE|t|k|v");
-    let listing = nc.listing("CLUSTER");
+    let mut client = broker.connect();
+    client.request("PRODUCE|t|k|v");
+    let listing = client.listing("CLUSTER");
     assert_eq!(listing[0], format!("BROKER|1|{}|alive", broker.address));
     let ends = if partition_of("k") == 0 { [1, 0] } else { [0, 1] };
     assert_eq!(listing[1], format!("PARTITION|0|1|0|{}", ends[0]));
@@ -427,7 +427,7 @@ fn http_reports_liveness_readiness_and_metrics() {
 }
 
 #[test]
-fn a_second_pattern_brings_its_older_records_and_repeats_no_other() {
+fn a_second_pattern_delivers_its_backlog_without_duplicates() {
     let (_dir, broker) = start_broker(&[]);
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     consumer.request("REGISTER_CONSUMER|c|1");
@@ -451,23 +451,23 @@ fn a_second_pattern_brings_its_older_records_and_repeats_no_other() {
 #[test]
 fn commands_sent_before_a_half_close_get_replies() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    nc.send_bytes(b"PRODUCE|t|k|v\nFETCH|none|0|0|1|100\nPING|x\nPING|not a line");
-    nc.socket.shutdown(std::net::Shutdown::Write).expect("shut");
-    assert!(nc.line().expect("a reply").starts_with("ACK|t|0|"));
-    assert!(nc.line().expect("a reply").starts_with("END|0|"));
-    nc.expect("PONG|x");
-    assert_eq!(nc.line(), None);
+    let mut client = broker.connect();
+    client.send_bytes(b"PRODUCE|t|k|v\nFETCH|none|0|0|1|100\nPING|x\nPING|not a line");
+    client.socket.shutdown(std::net::Shutdown::Write).expect("shut");
+    assert!(client.line().expect("a reply").starts_with("ACK|t|0|"));
+    assert!(client.line().expect("a reply").starts_with("END|0|"));
+    client.expect("PONG|x");
+    assert_eq!(client.line(), None);
 }
 
 #[test]
 fn last_finds_every_topic_of_a_batch() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let lines: String = (0..500).map(|n| format!("PRODUCE|many/{}|k|{n}\n", n % 100)).collect();
-    nc.send_bytes(lines.as_bytes());
-    nc.expect_acks(500);
-    let last = nc.listing("LAST|many/#");
+    client.send_bytes(lines.as_bytes());
+    client.expect_acks(500);
+    let last = client.listing("LAST|many/#");
     assert_eq!(last.len(), 101);
     assert!(last.iter().take(100).all(|line| {
         let number: u32 = line.rsplit('|').next().and_then(|n| n.parse().ok()).expect("a number");
@@ -504,17 +504,17 @@ fn last_finds_a_topic_that_is_being_written() {
 #[test]
 fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
     let (dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for record in ["jobs/tables/dropped|jobs|", "jobs/tables/old|jobs|{}"] {
-        nc.request(&format!("PRODUCE|{record}"));
+        client.request(&format!("PRODUCE|{record}"));
     }
-    (0..10).for_each(|_| drop(nc.request("PRODUCE|other|jobs|v")));
-    nc.request("PRODUCE|jobs/tables/recent|jobs|{}");
+    (0..10).for_each(|_| drop(client.request("PRODUCE|other|jobs|v")));
+    client.request("PRODUCE|jobs/tables/recent|jobs|{}");
     broker.terminate();
     let broker = BrokerProcess::start(dir.path());
-    let mut nc = broker.connect();
-    let partition = nc.listing("LAST|other")[0].split('|').nth(3).expect("a record").to_owned();
-    let renewed = nc.listing(&format!("FETCH|jobs/#|13|{partition}|10|60000"));
+    let mut client = broker.connect();
+    let partition = client.listing("LAST|other")[0].split('|').nth(3).expect("a record").to_owned();
+    let renewed = client.listing(&format!("FETCH|jobs/#|13|{partition}|10|60000"));
     assert_eq!(renewed[0], format!("MESSAGE|jobs/tables/old|13|{partition}|jobs|{{}}"));
     assert_eq!(renewed.len(), 2, "{renewed:?}");
 }
@@ -522,30 +522,30 @@ fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
 #[test]
 fn registrations_without_records_evict_no_producer() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    assert_eq!(nc.request("REGISTER_PRODUCER|first"), "OK");
-    let stored = nc.request("PRODUCE_ONCE|1|t|k|v");
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|first"), "OK");
+    let stored = client.request("PRODUCE_ONCE|1|t|k|v");
     for n in 0..20_000 {
-        nc.send(&format!("REGISTER_PRODUCER|other{n}"));
+        client.send(&format!("REGISTER_PRODUCER|other{n}"));
         if n % 100 == 99 {
-            (0..100).for_each(|_| nc.expect("OK"));
+            (0..100).for_each(|_| client.expect("OK"));
         }
     }
-    assert_eq!(nc.request("REGISTER_PRODUCER|first"), "OK");
-    assert_eq!(nc.request("PRODUCE_ONCE|1|t|k|v"), stored);
+    assert_eq!(client.request("REGISTER_PRODUCER|first"), "OK");
+    assert_eq!(client.request("PRODUCE_ONCE|1|t|k|v"), stored);
 }
 
 #[test]
 fn a_ping_waits_for_every_acknowledgement_of_its_connection() {
     for _ in 0..5 {
         let (dir, broker) = start_broker(&[]);
-        let mut nc = broker.connect();
+        let mut client = broker.connect();
         let p = partition_of("k");
-        assert!(nc.request("REGISTER_CONSUMER|a|1").starts_with("OK|"));
-        nc.request("PRODUCE|t|k|v");
-        nc.send(&format!("ACK|t|0|{p}\nREGISTER_CONSUMER|b|1\nPING|x"));
-        assert!(nc.line().expect("a reply").starts_with("OK|"));
-        nc.expect("PONG|x");
+        assert!(client.request("REGISTER_CONSUMER|a|1").starts_with("OK|"));
+        client.request("PRODUCE|t|k|v");
+        client.send(&format!("ACK|t|0|{p}\nREGISTER_CONSUMER|b|1\nPING|x"));
+        assert!(client.line().expect("a reply").starts_with("OK|"));
+        client.expect("PONG|x");
         broker.kill();
         let broker = BrokerProcess::start(dir.path());
         let positions = broker.connect().request("REGISTER_CONSUMER|a|1");
@@ -554,21 +554,21 @@ fn a_ping_waits_for_every_acknowledgement_of_its_connection() {
 }
 
 #[test]
-fn records_are_pushed_to_a_connection_that_goes_on_producing() {
+fn records_are_pushed_to_a_connection_that_keeps_producing() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    nc.send("SUBSCRIBE|t");
-    nc.expect("OK");
+    let mut client = broker.connect();
+    client.send("SUBSCRIBE|t");
+    client.expect("OK");
     // The client sends far more records than the broker can take in one read from the connection. This keeps the broker
     // busy with input, and it must still push records to the client meanwhile.
-    let writer = nc.socket.try_clone().expect("cloned");
+    let writer = client.socket.try_clone().expect("cloned");
     let sender = std::thread::spawn(move || {
         let lines: String = (0..20_000).map(|n| format!("PRODUCE|t|k|{n}\n")).collect();
         std::io::Write::write_all(&mut &writer, lines.as_bytes()).expect("the broker reads");
     });
     let (mut pushed, mut acknowledged, mut before_the_end) = (0, 0, 0);
     while pushed < 20_000 {
-        match nc.line().expect("a line") {
+        match client.line().expect("a line") {
             line if line.starts_with("MESSAGE|") => {
                 pushed += 1;
                 before_the_end += u32::from(acknowledged < 20_000);
@@ -586,23 +586,23 @@ fn records_are_pushed_to_a_connection_that_goes_on_producing() {
 #[test]
 fn replies_arrive_though_input_is_left_unread() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let payload = "x".repeat(100_000);
     for _ in 0..20 {
-        nc.request(&format!("PRODUCE|t|k|{payload}"));
+        client.request(&format!("PRODUCE|t|k|{payload}"));
     }
     let trailing = "PING|never\n".repeat(5000);
-    nc.send_bytes(format!("FETCH|t|0\nQUIT\n{trailing}").as_bytes());
+    client.send_bytes(format!("FETCH|t|0\nQUIT\n{trailing}").as_bytes());
     for _ in 0..20 {
-        assert!(nc.line().expect("a record").starts_with("MESSAGE|t|"));
+        assert!(client.line().expect("a record").starts_with("MESSAGE|t|"));
     }
-    assert!(nc.line().expect("the end").starts_with("END|20|"));
-    nc.expect("BYE");
-    assert_eq!(nc.line(), None);
+    assert!(client.line().expect("the end").starts_with("END|20|"));
+    client.expect("BYE");
+    assert_eq!(client.line(), None);
 }
 
 #[test]
-fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
+fn records_of_an_earlier_connection_may_be_acknowledged_on_the_next() {
     let (_dir, broker) = start_broker(&[]);
     let p = partition_of("k");
     let mut first = broker.connect();
@@ -621,8 +621,8 @@ fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
     next.expect("OK");
     let mut sent: Vec<_> = (0..11).map(|_| next.line().expect("the rest")).collect();
     sent.retain(|line| line != "PONG|x");
-    let due: Vec<_> = (1990..2000).map(|n| format!("MESSAGE|a|{n}|{p}|k|{n}")).collect();
-    assert_eq!(sent, due);
+    let expected: Vec<_> = (1990..2000).map(|n| format!("MESSAGE|a|{n}|{p}|k|{n}")).collect();
+    assert_eq!(sent, expected);
     let positions = broker.connect().request("REGISTER_CONSUMER|c|1");
     assert!(positions.contains(&format!("{p}:1990")), "{positions}");
 }

@@ -1,4 +1,4 @@
-//! Tests that reads are up to date. Once any client has received a record or its acknowledgement, every broker must
+//! Tests that reads are linearizable. Once any client has received a record or its acknowledgement, every broker must
 //! return that record.
 
 use crate::support::cluster::Cluster;
@@ -16,9 +16,10 @@ fn count(listing: &[String]) -> u64 {
 }
 
 #[test]
-fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
+fn an_acknowledged_record_is_readable_at_every_broker() {
     let cluster = Cluster::start(3, &["--partitions", "2"]);
-    let mut brokers: Vec<_> = cluster.ids().into_iter().map(|id| (id, cluster.nc(id))).collect();
+    let mut brokers: Vec<_> =
+        cluster.ids().into_iter().map(|id| (id, cluster.connect(id))).collect();
     for round in 0..ROUNDS {
         // The brokers' roles rotate in each round. So every broker must return a record that was
         // produced through another broker.
@@ -28,18 +29,18 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
         let fields: Vec<_> = acked.split('|').collect();
         let [_, _, offset, partition] = fields[..] else { panic!("{acked}") };
         let stored = format!("MESSAGE|seen/t|{offset}|{partition}|key|{round}");
-        let shows = |listing: &[String]| listing.contains(&stored);
+        let has_record = |listing: &[String]| listing.contains(&stored);
         match round % 6 {
             0 => {
                 let fetched = reader.listing(&format!("FETCH|seen/t|{offset}|{partition}|10|0"));
-                assert!(shows(&fetched), "{stored}: {fetched:?}");
+                assert!(has_record(&fetched), "{stored}: {fetched:?}");
             }
-            1 => assert!(shows(&reader.listing("FETCH|seen/#|0")), "{stored}"),
+            1 => assert!(has_record(&reader.listing("FETCH|seen/#|0")), "{stored}"),
             2 => {
                 let last = reader.listing("LAST|seen/+");
-                assert!(shows(&last), "{stored}: {last:?}");
-                // A record that was shown to one reader is also shown to the next one.
-                assert!(shows(&other.listing("LAST|seen/t")), "{stored}");
+                assert!(has_record(&last), "{stored}: {last:?}");
+                // A record that was returned to one reader is also returned to the next one.
+                assert!(has_record(&other.listing("LAST|seen/t")), "{stored}");
             }
             3 => {
                 let topics = reader.listing("TOPICS|seen/t");
@@ -65,13 +66,13 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
 }
 
 #[test]
-fn a_record_that_was_acknowledged_is_shown_while_a_new_leader_is_elected() {
+fn an_acknowledged_record_is_readable_during_an_election() {
     let mut cluster = Cluster::start(3, &["--partitions", "1"]);
     let leader = cluster.agreed_leader("partition 0");
     let mut followers = cluster.ids();
     followers.retain(|id| *id != leader);
-    let mut readers: Vec<_> = followers.iter().map(|id| cluster.nc(*id)).collect();
-    let mut producer = cluster.nc(leader);
+    let mut readers: Vec<_> = followers.iter().map(|id| cluster.connect(*id)).collect();
+    let mut producer = cluster.connect(leader);
     for n in 0..20 {
         producer.acked(&format!("PRODUCE|t|key|{n}"));
     }

@@ -82,7 +82,7 @@ impl RestClient {
         (status, response.parse().expect("JSON"))
     }
 
-    /// Sends a GET without waiting for the response. With HTTP/1.0, the response is not cut into chunks.
+    /// Sends a GET without waiting for the response. With HTTP/1.0, the response is not chunked.
     fn begin(&self, path: &str) -> SseClient {
         let request = format!("GET {path} HTTP/1.0\r\nHost: x\r\n{}\r\n", self.headers);
         SseClient { lines: BufReader::new(send_raw(self.address, request)), id: String::new() }
@@ -108,7 +108,7 @@ impl SseClient {
         for line in (&mut self.lines).lines() {
             // The deadline is checked here, because `alive` events keep the socket from timing out.
             assert!(Instant::now() < deadline, "no event came in time");
-            match line.expect("the stream goes on").split_once(": ") {
+            match line.expect("the stream stays open").split_once(": ") {
                 Some(("id", id)) => id.clone_into(&mut self.id),
                 Some(("event", event)) => event.clone_into(&mut name),
                 Some(("data", _)) if name == "alive" => name.clear(),
@@ -138,7 +138,7 @@ fn text(value: &Value) -> &str {
 }
 
 #[test]
-fn the_ten_lines_of_the_documentation_work() {
+fn the_curl_examples_of_the_documentation_work() {
     let (dir, broker, root) = start(&["--require-auth"]);
     let ada = json!({"username": "ada", "password": "correct horse", "rights": ["admin"]});
     root.with_header("Content-Type: application/json").request("POST /auth/register", ada, 201);
@@ -151,7 +151,7 @@ fn the_ten_lines_of_the_documentation_work() {
     shell.arg("-ec").arg(lines.replace(":7070", &format!(":{}", broker.http.port())));
     shell.env("no_proxy", "*").stdout(std::fs::File::create(&output).expect("a file"));
     assert!(shell.status().expect("a shell").success());
-    // The subscription goes on in the background, until the broker ends.
+    // The subscription continues in the background, until the broker ends.
     wait_until("the event arrives", || file_contains(&output, br#""data":"order 17"}"#));
     let output = std::fs::read_to_string(output).expect("text");
     assert!(!output.contains("\"error\""), "{output}");
@@ -267,7 +267,7 @@ fn waiting_workers_are_exempt_from_request_and_pre_auth_limits() {
 }
 
 #[test]
-fn a_stream_continues_after_any_event_without_loss_or_repeat() {
+fn a_stream_resumes_after_any_event_without_loss_or_duplicates() {
     let (_dir, _broker, client) = start(&["--partitions", "3"]);
     let (mut first, _other) = (client.subscribe("a/+"), client.subscribe("a/%23"));
     // The records are many times as long as one read of a stream.
@@ -348,9 +348,9 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
     let (_dir, broker, client) = start(&["--partitions", "1", "--compression", "none"]);
     // A response holds five of these messages, which is more than the buffers of a socket hold. The broker's budget
     // allows thirteen such responses.
-    let (mut nc, line) =
+    let (mut line_client, line) =
         (broker.connect(), format!("PRODUCE|$queue/jobs||{}", "x".repeat(1_000_000)));
-    (0..70).for_each(|_| nc.acked(&line));
+    (0..70).for_each(|_| line_client.acked(&line));
     let rest = format!("GET {JOBS}?max=5&hold=1h HTTP/1.0\r\nHost: x\r\n\r\n");
     let body = r#"{"QueueUrl":"jobs","MaxNumberOfMessages":5,"VisibilityTimeout":3600}"#;
     let head = "POST / HTTP/1.0\r\nHost: x\r\nX-Amz-Target: AmazonSQS.ReceiveMessage";
@@ -458,10 +458,12 @@ fn invalid_requests_are_rejected_with_problem_details() {
     client.request("POST /messages/queues", json!({"name": "jobs"}), 201);
     let too_long = format!(r#"{{"data":"{}"}}"#, "x".repeat((1 << 20) + 1));
     let bodies = ["", "{", "[]", "[[1]]", "7", r#"{"data":1,"x":1}"#, r#"{"data":"\ud800"}"#];
-    let more = [r#"{"data":"?","encoding":"base64"}"#, &too_long, &" ".repeat((3 << 20) + 65_537)];
+    let other_bodies =
+        [r#"{"data":"?","encoding":"base64"}"#, &too_long, &" ".repeat((3 << 20) + 65_537)];
     let mut invalid = Vec::new();
     for path in [JOBS, &format!("{TOPIC}/t")] {
-        invalid.extend(bodies.iter().chain(&more).map(|body| (format!("POST {path}"), *body)));
+        invalid
+            .extend(bodies.iter().chain(&other_bodies).map(|body| (format!("POST {path}"), *body)));
     }
     for query in ["max=0", "max=10001", "max=x", "wait=6m", "wait=-1", "hold=1e99", "ack=1", "x=1"]
     {
@@ -532,7 +534,7 @@ fn every_broker_of_a_cluster_serves_every_request() {
 }
 
 #[test]
-fn a_stream_whose_broker_is_killed_continues_at_another_without_loss_or_repeat() {
+fn a_stream_resumes_at_another_broker_without_loss_or_duplicates() {
     let mut cluster = Cluster::start(3, &["--partitions", "2"]);
     let victim = cluster.agreed_leader("partition 0");
     let [writer, other] =

@@ -1,7 +1,7 @@
 //! Tests metrics with labels: OTLP in, and PromQL out. tests/e2e/test_metrics.py adds real senders.
 
+mod duplicate_samples;
 mod limits;
-mod repeats;
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
 /// Returns the beginning of the current hour.
-fn this_hour() -> u64 {
+fn hour_start_ms() -> u64 {
     now_ms() / HOUR_MS * HOUR_MS
 }
 
@@ -30,8 +30,8 @@ fn point(ms: u64, value: i64, town: &str) -> Value {
     json!({"timeUnixNano": format!("{ms}000000"), "asInt": value.to_string(), "attributes": attributes})
 }
 
-/// Returns a request with the counter `orders`. `temporality` is 1 for deltas and 2 for totals.
-fn orders(service: &str, temporality: u8, points: &[Value]) -> String {
+/// Returns a request with the counter `orders_request`. `temporality` is 1 for deltas and 2 for totals.
+fn orders_request(service: &str, temporality: u8, points: &[Value]) -> String {
     let resource =
         json!({"attributes": [{"key": "service.name", "value": {"stringValue": service}}]});
     let sum =
@@ -52,7 +52,7 @@ fn promql(http: SocketAddr, path: &str, query: &str) -> Value {
 }
 
 /// Returns the values of an instant query, in the order of their labels.
-fn at(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
+fn instant_query(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
     let response = promql(http, &format!("query?time={}", ms as f64 / 1000.0), query);
     let number =
         |it: &Value| it["value"][1].as_str().and_then(|text| text.parse().ok()).expect("a number");
@@ -68,18 +68,18 @@ fn post_bytes(http: SocketAddr, path: &str, content_type: &str, body: &[u8]) -> 
 
 #[test]
 fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let first = orders("shop", 1, &[point(ms + 1000, 4, "Ipoh"), point(ms, 3, "Ipoh")]);
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
+    let first = orders_request("shop", 1, &[point(ms + 1000, 4, "Ipoh"), point(ms, 3, "Ipoh")]);
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(export(broker.http, &first), json!({}));
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     export(broker.http, &first);
-    export(broker.http, &orders("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
+    export(broker.http, &orders_request("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
     let topics = broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+");
     assert!(topics[0].ends_with("|4"), "{topics:?}");
     let values = [ms - 1, ms, ms + 1000, ms + 2000]
-        .map(|ms| at(broker.http, "orders_total{town='Ipoh'}", ms));
+        .map(|ms| instant_query(broker.http, "orders_total{town='Ipoh'}", ms));
     assert_eq!(values, [[0.0], [3.0], [7.0], [12.0]]);
     // The first request is repeated, this time after a later request. Then twenty deltas are sent at once.
     export(broker.http, &first);
@@ -87,32 +87,32 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     std::thread::scope(|scope| {
         for nth in 0..20 {
             scope.spawn(move || {
-                export(http, &orders("shop", 1, &[point(ms + 3000 + nth, 1, "Ipoh")]))
+                export(http, &orders_request("shop", 1, &[point(ms + 3000 + nth, 1, "Ipoh")]))
             });
         }
     });
-    assert_eq!(at(http, "orders_total", ms + 4000), [32.0]);
-    // An older sample that is not a repeat is kept.
-    export(broker.http, &orders("shop", 2, &[point(ms + 500, 6, "Ipoh")]));
-    assert_eq!(at(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [5.0]);
+    assert_eq!(instant_query(http, "orders_total", ms + 4000), [32.0]);
+    // An older sample that is not a duplicate is kept.
+    export(broker.http, &orders_request("shop", 2, &[point(ms + 500, 6, "Ipoh")]));
+    assert_eq!(instant_query(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [5.0]);
 }
 
 #[test]
 fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
     let (_dir, broker) = start_broker(&["--max-series=3", "--max-source-series=2"]);
-    let ms = this_hour();
+    let ms = hour_start_ms();
     for (service, ms, count, expected) in [
         ("shop", ms, 1, "2 series (--max-source-series): orders_total of shop."),
         ("bank", ms, 2, "3 series (--max-series): orders_total of bank."),
         ("shop", ms + 1, 1, "--max-series"),
         ("shop", ms * 5, 3, "over a day ahead"),
     ] {
-        let request = orders(service, 2, &["a", "b", "c"].map(|town| point(ms, 1, town)));
+        let request = orders_request(service, 2, &["a", "b", "c"].map(|town| point(ms, 1, town)));
         let rejected = &export(broker.http, &request)["partialSuccess"];
         assert!(rejected.to_string().contains(expected), "{rejected}");
         assert_eq!(rejected["rejectedDataPoints"], count, "{rejected}");
     }
-    assert_eq!(at(broker.http, "sum(count_over_time(orders_total[1m]))", ms + 1), [5.0]);
+    assert_eq!(instant_query(broker.http, "sum(count_over_time(orders_total[1m]))", ms + 1), [5.0]);
 }
 
 #[test]
@@ -151,15 +151,15 @@ fn an_invalid_or_oversized_body_is_rejected() {
             415,
         ),
     ] {
-        let got = post_bytes(broker.http, path, kind, &body);
-        assert_eq!(got, status, "{path} {kind} {}", body.len());
+        let actual = post_bytes(broker.http, path, kind, &body);
+        assert_eq!(actual, status, "{path} {kind} {}", body.len());
     }
 }
 
 #[test]
 fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
     let (dir, broker) = start_broker(&["--require-auth"]);
-    let ms = this_hour();
+    let ms = hour_start_ms();
     let send = |key: &str, path: &str, body: &str| {
         let (status, response) = request_with_key(broker.http, key, &format!("POST {path}"), body);
         (status, serde_json::from_str::<Value>(&response).expect("JSON"))
@@ -168,7 +168,7 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
     let new_key = json!({"id": "shop", "rights": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
     let key = create_key(broker.http, &root, &new_key.to_string());
     let statuses = [(&key, "shop"), (&key, "bank"), (&root, "bank")].map(|(key, service)| {
-        send(key, "/v1/metrics", &orders(service, 2, &[point(ms, 1, "a")])).0
+        send(key, "/v1/metrics", &orders_request(service, 2, &[point(ms, 1, "a")])).0
     });
     assert_eq!(statuses, [200, 403, 200]);
     assert_eq!(send(&root, "/api/v1/label/job/values", "").1["data"], json!(["bank", "shop"]));
@@ -180,26 +180,26 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
 
 #[test]
 fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_samples() {
-    let (dir, end_ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let (dir, end_ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
     let start_ms = end_ms - 3 * HOUR_MS;
     let broker = InProcessBroker::start(dir.path(), -5 * HOUR_MS.cast_signed());
-    let mut nc = LineClient::connect(broker.address);
-    // The samples claim an interval of a second. Those that a query of three hours does not need are left out.
+    let mut client = LineClient::connect(broker.address);
+    // The samples claim an interval of a second. Those that a query of three hours does not need are omitted.
     for ms in (start_ms..=end_ms).step_by(MINUTE_MS as usize) {
         broker.set_clock(ms - 1400);
         let cpu = json!({"ts": ms - 1400, "value": 50, "usage_us": (ms - start_ms) * 500});
-        produce(&mut nc, "metrics/docker/nas/web/cpu", &cpu);
+        produce(&mut client, "metrics/docker/nas/web/cpu", &cpu);
     }
     let info = json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "limit_cpus": 2});
-    produce(&mut nc, "info/docker/nas/web", &info);
+    produce(&mut client, "info/docker/nas/web", &info);
     for query in [
         "container_cpu_usage{container_name='web', host_name='nas'}",
         "rate(container_cpu_usage_seconds_total{name='web', image='nginx', instance='nas'}[2m])",
         "1 / (container_spec_cpu_quota / container_spec_cpu_period)",
     ] {
-        assert_eq!(at(broker.http, query, end_ms), [0.5], "{query}");
+        assert_eq!(instant_query(broker.http, query, end_ms), [0.5], "{query}");
     }
-    let later = at(broker.http, "container_cpu_usage", end_ms + 20_000);
+    let later = instant_query(broker.http, "container_cpu_usage", end_ms + 20_000);
     assert_eq!(later, [0.0; 0], "its samples have stopped");
     let (start, end) = ((start_ms + 10 * MINUTE_MS) / 1000, end_ms / 1000);
     let range = format!("query_range?start={start}&end={end}&step=30");
@@ -209,61 +209,77 @@ fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_sa
     assert!(response["infos"][0].is_string());
     // These samples arrive late and all at once, so the query finds none at the times at which it samples the log.
     let late = (0..7200).map(|nth| point(start_ms + nth * 1000, nth.cast_signed(), "a"));
-    export(broker.http, &orders("late", 2, &late.collect::<Vec<_>>()));
+    export(broker.http, &orders_request("late", 2, &late.collect::<Vec<_>>()));
     broker.set_clock(end_ms + 1000);
-    export(broker.http, &orders("late", 2, &[point(start_ms + 7_200_000, 7200, "a")]));
+    export(broker.http, &orders_request("late", 2, &[point(start_ms + 7_200_000, 7200, "a")]));
     let response = promql(broker.http, &range, "rate(orders_total[15s]) == 1");
     let values = response["data"]["result"][0]["values"].as_array();
     assert!(values.is_some_and(|it| it.len() > 200), "{response}");
-    assert_eq!(at(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms), [181.0]);
+    assert_eq!(
+        instant_query(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms),
+        [181.0]
+    );
     broker.shutdown();
 }
 
 #[test]
-fn samples_are_found_that_waited_for_hours_or_come_from_a_clock_that_is_ahead() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+fn late_and_future_samples_are_found() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
     let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     broker.set_clock(ms);
     let times = (0..600).map(|nth| ms - 5 * HOUR_MS + nth * 1000);
     let late: Vec<_> = times.map(|ms| point(ms, 1, &"x".repeat(900))).collect();
-    export(broker.http, &orders("late", 2, &late));
+    export(broker.http, &orders_request("late", 2, &late));
     let ahead = [point(ms + HOUR_MS, 2, "a"), point(ms + HOUR_MS + 1, 3, "a")];
-    export(broker.http, &orders("ahead", 2, &ahead));
-    let counts = at(broker.http, "count_over_time(orders_total[1h])", ms - 5 * HOUR_MS + 499_000);
+    export(broker.http, &orders_request("ahead", 2, &ahead));
+    let counts =
+        instant_query(broker.http, "count_over_time(orders_total[1h])", ms - 5 * HOUR_MS + 499_000);
     assert_eq!(counts, [500.0]);
-    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1), [5.0]);
+    assert_eq!(
+        instant_query(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1),
+        [5.0]
+    );
     broker.shutdown();
 }
 
 #[test]
 fn hourly_rollups_replace_samples_that_retention_has_deleted() {
     let (_dir, broker) = start_broker(&TWO_SEGMENTS);
-    let ms = this_hour();
-    let mut nc = broker.connect();
-    (0..900).for_each(|_| produce(&mut nc, "else", &json!("x".repeat(4000))));
-    export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
+    let ms = hour_start_ms();
+    let mut client = broker.connect();
+    (0..900).for_each(|_| produce(&mut client, "else", &json!("x".repeat(4000))));
+    export(broker.http, &orders_request("shop", 2, &[point(ms, 1, "a")]));
     let topic = json(broker.http, "/api/last?match=metrics/%23")["records"][0]["topic"].clone();
     let hours = json!({"value": [1, 2], "min": [0, 0], "max": [3600, 10800], "count": [9, 9]});
-    let month = json!({"ts": ms - 9 * HOUR_MS, "until": ms, "unit": "", "hours": hours});
-    produce(&mut nc, &format!("rollup/30d/{}", topic.as_str().expect("a topic")), &month);
+    let monthly_rollup = json!({"ts": ms - 9 * HOUR_MS, "until": ms, "unit": "", "hours": hours});
+    produce(
+        &mut client,
+        &format!("rollup/30d/{}", topic.as_str().expect("a topic")),
+        &monthly_rollup,
+    );
     wait_until("the hours are used", || {
-        at(broker.http, "rate(orders_total[5m])", ms - 7 * HOUR_MS) == [2.0]
+        instant_query(broker.http, "rate(orders_total[5m])", ms - 7 * HOUR_MS) == [2.0]
     });
 }
 
 #[test]
 fn alerts_are_rules_and_series() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
-    let mut nc = broker.connect();
-    for (back, state) in [(9, "firing"), (6, "ok"), (3, "firing")] {
-        let ts = ms - back * HOUR_MS;
+    let ms = hour_start_ms();
+    let mut client = broker.connect();
+    for (hours_ago, state) in [(9, "firing"), (6, "ok"), (3, "firing")] {
+        let ts = ms - hours_ago * HOUR_MS;
         let alert = json!({"ts": ts, "since": ts, "rule": "hot", "state": state, "topic": "metrics/a", "value": 99});
-        produce(&mut nc, "alerts/hot/metrics/a", &alert);
+        produce(&mut client, "alerts/hot/metrics/a", &alert);
     }
-    produce(&mut nc, "consumers/c", &json!({"state": "working", "rule_names": ["cold", "hot"]}));
-    let counts = [10, 7, 4, 0]
-        .map(|back| at(broker.http, "ALERTS{alertname='hot'}", ms - back * HOUR_MS).len());
+    produce(
+        &mut client,
+        "consumers/c",
+        &json!({"state": "working", "rule_names": ["cold", "hot"]}),
+    );
+    let counts = [10, 7, 4, 0].map(|hours_ago| {
+        instant_query(broker.http, "ALERTS{alertname='hot'}", ms - hours_ago * HOUR_MS).len()
+    });
     assert_eq!(counts, [0, 1, 0, 1]);
     let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
     let actual = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
@@ -273,47 +289,49 @@ fn alerts_are_rules_and_series() {
 #[test]
 fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
-    let mut nc = broker.connect();
+    let ms = hour_start_ms();
+    let mut client = broker.connect();
     for (value, job, unit) in [(1, "shop", 0), (2, "bank", 0), (3, "shop", 100_000)] {
         let labels = json!({"job": job, "n": value.to_string()});
         let payload = json!({"ts": ms, "value": value, "metric": "m", "unit": "s".repeat(unit), "labels": labels});
-        produce(&mut nc, &format!("metrics/series/shop/-/m/{value}"), &payload);
+        produce(&mut client, &format!("metrics/series/shop/-/m/{value}"), &payload);
     }
-    assert_eq!(at(broker.http, "m", ms), [1.0]);
+    assert_eq!(instant_query(broker.http, "m", ms), [1.0]);
     for (name, objects) in [("small", 1), ("large", 10_000)] {
         let info = json!({"ts": ms, "image": "nginx", "more": vec![json!({"": 0}); objects]});
-        produce(&mut nc, &format!("info/docker/nas/{name}"), &info);
+        produce(&mut client, &format!("info/docker/nas/{name}"), &info);
         let cpu = json!({"ts": ms, "value": 50});
-        produce(&mut nc, &format!("metrics/docker/nas/{name}/cpu"), &cpu);
+        produce(&mut client, &format!("metrics/docker/nas/{name}/cpu"), &cpu);
     }
-    assert_eq!(at(broker.http, "container_cpu_usage{image='nginx'}", ms), [0.5]);
+    assert_eq!(instant_query(broker.http, "container_cpu_usage{image='nginx'}", ms), [0.5]);
 }
 
 #[test]
-fn a_young_series_has_an_increase_over_a_long_range() {
+fn a_new_series_has_an_increase_over_a_long_range() {
     let (_dir, broker) = start_broker(&[]);
     let ms = now_ms();
     let points = (0..=240).map(|nth| point(ms - HOUR_MS + nth * 15_000, nth.cast_signed(), "a"));
-    export(broker.http, &orders("shop", 2, &points.collect::<Vec<_>>()));
-    assert_eq!(at(broker.http, "round(increase(orders_total[30d]))", ms), [240.0]);
+    export(broker.http, &orders_request("shop", 2, &points.collect::<Vec<_>>()));
+    assert_eq!(instant_query(broker.http, "round(increase(orders_total[30d]))", ms), [240.0]);
 }
 
 #[test]
-fn another_value_for_the_newest_time_is_refused_and_does_not_count_as_a_repeat() {
+fn a_conflicting_value_for_the_newest_timestamp_is_rejected() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
-    export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
-    let response =
-        export(broker.http, &orders("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]));
+    let ms = hour_start_ms();
+    export(broker.http, &orders_request("shop", 2, &[point(ms, 1, "a")]));
+    let response = export(
+        broker.http,
+        &orders_request("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]),
+    );
     assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1);
-    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms), [21.0]);
+    assert_eq!(instant_query(broker.http, "sum_over_time(orders_total[1m])", ms), [21.0]);
 }
 
 #[test]
 fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
+    let ms = hour_start_ms();
     let mut labelled = point(ms, 7, "");
     labelled["attributes"] = json!([
         {"key": "a_b", "value": {"stringValue": "second"}},
@@ -322,10 +340,10 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
         {"key": "map", "value": {"kvlistValue": {"values": [{"key": "k", "value": {"intValue": 1}}]}}},
     ]);
     let empty = json!({"timeUnixNano": format!("{ms}000000")});
-    let response = export(broker.http, &orders("shop", 2, &[labelled, empty]));
+    let response = export(broker.http, &orders_request("shop", 2, &[labelled, empty]));
     assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
     let query = r#"orders_total{a_b='first;second',id='AQI=',map='{"k":1}'}"#;
-    assert_eq!(at(broker.http, query, ms), [7.0]);
+    assert_eq!(instant_query(broker.http, query, ms), [7.0]);
 
     let point = json!({"timeUnixNano": format!("{ms}000000"), "explicitBounds": [1], "bucketCounts": [1, 2, 3]});
     let scope = json!({"metrics": [{"name": "size", "histogram": {"dataPoints": [point]}}]});
@@ -343,7 +361,7 @@ fn single_metric(data: &str, ms: u64) -> String {
 #[test]
 fn every_valid_form_of_json_is_stored_exactly() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
+    let ms = hour_start_ms();
     let cases = [
         (
             r#""gauge":{"dataPoints":[{NOW,"asDouble":7.3739881123282665}]}"#,
@@ -393,7 +411,7 @@ fn every_valid_form_of_json_is_stored_exactly() {
     for ((data, query, value), ms) in cases.into_iter().zip((ms - 5 * HOUR_MS..).step_by(1_800_000))
     {
         assert_eq!(export(broker.http, &single_metric(data, ms)), json!({}), "{data}");
-        assert_eq!(at(broker.http, query, ms + 1000), [value], "{data}");
+        assert_eq!(instant_query(broker.http, query, ms + 1000), [value], "{data}");
     }
 }
 
@@ -420,7 +438,7 @@ fn json_that_cannot_be_read_or_would_fill_the_memory_is_an_error() {
         (r#""gauge":{},"sum":{}"#.to_owned(), "only one kind of data"),
     ] {
         let (status, response) =
-            post(broker.http, "/v1/metrics", &single_metric(&data, this_hour()));
+            post(broker.http, "/v1/metrics", &single_metric(&data, hour_start_ms()));
         assert!(status == 400 && response.contains(expected), "{expected}: {status} {response}");
     }
 }
@@ -436,21 +454,21 @@ fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has()
     ] {
         assert_eq!(post(broker.http, &format!("/metrics/shop/{name}"), &body).0, 200);
         let query = format!("aklight_value{{topic='metrics/shop/{name}'}}");
-        assert_eq!(at(broker.http, &query, now_ms() + 1), [value], "{name}");
+        assert_eq!(instant_query(broker.http, &query, now_ms() + 1), [value], "{name}");
     }
 }
 
 #[test]
 fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
+    let ms = hour_start_ms();
     for (start, value, rejected) in [(1, 1, json!(null)), (2, 1, json!(null)), (3, -1, json!(1))] {
         let mut delta = point(ms, value, "a");
         delta["startTimeUnixNano"] = json!(start);
-        let response = export(broker.http, &orders("shop", 1, &[delta]));
+        let response = export(broker.http, &orders_request("shop", 1, &[delta]));
         assert_eq!(response["partialSuccess"]["rejectedDataPoints"], rejected);
     }
-    assert_eq!(at(broker.http, "orders_total", ms + 1000), [2.0]);
+    assert_eq!(instant_query(broker.http, "orders_total", ms + 1000), [2.0]);
     assert_eq!(post(broker.http, "/v1/metrics", r#"{"resource_metrics":[{}]}"#).0, 400);
 }
 
@@ -458,17 +476,20 @@ fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
 fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
     let (_dir, broker) = start_broker(&[]);
     let ms = now_ms();
-    export(broker.http, &orders("shop", 2, &[point(ms + HOUR_MS, 5, "a")]));
-    export(broker.http, &orders("shop", 2, &[point(ms, 6, "a")]));
-    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1000), [5.0]);
+    export(broker.http, &orders_request("shop", 2, &[point(ms + HOUR_MS, 5, "a")]));
+    export(broker.http, &orders_request("shop", 2, &[point(ms, 6, "a")]));
+    assert_eq!(
+        instant_query(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1000),
+        [5.0]
+    );
 }
 
 #[test]
 fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
-    produce(&mut nc, "info/docker/nas/web", &json!({"value": 1, "image": "a".repeat(500_000)}));
-    produce(&mut nc, "metrics/docker/nas/web/cpu", &json!({"value": 50}));
+    let mut client = broker.connect();
+    produce(&mut client, "info/docker/nas/web", &json!({"value": 1, "image": "a".repeat(500_000)}));
+    produce(&mut client, "metrics/docker/nas/web/cpu", &json!({"value": 50}));
     let response = promql(broker.http, "query?timeout=10s", "container_cpu_usage").to_string();
     assert!(response.contains("aaa…aaa") && response.len() < 5_000, "{}", response.len());
 }
@@ -480,7 +501,7 @@ fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
     let mut without_value = point(ms, 0, "a");
     without_value["flags"] = 1.into();
     for point in [point(ms + HOUR_MS, 100, "a"), without_value, point(ms + 1, 1, "a")] {
-        export(broker.http, &orders("shop", 1, &[point]));
+        export(broker.http, &orders_request("shop", 1, &[point]));
     }
-    assert_eq!(at(broker.http, "orders_total", ms + 2 * MINUTE_MS), [101.0]);
+    assert_eq!(instant_query(broker.http, "orders_total", ms + 2 * MINUTE_MS), [101.0]);
 }

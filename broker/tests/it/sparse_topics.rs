@@ -6,21 +6,24 @@ use crate::support::{LineClient, start_broker};
 const COUNT: u64 = 60_000;
 const TOPICS: u64 = 1_000;
 
-fn produce(nc: &mut LineClient) {
+fn produce(client: &mut LineClient) {
     for from in (0..COUNT).step_by(5_000) {
         let lines = (from..from + 5_000)
             .map(|n| format!("PRODUCE|metrics/docker/web{}/cpu||{n:0>80}\n", n % TOPICS));
-        nc.send(&lines.collect::<String>());
+        client.send(&lines.collect::<String>());
         for n in from..from + 5_000 {
-            assert_eq!(nc.line(), Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % TOPICS)));
+            assert_eq!(
+                client.line(),
+                Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % TOPICS))
+            );
         }
     }
 }
 
 /// Returns the offsets of a topic's records from `next` on. Each request returns at most `max`
 /// records.
-fn offsets(nc: &mut LineClient, topic: &str, next: u64, max: usize) -> Vec<u64> {
-    let records = nc.fetch_all(topic, 0, next, max);
+fn offsets(client: &mut LineClient, topic: &str, next: u64, max: usize) -> Vec<u64> {
+    let records = client.fetch_all(topic, 0, next, max);
     for record in &records {
         assert_eq!((record.topic.as_str(), record.payload.parse()), (topic, Ok(record.offset)));
     }
@@ -32,18 +35,18 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
     // The segment size is chosen so that the records fill more than two segments. The reads then cover closed segments
     // as well as the newest records, which are still in memory.
     let (_dir, broker) = start_broker(&["--partitions", "1", "--segment-size", "3145728"]);
-    let mut nc = broker.connect();
-    produce(&mut nc);
+    let mut client = broker.connect();
+    produce(&mut client);
     let topic = "metrics/docker/web700/cpu";
     let expect =
         |from: u64| (0..COUNT).filter(|n| n % TOPICS == 700 && *n >= from).collect::<Vec<_>>();
     assert_eq!(expect(0).len() as u64, COUNT / TOPICS);
     for (from, max) in [(0, 10_000), (0, 1), (0, 7), (700, 3), (701, 3), (20_123, 100), (59_701, 5)]
     {
-        assert_eq!(offsets(&mut nc, topic, from, max), expect(from), "from {from}, {max} each");
+        assert_eq!(offsets(&mut client, topic, from, max), expect(from), "from {from}, {max} each");
     }
-    assert!(offsets(&mut nc, "metrics/docker/web1000/cpu", 0, 10).is_empty());
-    let sparse = nc.listing("FETCH|metrics/docker/+/cpu|31234|0|4|0");
+    assert!(offsets(&mut client, "metrics/docker/web1000/cpu", 0, 10).is_empty());
+    let sparse = client.listing("FETCH|metrics/docker/+/cpu|31234|0|4|0");
     assert_eq!(sparse.len(), 5, "four records and an END: {sparse:?}");
     assert!(sparse[0].starts_with("MESSAGE|metrics/docker/web234/cpu|31234|0|"), "{sparse:?}");
 }

@@ -15,24 +15,24 @@ use crate::support::{
 /// Connects from the loopback address `127.0.0.{last}`, so that the broker sees a client with another address.
 fn connect_from(last: u8, to: SocketAddr) -> LineClient {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    let here = SocketAddr::from((Ipv4Addr::new(127, 0, 0, last), 0));
-    socket.bind(&here.into()).expect("all of 127.0.0.0/8 is this host");
+    let local = SocketAddr::from((Ipv4Addr::new(127, 0, 0, last), 0));
+    socket.bind(&local.into()).expect("all of 127.0.0.0/8 is this host");
     socket.connect(&to.into()).expect("it listens");
     LineClient::from_socket(socket.into()).expect("a connection")
 }
 
-/// Connects again and again until the broker accepts the client.
+/// Reconnects until the broker accepts the client.
 fn connect_until_accepted(broker: &BrokerProcess) -> LineClient {
     wait_until("a permit becomes free", || if_accepted(broker.connect()))
 }
 
 #[test]
-fn http_is_served_however_many_connections_wait_for_their_clients() {
+fn http_is_served_however_many_connections_are_stalled() {
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     let payload = "x".repeat(900_000);
     for n in 0..16 {
-        nc.acked(&format!("PRODUCE|large/{n}|k|{payload}"));
+        client.acked(&format!("PRODUCE|large/{n}|k|{payload}"));
     }
     // Each of these clients requests 14 MB and deliberately reads nothing, so that the broker cannot finish its
     // response. The broker must still serve other clients.
@@ -61,18 +61,18 @@ fn http_is_served_however_many_connections_wait_for_their_clients() {
 fn http_is_served_however_many_requests_are_queued() {
     /// The time limit for the health check. It is deliberately shorter than the broker's timeout for queued requests.
     /// Otherwise the test would pass even if the broker responded only after the queued requests had timed out.
-    const SOON: Duration = Duration::from_secs(8);
+    const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
     let (_dir, broker) = start_broker(&[]);
-    let mut nc = broker.connect();
+    let mut client = broker.connect();
     for n in 0..500 {
-        nc.send(&format!("PRODUCE|metrics/docker/host/{n}/cpu|k|{{\"value\":1}}"));
+        client.send(&format!("PRODUCE|metrics/docker/host/{n}/cpu|k|{{\"value\":1}}"));
     }
-    nc.expect_acks(500);
+    client.expect_acks(500);
     let scrapes = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(30);
     let _waiting: Vec<_> = (0..200).map(|_| send_raw(broker.http, &scrapes)).collect();
     let request = "GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     let mut probe = send_raw(broker.http, request);
-    probe.set_read_timeout(Some(SOON)).expect("set");
+    probe.set_read_timeout(Some(PROBE_TIMEOUT)).expect("set");
     let mut response = String::new();
     probe.read_to_string(&mut response).expect("a prompt response");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
@@ -87,11 +87,11 @@ fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
     waiting.send("FETCH|t|0|*|1|60000");
     let mut producer = broker.connect();
     producer.acked("PRODUCE|other|k|v");
-    let mut silent = send_raw(broker.address, "");
+    let mut unused = send_raw(broker.address, "");
     // For a new client, the broker first evicts the connection that never sent anything.
     let second = connect_until_accepted(&broker);
     let mut reply = String::new();
-    silent.read_to_string(&mut reply).expect("it ends");
+    unused.read_to_string(&mut reply).expect("it ends");
     assert!(reply.starts_with("ERR|busy|") && reply.contains("connect again"), "{reply}");
     producer.acked("PRODUCE|other|k|v");
     // For another client, the broker evicts `second`, which has sent only a PING.
@@ -104,11 +104,11 @@ fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
 }
 
 #[test]
-fn one_address_does_not_keep_the_others_out() {
+fn one_address_cannot_take_all_connections() {
     let (_dir, broker) = start_broker(&["--max-connections", "8"]);
-    let subscribed = |mut nc: LineClient| {
-        assert_eq!(nc.request("SUBSCRIBE|#"), "OK");
-        nc
+    let subscribed = |mut client: LineClient| {
+        assert_eq!(client.request("SUBSCRIBE|#"), "OK");
+        client
     };
     let _greedy: Vec<_> = (0..8).map(|_| subscribed(connect_from(2, broker.address))).collect();
     let mut refused = connect_from(2, broker.address);
@@ -124,41 +124,43 @@ fn unfinished_long_lines_are_evicted_for_others() {
     // begin a long line, so the broker must disconnect one of them.
     let flags = ["--max-line", "67108864", "--max-inflight", "268435456"];
     let (_dir, broker) = start_broker(&flags);
-    let half = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
-    let mut halves: Vec<_> = (0..3).map(|_| send_raw(broker.address, &half)).collect();
-    // Each client in `halves` has sent an unfinished line. The clients continue to send single bytes, so that none of
+    let partial_line = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
+    let mut partial_senders: Vec<_> =
+        (0..3).map(|_| send_raw(broker.address, &partial_line)).collect();
+    // Each client in `partial_senders` has sent an unfinished line. The clients continue to send single bytes, so that none of
     // them is idle. The broker must still disconnect one, in favour of other long lines.
-    wait_until("one of them is cut off", || {
-        halves.iter_mut().any(|half| half.write_all(b"x").is_err())
+    wait_until("one of them is disconnected", || {
+        partial_senders.iter_mut().any(|partial_line| partial_line.write_all(b"x").is_err())
     });
-    assert!(broker.connect().request(&half).starts_with("ACK|t|"));
-    drop(halves);
+    assert!(broker.connect().request(&partial_line).starts_with("ACK|t|"));
+    drop(partial_senders);
     // These limits allow a line whose record does not fit into a batch.
-    let mut nc = broker.connect();
-    let response = nc.request(&format!("PRODUCE|t|k|{}", "x".repeat(33 << 20)));
-    assert!(response.contains("a record has at most"), "{response}");
-    assert!(nc.request(&half).starts_with("ACK|t|"));
+    let mut client = broker.connect();
+    let response = client.request(&format!("PRODUCE|t|k|{}", "x".repeat(33 << 20)));
+    assert!(response.contains("a record") && response.contains("at most"), "{response}");
+    assert!(client.request(&partial_line).starts_with("ACK|t|"));
 }
 
 /// Expensive subscriptions must not delay other clients. In this test, each topic must be compared
 /// with thousands of patterns to find that none matches.
 #[test]
-fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
+fn expensive_patterns_delay_only_their_subscribers() {
     const LEVELS: u32 = 13;
     let (_dir, broker) = start_broker(&[]);
     let mut subscribes = String::new();
     for n in 0..1 << LEVELS {
-        let level = |at: u32| if n >> at & 1 == 0 { "+".to_owned() } else { at.to_string() };
+        let level =
+            |index: u32| if n >> index & 1 == 0 { "+".to_owned() } else { index.to_string() };
         let levels: Vec<_> = (0..LEVELS - 1).map(level).collect();
         let last = if n >> (LEVELS - 1) == 0 { "end" } else { "other" };
         subscribes += &format!("SUBSCRIBE|{}/{last}\n", levels.join("/"));
     }
     let mut subscribers: Vec<_> = (0..4).map(|_| broker.connect()).collect();
-    for nc in &mut subscribers {
-        nc.send_bytes(subscribes.as_bytes());
-        (0..1 << LEVELS).for_each(|_| assert_eq!(nc.line().as_deref(), Some("OK")));
+    for client in &mut subscribers {
+        client.send_bytes(subscribes.as_bytes());
+        (0..1 << LEVELS).for_each(|_| assert_eq!(client.line().as_deref(), Some("OK")));
     }
-    let parents: Vec<_> = (0..LEVELS - 1).map(|at| at.to_string()).collect();
+    let parents: Vec<_> = (0..LEVELS - 1).map(|index| index.to_string()).collect();
     let parents = parents.join("/");
     let mut outsider = broker.connect();
     let mut lines: String = (0..3000).map(|n| format!("PRODUCE|{parents}/{n}|k|v\n")).collect();
@@ -171,9 +173,9 @@ fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
     }
     // The subscribers must not have received a record yet. This proves that the producer got its replies while the
     // broker was still busy with their patterns.
-    for nc in &mut subscribers {
-        nc.socket.set_nonblocking(true).expect("set");
-        assert!(nc.try_line().is_err(), "nothing was pushed yet");
+    for client in &mut subscribers {
+        client.socket.set_nonblocking(true).expect("set");
+        assert!(client.try_line().is_err(), "nothing was pushed yet");
     }
 }
 

@@ -1,7 +1,7 @@
 //! The web UI at `/`. It consists of static files that are embedded in the binary.
 //!
-//! The files need no build step and load nothing from other sites. Those in `generated/` are made here: `metrics.js`
-//! from the table of metrics, and `settings.js` from the broker's settings.
+//! The files need no build step and load nothing from other sites. Those in `generated/` are generated here:
+//! `metrics.js` from the table of metrics, and `settings.js` from the broker's settings.
 //!
 //! The content security policy lets a browser run and load only what this broker serves. This matters because
 //! anyone who starts a container can put a script into its name. The policy prevents such a script from
@@ -11,7 +11,7 @@
 //! changed. So a page never mixes files of two versions.
 //!
 //! `GET /docs` shows `/openapi.json` in a browser, with Swagger UI. Its script and styles are part of the binary, so
-//! the page needs no other host. They come from the crate `utoipa-swagger-ui`, and LICENSE has their notice. The HTML
+//! the page needs no other host. They come from `utoipa-swagger-ui`, and LICENSE has their notice. The HTML
 //! page and its startup script are our own, because they must also work under the path prefix of a reverse proxy.
 
 use std::borrow::Cow;
@@ -50,10 +50,10 @@ static METRICS_MODULE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// It does not cover `settings.js`, because the brokers of one cluster may have different settings.
 pub(super) fn version() -> String {
     let files = WebFiles::iter().filter_map(|name| WebFiles::get(&name));
-    let sum = files.fold(crc32c::crc32c(&METRICS_MODULE), |sum, file| {
-        crc32c::crc32c_append(sum, &file.metadata.sha256_hash())
+    let checksum = files.fold(crc32c::crc32c(&METRICS_MODULE), |checksum, file| {
+        crc32c::crc32c_append(checksum, &file.metadata.sha256_hash())
     });
-    format!("{sum:08x}")
+    format!("{checksum:08x}")
 }
 
 /// Returns the web UI.
@@ -96,7 +96,7 @@ fn content_type(name: &str) -> Result<&'static str, Problem> {
     }
 }
 
-/// Returns a file with its security headers, or status 304 if the request shows that the browser has it.
+/// Returns a file with its security headers, or status 304 if `If-None-Match` has its ETag.
 fn file_response(
     content_type: &str,
     bytes: Cow<'static, [u8]>,
@@ -124,7 +124,7 @@ fn file_response(
 /// The web UI's content security policy, but with `data:` images allowed. Swagger UI embeds its icons in its styles.
 const DOCS_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Shows this description in a browser.
+/// Shows the OpenAPI document in Swagger UI.
 #[utoipa::path(get, path = "/docs",
     responses((status = 200, description = "HTML", body = String, content_type = "text/html")))]
 pub(super) async fn docs_index(headers: HeaderMap) -> Response {

@@ -33,7 +33,7 @@ use super::{SharedState, body, csrf, sqs};
 
 /// How long the broker waits for the body of a rejected request, in order to discard it. If a socket is closed with
 /// unread bytes, the client may get a reset instead of the reason.
-const DISCARD_WAIT: Duration = Duration::from_secs(1);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The credential and permissions that a route requires when authentication is required.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,18 +69,18 @@ pub(super) async fn authorize(
     request: Request,
     next: Next,
 ) -> Response {
-    let (mut head, mut content) = request.into_parts();
-    let mut response = match layer.check(&conn, &mut head, &mut content).await {
+    let (mut parts, mut body) = request.into_parts();
+    let mut response = match layer.check(&conn, &mut parts, &mut body).await {
         Ok(()) => {
-            let mut request = Request::from_parts(head, content);
+            let mut request = Request::from_parts(parts, body);
             // The body was read within this route's size limit. axum's extractors must not apply their own limit.
             DefaultBodyLimit::disable().apply(&mut request);
             let response = next.run(request);
             layer.state.limits.run(layer.class, &conn, response).await
         }
         Err(problem) => {
-            drop(timeout(DISCARD_WAIT, body::discard(content)).await);
-            sqs::error_response(&head.headers, problem)
+            drop(timeout(DISCARD_TIMEOUT, body::discard(body)).await);
+            sqs::error_response(&parts.headers, problem)
         }
     };
     conn.release_body();
@@ -92,49 +92,49 @@ pub(super) async fn authorize(
 }
 
 impl AuthLayer {
-    /// Checks a request, reads its body, and adds its principal to `head`.
+    /// Checks a request, reads its body, and adds its principal to `parts`.
     async fn check(
         &self,
         conn: &ConnectionContext,
-        head: &mut Parts,
-        content: &mut Body,
+        parts: &mut Parts,
+        body: &mut Body,
     ) -> Result<(), Problem> {
         let accepts_forms = self.action.starts_with("POST /messages/");
-        let origin_check = self.state.origin_policy.check(&head.headers);
+        let origin_check = self.state.origin_policy.check(&parts.headers);
         let origin_check = origin_check
-            .and_then(|()| if accepts_forms { csrf::check_form(&head.headers) } else { Ok(()) });
+            .and_then(|()| if accepts_forms { csrf::check_form(&parts.headers) } else { Ok(()) });
         origin_check.inspect_err(|_| {
             let error = AuthError::Forbidden("cross-site request, or unknown host name".into());
             self.state.authenticator.record_denial(conn.peer_ip(), &self.action, &error);
         })?;
         if self.policy == RoutePolicy::Login {
-            return body::read(content).await.map(drop);
+            return body::read(body).await.map(drop);
         }
-        let principal = self.authenticate(conn, head, content).await?;
+        let principal = self.authenticate(conn, parts, body).await?;
         self.check_permission(&principal)?;
         let limits = &self.state.limits;
         limits.assign_pool(self.class, conn)?;
         conn.mark_authenticated(&principal, &limits.authenticated)?;
-        principal.try_request(limits.read_body(self.class, conn, content).await?.len() as u64)?;
-        if head.method == Method::GET {
+        principal.try_request(limits.read_body(self.class, conn, body).await?.len() as u64)?;
+        if parts.method == Method::GET {
             // The body of a GET is dropped, so that it stops counting towards the limit on buffered bodies. No handler
             // reads that body, and the request may wait for minutes.
-            *content = Body::empty();
+            *body = Body::empty();
             conn.release_body();
         }
-        head.extensions.insert(principal);
+        parts.extensions.insert(principal);
         Ok(())
     }
 
     async fn authenticate(
         &self,
         conn: &ConnectionContext,
-        head: &Parts,
-        content: &mut Body,
+        parts: &Parts,
+        body: &mut Body,
     ) -> Result<Principal, Problem> {
         let (state, peer_ip, action) = (&self.state, conn.peer_ip(), &*self.action);
         if state.authenticator.allows_anonymous() {
-            let credential = match Authorization::from_headers(&head.headers) {
+            let credential = match Authorization::from_headers(&parts.headers) {
                 Ok(Some(Authorization::Bearer(text))) => Credential::parse(text),
                 _ => Credential::None,
             };
@@ -143,9 +143,9 @@ impl AuthLayer {
         }
         let audit_failure =
             |auth_error: &AuthError| state.authenticator.record_denial(peer_ip, action, auth_error);
-        let session = credential::session(&head.headers, state.store_cell.get())?;
+        let session = credential::find_session(&parts.headers, state.store_cell.get())?;
         let authorization =
-            Authorization::from_headers(&head.headers).inspect_err(audit_failure)?;
+            Authorization::from_headers(&parts.headers).inspect_err(audit_failure)?;
         let signature;
         let credential = match (&authorization, session) {
             // A session takes precedence over Basic credentials, because those may be the password for a proxy
@@ -155,9 +155,9 @@ impl AuthLayer {
             (Some(Authorization::Basic { id, secret }), None) => Credential::Key { id, secret },
             (Some(Authorization::Bearer(text)), _) => Credential::parse(text),
             (Some(Authorization::Signed(fields)), _) => {
-                let bytes = state.limits.read_body(self.class, conn, content).await?;
-                signature =
-                    credential::signature(fields, head, &bytes).inspect_err(audit_failure)?;
+                let bytes = state.limits.read_body(self.class, conn, body).await?;
+                signature = credential::parse_signature(fields, parts, &bytes)
+                    .inspect_err(audit_failure)?;
                 Credential::Signed(&signature)
             }
         };

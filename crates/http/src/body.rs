@@ -1,6 +1,7 @@
-//! Reads the body of a request, up to a limit, and parses it as JSON. [`DoneResponse`] is the body of a plain response.
+//! Reads the body of a request, up to a limit, and parses it as JSON. [`DoneResponse`] is the response to a successful
+//! change.
 //!
-//! A JSON body must be declared as JSON. A cross-site page can send a form or a text to any address, but a
+//! A JSON body must be declared as JSON. A cross-site page can send a form or plain text to any address, but a
 //! browser sends JSON there only after a preflight request, which the broker does not allow. The routes below
 //! `/messages` are an exception (see `csrf`).
 
@@ -36,15 +37,14 @@ pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {
 pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
     let rejection =
         || Problem::bad_request(format!("the body is longer than {bytes_max} bytes or incomplete"));
-    // A body whose declared length is too large is rejected without being read. The calling code can then still discard
-    // it.
-    let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if declared > bytes_max {
+    // A body whose declared length is too large is rejected without being read. The caller can then still discard it.
+    let declared_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    if declared_len > bytes_max {
         return Err(rejection());
     }
     // Each chunk is copied and dropped at once. Retaining even a one-byte chunk would retain hyper's whole read buffer.
     let (mut chunks, mut bytes) =
-        (std::mem::take(body).into_data_stream(), Vec::with_capacity(declared));
+        (std::mem::take(body).into_data_stream(), Vec::with_capacity(declared_len));
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.ok().filter(|chunk| bytes.len() + chunk.len() <= bytes_max);
         bytes.extend_from_slice(&chunk.ok_or_else(rejection)?);
@@ -71,8 +71,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
-        let (head, mut body) = request.into_parts();
-        check_content_type(&head.headers)?;
+        let (parts, mut body) = request.into_parts();
+        check_content_type(&parts.headers)?;
         let bytes = read(&mut body).await?;
         serde_json::from_slice(&bytes).map(Self).map_err(Problem::bad_request)
     }

@@ -1,4 +1,4 @@
-//! The cluster over HTTP: `GET /cluster` shows it, `POST /cluster/…` and `POST /fault` change it.
+//! Cluster administration: `GET /cluster` returns the status, and `POST /cluster/…` and `POST /fault` change it.
 //!
 //! Requests and responses are JSON. A response is `{"done": "…"}` or an error (see `problem`).
 
@@ -104,7 +104,7 @@ pub(super) async fn replace(
     apply_change(store, ClusterChange::ReplaceBroker { dead, broker, peer }).await
 }
 
-/// Makes another broker the leader of a group.
+/// Transfers the leadership of a Raft group to another broker.
 #[utoipa::path(post, path = "/cluster/transfer-leader", request_body = TransferLeaderRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
         (status = 409, description = "The state of the cluster does not allow this")))]

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-/// The settings of HTTP.
+/// The HTTP server's configuration.
 #[derive(Debug, Clone, Default)]
 pub struct HttpConfig {
     /// Additional host names under which this broker accepts HTTP requests: `--http-hosts`, and the host of

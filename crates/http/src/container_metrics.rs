@@ -43,7 +43,7 @@ pub(super) struct ContainerMetric {
 
 #[derive(Clone, Copy)]
 pub(super) enum ValueSource {
-    /// A field of the payload, and the number by which it is divided.
+    /// A payload field and its divisor.
     Field(&'static str, f64),
     Computed(fn(&ContainerRecord<'_>) -> Option<f64>),
 }
@@ -63,7 +63,7 @@ pub(super) static CONTAINER_METRICS: LazyLock<Vec<ContainerMetric>> = LazyLock::
         Metric::CONTAINER_METRICS.map(Metric::descriptor).into_iter().filter_map(|descriptor| {
             let (name, help) = descriptor.family?;
             let divisor = if descriptor.unit == "percent" { 100.0 } else { 1.0 };
-            Some(metric(name, descriptor.name, Field(VALUE, divisor), help))
+            Some(define(name, descriptor.name, Field(VALUE, divisor), help))
         });
     let with_scheme = |scheme, definitions: &'static [ContainerMetric]| {
         definitions.iter().map(move |definition| ContainerMetric { scheme, ..*definition })
@@ -75,7 +75,7 @@ pub(super) static CONTAINER_METRICS: LazyLock<Vec<ContainerMetric>> = LazyLock::
         .collect()
 });
 
-const fn metric(
+const fn define(
     name: &'static str,
     source: &'static str,
     value_source: ValueSource,
@@ -86,63 +86,63 @@ const fn metric(
 
 #[rustfmt::skip]
 const COMMON: &[ContainerMetric] = &[
-    metric("container_memory_usage_bytes", "memory", Field("bytes", 1.0),
+    define("container_memory_usage_bytes", "memory", Field("bytes", 1.0),
         "Memory usage, without file pages that are not in use."),
-    metric("aklight_container_failed", "state", Field("failed", 1.0),
+    define("aklight_container_failed", "state", Field("failed", 1.0),
         "1 for a container that is dead, restarting, ended with an error or was killed for memory."),
-    metric("aklight_container_healthy", "state", Computed(healthy), "1 healthy, 0 unhealthy, by the container's own check."),
+    define("aklight_container_healthy", "state", Computed(healthy), "1 healthy, 0 unhealthy, by the container's own check."),
 ];
 
 #[rustfmt::skip]
 const OTEL: &[ContainerMetric] = &[
-    metric("container_cpu_usage", "cpu", Field(VALUE, 100.0), "CPU usage, in CPUs."),
-    metric("container_cpu_time_seconds_total", "cpu", Field("usage_us", 1e6), "CPU time consumed."),
+    define("container_cpu_usage", "cpu", Field(VALUE, 100.0), "CPU usage, in CPUs."),
+    define("container_cpu_time_seconds_total", "cpu", Field("usage_us", 1e6), "CPU time consumed."),
     network_io("rx_bytes", "receive"),
     network_io("tx_bytes", "transmit"),
     disk_io("read_bytes", "read"),
     disk_io("written_bytes", "write"),
-    metric("container_uptime_seconds", "state", Computed(uptime), "Time since the container was started."),
-    metric("aklight_container_throttled_seconds_total", "throttling", Field("throttled_us", 1e6),
+    define("container_uptime_seconds", "state", Computed(uptime), "Time since the container was started."),
+    define("aklight_container_throttled_seconds_total", "throttling", Field("throttled_us", 1e6),
         "Time for which the container was throttled."),
 ];
 
 #[rustfmt::skip]
 const CADVISOR: &[ContainerMetric] = &[
-    metric("container_cpu_usage_seconds_total", "cpu", Field("usage_us", 1e6), "CPU time consumed.").with_label("cpu", "total"),
-    metric("container_cpu_cfs_throttled_seconds_total", "throttling", Field("throttled_us", 1e6),
+    define("container_cpu_usage_seconds_total", "cpu", Field("usage_us", 1e6), "CPU time consumed.").with_label("cpu", "total"),
+    define("container_cpu_cfs_throttled_seconds_total", "throttling", Field("throttled_us", 1e6),
         "Time for which the container was throttled."),
-    metric("container_memory_working_set_bytes", "memory", Field("bytes", 1.0), "Memory in use."),
-    metric("container_memory_rss", "memory", Field("rss_bytes", 1.0), "Memory that does not belong to files."),
-    metric("container_network_receive_bytes_total", "network", Field("rx_bytes", 1.0), "Bytes received."),
-    metric("container_network_transmit_bytes_total", "network", Field("tx_bytes", 1.0), "Bytes transmitted."),
-    metric("container_network_receive_errors_total", "network", Field("rx_errors", 1.0), "Errors while receiving."),
-    metric("container_network_transmit_errors_total", "network", Field("tx_errors", 1.0), "Errors while transmitting."),
-    metric("container_network_receive_packets_dropped_total", "network", Field("rx_dropped", 1.0),
+    define("container_memory_working_set_bytes", "memory", Field("bytes", 1.0), "Memory in use."),
+    define("container_memory_rss", "memory", Field("rss_bytes", 1.0), "Memory that does not belong to files."),
+    define("container_network_receive_bytes_total", "network", Field("rx_bytes", 1.0), "Bytes received."),
+    define("container_network_transmit_bytes_total", "network", Field("tx_bytes", 1.0), "Bytes transmitted."),
+    define("container_network_receive_errors_total", "network", Field("rx_errors", 1.0), "Errors while receiving."),
+    define("container_network_transmit_errors_total", "network", Field("tx_errors", 1.0), "Errors while transmitting."),
+    define("container_network_receive_packets_dropped_total", "network", Field("rx_dropped", 1.0),
         "Packets dropped while receiving."),
-    metric("container_network_transmit_packets_dropped_total", "network", Field("tx_dropped", 1.0),
+    define("container_network_transmit_packets_dropped_total", "network", Field("tx_dropped", 1.0),
         "Packets dropped while transmitting."),
-    metric("container_fs_reads_bytes_total", "disk", Field("read_bytes", 1.0), "Bytes read from disks."),
-    metric("container_fs_writes_bytes_total", "disk", Field("written_bytes", 1.0), "Bytes written to disks."),
-    metric("container_last_seen", "state", Computed(|record| Some((record.time_us / 1_000_000) as f64)),
+    define("container_fs_reads_bytes_total", "disk", Field("read_bytes", 1.0), "Bytes read from disks."),
+    define("container_fs_writes_bytes_total", "disk", Field("written_bytes", 1.0), "Bytes written to disks."),
+    define("container_last_seen", "state", Computed(|record| Some((record.time_us / 1_000_000) as f64)),
         "When the container's state was last received, in Unix seconds."),
-    metric("container_start_time_seconds", INFO, Computed(|record| Some(positive(record, "started")? / 1000.0)),
+    define("container_start_time_seconds", INFO, Computed(|record| Some(positive_field(record, "started")? / 1000.0)),
         "When the container was started, in Unix seconds."),
-    metric("container_spec_memory_limit_bytes", INFO, Field("limit_bytes", 1.0), "The memory limit; 0 without one."),
-    metric("container_spec_cpu_quota", INFO, Computed(|record| Some((positive(record, "limit_cpus")? * CFS_PERIOD_US).round())),
+    define("container_spec_memory_limit_bytes", INFO, Field("limit_bytes", 1.0), "The memory limit; 0 without one."),
+    define("container_spec_cpu_quota", INFO, Computed(|record| Some((positive_field(record, "limit_cpus")? * CFS_PERIOD_US).round())),
         "The CPU time that the container may use in a period, in microseconds."),
-    metric("container_spec_cpu_period", INFO, Computed(|record| positive(record, "limit_cpus").map(|_| CFS_PERIOD_US)),
+    define("container_spec_cpu_period", INFO, Computed(|record| positive_field(record, "limit_cpus").map(|_| CFS_PERIOD_US)),
         "The period of the CPU quota, in microseconds."),
 ];
 
 const fn network_io(field: &'static str, direction: &'static str) -> ContainerMetric {
     let help = "Bytes received and transmitted.";
-    metric("container_network_io_bytes_total", "network", Field(field, 1.0), help)
+    define("container_network_io_bytes_total", "network", Field(field, 1.0), help)
         .with_label("network_io_direction", direction)
 }
 
 const fn disk_io(field: &'static str, direction: &'static str) -> ContainerMetric {
     let help = "Bytes read from and written to disks.";
-    metric("container_disk_io_bytes_total", "disk", Field(field, 1.0), help)
+    define("container_disk_io_bytes_total", "disk", Field(field, 1.0), help)
         .with_label("disk_io_direction", direction)
 }
 
@@ -156,12 +156,12 @@ fn healthy(record: &ContainerRecord<'_>) -> Option<f64> {
 
 fn uptime(record: &ContainerRecord<'_>) -> Option<f64> {
     let started_ms = record.info["started"].as_f64().filter(|ms| *ms > 0.0)?;
-    let uptime_ms = positive(record, VALUE).and(number(record.payload, "ts"))? - started_ms;
+    let uptime_ms = positive_field(record, VALUE).and(number(record.payload, "ts"))? - started_ms;
     // The uptime is unknown for a record that is older than the container's latest start.
     (uptime_ms >= 0.0).then_some(uptime_ms / 1000.0)
 }
 
-fn positive(record: &ContainerRecord<'_>, name: &str) -> Option<f64> {
+fn positive_field(record: &ContainerRecord<'_>, name: &str) -> Option<f64> {
     number(record.payload, name).filter(|number| *number > 0.0)
 }
 
@@ -188,8 +188,8 @@ pub(super) type ContainerKey = (String, String);
 /// Returns the container that a topic belongs to, and the topic's [`ContainerMetric::source`].
 pub(super) fn container_of(topic: &str) -> Option<(ContainerKey, &str)> {
     let mut levels = topic.split('/').skip(2);
-    let name = (levels.next()?.to_owned(), levels.next()?.to_owned());
-    Some((name, levels.next().unwrap_or(INFO)))
+    let key = (levels.next()?.to_owned(), levels.next()?.to_owned());
+    Some((key, levels.next().unwrap_or(INFO)))
 }
 
 /// The maximum length of a label's value, which is repeated in every series of the container. The longest name of an

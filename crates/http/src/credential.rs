@@ -1,15 +1,15 @@
 //! Finds the credential in a request, and writes the cookie of a session. The authenticator validates the credential.
 //!
-//! | a client sends | which contains |
+//! | header or cookie | credential |
 //! |---|---|
 //! | `Authorization: Bearer …` | a key as `id.secret`, or an access token |
 //! | `Authorization: Basic …` | a key, with its id as the user name |
 //! | `Authorization: AWS4-HMAC-SHA256 …` | a signature that was made with a key |
 //! | the cookie `aklight_CLUSTER[_PORT]` and `X-AKLight-Session: SECRET[.PORT]` | the token and the secret of a session |
 //!
-//! A browser sends a cookie to all ports of a host, and so to other web applications. The cookie therefore counts only
-//! together with the header, whose value the web UI keeps in the storage of its origin. The cookie is named after the
-//! cluster and the web UI's port: otherwise a login to one broker would end the login to another on the same host.
+//! A browser sends a cookie to all ports of a host, and so to other web applications. The cookie is therefore valid
+//! only together with the header, whose value the web UI keeps in its per-origin storage. The cookie is named after
+//! the cluster and the web UI's port: otherwise a login to one broker would end the login to another on the same host.
 
 use std::sync::Arc;
 
@@ -62,32 +62,32 @@ impl<'a> Authorization<'a> {
 }
 
 /// Reads the signature of a request. `fields` comes from [`Authorization::Signed`].
-pub(super) fn signature(
+pub(super) fn parse_signature(
     fields: &str,
-    head: &Parts,
+    parts: &Parts,
     body: &[u8],
 ) -> Result<RequestSignature, AuthError> {
     // A header value that is not UTF-8 is replaced by U+FFFD. If it were left out, an attacker could add such a value
     // to a signed header without breaking the signature.
     let text = |value| std::str::from_utf8(value).unwrap_or("\u{fffd}");
     let headers: Vec<_> =
-        head.headers.iter().map(|(name, value)| (name.as_str(), text(value.as_bytes()))).collect();
-    let (method, path) = (head.method.as_str(), head.uri.path());
-    let query = head.uri.query().unwrap_or_default();
+        parts.headers.iter().map(|(name, value)| (name.as_str(), text(value.as_bytes()))).collect();
+    let (method, path) = (parts.method.as_str(), parts.uri.path());
+    let query = parts.uri.query().unwrap_or_default();
     RequestSignature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
 }
 
 /// Returns the session of a request that has both the cookie and the header. A starting broker does not know the
 /// cookie's name yet. If a request has any AKLight cookie, such a broker tells the browser to try again, because status
 /// 401 would make the web UI prompt for a login.
-pub(super) fn session<'a>(
+pub(super) fn find_session<'a>(
     headers: &'a HeaderMap,
     store: Option<&Arc<Store>>,
 ) -> Result<Option<Credential<'a>>, Problem> {
     // The header is split as bytes, because the cookies of other programs on the same host need not be UTF-8.
-    let all = headers.get_all(header::COOKIE).into_iter();
-    let all = all.flat_map(|cookies| cookies.as_bytes().split(|byte| *byte == b';'));
-    let mut own_cookies = all.filter_map(|cookie| {
+    let cookies = headers.get_all(header::COOKIE).into_iter();
+    let cookies = cookies.flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
+    let mut own_cookies = cookies.filter_map(|cookie| {
         std::str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE_PREFIX)?.split_once('=')
     });
     let Some(store) = store else {
@@ -112,24 +112,24 @@ fn cookie_name(store: &Store, port: Option<u16>) -> String {
 }
 
 /// Returns the port in the `Origin` of a POST. `Host` is not used, because a proxy may replace it.
-fn origin_port(request: &HeaderMap) -> Option<u16> {
-    header_text(request, header::ORIGIN)?.rsplit_once(':')?.1.parse().ok()
+fn origin_port(headers: &HeaderMap) -> Option<u16> {
+    header_text(headers, header::ORIGIN)?.rsplit_once(':')?.1.parse().ok()
 }
 
-/// Returns the value for [`SESSION_HEADER`]. `request` holds the headers of the login.
-pub(super) fn session_header(request: &HeaderMap, secret: &str) -> String {
-    origin_port(request).map_or_else(|| secret.to_owned(), |port| format!("{secret}.{port}"))
+/// Returns the value for [`SESSION_HEADER`]. `headers` are those of the login request.
+pub(super) fn session_header(headers: &HeaderMap, secret: &str) -> String {
+    origin_port(headers).map_or_else(|| secret.to_owned(), |port| format!("{secret}.{port}"))
 }
 
 /// Returns the header that sets the cookie to the token of a session, or that removes the cookie.
 pub(super) fn set_cookie(
     store: &Store,
-    request: &HeaderMap,
+    headers: &HeaderMap,
     token: Option<&str>,
     is_https: bool,
 ) -> [(HeaderName, String); 1] {
     let (token, seconds) = token.map_or(("", 0), |token| (token, SESSION_SECONDS));
-    let name = cookie_name(store, origin_port(request));
+    let name = cookie_name(store, origin_port(headers));
     let secure = if is_https { "; Secure" } else { "" };
     let cookie = format!(
         "{COOKIE_PREFIX}{name}={token}; HttpOnly; SameSite=Strict; Path=/; Max-Age={seconds}{secure}"

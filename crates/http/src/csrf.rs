@@ -1,21 +1,20 @@
 //! Protects against cross-site request forgery (CSRF) and DNS rebinding.
 //!
-//! A page of another site can make a user's browser send requests to any address that the browser can reach.
+//! A cross-site page can make a user's browser send requests to any address that the browser can reach.
 //! So such a page can also reach this broker, from inside the user's network. Four checks prevent this:
 //!
-//! - Browsers state in `Sec-Fetch-Site` whether a request comes from a page of another site. Such requests are
-//!   rejected, even for a plain `<img>`. Browsers send this header only to `https` addresses and to
-//!   `localhost`.
+//! - Browsers state in `Sec-Fetch-Site` whether a request comes from a cross-site page. Such requests are rejected,
+//!   even for a plain `<img>`. Browsers send this header only to `https` addresses and to `localhost`.
 //! - Browsers name the page's `Origin` in every POST. The `Origin` must equal the `Host` or be a known name of the
 //!   broker. The second case is needed because a reverse proxy may replace the `Host`.
 //! - An attacker may let the name of their own site resolve to the broker's address (DNS rebinding). Then
 //!   `Origin` and `Host` agree. So host names that a third party could own are rejected. The broker accepts
-//!   IP addresses, names without a dot, names under domains that nobody can buy, the brokers' own names, the
+//!   IP addresses, names without a dot, names under reserved domains, the brokers' own names, the
 //!   names in `--http-hosts`, and the host of `--public-url`. With authentication required, any name is accepted, because the
 //!   attacker's page gets no cookie and so is not logged in.
-//! - A POST must be JSON (see `body`), because a page can send a form or a text to any address without a
+//! - A POST must be JSON (see `body`), because a page can send a form or plain text to any address without a
 //!   preflight request. The exceptions are a custom metric and the routes below `/messages`, which are made for
-//!   `curl -d`. Browsers send the `Origin` with such a request too, so a page of another site is still rejected.
+//!   `curl -d`. Browsers send the `Origin` with such a request too, so a cross-site page is still rejected.
 //!
 //! One GET has an effect: it receives messages from a queue. For an `<img>` with a plain `http` address, a browser
 //! sends neither `Sec-Fetch-Site` nor `Origin`. So a browser must prove that such a request is intended
@@ -45,7 +44,7 @@ const PRIVATE_DOMAINS: [&str; 6] =
 /// The origins and host names from which requests are accepted.
 pub(super) struct OriginPolicy {
     store_cell: StoreCell,
-    /// Additional names of this broker, as the user wrote them.
+    /// The names in `--http-hosts`.
     hosts: Vec<String>,
     /// The host and port of `--public-url`.
     public_host: Option<String>,
@@ -101,26 +100,25 @@ impl OriginPolicy {
     /// Returns whether the host name belongs to a broker of this cluster, or is one that no attacker can register in
     /// the public DNS, such as an IP address or a name without a dot.
     fn is_trusted_host(&self, name: &str) -> bool {
-        let lower = name.to_ascii_lowercase();
+        let lowercase = name.to_ascii_lowercase();
         let is_own = |own: &str| host_name(own).eq_ignore_ascii_case(name);
         !name.contains('.')
             || name.parse::<IpAddr>().is_ok()
-            || PRIVATE_DOMAINS.iter().any(|domain| lower.ends_with(domain))
-            || lower == BROKER_NAME
+            || PRIVATE_DOMAINS.iter().any(|domain| lowercase.ends_with(domain))
+            || lowercase == BROKER_NAME
             || self.public_host.as_deref().is_some_and(is_own)
             || self.is_listed(name)
             || (self.store_cell.get())
                 .is_some_and(|store| store.addresses().iter().any(|address| is_own(address)))
     }
 
-    /// Returns whether the user gave this name to the broker (`--http-hosts`).
+    /// Returns whether `--http-hosts` lists this name.
     fn is_listed(&self, name: &str) -> bool {
         self.hosts.iter().any(|host| host_name(host).eq_ignore_ascii_case(name))
     }
 }
 
-/// Checks a request to a route that accepts any type of content. [`OriginPolicy::check`] must have accepted the
-/// request.
+/// Checks a request to a route that accepts any content type. [`OriginPolicy::check`] must have accepted the request.
 ///
 /// `check` accepts every port of a name in `--http-hosts`, because a proxy may hide the port. The request may thus come
 /// from another program's page on the same host. In case of doubt, this function requires JSON, which such a page
@@ -141,7 +139,7 @@ pub(super) fn check_form(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// Checks that a GET which receives messages is intended. [`OriginPolicy::check`] must have accepted the request.
 ///
-/// Every browser's `User-Agent` begins with `Mozilla/`. A page of another site cannot change it, or add one of the
+/// Every browser's `User-Agent` begins with `Mozilla/`. A cross-site page cannot change it, or add one of the
 /// headers below, without a preflight request. A URL typed into the address bar is rejected too, because browsers may
 /// prefetch it.
 pub(super) fn check_receive(headers: &HeaderMap) -> Result<(), &'static str> {
@@ -176,11 +174,11 @@ mod tests {
     use super::*;
 
     fn header_map(headers: &[(&'static str, &str)]) -> HeaderMap {
-        let all = headers.iter();
-        all.map(|(name, it)| (HeaderName::from_static(name), it.parse().expect("text"))).collect()
+        let pairs = headers.iter();
+        pairs.map(|(name, it)| (HeaderName::from_static(name), it.parse().expect("text"))).collect()
     }
 
-    fn status(headers: &[(&'static str, &str)]) -> Option<StatusCode> {
+    fn check(headers: &[(&'static str, &str)]) -> Option<StatusCode> {
         let hosts = vec!["mon.example.com".into()];
         let public_url = Some("http://localhost:7070".into());
         let config = HttpConfig { hosts, public_url, ..HttpConfig::default() };
@@ -199,31 +197,31 @@ mod tests {
             "mon.example.com:7070",
             "Mon.Example.com",
         ] {
-            assert_eq!(status(&[("host", host)]), None, "{host}");
+            assert_eq!(check(&[("host", host)]), None, "{host}");
         }
         for host in ["evil.com:7070", "localhost.evil.com", "127.0.0.1.nip.io:7070"] {
-            assert_eq!(status(&[("host", host)]), Some(StatusCode::FORBIDDEN), "{host}");
+            assert_eq!(check(&[("host", host)]), Some(StatusCode::FORBIDDEN), "{host}");
         }
     }
 
     #[test]
     fn cross_site_request_is_rejected() {
         let host = ("host", "localhost:7070");
-        assert_eq!(status(&[host, ("origin", "http://localhost:7070")]), None);
+        assert_eq!(check(&[host, ("origin", "http://localhost:7070")]), None);
         for origin in ["http://evil.com", "null", "http://localhost:3000"] {
-            assert!(status(&[host, ("origin", origin)]).is_some(), "{origin}");
+            assert!(check(&[host, ("origin", origin)]).is_some(), "{origin}");
         }
         // A browser sends no `Origin` header when it loads an image for a page, so `Sec-Fetch-Site` alone must decide.
         for (site, rejected) in
             [("cross-site", true), ("same-site", true), ("same-origin", false), ("none", false)]
         {
-            assert_eq!(status(&[host, ("sec-fetch-site", site)]).is_some(), rejected, "{site}");
+            assert_eq!(check(&[host, ("sec-fetch-site", site)]).is_some(), rejected, "{site}");
         }
     }
 
     #[test]
     fn browser_receive_needs_proof_of_intent() {
-        let is_allowed = |all: &[(&'static str, &str)]| check_receive(&header_map(all)).is_ok();
+        let is_allowed = |pairs: &[(&'static str, &str)]| check_receive(&header_map(pairs)).is_ok();
         let browser = ("user-agent", "Mozilla/5.0");
         assert!(is_allowed(&[("user-agent", "curl/8")]) && !is_allowed(&[browser]));
         for (header, is_proof) in [
@@ -240,15 +238,15 @@ mod tests {
     #[test]
     fn a_cookie_is_not_accepted_from_another_port() {
         let (host, cookie) = (("host", "mon.example.com:7070"), ("cookie", "aklight_a=b"));
-        assert!(status(&[host, cookie, ("origin", "http://mon.example.com:3000")]).is_some());
-        assert_eq!(status(&[host, cookie, ("origin", "http://mon.example.com:7070")]), None);
+        assert!(check(&[host, cookie, ("origin", "http://mon.example.com:3000")]).is_some());
+        assert_eq!(check(&[host, cookie, ("origin", "http://mon.example.com:7070")]), None);
     }
 
     #[test]
     fn a_proxy_may_rewrite_the_host_header() {
         let host = ("host", "127.0.0.1:7070");
         let is_rejected =
-            |headers: &[(&'static str, &str)]| status(&[&[host], headers].concat()).is_some();
+            |headers: &[(&'static str, &str)]| check(&[&[host], headers].concat()).is_some();
         assert!(!is_rejected(&[("origin", "https://mon.example.com")]));
         let same_origin = ("sec-fetch-site", "same-origin");
         assert!(!is_rejected(&[same_origin, ("origin", "http://localhost")]));

@@ -26,8 +26,8 @@ pub(super) struct EventResponse {
 impl From<BrokerEvent> for EventResponse {
     fn from(event: BrokerEvent) -> Self {
         let BrokerEvent { at_ms, level, kind, text } = event;
-        let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-        let at = at.map_or_else(String::new, |at| at.to_string());
+        let time = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let at = time.map_or_else(String::new, |time| time.to_string());
         Self { at, level: level.as_str(), kind, text }
     }
 }
@@ -44,13 +44,13 @@ pub(super) async fn livez() -> &'static str {
 pub(super) struct ReadyQuery {
     /// With `alerting`, only writes are checked. Use this to wait for the broker before its consumer is started.
     #[param(inline)]
-    exclude: Option<Check>,
+    exclude: Option<ReadinessCheck>,
 }
 
 /// A check that can be excluded.
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-enum Check {
+enum ReadinessCheck {
     Alerting,
 }
 
@@ -69,17 +69,18 @@ pub(super) async fn readyz(
 ) -> (StatusCode, String) {
     let alerting = match query.map(|Query(query)| query.exclude) {
         Err(_) => return (StatusCode::BAD_REQUEST, "exclude must be `alerting`\n".to_owned()),
-        Ok(Some(Check::Alerting)) => AlertingCheck::Skip,
+        Ok(Some(ReadinessCheck::Alerting)) => AlertingCheck::Skip,
         Ok(None) if state.config.expects_consumer => AlertingCheck::Required,
         Ok(None) => AlertingCheck::IfKnown,
     };
     // Details are omitted when authentication is required. This route is public, and they name files and consumers.
-    let line = |ReadinessFailure { summary, detail }| match state.authenticator.allows_anonymous() {
-        true => format!("{summary} ({detail})"),
-        false => summary.to_owned(),
-    };
+    let describe =
+        |ReadinessFailure { summary, detail }| match state.authenticator.allows_anonymous() {
+            true => format!("{summary} ({detail})"),
+            false => summary.to_owned(),
+        };
     let mut reasons: Vec<_> = match state.store_cell.get() {
-        Some(store) => store.readiness_failures(alerting).await.into_iter().map(line).collect(),
+        Some(store) => store.readiness_failures(alerting).await.into_iter().map(describe).collect(),
         None => vec!["this broker is starting: see /debug/events for progress".to_owned()],
     };
     reasons.dedup();

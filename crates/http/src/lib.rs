@@ -1,5 +1,5 @@
 //! The HTTP interface of a broker: health, metrics, events, the cluster, and the records, as JSON and in the web UI.
-//! Only this module uses axum.
+//! Only this crate uses axum.
 //!
 //! - `/livez`, `/readyz`, `/debug/events`: `health`
 //! - `/metrics`: `metrics`
@@ -177,9 +177,9 @@ impl HttpServer {
         Self { router: routes::router(&state, |_| true), plaintext_router, state, shutdown }
     }
 
-    /// Lets messaging clients use `files` open files in addition to [`CONNECTIONS_MAX`].
-    pub fn set_messaging_fd_budget(&self, files: usize) {
-        self.state.limits.set_messaging_fd_budget(files);
+    /// Lets messaging clients use `fds` file descriptors in addition to [`CONNECTIONS_MAX`].
+    pub fn set_messaging_fd_budget(&self, fds: usize) {
+        self.state.limits.set_messaging_fd_budget(fds);
     }
 }
 
@@ -195,7 +195,7 @@ pub async fn serve(
         listeners: vec![Arc::new(listener)],
         admission: AdmissionPolicy::Wait(limiter),
         stopping: server.shutdown.clone(),
-        // The caller limits the time of the shutdown.
+        // The caller enforces the shutdown timeout.
         drain_timeout: Duration::MAX,
     };
     accept_loop.run(HttpHandler { acceptor, server }).await;
@@ -212,8 +212,9 @@ impl ConnectionHandler for HttpHandler {
         let result = async {
             // The handshake's future is large. It is boxed, so that its memory is freed before the connection is
             // served.
-            let (shutdown, wait) = (&self.server.shutdown, limits::HEADER_TIMEOUT);
-            let accepted = Box::pin(self.acceptor.accept(socket, &permit, shutdown, wait)).await?;
+            let (shutdown, read_timeout) = (&self.server.shutdown, limits::HEADER_TIMEOUT);
+            let accepted =
+                Box::pin(self.acceptor.accept(socket, &permit, shutdown, read_timeout)).await?;
             let is_tls = accepted.is_tls();
             let (reader, writer) = accepted.split();
             serve_connection(reader, writer, self.server.clone(), Arc::new(permit), is_tls).await
@@ -248,8 +249,8 @@ pub async fn serve_connection(
         async move { Ok::<_, Infallible>(problem::standardize(response.await?).await) }
     });
     let mut builder = http1::Builder::new();
-    // `max_buf_size` also limits how much of an event stream hyper takes for a client that does not read.
-    builder.max_buf_size(limits::HEAD_BYTES_MAX).max_header_size(limits::HEAD_BYTES_MAX);
+    // `max_buf_size` also limits how much of an event stream hyper buffers for a client that does not read.
+    builder.max_buf_size(limits::HEADER_BYTES_MAX).max_header_size(limits::HEADER_BYTES_MAX);
     builder.timer(TokioTimer::new()).header_read_timeout(limits::HEADER_TIMEOUT);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     if let Some(result) = server.shutdown.run_until_cancelled(connection.as_mut()).await {

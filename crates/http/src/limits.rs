@@ -54,14 +54,13 @@ const AUTHENTICATED_MAX: usize = 256;
 pub(super) const STREAMS_MAX: usize = 32;
 
 /// The maximum number of connections that send, receive or subscribe to messages. It is enough for 10,000 event streams
-/// and some thousand workers that wait.
+/// and a few thousand long-polling workers.
 pub const MESSAGING_MAX: usize = 16_384;
 
 /// The number of messaging connections that are allowed even if the system's limit on open files is low.
 const MESSAGING_MIN: usize = 32;
 
-/// The number of file descriptors that the HTTP server needs. Messaging clients can use up to [`MESSAGING_MAX`] more
-/// files.
+/// The number of file descriptors that the HTTP server needs. Messaging clients can use up to [`MESSAGING_MAX`] more.
 pub const CONNECTIONS_MAX: usize =
     UNAUTHENTICATED_MAX + AUTHENTICATED_MAX + STREAMS_MAX + MESSAGING_MIN;
 
@@ -83,10 +82,10 @@ const LONG_BODY_GRACE: Duration = Duration::from_secs(5);
 /// Otherwise clients on a slow link would keep evicting each other.
 const PRE_AUTH_BODY_GRACE: Duration = Duration::from_secs(60);
 
-/// The maximum length of a request's line and headers in bytes. It is also nginx's limit for one header.
-pub(super) const HEAD_BYTES_MAX: usize = 8192;
+/// The maximum length of the request line and headers in bytes. It is also nginx's limit for one header.
+pub(super) const HEADER_BYTES_MAX: usize = 8192;
 
-/// How long the broker waits for the head of a request. A scraper that polls every 15 seconds keeps its connection.
+/// How long the broker waits for the request headers. A scraper that polls every 15 seconds keeps its connection.
 pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a request over the concurrency limit of its class waits for a permit before it is rejected.
@@ -181,7 +180,7 @@ impl ConnectionContext {
     }
 }
 
-/// A class of requests that may take long.
+/// A class of potentially slow requests.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RequestClass {
     /// Requests that read records or manage topics and queues. The web UI sends several of them at once.
@@ -204,8 +203,8 @@ pub(super) enum RequestClass {
 /// The maximum number of concurrent requests of each class, in the order of [`RequestClass`].
 const CONCURRENCY_MAX: [usize; 5] = [32, 8, 8, 8, 4];
 
-/// The maximum number of concurrent [`RequestClass::Interactive`] of one account. The remaining ones are left to other
-/// accounts, which may have the same address behind a proxy.
+/// The maximum number of concurrent [`RequestClass::Interactive`] requests of one account. The remaining ones are left
+/// to other accounts, which may have the same address behind a proxy.
 const ACCOUNT_INTERACTIVE_MAX: usize = 16;
 
 const _: () = {
@@ -240,8 +239,8 @@ impl ConcurrencyLimits {
         }
     }
 
-    pub(super) fn set_messaging_fd_budget(&self, files: usize) {
-        self.messaging.set_limit((MESSAGING_MIN + files).min(MESSAGING_MAX));
+    pub(super) fn set_messaging_fd_budget(&self, fds: usize) {
+        self.messaging.set_limit((MESSAGING_MIN + fds).min(MESSAGING_MAX));
     }
 
     /// Moves the connection to the pool for messaging clients if its request is for messages. Otherwise does nothing.
@@ -263,31 +262,31 @@ impl ConcurrencyLimits {
         })
     }
 
-    /// Waits for the whole body of a request and returns it. `content` can be read again afterwards. A long body takes
+    /// Waits for the whole body of a request and returns it. `body` can be read again afterwards. A long body takes
     /// a permit until [`ConnectionContext::release_body`] is called.
     pub(super) async fn read_body(
         &self,
         class: Option<RequestClass>,
         conn: &ConnectionContext,
-        content: &mut Body,
+        body: &mut Body,
     ) -> Result<Bytes, Problem> {
         match class {
             Some(RequestClass::Messages) => {}
             Some(RequestClass::Promql) => {
-                return body::read_up_to(content, body::QUERY_BYTES_MAX).await;
+                return body::read_up_to(body, body::QUERY_BYTES_MAX).await;
             }
-            _ => return body::read(content).await,
+            _ => return body::read(body).await,
         }
-        let is_short = content.size_hint().upper().is_some_and(|bytes| bytes <= SHORT_BODY_BYTES);
+        let is_short = body.size_hint().upper().is_some_and(|bytes| bytes <= SHORT_BODY_BYTES);
         if is_short || conn.permits.long_body.lock().is_some() {
-            return body::read_up_to(content, body::MESSAGES_BYTES_MAX).await;
+            return body::read_up_to(body, body::MESSAGES_BYTES_MAX).await;
         }
         let bodies =
             if conn.is_unauthenticated() { &self.pre_auth_bodies } else { &self.long_bodies };
         let permit = timeout(QUEUE_TIMEOUT, bodies.acquire(conn.peer_ip())).await;
         let permit = permit.map_err(|_| busy())?;
         permit.set_busy(false);
-        let read = body::read_up_to(content, body::MESSAGES_BYTES_MAX);
+        let read = body::read_up_to(body, body::MESSAGES_BYTES_MAX);
         let bytes = permit.evicted().run_until_cancelled(read).await.ok_or_else(busy)??;
         permit.set_busy(true);
         *conn.permits.long_body.lock() = Some(permit);
@@ -323,7 +322,7 @@ impl ConcurrencyLimits {
         }
         let busy = || busy().into_response();
         // While the request waits, the broker may evict its connection in favor of another client. The request
-        // must then be ended here, because the HTTP library (hyper) notices an eviction only when it uses the socket.
+        // must then be ended here, because hyper notices an eviction only when it uses the socket.
         // It does not use the socket until it has handled the requests already received.
         let conn_permit = conn.permit();
         let (permit, _account_permit) = match self.pools.get(effective_class as usize) {
@@ -364,7 +363,7 @@ pub(crate) struct LimitedConnection<S> {
 pub(crate) fn set_socket_options(socket: &TcpStream) {
     // Without `TCP_NODELAY`, a server-sent event could be delayed until TCP has acknowledged the previous one.
     let _ = socket.set_nodelay(true);
-    // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for
+    // This timeout closes an event stream soon after its client has become unreachable. By default, TCP would wait for
     // a quarter of an hour. If the option cannot be set, that default applies.
     let _ = SockRef::from(socket).set_tcp_user_timeout(Some(MAX_LIFETIME));
 }
@@ -396,8 +395,8 @@ impl<S> LimitedConnection<S> {
             self.evicted.set(permit.evicted().clone().cancelled_owned());
             self.socket.permit = permit.clone();
         }
-        let is_timed = !self.conn.permits.is_response_pending.load(Ordering::Relaxed);
-        let is_expired = is_timed && self.deadline.as_mut().poll(context).is_ready()
+        let has_deadline = !self.conn.permits.is_response_pending.load(Ordering::Relaxed);
+        let is_expired = has_deadline && self.deadline.as_mut().poll(context).is_ready()
             || self.evicted.as_mut().poll(context).is_ready();
         if is_expired { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
     }

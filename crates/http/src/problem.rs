@@ -6,7 +6,7 @@
 //!
 //! The status is 400 if the request is invalid, 401 if its credential is missing or not valid, 403 if it is not
 //! allowed, 404 if the resource does not exist, 409 if the present state of the cluster does not allow the request, 415
-//! if the body is not JSON, 429 if the principal has reached a limit, 500 if this broker is broken, and 503 if the
+//! if the body is not JSON, 429 if the principal has reached a limit, 500 for an internal error, and 503 if the
 //! client should try again.
 
 use std::time::Duration;
@@ -32,7 +32,7 @@ const AXUM_ERROR_BYTES_MAX: usize = 16 << 10;
 pub(super) struct ProblemDetails<'a> {
     /// Always `about:blank`: the status indicates which kind of error this is.
     r#type: &'a str,
-    /// The name of the status.
+    /// The reason phrase of the status.
     title: &'a str,
     status: u16,
     /// What is wrong, and what to do.
@@ -154,9 +154,9 @@ pub(super) async fn standardize(response: Response) -> Response {
     if !(response.status().is_client_error() && is_plain) {
         return response;
     }
-    let (mut head, body) = response.into_parts();
+    let (mut parts, body) = response.into_parts();
     let original = to_bytes(body, AXUM_ERROR_BYTES_MAX).await.unwrap_or_default();
-    let text = match head.status {
+    let text = match parts.status {
         _ if !original.is_empty() => String::from_utf8_lossy(&original),
         StatusCode::NOT_FOUND => "this broker has no such path: /docs lists its routes".into(),
         StatusCode::METHOD_NOT_ALLOWED => {
@@ -164,7 +164,7 @@ pub(super) async fn standardize(response: Response) -> Response {
         }
         _ => "the request is refused: /docs describes the routes".into(),
     };
-    head.headers.remove(header::CONTENT_TYPE);
-    head.headers.remove(header::CONTENT_LENGTH);
-    (head.headers, Problem::new(head.status, text)).into_response()
+    parts.headers.remove(header::CONTENT_TYPE);
+    parts.headers.remove(header::CONTENT_LENGTH);
+    (parts.headers, Problem::new(parts.status, text)).into_response()
 }

@@ -25,14 +25,14 @@ use super::ingest::{otlp, remote_write};
 use super::limits::{ConnectionContext, RequestClass};
 use super::messages::{consumers, queue_messages, queues, stream, topics};
 use super::problem::Problem;
-use super::prometheus::{alerts, labels, query};
+use super::prometheus::{labels, query, rules};
 use super::{SharedState, assets, auth, cluster, health, metrics, sqs};
 
 /// One route of the HTTP interface.
 pub struct Route {
-    /// The method, in capital letters.
+    /// The method, in upper case.
     pub method: &'static str,
-    /// The path. `{name}` stands for one level, and `{*name}` for all further levels.
+    /// The path. `{name}` matches one segment, and `{*name}` all remaining segments.
     pub path: &'static str,
     /// The credential and permissions that the route requires when authentication is required.
     pub policy: RoutePolicy,
@@ -82,8 +82,8 @@ fn metrics_routes() -> Vec<Route> {
         post!("/api/v1/label/{name}/values", reader, labels::values_form).with_class(Promql),
         get!("/api/v1/metadata", reader, labels::metadata).with_class(Promql),
         post!("/api/v1/metadata", reader, labels::metadata_form).with_class(Promql),
-        get!("/api/v1/rules", reader, alerts::rules).with_class(Promql),
-        post!("/api/v1/rules", reader, alerts::rules_form).with_class(Promql),
+        get!("/api/v1/rules", reader, rules::rules).with_class(Promql),
+        post!("/api/v1/rules", reader, rules::rules_form).with_class(Promql),
         get!("/api/v1/status/buildinfo", reader, query::build_info).with_class(Promql),
     ]
 }
@@ -93,10 +93,11 @@ fn messaging_routes() -> Vec<Route> {
     use RequestClass::{Interactive, Messages};
     use RoutePolicy::{AnyPermission, AnyTopic};
     let (reader, writer, worker) = (AnyTopic(Read), AnyTopic(Write), AnyTopic(Consume));
-    let (user, viewer) = (AnyPermission(&[Write, Consume]), AnyPermission(&[Read, Write, Consume]));
+    let (queue_user, viewer) =
+        (AnyPermission(&[Write, Consume]), AnyPermission(&[Read, Write, Consume]));
     // The permission `work` is enough for the publishing route, because a worker may publish its state below
     // `workers/`.
-    let publisher = user;
+    let publisher = queue_user;
     vec![
         get!("/messages/topics", reader, topics::list).with_class(Interactive),
         post!("/messages/topics", writer, topics::create).with_class(Interactive),
@@ -106,7 +107,7 @@ fn messaging_routes() -> Vec<Route> {
         get!("/messages/consumers", reader, consumers::list).with_class(Interactive),
         post!("/messages/consumers/{id}/rewind", reader, consumers::rewind).with_class(Interactive),
         get!("/messages/queues", viewer, queues::list).with_class(Interactive),
-        post!("/messages/queues", user, queues::create).with_class(Interactive),
+        post!("/messages/queues", queue_user, queues::create).with_class(Interactive),
         get!("/messages/queues/{name}", viewer, queues::get).with_class(Interactive),
         patch!("/messages/queues/{name}", worker, queues::update).with_class(Interactive),
         delete!("/messages/queues/{name}", worker, queues::delete).with_class(Interactive),
@@ -121,7 +122,7 @@ fn messaging_routes() -> Vec<Route> {
             .with_class(Messages),
         post!("/messages/messages/queue/{name}/{receipt}/hold", worker, queue_messages::extend)
             .with_class(Messages),
-        post!("/", user, sqs::handler).with_class(Messages),
+        post!("/", queue_user, sqs::handler).with_class(Messages),
     ]
 }
 
@@ -129,7 +130,7 @@ fn messaging_routes() -> Vec<Route> {
 fn broker_routes() -> Vec<Route> {
     use RequestClass::{Accounts, ClusterChanges, Interactive, Logins, Scrapes};
     use RoutePolicy::{AllTopics, AnyTopic, Authenticated, Login, Public};
-    let (admin, manager) = (AllTopics(Admin, "#"), AnyTopic(Admin));
+    let (admin, account_admin) = (AllTopics(Admin, "#"), AnyTopic(Admin));
     vec![
         get!("/", Public, assets::index),
         get!("/page/{*name}", Public, assets::asset),
@@ -166,16 +167,16 @@ fn broker_routes() -> Vec<Route> {
         post!("/auth/logout", Authenticated, sessions::log_out).with_class(Accounts),
         get!("/auth/sessions", Authenticated, sessions::list).with_class(Accounts),
         delete!("/auth/sessions/{id}", Authenticated, sessions::end).with_class(Accounts),
-        post!("/auth/links", manager, accounts::link).with_class(Accounts),
-        post!("/auth/register", manager, accounts::register).with_class(Accounts),
-        get!("/auth/users", manager, accounts::list_users).with_class(Accounts),
-        patch!("/auth/users/{name}", manager, accounts::edit_user).with_class(Accounts),
-        delete!("/auth/users/{name}", manager, accounts::delete_user).with_class(Accounts),
-        post!("/auth/keys", manager, accounts::create_key).with_class(Accounts),
-        get!("/auth/keys", manager, accounts::list_keys).with_class(Accounts),
-        get!("/auth/keys/{id}", manager, accounts::reveal_key).with_class(Accounts),
-        patch!("/auth/keys/{id}", manager, accounts::edit_key).with_class(Accounts),
-        delete!("/auth/keys/{id}", manager, accounts::delete_key).with_class(Accounts),
+        post!("/auth/links", account_admin, accounts::link).with_class(Accounts),
+        post!("/auth/register", account_admin, accounts::register).with_class(Accounts),
+        get!("/auth/users", account_admin, accounts::list_users).with_class(Accounts),
+        patch!("/auth/users/{name}", account_admin, accounts::edit_user).with_class(Accounts),
+        delete!("/auth/users/{name}", account_admin, accounts::delete_user).with_class(Accounts),
+        post!("/auth/keys", account_admin, accounts::create_key).with_class(Accounts),
+        get!("/auth/keys", account_admin, accounts::list_keys).with_class(Accounts),
+        get!("/auth/keys/{id}", account_admin, accounts::reveal_key).with_class(Accounts),
+        patch!("/auth/keys/{id}", account_admin, accounts::edit_key).with_class(Accounts),
+        delete!("/auth/keys/{id}", account_admin, accounts::delete_key).with_class(Accounts),
     ]
 }
 

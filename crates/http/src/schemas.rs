@@ -4,7 +4,7 @@
 //! read and write. The comments in this file are shown to users. An end-to-end test compares the schemas with the
 //! responses of a broker.
 
-#![expect(dead_code, reason = "these types describe JSON, and no value of them is made")]
+#![expect(dead_code, reason = "these types describe JSON, and are never constructed")]
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -15,9 +15,9 @@ struct Record {
     topic: String,
     /// When a broker received the record, in Unix milliseconds.
     time: u64,
-    /// The payload as JSON, or as a text if it is not JSON.
+    /// The payload as JSON, or as a string if it is not JSON.
     payload: Value,
-    /// Pairs of a name and a value. Left out if the list is empty.
+    /// Pairs of a name and a value. Omitted if the list is empty.
     #[schema(nullable = false)]
     headers: Option<Vec<Vec<String>>>,
 }
@@ -32,7 +32,7 @@ pub(super) struct Records {
     #[schema(rename = "left_out", deprecated)]
     legacy_omitted: u64,
     records: Vec<Record>,
-    /// Only from `/api/records`: false if the search ended early, because a request may read only so much.
+    /// Only from `/api/records`: false if the search ended early, because the request reached its read limit.
     #[schema(nullable = false)]
     whole: Option<bool>,
     /// Only from `/api/records`: if there may be older records, the value to give as `before`.
@@ -57,14 +57,14 @@ struct Series {
     #[schema(required)]
     unit: Option<String>,
     #[schema(inline)]
-    source: Source,
-    /// For each step: where it begins, and the mean, the least and the greatest value.
+    source: HistoryResolution,
+    /// For each step: its start time, and the mean, minimum and maximum.
     points: Vec<(u64, f64, f64, f64)>,
 }
 
 #[derive(ToSchema)]
 #[schema(rename_all = "lowercase")]
-enum Source {
+enum HistoryResolution {
     Samples,
     #[schema(rename = "rollup/1m")]
     Minutes,

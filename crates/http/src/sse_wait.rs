@@ -49,7 +49,7 @@ impl SseWaiter {
         self.idle_timer.set(sleep(self.keepalive_interval));
     }
 
-    /// Waits for the next thing to do. The future `records` ends when there are records to read.
+    /// Waits until the stream has work. `records` completes when there are records to read.
     pub(super) async fn wait(&mut self, records: impl Future) -> WakeReason {
         tokio::select! {
             biased;

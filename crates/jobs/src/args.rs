@@ -18,8 +18,8 @@ use crate::workers::BalancePolicy;
 pub struct SharedArgs {
     /// The brokers to try: host:port, separated by commas
     #[arg(long, visible_alias = "join", env = "AKLIGHT_BROKERS", default_value = "127.0.0.1:7000",
-          value_name = "HOST:PORT,…", value_parser = brokers)]
-    brokers: Brokers,
+          value_name = "HOST:PORT,…", value_parser = parse_addresses)]
+    brokers: BrokerAddresses,
     /// The name under which this process is shown [default: the host name]
     #[arg(long, env = "AKLIGHT_ID", value_name = "NAME")]
     id: Option<String>,
@@ -62,7 +62,7 @@ pub struct WorkerArgs {
     /// The first of the two ports at which the server and other workers connect [default: any]
     #[arg(long, env = "AKLIGHT_WORKER_PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub port: Option<u16>,
-    /// The directory for the rows between two stages [default: jobs in /var/lib/aklight for root, in
+    /// The directory for the shuffle files between stages [default: jobs in /var/lib/aklight for root, in
     /// ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_WORK_DIR", value_name = "DIR", hide_default_value = true,
           default_value_os_t = state_dir().join("jobs"))]
@@ -78,10 +78,10 @@ pub struct LocalArgs {
 }
 
 #[derive(Debug, Clone)]
-struct Brokers(Vec<String>);
+struct BrokerAddresses(Vec<String>);
 
-fn brokers(list: &str) -> Result<Brokers, String> {
-    parse_brokers(list).map(Brokers).map_err(|error| error.to_string())
+fn parse_addresses(list: &str) -> Result<BrokerAddresses, String> {
+    parse_brokers(list).map(BrokerAddresses).map_err(|error| error.to_string())
 }
 
 fn existing_dir(text: &str) -> Result<PathBuf, String> {

@@ -41,7 +41,7 @@ const FIRST_MONTH: Date = date(2024, 5, 1);
 
 /// The arguments of `aklight-jobs shop-data`.
 #[derive(Debug, Args)]
-pub struct ShopArgs {
+pub struct ExampleDataArgs {
     /// The directory for the files
     dir: PathBuf,
     /// How many months, from May 2024 on
@@ -72,16 +72,16 @@ impl SplitMix64 {
     }
 }
 
-fn money(cents: u64) -> String {
+fn format_cents(cents: u64) -> String {
     format!("{}.{:02}", cents / 100, cents % 100)
 }
 
 /// Writes the five CSV files of the coffee shop example into `args.dir`.
-pub fn run(args: &ShopArgs) -> Result<()> {
+pub fn run(args: &ExampleDataArgs) -> Result<()> {
     write(args).with_context(|| format!("{} cannot be written", args.dir.display()))
 }
 
-fn write(args: &ShopArgs) -> Result<()> {
+fn write(args: &ExampleDataArgs) -> Result<()> {
     fs::create_dir_all(&args.dir)?;
     let (mut rng, users) = (SplitMix64(args.seed), args.transactions * 20 / 31);
     let mut file = args.create("stores", "store_id,store_name")?;
@@ -91,7 +91,7 @@ fn write(args: &ShopArgs) -> Result<()> {
     file.flush()?;
     let mut file = args.create("products", "product_id,product_name,price")?;
     for (id, (name, price)) in (1..).zip(PRODUCTS) {
-        writeln!(file, "{id},{name},{}", money(price))?;
+        writeln!(file, "{id},{name},{}", format_cents(price))?;
     }
     file.flush()?;
     let mut file = args.create("users", "user_id,birthdate")?;
@@ -102,7 +102,7 @@ fn write(args: &ShopArgs) -> Result<()> {
     write_sales(args, &mut rng, users)
 }
 
-fn write_sales(args: &ShopArgs, rng: &mut SplitMix64, users: u64) -> Result<()> {
+fn write_sales(args: &ExampleDataArgs, rng: &mut SplitMix64, users: u64) -> Result<()> {
     let mut sales =
         args.create("transactions", "transaction_id,store_id,user_id,final_amount,created_at")?;
     let mut items =
@@ -118,7 +118,12 @@ fn write_sales(args: &ShopArgs, rng: &mut SplitMix64, users: u64) -> Result<()> 
                 let (product, quantity) = (rng.below(8), 1 + rng.below(3));
                 let subtotal = quantity * PRODUCTS[product as usize].1;
                 total += subtotal;
-                writeln!(items, "{id},{},{quantity},{},{time}", product + 1, money(subtotal))?;
+                writeln!(
+                    items,
+                    "{id},{},{quantity},{},{time}",
+                    product + 1,
+                    format_cents(subtotal)
+                )?;
             }
             // Half of the buyers have no account. Of the others, those with low numbers come more often.
             let user_range = 1 + rng.below(users);
@@ -127,14 +132,14 @@ fn write_sales(args: &ShopArgs, rng: &mut SplitMix64, users: u64) -> Result<()> 
             } else {
                 (1 + rng.below(user_range)).to_string()
             };
-            writeln!(sales, "{id},{},{user},{},{time}", 1 + rng.below(10), money(total))?;
+            writeln!(sales, "{id},{},{user},{},{time}", 1 + rng.below(10), format_cents(total))?;
         }
     }
     sales.flush()?;
     Ok(items.flush()?)
 }
 
-impl ShopArgs {
+impl ExampleDataArgs {
     fn create(&self, table: &str, header: &str) -> Result<BufWriter<File>> {
         let mut file = BufWriter::new(File::create(self.dir.join(format!("{table}.csv")))?);
         writeln!(file, "{header}")?;

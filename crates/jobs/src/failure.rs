@@ -1,4 +1,4 @@
-//! Turns errors into text for users, and decides whether a run that has failed is repeated.
+//! Turns errors into text for users, and decides whether a failed run is retried.
 //!
 //! An error from a worker reaches the server only as text. So a temporary error is tagged by a marker in its text, and
 //! the same rule applies to errors from this process.
@@ -35,10 +35,10 @@ pub fn error_text(error: &anyhow::Error) -> String {
         return broker_error_text(error);
     }
     // DataFusion's errors already include the texts of their causes, so a cause is appended only if it is new.
-    error.chain().map(ToString::to_string).fold(String::new(), |all, cause| match all.as_str() {
+    error.chain().map(ToString::to_string).fold(String::new(), |text, cause| match text.as_str() {
         "" => cause,
-        _ if all.contains(&cause) => all,
-        _ => format!("{all}: {cause}"),
+        _ if text.contains(&cause) => text,
+        _ => format!("{text}: {cause}"),
     })
 }
 
@@ -59,17 +59,17 @@ pub fn without_debug_format(error: &str) -> String {
     // If several tasks have failed, each has a line.
     task.map_or_else(
         || error.to_owned(),
-        |(_, debug)| message_in(debug.lines().next().unwrap_or(debug)),
+        |(_, debug)| extract_message(debug.lines().next().unwrap_or(debug)),
     )
 }
 
 /// Returns the strings in the `Debug` form of an error. If it has none, returns the name of the innermost variant.
-fn message_in(debug: &str) -> String {
+fn extract_message(debug: &str) -> String {
     let (mut strings, mut chars) = (Vec::<String>::new(), debug.chars());
-    while chars.any(|next| next == '"') {
+    while chars.any(|c| c == '"') {
         let mut string = String::new();
-        while let Some(next) = chars.next().filter(|next| *next != '"') {
-            string.extend(if next == '\\' { unescape(&mut chars) } else { Some(next) });
+        while let Some(c) = chars.next().filter(|c| *c != '"') {
+            string.extend(if c == '\\' { unescape(&mut chars) } else { Some(c) });
         }
         strings.extend((!string.is_empty()).then_some(string));
     }

@@ -45,7 +45,8 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
     let Computation::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
     // `--verify` computes the query twice over the same records, so the end offsets are fixed here. An error is
     // ignored, because a query over files needs no broker.
-    let to = if *verify { engine.journal.ends().await.unwrap_or_default() } else { Vec::new() };
+    let to =
+        if *verify { engine.journal.end_offsets().await.unwrap_or_default() } else { Vec::new() };
     let (window, now_ms) =
         (OffsetWindow { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
     let input = RunInput { dir: &job.dir, window, now_ms, progress: Arc::default() };

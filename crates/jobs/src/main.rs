@@ -2,7 +2,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`log`] | shows topics to the engine as files and tables |
+//! | [`log`] | exposes topics to the engine as files and tables |
 //! | [`engine`] | plans and runs SQL with DataFusion |
 //! | [`decode`] | reads CSV and JSON without changing a value |
 //! | [`programs`] | runs `map` and `reduce` |
@@ -36,7 +36,7 @@ use aklight_app::settings;
 use clap::{Parser, Subcommand};
 use tokio::runtime::Builder;
 
-/// The default log filter of a server or worker. It quietens Ballista, which would otherwise log every task and each
+/// The default log filter of a server or worker. It silences Ballista, which would otherwise log every task and each
 /// failure that it recovers from.
 const SERVICE_LOG: &str =
     "info,ballista_core=error,ballista_scheduler=warn,ballista_executor=error";
@@ -64,7 +64,7 @@ enum Command {
     /// Run tasks for the active server
     Worker(args::WorkerArgs),
     /// Generate the data of the coffee shop example
-    ShopData(example_data::ShopArgs),
+    ShopData(example_data::ExampleDataArgs),
     /// Read a job from standard input and run it; `aklight` starts this command
     // The name stays, because `aklight` and this program may differ in version.
     #[command(hide = true, name = "beside")]
@@ -91,18 +91,18 @@ fn main() -> ExitCode {
 fn run(command: Command) -> anyhow::Result<()> {
     let runtime =
         || Builder::new_multi_thread().enable_all().thread_stack_size(STACK_BYTES).build();
-    let main = runtime()?;
+    let main_runtime = runtime()?;
     let result = match command {
         Command::Server(args) => {
             let compute = runtime()?;
-            let result = main.block_on(server::run(&args, compute.handle()));
+            let result = main_runtime.block_on(server::run(&args, compute.handle()));
             compute.shutdown_background();
             result
         }
-        Command::Worker(args) => main.block_on(worker::run(&args)),
+        Command::Worker(args) => main_runtime.block_on(worker::run(&args)),
         Command::ShopData(args) => example_data::run(&args),
-        Command::Local(args) => main.block_on(local::run(args)),
+        Command::Local(args) => main_runtime.block_on(local::run(args)),
     };
-    main.shutdown_background();
+    main_runtime.shutdown_background();
     result
 }

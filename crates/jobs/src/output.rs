@@ -14,8 +14,7 @@ use datafusion::parquet::basic::Compression;
 use datafusion::parquet::file::properties::WriterProperties;
 use futures::{Stream, StreamExt};
 
-/// The maximum number of rows that are printed in the table format. Nobody reads more in a terminal, and the printed
-/// rows must all be held in memory.
+/// The maximum number of rows that are printed in the table format. All of them are held in memory.
 const TABLE_ROWS_MAX: usize = 1_000;
 
 /// Writes all rows, and returns their number. A result without columns, such as that of `DROP TABLE`, writes nothing.
@@ -100,7 +99,7 @@ pub fn printable(text: &str) -> String {
 }
 
 /// Splits text into one payload for each line. In CSV, a line break between quotes does not end the line.
-pub fn records(lines: &[u8], is_csv: bool) -> Vec<&[u8]> {
+pub fn split_records(lines: &[u8], is_csv: bool) -> Vec<&[u8]> {
     let mut is_quoted = false;
     let ends_row = |byte: &u8| {
         is_quoted ^= is_csv && *byte == b'"';
@@ -116,8 +115,8 @@ mod tests {
     #[test]
     fn a_line_break_in_a_field_of_csv_does_not_end_the_record() {
         let lines = b"1,\"a\n\"\"b\"\n\n2,c\n";
-        assert_eq!(records(lines, true), [&b"1,\"a\n\"\"b\""[..], b"", b"2,c"]);
-        assert_eq!(records(lines, false).len(), 4);
-        assert!(records(b"", true).is_empty());
+        assert_eq!(split_records(lines, true), [&b"1,\"a\n\"\"b\""[..], b"", b"2,c"]);
+        assert_eq!(split_records(lines, false).len(), 4);
+        assert!(split_records(b"", true).is_empty());
     }
 }

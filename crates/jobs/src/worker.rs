@@ -1,7 +1,7 @@
 //! A worker: Ballista's executor, which follows the active jobs server.
 //!
 //! The worker learns the server's address from the lease in the log. Ballista's executor serves one scheduler for the
-//! life of its process. So the worker replaces its process with a new one when another server takes over, or when the
+//! life of its process. So the worker re-executes itself when another server takes over, or when the
 //! scheduler has declared the worker lost.
 #![expect(clippy::disallowed_methods, reason = "manages its work directory, and restarts itself")]
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use aklight_app::{file_mode, ports};
 use aklight_client::ConnectionPool;
-use aklight_client::journal::Journal;
+use aklight_client::journal::JobJournal;
 use aklight_protocol::jobs::Lease;
 use anyhow::{Context, Result};
 use ballista_core::config::TaskSchedulingPolicy;
@@ -23,7 +23,7 @@ use tokio::time::sleep;
 
 use crate::args::{WorkerArgs, shutdown_signal};
 use crate::programs::ProgramCodec;
-use crate::workers::{HEARTBEAT_S, MESSAGE_BYTES_MAX};
+use crate::workers::{HEARTBEAT_INTERVAL_S, MESSAGE_BYTES_MAX};
 use crate::{engine, failure};
 
 /// How often the worker reads the lease, the record that names the active jobs server.
@@ -32,14 +32,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Runs until the process receives a shutdown signal.
 pub async fn run(args: &WorkerArgs) -> Result<()> {
     file_mode::set_private_umask();
-    let (dir, _lock) = work_dir(&args.work_dir).with_context(|| {
+    let (dir, _lock) = lock_work_dir(&args.work_dir).with_context(|| {
         let dir = args.work_dir.display();
         format!("{dir} cannot be used: choose another directory with --work-dir")
     })?;
-    let journal = Journal { pool: ConnectionPool::new(args.shared.config()) };
+    let journal = JobJournal { pool: ConnectionPool::new(args.shared.config()) };
     let is_shutdown = tokio::select! {
         // The shutdown signal is checked first. Otherwise Ballista, which also receives the signal, would wait for its
-        // running tasks. That is pointless, because the server repeats the whole run anyway.
+        // running tasks. That is pointless, because the server retries the whole run anyway.
         biased;
         result = shutdown_signal() => result.map(|()| true),
         result = serve(args, &journal, &dir) => result.map(|()| false),
@@ -56,14 +56,14 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
 }
 
 /// Works for one server, until another server takes over or the server deregisters this worker.
-async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
-    let (instance, address) = next_server(journal, None).await;
+async fn serve(args: &WorkerArgs, journal: &JobJournal, dir: &Path) -> Result<()> {
+    let (instance, address) = wait_for_server(journal, None).await;
     tracing::info!(server = address, "joining a jobs server");
     let executor = async {
-        let config = config(args, &address, dir).await?;
+        let config = executor_config(args, &address, dir).await?;
         anyhow::Ok(start_executor_process(Arc::new(config)).await?)
     };
-    let next = next_server(journal, Some(&instance));
+    let next = wait_for_server(journal, Some(&instance));
     tokio::pin!(next);
     tokio::select! {
         _ = &mut next => return Ok(()),
@@ -72,17 +72,17 @@ async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
             Err(error) => tracing::warn!(error = failure::error_text(&error), "cannot run tasks for the jobs server"),
         },
     }
-    // The pause keeps a worker that cannot reach the server from starting again and again.
+    // The pause prevents a restart loop if the worker cannot reach the server.
     let _ = tokio::time::timeout(Duration::from_secs(1), next).await;
     Ok(())
 }
 
 /// Waits until the active server accepts workers and its instance id differs from `current`. Returns the server's
 /// instance id and address.
-async fn next_server(journal: &Journal, current: Option<&str>) -> (String, String) {
+async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> (String, String) {
     let mut last_logged = String::new();
     loop {
-        let status = match journal.server().await {
+        let status = match journal.active_lease().await {
             Ok(Some(Lease { instance, .. })) if current == Some(&instance) => String::new(),
             Ok(Some(Lease { instance, scheduler: Some(address), .. })) => {
                 return (instance, address);
@@ -101,7 +101,11 @@ async fn next_server(journal: &Journal, current: Option<&str>) -> (String, Strin
     }
 }
 
-async fn config(args: &WorkerArgs, server: &str, dir: &Path) -> Result<ExecutorProcessConfig> {
+async fn executor_config(
+    args: &WorkerArgs,
+    server: &str,
+    dir: &Path,
+) -> Result<ExecutorProcessConfig> {
     let server =
         tokio::net::lookup_host(server).await?.next().context("cannot resolve the host name")?;
     let local_ip = local_address(server)?;
@@ -129,7 +133,7 @@ async fn config(args: &WorkerArgs, server: &str, dir: &Path) -> Result<ExecutorP
         work_dir: Some(dir.to_string_lossy().into_owned()),
         grpc_max_decoding_message_size: MESSAGE_BYTES_MAX,
         grpc_max_encoding_message_size: MESSAGE_BYTES_MAX,
-        executor_heartbeat_interval_seconds: HEARTBEAT_S,
+        executor_heartbeat_interval_seconds: HEARTBEAT_INTERVAL_S,
         override_runtime_producer: Some(Arc::new(runtime)),
         override_physical_codec: Some(ProgramCodec::new_shared(args.shared.programs())),
         ..ExecutorProcessConfig::default()
@@ -145,7 +149,7 @@ fn local_address(server: SocketAddr) -> std::io::Result<IpAddr> {
 
 /// Returns an empty directory that no other worker uses, and its lock. The directory of a dead worker is reused if
 /// possible.
-fn work_dir(parent: &Path) -> Result<(PathBuf, File)> {
+fn lock_work_dir(parent: &Path) -> Result<(PathBuf, File)> {
     fs::create_dir_all(parent)?;
     for number in 1..=1_000 {
         let dir = parent.join(format!("worker{number}"));

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! `read_requests` passes records to their partitions at once, and queues all other requests. `write_responses` takes
-//! one item after another, so responses keep the order of the requests. Both end when the client leaves.
+//! one item after another, so responses keep the order of the requests. Both end when the client disconnects.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::codec::request::{Request, RequestHeader};
 use super::codec::wire::{Encoder, frame_length};
 use super::error::DUPLICATE_SEQUENCE_NUMBER;
-use super::fetch::{self, FetchSession};
+use super::fetch::{self, FetchScanState};
 use super::login::{self, begin_response, decode, send};
 use super::produce::{self, PendingProduce};
 use super::server::{KafkaClient, KafkaServer, LARGE_BYTES};
@@ -36,7 +36,7 @@ const QUEUED_BYTES_MAX: usize = 2 << 20;
 /// An upper bound for the memory that one partition of a waiting Produce request takes, in bytes.
 const ITEM_BYTES: usize = 512;
 
-/// How long queued requests are still processed after their client has left. One of them may commit an offset.
+/// How long queued requests are still processed after their client has disconnected. One of them may commit an offset.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum QueuedRequest {
@@ -53,7 +53,7 @@ type QueueItem = (QueuedRequest, OwnedSemaphorePermit);
 /// Serves one client. `listener` is the index of the listener that accepted the client.
 ///
 /// # Errors
-/// When the client has left, was refused, or has broken the protocol.
+/// When the client has disconnected, was refused, or has violated the protocol.
 pub async fn serve_connection(
     connection: ClientConnection,
     server: Arc<KafkaServer>,
@@ -69,7 +69,7 @@ pub async fn serve_connection(
     let login = login::authenticate(&server.shared, permit.peer_ip(), &mut input, &mut output);
     let login = store.stopping().run_until_cancelled(Box::pin(timeout(login_timeout, login)));
     let Some(Ok(authenticated)) = login.await else { return Ok(()) };
-    let ((handle, _counted), first) = authenticated?;
+    let ((handle, _connection_guard), first) = authenticated?;
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
     let (host, first_sequences) = (permit.peer_ip().to_string(), Default::default());
@@ -109,27 +109,31 @@ async fn read_requests(
         };
         client.server.shared.store.stats().bytes_received.inc_by(frame.bytes.len() as u64);
         let (header, request) = decode(&frame.bytes)?;
-        let (items, mut sent) = (request.items(), frame.bytes.len());
+        let (items, mut request_bytes) = (request.item_count(), frame.bytes.len());
         if let Request::Produce { is_transactional, acks, topics } = request {
             let bytes = items * ITEM_BYTES + topics.clone().map(|it| it.0.len()).sum::<usize>();
             // A large frame holds memory that other producers need. So its wait for a slot in the queue has a time
             // limit.
-            let time_limit =
-                if sent > LARGE_BYTES { client.server.shared.stall_timeout } else { Duration::MAX };
+            let time_limit = if request_bytes > LARGE_BYTES {
+                client.server.shared.stall_timeout
+            } else {
+                Duration::MAX
+            };
             let (slot, permit) =
                 timeout(time_limit, reserve_slot(&queue, &memory, bytes)).await??;
             let pending = produce::begin(client, (is_transactional, acks), topics).await;
-            sent = sent.max(pending.bytes);
+            request_bytes = request_bytes.max(pending.bytes);
             let queued = QueuedRequest::Produced(pending, begin_response(header), acks != 0);
             slot.send((queued, permit));
             drop(frame);
         } else {
-            let queued = QueuedRequest::Other(frame.bytes.clone(), client.server.reserve(sent)?);
+            let queued =
+                QueuedRequest::Other(frame.bytes.clone(), client.server.reserve(request_bytes)?);
             drop(frame);
-            let (slot, permit) = reserve_slot(&queue, &memory, sent).await?;
+            let (slot, permit) = reserve_slot(&queue, &memory, request_bytes).await?;
             slot.send((queued, permit));
         }
-        principal.throttle(1, sent as u64).await;
+        principal.throttle(1, request_bytes as u64).await;
     }
 }
 
@@ -148,15 +152,15 @@ async fn write_responses(
     mut queued: mpsc::Receiver<QueueItem>,
     mut output: FrameWriter,
 ) -> io::Result<()> {
-    let mut session = FetchSession::default();
+    let mut scan_state = FetchScanState::default();
     while let Some((queued, _permit)) = queued.recv().await {
         match queued {
-            QueuedRequest::Produced(pending, mut out, is_expected) => {
+            QueuedRequest::Produced(pending, mut out, expects_response) => {
                 let error = pending.respond(client, &mut out).await;
                 let error = error.filter(|error| error.code != DUPLICATE_SEQUENCE_NUMBER);
                 client.server.shared.store.stats().commands_refused.inc_by(error.is_some().into());
                 match error {
-                    _ if is_expected => {
+                    _ if expects_response => {
                         let _permit = client.server.reserve(out.bytes.len())?;
                         send(&mut output, out).await?;
                     }
@@ -167,13 +171,13 @@ async fn write_responses(
                     None => {}
                 }
             }
-            // This broker cannot reach a majority. Closing the connection makes the client try another broker.
+            // This broker cannot reach a quorum. Closing the connection makes the client try another broker.
             QueuedRequest::Other(..) if !client.handle.has_quorum() => break,
-            QueuedRequest::Other(frame, _large) => {
+            QueuedRequest::Other(frame, _memory_permit) => {
                 let (header, request) = decode(&frame)?;
                 let mut out = begin_response(header);
                 let _permit = match request {
-                    Request::Fetch(fetch) => session.fetch(client, fetch, &mut out).await,
+                    Request::Fetch(fetch) => scan_state.fetch(client, fetch, &mut out).await,
                     other => {
                         Box::pin(respond(client, header, other, &mut out)).await?;
                         client.server.reserve(out.bytes.len())?
@@ -195,7 +199,7 @@ async fn respond(
     match request {
         Request::ListOffsets(requested) => fetch::list_offsets(client, requested, out).await,
         Request::OffsetForLeaderEpoch(requested) => {
-            fetch::end_of_epoch(client, requested, out).await
+            fetch::offset_for_leader_epoch(client, requested, out).await
         }
         Request::Metadata { names, auto_create } => {
             topics::metadata(client, names, auto_create, out).await
@@ -204,7 +208,7 @@ async fn respond(
             topics::create(client, names, validate_only, out).await
         }
         Request::DeleteTopics(names) => topics::delete(client, names, out).await,
-        Request::DescribeConfigs(resources) => topics::configs(client, resources, out),
+        Request::DescribeConfigs(resources) => topics::describe_configs(client, resources, out),
         Request::OffsetCommit(member, requested) => {
             offsets::commit(client, member, requested, out).await
         }
@@ -224,9 +228,9 @@ async fn respond(
         Request::DescribeGroups(ids) => groups::describe(client, ids, out),
         Request::DeleteGroups(ids) => groups::delete(client, ids, out).await,
         Request::InitProducerId { is_transactional } => {
-            produce::init_producer(is_transactional, out)
+            produce::init_producer_id(is_transactional, out)
         }
-        Request::ApiVersions { is_known } => login::api_versions(is_known, out),
+        Request::ApiVersions { is_supported } => login::api_versions(is_supported, out),
         // Produce and Fetch are handled by the caller.
         Request::Produce { .. }
         | Request::Fetch(_)

@@ -1,7 +1,7 @@
-//! The members of one consumer group, under Kafka's classic protocol. This is a state machine without input or output.
+//! The members of one consumer group, under Kafka's classic protocol. This is a state machine without I/O.
 //!
 //! ```text
-//! stable ──a member joins, leaves or is silent──▶ joining ──all have joined, or time is up──▶ syncing
+//! stable ──a member joins, leaves or expires────▶ joining ──all have joined, or timeout─────▶ syncing
 //!    ▲                                                                                           │
 //!    └────────────────────────── the leader has sent the assignments ────────────────────────────┘
 //! ```
@@ -61,7 +61,7 @@ pub(super) struct GroupMember {
     pub(super) assignment: OpaqueBytes,
     #[serde(skip)]
     pub(super) last_heartbeat_ms: u64,
-    /// Whether the member has asked to be in the next generation.
+    /// Whether the member has sent JoinGroup for the next generation.
     #[serde(skip)]
     pub(super) has_joined: bool,
 }
@@ -118,7 +118,7 @@ pub(super) struct ConsumerGroup {
 }
 
 impl ConsumerGroup {
-    /// Removes the members whose time is up, and begins the next generation if it is due.
+    /// Expires members, and begins the next generation once all remaining members have joined.
     pub(super) fn tick(&mut self, now_ms: u64) {
         self.remove(now_ms, |member| now_ms > member.last_heartbeat_ms + member.session_ms);
         match self.phase {
@@ -164,9 +164,13 @@ impl ConsumerGroup {
     }
 
     /// Removes members. Returns whether there were any.
-    pub(super) fn remove(&mut self, now_ms: u64, is_gone: impl Fn(&GroupMember) -> bool) -> bool {
+    pub(super) fn remove(
+        &mut self,
+        now_ms: u64,
+        should_remove: impl Fn(&GroupMember) -> bool,
+    ) -> bool {
         let before = self.members.len();
-        self.members.retain(|member| !is_gone(member));
+        self.members.retain(|member| !should_remove(member));
         if self.members.len() < before {
             self.rebalance(now_ms);
         }
@@ -190,22 +194,23 @@ impl ConsumerGroup {
         identity: MemberIdentity<'_>,
         now_ms: u64,
     ) -> Result<usize, ErrorCode> {
-        let Some(nth) = self.members.iter().position(|member| member.id == identity.member) else {
+        let Some(index) = self.members.iter().position(|member| member.id == identity.member)
+        else {
             let is_replaced = self.static_member(identity).is_some();
             return Err(if is_replaced { FENCED_INSTANCE_ID } else { UNKNOWN_MEMBER_ID });
         };
-        self.members[nth].last_heartbeat_ms = now_ms;
-        Ok(nth)
+        self.members[index].last_heartbeat_ms = now_ms;
+        Ok(index)
     }
 
-    /// Like [`Self::touch`], for a member that must be of the present generation.
+    /// Like [`Self::touch`], for a member that must be in the current generation.
     fn touch_current(
         &mut self,
         identity: MemberIdentity<'_>,
         now_ms: u64,
     ) -> Result<usize, ErrorCode> {
-        let nth = self.touch(identity, now_ms)?;
-        if identity.generation == self.generation { Ok(nth) } else { Err(ILLEGAL_GENERATION) }
+        let index = self.touch(identity, now_ms)?;
+        if identity.generation == self.generation { Ok(index) } else { Err(ILLEGAL_GENERATION) }
     }
 
     /// Adds a member to the next generation. For a new member, `identity.member` is empty. A new member replaces an old
@@ -222,7 +227,8 @@ impl ConsumerGroup {
             "" => self.static_member(identity),
             _ => Some(self.touch(identity, now_ms)?),
         };
-        let others = || self.members.iter().enumerate().filter(|(nth, _)| Some(*nth) != existing);
+        let others =
+            || self.members.iter().enumerate().filter(|(index, _)| Some(*index) != existing);
         let is_shared = |name: &str| others().all(|(_, other)| other.metadata(name).is_some());
         if !member.protocols.iter().any(|(name, _)| is_shared(name))
             || others().count() > 0 && self.protocol_type != protocol_type
@@ -231,18 +237,20 @@ impl ConsumerGroup {
         }
         let member = GroupMember { last_heartbeat_ms: now_ms, has_joined: true, ..member };
         let is_restart = identity.member.is_empty() && self.phase == GroupPhase::Stable;
-        let reads_same = |old: &GroupMember| {
+        let has_same_topics = |old: &GroupMember| {
             old.topics(&self.protocol).is_some_and(|it| Some(it) == member.topics(&self.protocol))
         };
         match existing {
-            Some(nth)
-                if is_restart && protocol_type == "consumer" && reads_same(&self.members[nth]) =>
+            Some(index)
+                if is_restart
+                    && protocol_type == "consumer"
+                    && has_same_topics(&self.members[index]) =>
             {
-                let assignment = std::mem::take(&mut self.members[nth].assignment);
-                self.members[nth] = GroupMember { assignment, has_joined: false, ..member };
+                let assignment = std::mem::take(&mut self.members[index].assignment);
+                self.members[index] = GroupMember { assignment, has_joined: false, ..member };
                 return Ok(());
             }
-            Some(nth) => self.members[nth] = member,
+            Some(index) => self.members[index] = member,
             None if self.members.len() < MEMBERS_MAX => self.members.push(member),
             None => return Err(GROUP_MAX_SIZE_REACHED),
         }
@@ -258,8 +266,8 @@ impl ConsumerGroup {
         assignments: impl Iterator<Item = (&'a str, &'a [u8])>,
         now_ms: u64,
     ) -> Result<Option<Vec<u8>>, ErrorCode> {
-        let nth = self.touch_current(identity, now_ms)?;
-        if nth == 0 && matches!(self.phase, GroupPhase::Syncing { .. }) {
+        let index = self.touch_current(identity, now_ms)?;
+        if index == 0 && matches!(self.phase, GroupPhase::Syncing { .. }) {
             for (id, bytes) in assignments {
                 if let Some(member) = self.members.iter_mut().find(|member| member.id == id) {
                     member.assignment = OpaqueBytes(bytes.to_vec());
@@ -269,7 +277,7 @@ impl ConsumerGroup {
         }
         match self.phase {
             _ if self.assigned_generation == self.generation => {
-                Ok(Some(self.members[nth].assignment.0.clone()))
+                Ok(Some(self.members[index].assignment.0.clone()))
             }
             GroupPhase::Syncing { .. } => Ok(None),
             _ => Err(REBALANCE_IN_PROGRESS),
@@ -319,7 +327,7 @@ mod tests {
         protocols: &[&str],
         now_ms: u64,
     ) -> Result<(), ErrorCode> {
-        let is_known = group.members.iter().any(|member| member.id == id);
+        let is_member = group.members.iter().any(|member| member.id == id);
         let protocols =
             protocols.iter().map(|name| ((*name).to_owned(), OpaqueBytes::default())).collect();
         let member = GroupMember {
@@ -330,7 +338,7 @@ mod tests {
             ..GroupMember::default()
         };
         let joined =
-            group.join(identity(if is_known { id } else { "" }, -1), "consumer", member, now_ms);
+            group.join(identity(if is_member { id } else { "" }, -1), "consumer", member, now_ms);
         group.tick(now_ms);
         joined
     }
@@ -352,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_member_is_removed_and_cannot_commit() {
+    fn a_member_whose_session_expires_is_removed_and_cannot_commit() {
         let mut group = two_members();
         group.heartbeat(identity("b", 2), 8).expect("stable");
         group.tick(11);

@@ -26,7 +26,7 @@ pub(super) struct GroupCoordinator {
 
 struct CoordinatorTerm {
     /// The Raft term of the metadata. If it has changed, another broker may have been the coordinator in between.
-    number: u64,
+    raft_term: u64,
     /// When this broker became the coordinator. When a saved group is loaded, this time counts as the last heartbeat of
     /// its members.
     since_ms: u64,
@@ -44,17 +44,17 @@ impl GroupCoordinator {
     }
 
     /// Calls `action` with the group `id` and the current time. If the group is not in memory, `load` reads its saved
-    /// state. `number` is the Raft term of the metadata.
+    /// state. `raft_term` is the Raft term of the metadata.
     pub(super) fn with_group<T>(
         &self,
-        (number, id): (u64, &str),
+        (raft_term, id): (u64, &str),
         load: impl FnOnce() -> Option<ConsumerGroup>,
         action: impl FnOnce(&mut ConsumerGroup, u64) -> T,
     ) -> T {
         let (now_ms, mut term) = (millis(self.started.elapsed()), self.term.lock());
-        term.take_if(|term| term.number < number);
+        term.take_if(|term| term.raft_term < raft_term);
         let term = term.get_or_insert_with(|| CoordinatorTerm {
-            number,
+            raft_term,
             since_ms: now_ms,
             groups: HashMap::new(),
         });

@@ -57,7 +57,7 @@ impl KafkaError {
         Self { code, message: message.into() }
     }
 
-    /// Returns the error for a transaction. With this code, clients give up at once instead of trying again.
+    /// Returns the error for a transaction. With this code, clients fail without retrying.
     pub(super) fn transactions_unsupported() -> Self {
         let message =
             "AKLight has no transactions: remove transactional.id, and use enable.idempotence";
@@ -65,7 +65,7 @@ impl KafkaError {
     }
 }
 
-/// Translates the error of a request about topics. Clients try again after `NOT_LEADER_OR_FOLLOWER`,
+/// Translates the error of a request about topics. Clients retry after `NOT_LEADER_OR_FOLLOWER`,
 /// `REQUEST_TIMED_OUT` and `KAFKA_STORAGE_ERROR`.
 impl From<StoreError> for KafkaError {
     fn from(error: StoreError) -> Self {
@@ -98,6 +98,6 @@ pub(super) fn group_error_code(error: StoreError) -> ErrorCode {
 }
 
 /// Returns the code and the reason of a result.
-pub(super) fn split<T>(result: &Result<T, KafkaError>) -> (ErrorCode, Option<&str>) {
+pub(super) fn code_and_message<T>(result: &Result<T, KafkaError>) -> (ErrorCode, Option<&str>) {
     result.as_ref().err().map_or((NONE, None), |error| (error.code, Some(error.message.as_str())))
 }

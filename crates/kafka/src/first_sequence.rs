@@ -1,9 +1,9 @@
 //! Decides which batch a partition accepts as the first one from an idempotent producer that it does not know.
 //!
-//! A partition remembers a limited number of producers. When it has reached that limit, an unknown producer may be a
-//! forgotten one, so the partition accepts any sequence number from it. But the batch may also have overtaken an
-//! earlier one, for example after a change of the leader. Such a batch is therefore refused once. A client then sends
-//! its oldest unacknowledged batch again, and only that one is accepted.
+//! A partition remembers a limited number of producers. When it has reached that limit, an unknown producer may be an
+//! evicted one, so the partition accepts any sequence number from it. But the batch may also have overtaken an earlier
+//! one, for example after a leader change. Such a batch is therefore refused once. A client then sends its
+//! oldest unacknowledged batch again, and only that one is accepted.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,8 +28,11 @@ pub(super) struct FirstSequences(HashMap<ProducerKey, (i32, Instant)>);
 impl FirstSequences {
     /// Returns whether the producer may begin with this sequence number.
     pub(super) fn accepts(&mut self, key: ProducerKey, sequence: i32) -> bool {
-        let lowest =
-            self.0.get(&key).filter(|(_, seen)| seen.elapsed() < BLOCK_TIMEOUT).map(|it| it.0);
+        let lowest = self
+            .0
+            .get(&key)
+            .filter(|(_, received_at)| received_at.elapsed() < BLOCK_TIMEOUT)
+            .map(|it| it.0);
         if lowest.is_none_or(|lowest| sequence <= lowest) {
             if lowest.is_none() && self.0.len() >= PRODUCERS_MAX {
                 self.0.clear();
@@ -39,7 +42,7 @@ impl FirstSequences {
         sequence == 0 || lowest == Some(sequence)
     }
 
-    /// Forgets a producer, because the partition has stored one of its batches.
+    /// Removes a producer, because the partition has stored one of its batches.
     pub(super) fn remove(&mut self, key: &ProducerKey) {
         self.0.remove(key);
     }

@@ -1,4 +1,4 @@
-//! The requests about the members of groups. For access control, a group's id counts as an AKLight consumer id, so the
+//! The group membership APIs. For access control, a group's id counts as an AKLight consumer id, so the
 //! client needs permission to use that id.
 
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(super) const OFFSETS: &str = "kafka-offsets";
 const MEMBERS_TTL_MS: u64 = 24 * 3600 * 1000;
 
 /// The session timeouts that are accepted, in milliseconds. Kafka's upper limit is the same.
-const SESSION_MS: std::ops::RangeInclusive<i32> = 1000..=1_800_000;
+const SESSION_TIMEOUT_MS_RANGE: std::ops::RangeInclusive<i32> = 1000..=1_800_000;
 
 /// The maximum length of a group's id in bytes, and the maximum number of protocols that a member offers.
 const ID_BYTES_MAX: usize = 255;
@@ -36,7 +36,7 @@ const PROTOCOLS_MAX: usize = 32;
 const MEMBER_BYTES_MAX: usize = 1 << 20;
 
 /// How often a request that waits for other members checks their timeouts.
-const TICK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl KafkaClient {
     /// Returns a handle to read and replace a group's saved state. `kind` is `MEMBERS` or `OFFSETS`.
@@ -72,7 +72,7 @@ impl KafkaClient {
         self.server.coordinator.with_group((self.handle.metadata_term(), id), load, action)
     }
 
-    /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client try again.
+    /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client retry.
     fn check_capacity(&self, bytes: usize) -> Result<(), ErrorCode> {
         let has_capacity = bytes == 0
             || self.server.coordinator.has_capacity(self.handle.principal().name(), bytes);
@@ -91,7 +91,7 @@ impl KafkaClient {
                 return Ok(found);
             }
             // The result is ignored, because the group is checked again after both a change and a timeout.
-            let _ = timeout(TICK, changed).await;
+            let _ = timeout(POLL_INTERVAL, changed).await;
         }
     }
 
@@ -113,13 +113,13 @@ impl KafkaClient {
         }
     }
 
-    /// Saves a state again once half of its lifetime has passed. Otherwise it could expire while in use, because the
+    /// Saves a state again once half of its TTL has passed. Otherwise it could expire while in use, because the
     /// consumers of an idle topic commit no offsets.
     async fn renew(&self, stored: &ClientStateHandle) -> Result<(), StoreError> {
-        let is_old = |state: &ClientState| {
+        let needs_renewal = |state: &ClientState| {
             state.has_expired(self.now_ms().cast_unsigned().saturating_add(state.keep_ms / 2))
         };
-        if stored.get().is_some_and(|state| is_old(&state)) {
+        if stored.get().is_some_and(|state| needs_renewal(&state)) {
             let _guard = self.server.shared.lock_state(stored.key()).await;
             let state = stored.get();
             stored.replace(state.as_deref(), state.as_deref().cloned()).await?;
@@ -141,7 +141,7 @@ pub(super) fn find_coordinator(client: &KafkaClient, is_transactional: bool, out
             Err(KafkaError::new(COORDINATOR_NOT_AVAILABLE, "the brokers are electing a leader"))
         }
     };
-    let (code, text) = error::split(&found);
+    let (code, text) = error::code_and_message(&found);
     out.throttle(1).i16(code).since(1).nullable_string(text);
     match &found {
         Ok(node) => out.i32(node.id).string(&node.host).i32(node.port),
@@ -163,7 +163,7 @@ impl Drop for NewMemberGuard<'_> {
     }
 }
 
-/// Handles JoinGroup, when the next generation begins.
+/// Handles JoinGroup. Responds when the next generation begins.
 pub(super) async fn join(
     client: &KafkaClient,
     client_id: &str,
@@ -182,12 +182,12 @@ pub(super) async fn join(
         add_member(client, client_id, &join, &id)?;
         guard.1 = is_new.then_some(identity);
         let respond = |group: &mut ConsumerGroup, now_ms| {
-            let nth = group.touch(identity, now_ms)?;
-            if group.members[nth].has_joined {
+            let index = group.touch(identity, now_ms)?;
+            if group.members[index].has_joined {
                 return Ok(None);
             }
             out.throttle(2).i16(NONE).i32(group.generation).string(&group.protocol);
-            let members = if nth == 0 { &group.members[..] } else { &[] };
+            let members = if index == 0 { &group.members[..] } else { &[] };
             out.string(group.leader()).string(&id).count(members.len());
             for member in members {
                 out.string(&member.id).since(5).nullable_string(member.instance.as_deref());
@@ -213,7 +213,7 @@ fn add_member(
     id: &str,
 ) -> Result<(), ErrorCode> {
     client.state_handle(MEMBERS, join.identity.group)?;
-    if !SESSION_MS.contains(&join.session_ms) {
+    if !SESSION_TIMEOUT_MS_RANGE.contains(&join.session_ms) {
         return Err(INVALID_SESSION_TIMEOUT);
     }
     let protocols = join.protocols.clone().take(PROTOCOLS_MAX);
@@ -224,7 +224,11 @@ fn add_member(
         host: client.host.clone(),
         account: client.handle.principal().name().to_owned(),
         session_ms: join.session_ms.unsigned_abs().into(),
-        rebalance_ms: join.rebalance_ms.max(*SESSION_MS.start()).unsigned_abs().into(),
+        rebalance_ms: join
+            .rebalance_ms
+            .max(*SESSION_TIMEOUT_MS_RANGE.start())
+            .unsigned_abs()
+            .into(),
         protocols: protocols
             .map(|(name, bytes)| (name.to_owned(), OpaqueBytes(bytes.to_vec())))
             .collect(),
@@ -241,7 +245,7 @@ fn add_member(
     })
 }
 
-/// Handles SyncGroup, when the leader has sent the assignments.
+/// Handles SyncGroup. Responds when the leader has sent the assignments.
 pub(super) async fn sync(
     client: &KafkaClient,
     identity: MemberIdentity<'_>,
@@ -258,8 +262,8 @@ pub(super) async fn sync(
         let sync =
             |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
         let assignment = client.wait_in_group(identity.group, sync).await?;
-        // The group is saved when its leader sends the assignments. It is also saved for a static member (one with an
-        // instance id), because a restart changes that member's id without a rebalance.
+        // The group is saved when its leader sends the assignments. It is also saved for a static member, because a
+        // restart changes that member's id without a rebalance.
         if assignments.len() > 0 || identity.instance.is_some() {
             client.save_members(identity.group, &stored).await;
         }

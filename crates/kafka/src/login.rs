@@ -38,14 +38,14 @@ pub(super) async fn send(output: &mut FrameWriter, out: Encoder) -> io::Result<(
     output.send_only(out.finish().ok_or_else(too_large)?).await
 }
 
-/// Handles ApiVersions. If the request's version is too new (`is_known` is false), the response is written in the
+/// Handles ApiVersions. If the request's version is too new (`is_supported` is false), the response is written in the
 /// format of version 0. The client then retries with an older version.
-pub(super) fn api_versions(is_known: bool, out: &mut Encoder) {
-    out.i16(if is_known { NONE } else { UNSUPPORTED_VERSION }).count(SUPPORTED_APIS.len());
+pub(super) fn api_versions(is_supported: bool, out: &mut Encoder) {
+    out.i16(if is_supported { NONE } else { UNSUPPORTED_VERSION }).count(SUPPORTED_APIS.len());
     for api in SUPPORTED_APIS {
         out.i16(api.key as i16).i16(*api.versions.start()).i16(*api.versions.end());
     }
-    if is_known {
+    if is_supported {
         out.throttle(1);
     }
 }
@@ -63,7 +63,7 @@ pub(super) async fn authenticate(
         let (header, request) = decode(&frame.bytes)?;
         let mut out = begin_response(header);
         match request {
-            Request::ApiVersions { is_known } => api_versions(is_known, &mut out),
+            Request::ApiVersions { is_supported } => api_versions(is_supported, &mut out),
             Request::SaslHandshake(mechanism) => {
                 let code = if mechanism == PLAIN { NONE } else { UNSUPPORTED_SASL_MECHANISM };
                 out.i16(code).count(1).string(PLAIN);
@@ -71,17 +71,18 @@ pub(super) async fn authenticate(
                 if header.version == 0 && code == NONE {
                     send(output, out).await?;
                     let token = input.next().await?.bytes;
-                    let authenticated =
-                        plain(shared, peer_ip, &token[4..]).await.map_err(to_io_error)?;
+                    let authenticated = authenticate_plain(shared, peer_ip, &token[4..])
+                        .await
+                        .map_err(to_io_error)?;
                     return send(output, Encoder::new(0)).await.map(|()| (authenticated, None));
                 }
             }
             Request::SaslAuthenticate(token) => {
-                let authenticated = plain(shared, peer_ip, token).await;
+                let authenticated = authenticate_plain(shared, peer_ip, token).await;
                 match &authenticated {
                     Ok(_) => out.i16(NONE).nullable_string(None),
-                    // A temporary refusal closes the connection without a reply. Clients then try again, whereas they
-                    // give up after a failed login.
+                    // A temporary refusal closes the connection without a reply. Clients retry after a disconnect, but
+                    // treat a failed login as fatal.
                     Err(
                         auth_error @ (AuthError::Unavailable(_) | AuthError::RateLimited { .. }),
                     ) => {
@@ -105,7 +106,7 @@ pub(super) async fn authenticate(
     }
 }
 
-async fn plain(
+async fn authenticate_plain(
     shared: &FramedServerState,
     peer_ip: IpAddr,
     token: &[u8],

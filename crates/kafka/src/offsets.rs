@@ -16,11 +16,10 @@ use super::groups::OFFSETS;
 use super::server::{KafkaClient, LARGE_BYTES};
 use super::topic_names::{to_kafka_name, to_pattern};
 
-/// The maximum length of the text that a client commits with an offset, in bytes. Kafka's default is the same.
+/// The maximum length of the metadata that a client commits with an offset, in bytes. Kafka's default is the same.
 const METADATA_BYTES_MAX: usize = 4096;
 
-/// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and the text that the
-/// client committed with it.
+/// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and its metadata.
 type Offsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
 
 fn parse_offsets(state: Option<&ClientState>) -> Offsets {
@@ -33,12 +32,12 @@ async fn permit_for(client: &KafkaClient, state: Option<&ClientState>) -> Option
     Some(client.server.large_groups.acquire(client.handle.principal().name()).await)
 }
 
-/// Runs `work`, and keeps it from delaying other clients if it needed a permit.
-fn run<T>(permit: Option<&AccountPermit>, work: impl FnOnce() -> T) -> T {
+/// Runs `work`, as a blocking operation if it needed a permit.
+fn run_with_permit<T>(permit: Option<&AccountPermit>, work: impl FnOnce() -> T) -> T {
     if permit.is_some() { run_blocking(work) } else { work() }
 }
 
-fn readable(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
+fn authorize_read(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
     let check = |pattern: Pattern| {
         client.handle.authorize_read(std::slice::from_ref(&pattern))?;
         Ok(pattern)
@@ -55,7 +54,7 @@ pub(super) async fn commit(
     let (mut new, mut codes) = (Offsets::new(), Vec::new());
     let partitions = client.server.shared.store.partitions();
     for (name, offsets) in topics.clone() {
-        let pattern = readable(client, name);
+        let pattern = authorize_read(client, name);
         for OffsetCommitPartition { index, offset, metadata } in offsets {
             codes.push(match &pattern {
                 Err(code) => *code,
@@ -94,7 +93,7 @@ async fn save_offsets(
     }
     let old = saved.get();
     let permit = permit_for(client, old.as_deref()).await;
-    let value = run(permit.as_ref(), || {
+    let value = run_with_permit(permit.as_ref(), || {
         let mut offsets = parse_offsets(old.as_deref());
         for (topic, partitions) in new {
             offsets.entry(topic).or_default().extend(partitions);
@@ -122,7 +121,7 @@ pub(super) async fn fetch(
     let state = state.map_err(error::group_error_code);
     let (failure, state) = (state.as_ref().err().copied(), state.unwrap_or_default());
     let permit = permit_for(client, state.as_deref()).await;
-    run(permit.as_ref(), || {
+    run_with_permit(permit.as_ref(), || {
         put_offsets(client, &parse_offsets(state.as_deref()), topics, failure, out)
     });
 }
@@ -135,14 +134,14 @@ fn put_offsets(
     out: &mut Encoder,
 ) {
     let put = |out: &mut Encoder, index, found: Option<&(i64, String)>, code| {
-        let (offset, text) = found.map_or((-1, ""), |(offset, text)| (*offset, text));
-        out.i32(index).i64(offset).since(5).i32(-1).string(text).i16(code);
+        let (offset, metadata) = found.map_or((-1, ""), |(offset, metadata)| (*offset, metadata));
+        out.i32(index).i64(offset).since(5).i32(-1).string(metadata).i16(code);
     };
     out.throttle(3);
     if let Some(topics) = topics {
         out.count(topics.len());
         for (name, partitions) in topics {
-            let pattern = readable(client, name);
+            let pattern = authorize_read(client, name);
             let committed = pattern.as_ref().ok().and_then(|pattern| offsets.get(pattern.as_str()));
             let code = failure.or(pattern.err()).unwrap_or(NONE);
             out.string(name).count(partitions.len());
@@ -155,10 +154,10 @@ fn put_offsets(
             let checked = acl.as_ref().zip(Pattern::new(topic).ok());
             checked.is_some_and(|(acl, pattern)| !acl.readable(&pattern).is_empty())
         };
-        let readable_offsets: Vec<_> =
+        let authorized_offsets: Vec<_> =
             offsets.iter().filter(|(topic, _)| may_read(topic)).collect();
-        out.count(readable_offsets.len());
-        for (topic, partitions) in readable_offsets {
+        out.count(authorized_offsets.len());
+        for (topic, partitions) in authorized_offsets {
             out.string(&to_kafka_name(topic)).count(partitions.len());
             partitions.iter().for_each(|(index, found)| put(out, *index, Some(found), NONE));
         }

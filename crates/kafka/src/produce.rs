@@ -5,7 +5,7 @@
 //!
 //! Kafka numbers the records of an idempotent producer for each topic and partition. Each such pair is therefore a
 //! producer of its own in the store, which refuses gaps in its sequence numbers. `first_sequence` handles the producers
-//! that a partition may have forgotten.
+//! that a partition may have evicted.
 
 use std::collections::HashMap;
 
@@ -38,7 +38,7 @@ const STORED_BYTES_MAX: usize = 24 << 20;
 const RECORD_COST: usize = 24;
 const BATCH_COST: usize = 400;
 
-/// Kafka's sequence numbers begin again at 0 after this many records.
+/// Kafka's sequence numbers wrap around to 0 after this many records.
 const SEQUENCE_MODULUS: u64 = 1 << 31;
 
 /// The position of one Kafka batch among all the records that its request has added to a partition.
@@ -54,7 +54,7 @@ type BatchResult = Result<BatchPosition, KafkaError>;
 
 /// A request whose records are being stored.
 pub(super) struct PendingProduce {
-    /// About how many bytes the records take without compression.
+    /// The approximate uncompressed size of the records.
     pub(super) bytes: usize,
     /// When the request arrived, in Unix milliseconds. A client that seeks to this time finds the records.
     received_ms: i64,
@@ -79,7 +79,7 @@ pub(super) async fn begin(
     let allowed = match acks {
         _ if is_transactional => Err(KafkaError::transactions_unsupported()),
         -1..=1 => client.handle.enable_client_states().await.map_err(KafkaError::from),
-        _ => Err(KafkaError::new(INVALID_REQUIRED_ACKS, "acks is 0, 1 or -1")),
+        _ => Err(KafkaError::new(INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1")),
     };
     let is_compressed = requested
         .clone()
@@ -92,7 +92,7 @@ pub(super) async fn begin(
     let (writer, counts) = (client.handle.writer(), HashMap::new());
     let mut appender = BatchAppender { client, writer, counts, remaining: STORED_BYTES_MAX };
     let mut add_topic = |(name, partitions): (&str, List<'_, ProducePartition<'_>>)| {
-        let topic = allowed.clone().and_then(|()| writable(client, name));
+        let topic = allowed.clone().and_then(|()| authorize_write(client, name));
         let add = |ProducePartition { index, batch }| {
             let is_first = appender.remaining == STORED_BYTES_MAX;
             let mut added = topic.clone().and_then(|topic| appender.add(&topic, index, batch));
@@ -117,12 +117,12 @@ pub(super) async fn begin(
     PendingProduce { bytes, received_ms, appends: appender.writer.submit().await, topics }
 }
 
-/// Returns an error after which a client sends the batch again.
+/// Returns a retriable error.
 fn retriable(reason: &str) -> KafkaError {
     KafkaError::new(KAFKA_STORAGE_ERROR, reason)
 }
 
-fn writable(client: &KafkaClient, name: &str) -> Result<String, KafkaError> {
+fn authorize_write(client: &KafkaClient, name: &str) -> Result<String, KafkaError> {
     let pattern = to_pattern(name)?;
     let topic = pattern.as_literal().filter(|topic| !topic.starts_with(TOPIC_PREFIX));
     let text = "records can be written to a topic, but not to a pattern or a queue";
@@ -189,11 +189,11 @@ impl BatchAppender<'_> {
 }
 
 /// Extends Kafka's `sequence`, which wraps around at `SEQUENCE_MODULUS`, to 64 bits. Chooses the value that is closest
-/// to `near`.
-fn unwrap_sequence(sequence: i32, near: u64) -> u64 {
+/// to `reference`.
+fn unwrap_sequence(sequence: i32, reference: u64) -> u64 {
     let sequence = u64::from(sequence.cast_unsigned());
     let wraps =
-        near.saturating_add(SEQUENCE_MODULUS / 2).saturating_sub(sequence) / SEQUENCE_MODULUS;
+        reference.saturating_add(SEQUENCE_MODULUS / 2).saturating_sub(sequence) / SEQUENCE_MODULUS;
     (wraps * SEQUENCE_MODULUS).min(u64::MAX / 2) + sequence
 }
 
@@ -208,7 +208,7 @@ impl PendingProduce {
         for append in self.appends {
             results.insert(append.partition, append.wait().await.map_err(KafkaError::from));
         }
-        let (mut first_error, mut is_current) = (None, None);
+        let (mut first_error, mut is_caught_up) = (None, None);
         out.count(self.topics.len());
         for (name, partitions) in self.topics {
             out.string(&name).count(partitions.len());
@@ -217,7 +217,7 @@ impl PendingProduce {
                     let added = added?;
                     let offset = base_offset(&added, results.get(&added.partition));
                     if offset.as_ref().is_err_and(|it| it.code == OUT_OF_ORDER_SEQUENCE_NUMBER) {
-                        confirm_gap(client, &added, &mut is_current).await?;
+                        confirm_gap(client, &added, &mut is_caught_up).await?;
                     }
                     let offset = offset?;
                     client.server.shared.store.stats().records_stored.inc_by(added.count.into());
@@ -227,7 +227,7 @@ impl PendingProduce {
                     Ok(offset)
                 };
                 let offset = outcome.await;
-                let (code, text) = error::split(&offset);
+                let (code, text) = error::code_and_message(&offset);
                 out.i32(index).i16(code).i64(*offset.as_ref().unwrap_or(&-1));
                 out.since(2).i64(if offset.is_ok() { self.received_ms } else { -1 });
                 out.since(5).i64(-1).since(8).count(0).since(8).nullable_string(text);
@@ -240,21 +240,21 @@ impl PendingProduce {
 }
 
 /// Confirms a reported gap in a producer's sequence numbers, or else returns a retriable error. A former leader may
-/// report a gap that does not exist. That report must not reach the client, which gives up if its oldest batch is out
-/// of order. `is_current` caches whether this broker has caught up with the log.
+/// report a gap that does not exist. That report must not reach the client, for which an out-of-order oldest batch is
+/// fatal. `is_caught_up` caches whether this broker has caught up with the log.
 async fn confirm_gap(
     client: &KafkaClient,
     added: &BatchPosition,
-    is_current: &mut Option<bool>,
+    is_caught_up: &mut Option<bool>,
 ) -> Result<(), KafkaError> {
-    if is_current.is_none() {
-        *is_current = Some(client.handle.strict_read_barrier().await.is_ok());
+    if is_caught_up.is_none() {
+        *is_caught_up = Some(client.handle.strict_read_barrier().await.is_ok());
     }
     let is_missing = |(producer, last): &(String, u64)| {
         let highest = client.handle.highest_sequence(producer, added.partition);
         highest.is_some_and(|highest| highest + u64::from(added.count) < *last)
     };
-    if *is_current == Some(true) && added.producer.as_ref().is_some_and(is_missing) {
+    if *is_caught_up == Some(true) && added.producer.as_ref().is_some_and(is_missing) {
         return Ok(());
     }
     Err(retriable("the partition has changed its leader"))
@@ -283,7 +283,7 @@ fn base_offset(
 }
 
 /// Handles InitProducerId. The id is random, so no broker has to remember it.
-pub(super) fn init_producer(is_transactional: bool, out: &mut Encoder) {
+pub(super) fn init_producer_id(is_transactional: bool, out: &mut Encoder) {
     if is_transactional {
         out.throttle(0).i16(KafkaError::transactions_unsupported().code).i64(-1).i16(-1);
     } else {

@@ -28,7 +28,7 @@ pub(super) const LARGE_BYTES: usize = 64 << 10;
 const DECODES_MAX: usize = 8;
 
 /// How many of these requests may be compressed, in total and for one account. Each takes a thread. Both limits are
-/// below `DECODES_MAX`, so that requests without compression never wait for a decompression.
+/// below `DECODES_MAX`, so that uncompressed requests never wait for a decompression.
 const DECOMPRESSIONS_MAX: usize = 6;
 const ACCOUNT_DECOMPRESSIONS_MAX: usize = 2;
 
@@ -65,7 +65,7 @@ impl KafkaServer {
     }
 
     /// Reserves memory for a request or a response without records, if it is large. The bytes are already in memory,
-    /// so waiting would not help. An error closes the connection instead, and the client tries again.
+    /// so waiting would not help. An error closes the connection instead, and the client retries.
     pub(super) fn reserve(&self, bytes: usize) -> io::Result<Option<OwnedSemaphorePermit>> {
         let acquire = || self.other_budget.clone().try_acquire_many_owned(bytes as u32);
         (bytes > LARGE_BYTES).then(acquire).transpose().map_err(|_| {
@@ -103,7 +103,7 @@ impl KafkaClient {
     pub(super) fn nodes(&self) -> Vec<KafkaNode> {
         let own_id = self.handle.broker_and_leader().0;
         let mut brokers = self.handle.kafka_addresses();
-        // The metadata may not have this broker's present addresses yet.
+        // The metadata may not have this broker's current addresses yet.
         brokers.retain(|(id, _)| *id != own_id);
         brokers.push((own_id, self.server.advertised.clone()));
         brokers.sort_by_key(|(id, _)| *id);
@@ -119,8 +119,8 @@ impl KafkaClient {
     /// if the leader does not.
     pub(super) fn coordinator(&self) -> Option<KafkaNode> {
         let (leader, mut nodes) = (node_id(self.handle.broker_and_leader().1?), self.nodes());
-        let nth = nodes.iter().position(|node| node.id == leader).unwrap_or_default();
-        (nth < nodes.len()).then(|| nodes.swap_remove(nth))
+        let index = nodes.iter().position(|node| node.id == leader).unwrap_or_default();
+        (index < nodes.len()).then(|| nodes.swap_remove(index))
     }
 
     pub(super) fn own_node_id(&self) -> i32 {

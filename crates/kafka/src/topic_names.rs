@@ -1,4 +1,4 @@
-//! Translates between Kafka's topic names and our topics and patterns.
+//! Translates between Kafka's topic names and AKLight's topics and patterns.
 //!
 //! Kafka allows only letters, digits, `.`, `_` and `-`. So `a/b` is spelled `a.b`, `+` is `_any_`, `#` is `_all_`, and
 //! any other byte is `_xHH_`. A name that contains `/`, `+` or `#` is taken as it is.
@@ -23,10 +23,10 @@ pub(super) fn to_pattern(name: &str) -> Result<Pattern, KafkaError> {
     }
     let mut text = Vec::with_capacity(name.len() + 1);
     for level in name.split('.') {
-        let wildcard = WILDCARDS.iter().find(|(_, spelled)| *spelled == level);
-        let mut rest = wildcard.map_or(level, |(sign, _)| sign).as_bytes();
+        let wildcard = WILDCARDS.iter().find(|(_, alias)| *alias == level);
+        let mut rest = wildcard.map_or(level, |(symbol, _)| symbol).as_bytes();
         while let Some(first) = rest.first() {
-            let (byte, length) = escaped(rest).map_or((*first, 1), |byte| (byte, 5));
+            let (byte, length) = parse_escape(rest).map_or((*first, 1), |byte| (byte, 5));
             text.push(byte);
             rest = &rest[length..];
         }
@@ -38,7 +38,7 @@ pub(super) fn to_pattern(name: &str) -> Result<Pattern, KafkaError> {
 }
 
 /// If `text` begins with an escape of the form `_xHH_`, returns the byte that it encodes.
-fn escaped(text: &[u8]) -> Option<u8> {
+fn parse_escape(text: &[u8]) -> Option<u8> {
     let [b'_', b'x', high, low, b'_', ..] = text else { return None };
     let digit = |digit: &u8| char::from(*digit).to_digit(16);
     u8::try_from(digit(high)? * 16 + digit(low)?).ok()
@@ -48,8 +48,8 @@ fn escaped(text: &[u8]) -> Option<u8> {
 pub(super) fn to_kafka_name(pattern: &str) -> String {
     let mut name = String::with_capacity(pattern.len() + 1);
     for level in pattern.split('/') {
-        if let Some((_, spelled)) = WILDCARDS.iter().find(|(sign, _)| *sign == level) {
-            name.push_str(spelled);
+        if let Some((_, alias)) = WILDCARDS.iter().find(|(symbol, _)| *symbol == level) {
+            name.push_str(alias);
         } else {
             put_level(&mut name, level);
         }
@@ -61,17 +61,17 @@ pub(super) fn to_kafka_name(pattern: &str) -> String {
 
 fn put_level(name: &mut String, level: &str) {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'-';
-    let like_wildcard = WILDCARDS.iter().any(|(_, spelled)| *spelled == level);
-    for (at, byte) in level.bytes().enumerate() {
+    let like_wildcard = WILDCARDS.iter().any(|(_, alias)| *alias == level);
+    for (index, byte) in level.bytes().enumerate() {
         // An underscore must be escaped if the output would otherwise read as `_xHH_`. Any byte that is not plain
         // supplies the final `_`, because it is either `_` or becomes an escape that begins with `_`.
-        let like_escape = || match level.as_bytes()[at..] {
+        let like_escape = || match level.as_bytes()[index..] {
             [_, b'x', high, low, next, ..] => {
                 high.is_ascii_hexdigit() && low.is_ascii_hexdigit() && !is_plain(&next)
             }
             _ => false,
         };
-        if is_plain(&byte) || byte == b'_' && !(like_wildcard && at == 0 || like_escape()) {
+        if is_plain(&byte) || byte == b'_' && !(like_wildcard && index == 0 || like_escape()) {
             name.push(char::from(byte));
         } else {
             // Writing to a `String` cannot fail.

@@ -34,14 +34,15 @@ fn check_authorized(client: &KafkaClient, name: &str) -> Result<(), KafkaError> 
     };
     // The error names both permissions, because the request does not show whether the client is a producer or a
     // consumer.
-    let needs = format_args!("read {pattern}' or 'write {pattern}");
-    let checked = client.handle.principal().authorize(format_args!("use {pattern}"), needs, allows);
+    let required = format_args!("read {pattern}' or 'write {pattern}");
+    let checked =
+        client.handle.principal().authorize(format_args!("use {pattern}"), required, allows);
     Ok(checked.map(drop).map_err(StoreError::from)?)
 }
 
 /// Returns the names of the topics that the client may read. A name that is too long for Kafka is omitted, because
-/// sarama 1.22 gives up on the whole list if one topic has an error.
-async fn all_names(client: &KafkaClient) -> Vec<String> {
+/// sarama 1.22 discards the whole list if one topic has an error.
+async fn readable_topic_names(client: &KafkaClient) -> Vec<String> {
     if !client.handle.principal().acl().is_ok_and(|acl| acl.has_any(Permission::Read)) {
         return Vec::new();
     }
@@ -64,10 +65,10 @@ pub(super) async fn metadata(
         }
     }
     let topics: Vec<_> = match names {
-        Some(names) => {
-            names.map(|it| (it.to_owned(), error::split(&check_authorized(client, it)).0)).collect()
-        }
-        None => all_names(client).await.into_iter().map(|name| (name, NONE)).collect(),
+        Some(names) => names
+            .map(|it| (it.to_owned(), error::code_and_message(&check_authorized(client, it)).0))
+            .collect(),
+        None => readable_topic_names(client).await.into_iter().map(|name| (name, NONE)).collect(),
     };
     let nodes = client.nodes();
     out.throttle(3).count(nodes.len());
@@ -89,7 +90,7 @@ pub(super) async fn metadata(
         out.i16(code).string(&name).since(1).i8(0).count(leaders.len());
         for (index, leader) in (0..).zip(leaders) {
             out.i16(NONE).i32(index).i32(*leader).since(7).i32(-1);
-            for _replicas_and_those_in_sync in 0..2 {
+            for _replicas_and_isr in 0..2 {
                 out.count(nodes.len());
                 nodes.iter().for_each(|node| _ = out.i32(node.id));
             }
@@ -123,7 +124,7 @@ pub(super) async fn create(
             Err(KafkaError::new(TOPIC_ALREADY_EXISTS, format!("the topic {topic} exists")))
         };
         let created = created.await;
-        let (code, text) = error::split(&created);
+        let (code, text) = error::code_and_message(&created);
         out.string(name).i16(code).since(1).nullable_string(text);
     }
 }
@@ -143,7 +144,7 @@ pub(super) async fn delete(client: &KafkaClient, names: List<'_, &str>, out: &mu
 }
 
 /// Handles DescribeConfigs with the settings that are the same for every topic. Other resources have none.
-pub(super) fn configs(
+pub(super) fn describe_configs(
     client: &KafkaClient,
     resources: List<'_, ConfigResource<'_>>,
     out: &mut Encoder,
@@ -161,12 +162,12 @@ pub(super) fn configs(
             if kind == RESOURCE_TOPIC { check_authorized(client, name) } else { Ok(()) };
         let is_requested =
             |key| keys.clone().is_none_or(|mut keys| keys.len() == 0 || keys.any(|it| it == key));
-        let shown = settings
+        let configs = settings
             .iter()
             .filter(|it| kind == RESOURCE_TOPIC && authorized.is_ok() && is_requested(it.0));
-        let (code, text) = error::split(&authorized);
-        out.i16(code).nullable_string(text).i8(kind).string(name).count(shown.clone().count());
-        for (key, value) in shown {
+        let (code, text) = error::code_and_message(&authorized);
+        out.i16(code).nullable_string(text).i8(kind).string(name).count(configs.clone().count());
+        for (key, value) in configs {
             let source = if out.version == 0 { 1 } else { DEFAULT_CONFIG };
             out.string(key).string(value).i8(1).i8(source).i8(0).since(1).count(0);
         }

@@ -65,7 +65,7 @@ pub(crate) async fn fetch(
     let mut deadline = std::pin::pin!(tokio::time::sleep(wait));
     let max = request.max.min(FETCH_RECORDS_MAX);
     let mut sent = 0;
-    let mut is_current = false;
+    let mut is_caught_up = false;
     loop {
         commits.borrow_and_update();
         let mut refused = None;
@@ -73,13 +73,13 @@ pub(crate) async fn fetch(
             let mut scanned = scan(store, &filter, cursor, max - sent, out).await;
             if let Ok(found) = scanned
                 && sent + found < max
-                && !is_current
+                && !is_caught_up
             {
                 // The scan reached the end of this broker's replica, but other brokers may have more
                 // records. So wait until the replica is up to date, and scan again.
                 sent += found;
                 store.read_barrier(request.partition).await;
-                is_current = true;
+                is_caught_up = true;
                 scanned = scan(store, &filter, cursor, max - sent, out).await;
             }
             match scanned {

@@ -32,7 +32,7 @@ pub(super) struct CommandHandler {
     store: StoreHandle,
     out: WriteBuffer,
     mode: ProducerMode,
-    // The writers of ACK lines, one for each partition.
+    // The encoders of ACK lines, one for each partition.
     ack_lines: Box<[AckLineEncoder]>,
     consumer: Option<RegisteredConsumer>,
     subscriptions: SubscriptionSet,
@@ -46,7 +46,7 @@ pub(super) struct CommandHandler {
     // PING uses it to wait until that ACK is durable.
     last_ack: u64,
     permit: Arc<ConnectionPermit>,
-    // Cancelled when the client disconnects or the broker shuts down, so that no FETCH goes on waiting.
+    // Cancelled when the client disconnects or the broker shuts down, so that no FETCH keeps waiting.
     closed: CancellationToken,
 }
 
@@ -113,9 +113,9 @@ impl CommandHandler {
 
     async fn handle_all(&mut self, mut queue: mpsc::Receiver<QueuedWork>) -> io::Result<()> {
         let mut commits = self.store.commits();
-        let mut is_behind = false;
+        let mut is_lagging = false;
         loop {
-            match self.next(&mut queue, &mut commits, is_behind).await? {
+            match self.next(&mut queue, &mut commits, is_lagging).await? {
                 NextAction::End => break,
                 NextAction::Push => {}
                 NextAction::Work((work, _permit)) => {
@@ -124,19 +124,19 @@ impl CommandHandler {
                     }
                 }
             }
-            // `is_behind` is cleared when the last subscription has ended. Otherwise this task would spin instead of
+            // `is_lagging` is cleared when the last subscription has ended. Otherwise this task would spin instead of
             // waiting.
-            is_behind &= !self.subscriptions.is_empty();
+            is_lagging &= !self.subscriptions.is_empty();
             // After a SUBSCRIBE, records are delayed until the command queue is empty, because more SUBSCRIBEs may
             // follow. If each pattern were served as soon as it arrived, a persistent consumer would not get its
             // unacknowledged records in offset order.
             if !self.subscriptions.is_empty() && (queue.is_empty() || !self.subscribing) {
                 commits.borrow_and_update();
-                is_behind = self.push_offloaded().await;
-                // If the subscriber is far behind, this task yields, so that the long catch-up does not keep other
+                is_lagging = self.push_offloaded().await;
+                // If the subscriber lags far, this task yields, so that the long catch-up does not keep other
                 // tasks waiting. Otherwise it does not yield, because that would delay the records in the output
                 // buffer.
-                if is_behind {
+                if is_lagging {
                     tokio::task::yield_now().await;
                 }
             }
@@ -149,7 +149,7 @@ impl CommandHandler {
         &mut self,
         queue: &mut mpsc::Receiver<QueuedWork>,
         commits: &mut watch::Receiver<u64>,
-        is_behind: bool,
+        is_lagging: bool,
     ) -> io::Result<NextAction> {
         let queued = queue.try_recv();
         if queued.is_err() && self.worker.has_pending_done() {
@@ -158,7 +158,7 @@ impl CommandHandler {
         match queued {
             Ok(queued) => return Ok(NextAction::Work(queued)),
             Err(mpsc::error::TryRecvError::Disconnected) => return Ok(NextAction::End),
-            Err(mpsc::error::TryRecvError::Empty) if is_behind => return Ok(NextAction::Push),
+            Err(mpsc::error::TryRecvError::Empty) if is_lagging => return Ok(NextAction::Push),
             Err(mpsc::error::TryRecvError::Empty) => {}
         }
         // There is nothing to do, so the client gets the buffered replies before this task sleeps.
@@ -193,7 +193,7 @@ impl CommandHandler {
                 for gap in pushed.gaps {
                     store.events().warn("gap", format!("a subscriber skips records: {gap}"));
                 }
-                pushed.more
+                pushed.has_more
             }
             // The credential was revoked, and the connection is about to end.
             Err(StoreError::Denied(_)) => false,
@@ -273,23 +273,23 @@ impl CommandHandler {
         for slot in slots {
             match slot {
                 ReplySlot::Batch { partition, topic } => {
-                    let number = partition.0 as usize;
-                    let nth = replied[number];
-                    replied[number] += 1;
-                    match &results[number] {
-                        Some(Ok(results)) => match results.get(nth) {
+                    let index = partition.0 as usize;
+                    let record_index = replied[index];
+                    replied[index] += 1;
+                    match &results[index] {
+                        Some(Ok(results)) => match results.get(record_index) {
                             Some(AppendOutcome::Stored(offset)) => {
                                 *stored += 1;
                                 match self.mode {
                                     ProducerMode::PerRecord => {
-                                        let lines = &mut self.ack_lines[number];
+                                        let lines = &mut self.ack_lines[index];
                                         self.out.push_ack(lines, text.topic(topic), offset);
                                     }
                                     ProducerMode::Cumulative => self.out.push_cumulative_ack(),
                                 }
                             }
-                            Some(AppendOutcome::TooOld(upto)) => {
-                                self.reply_error(sequence_too_old(upto))
+                            Some(AppendOutcome::TooOld(up_to)) => {
+                                self.reply_error(sequence_too_old(up_to))
                             }
                             Some(AppendOutcome::OutOfOrder(next)) => {
                                 self.reply_error(sequence_gap(next))
@@ -408,13 +408,13 @@ impl CommandHandler {
     async fn subscribe(&mut self, pattern: &Pattern) -> Result<(), CommandError> {
         if self.subscriptions.len() >= SUBSCRIPTIONS_MAX {
             let text = format!(
-                "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions: use a wildcard, or another connection"
+                "a connection must have at most {SUBSCRIPTIONS_MAX} subscriptions: use a wildcard, or another connection"
             );
             return Err(ErrorCode::Busy.with_message(&text).into());
         }
         self.store.authorize_read(std::slice::from_ref(pattern))?;
         if self.consumer.is_none() && self.subscriptions.is_empty() {
-            // A new subscription starts at the end of the log. This broker's replica may lag behind, so wait
+            // A new subscription starts at the end of the log. This broker's replica may lag, so wait
             // until it is up to date.
             self.store.read_barrier(None).await;
         }
@@ -430,8 +430,8 @@ impl CommandHandler {
             let text = "ACK needs REGISTER_CONSUMER|id|1 before it on this connection";
             return Err(ErrorCode::NotRegistered.with_message(text).into());
         };
-        let number = consumer.acknowledge(&mut self.subscriptions, partition, offset).await?;
-        self.last_ack = number.unwrap_or(self.last_ack);
+        let ack_number = consumer.acknowledge(&mut self.subscriptions, partition, offset).await?;
+        self.last_ack = ack_number.unwrap_or(self.last_ack);
         Ok(())
     }
 }

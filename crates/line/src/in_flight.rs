@@ -1,8 +1,9 @@
-//! Remembers the messages that a connection has received and not finished, so that they can be returned when the
-//! client leaves.
+//! Tracks the unacknowledged messages of a connection, so that they can be returned when the
+//! client disconnects.
 //!
-//! The list may be wrong in both directions without harm. A message that was finished on another connection stays in
-//! it, and returning that message has no effect. A message that was forgotten comes back after its visibility timeout.
+//! The list may be wrong in both directions without harm. A message that was acknowledged on another connection stays
+//! in it, and returning that message has no effect. An evicted message is redelivered after its visibility
+//! timeout.
 //!
 //! Invariants: the receipts of a queue do not overlap, and there are at most twice [`RECEIPTS_RETAINED`] in all.
 
@@ -19,7 +20,7 @@ const RECEIPTS_RETAINED: usize = RECEIVE_MAX as usize;
 #[derive(Default)]
 pub(super) struct InFlightReceipts {
     /// The key is the queue and the first message id of a receipt. The value is the receipt and a serial number, which
-    /// is used to forget the oldest receipts first.
+    /// is used to evict the oldest receipts first.
     receipts: BTreeMap<(QueueName, u64), (Receipt, usize)>,
     inserted: usize,
 }
@@ -29,13 +30,13 @@ impl InFlightReceipts {
         self.receipts.is_empty()
     }
 
-    /// Remembers a receipt. It replaces the receipts of earlier attempts at the same messages.
+    /// Adds a receipt. It replaces the receipts of earlier attempts at the same messages.
     pub(super) fn add(&mut self, queue: &QueueName, receipt: Receipt) {
         self.remove(queue, receipt);
         self.insert(queue, receipt.ids(), receipt.attempt);
     }
 
-    /// Forgets the messages of a receipt, whatever their attempt.
+    /// Removes the messages of a receipt, whatever their attempt.
     pub(super) fn remove(&mut self, queue: &QueueName, receipt: Receipt) {
         let removed = receipt.ids();
         while let Some(((name, _), &(existing, _))) =
@@ -56,7 +57,7 @@ impl InFlightReceipts {
         self.inserted += 1;
         if self.receipts.len() > 2 * RECEIPTS_RETAINED {
             let oldest_retained = self.inserted - RECEIPTS_RETAINED;
-            self.receipts.retain(|_, (_, number)| *number >= oldest_retained);
+            self.receipts.retain(|_, (_, serial)| *serial >= oldest_retained);
         }
     }
 
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_receipts_are_forgotten_first() {
+    fn the_oldest_receipts_are_evicted_first() {
         let ([a, b], mut in_flight) = (queues(), InFlightReceipts::default());
         (0..2 * RECEIPTS_RETAINED as u64).for_each(|n| in_flight.add(&b, Receipt::new(2 * n, 1)));
         in_flight.add(&a, Receipt::new(7, 1));
@@ -96,24 +97,24 @@ mod tests {
         fn ranges_behave_like_single_messages(
             steps in vec((any::<bool>(), 0..2_usize, 0..40_u64, 1..15_u32, 1..4_u32), 0..30),
         ) {
-            let (names, mut in_flight, mut expect) = (queues(), InFlightReceipts::default(), BTreeMap::new());
+            let (names, mut in_flight, mut expected) = (queues(), InFlightReceipts::default(), BTreeMap::new());
             for (adds, queue, id, count, attempt) in steps {
                 let (queue, receipt) = (&names[queue], Receipt { id, count, attempt });
                 if adds {
                     in_flight.add(queue, receipt);
-                    expect.extend(receipt.ids().map(|id| ((queue.clone(), id), attempt)));
+                    expected.extend(receipt.ids().map(|id| ((queue.clone(), id), attempt)));
                 } else {
                     in_flight.remove(queue, receipt);
-                    expect.retain(|(name, id), _| name != queue || !receipt.ids().contains(id));
+                    expected.retain(|(name, id), _| name != queue || !receipt.ids().contains(id));
                 }
             }
-            let mut got = Vec::new();
+            let mut actual = Vec::new();
             for (queue, receipts) in in_flight.into_queues() {
                 for receipt in receipts {
-                    got.extend(receipt.ids().map(|id| ((queue.clone(), id), receipt.attempt)));
+                    actual.extend(receipt.ids().map(|id| ((queue.clone(), id), receipt.attempt)));
                 }
             }
-            prop_assert_eq!(got, Vec::from_iter(expect));
+            prop_assert_eq!(actual, Vec::from_iter(expected));
         }
     }
 }

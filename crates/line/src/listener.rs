@@ -1,12 +1,12 @@
-//! Accepts the connections of clients, and starts their tasks.
+//! Accepts client connections, and starts their tasks.
 //!
 //! At the connection limit, a new connection evicts a less useful one, for example an idle one. The evicted connection
 //! receives the reason and is closed. If no connection can be evicted, the new one receives an error line and is
 //! closed.
 //!
-//! A connection has two tasks: one reads commands, and one sends replies. They end together. When the client leaves,
-//! the pending replies are still written. When the replies cannot be written, the broker stops reading from the
-//! client.
+//! A connection has two tasks: one reads commands, and one sends replies. They end together. When the client
+//! disconnects, the pending replies are still written. When the replies cannot be written, the broker stops reading
+//! from the client.
 
 use std::convert::Infallible;
 use std::io;
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::LineServer;
 use super::handler::CommandHandler;
 use super::login::{self, AuthenticatedClient};
-use super::reader::{BoxedReader, CommandReader, WORK_MAX};
+use super::reader::{BoxedReader, CommandReader, WORK_ITEMS_MAX};
 use super::worker::QueueWorker;
 use super::write_buffer::{BoxedWriter, WriteBuffer};
 
@@ -45,7 +45,7 @@ const LINGERING_MAX: usize = 64;
 
 const EVICTION_TIMEOUTS: EvictionTimeouts = EvictionTimeouts {
     // A producer with default settings is never idle for this long. The time is shorter than a client's timeout, so a
-    // new client can evict an idle connection before giving up.
+    // new client can evict an idle connection before it times out.
     idle: Duration::from_secs(5),
     // A login with TLS takes less, even between two continents.
     pre_auth: Duration::from_secs(1),
@@ -107,7 +107,7 @@ impl ConnectionHandler for LineConnectionHandler {
             && let Ok(permit) = self.lingering.clone().try_acquire_owned()
         {
             tokio::spawn(async move {
-                let _ = timeout(LINGER, read_to_end(socket)).await;
+                let _ = timeout(LINGER, drain(socket)).await;
                 drop(permit);
             });
         }
@@ -153,7 +153,7 @@ async fn handshake(
             let (peer_ip, denial) = (permit.peer_ip(), AuthError::Forbidden(text.to_owned()));
             server.store.authenticator().record_denial(peer_ip, "connect in plain text", &denial);
             let refused = send_error_and_close(socket, ErrorCode::Unauthorized.with_message(text))?;
-            return timeout(LINGER, read_to_end(refused)).await.unwrap_or(Ok(())).map(|()| None);
+            return timeout(LINGER, drain(refused)).await.unwrap_or(Ok(())).map(|()| None);
         }
         // A plain socket is split directly, to avoid a second `Box` that every read and write would pass through.
         MaybeTlsStream::Plain(socket) => track_activity(socket_writer::split(socket), permit),
@@ -179,7 +179,7 @@ where
 /// when the broker evicts it for another client.
 ///
 /// # Errors
-/// When the client has disconnected, or the broker has cut it off ([`io::ErrorKind::TimedOut`]).
+/// When the client has disconnected, or the broker has closed a stalled connection ([`io::ErrorKind::TimedOut`]).
 pub async fn serve_connection(
     reader: BoxedReader,
     writer: BoxedWriter,
@@ -212,7 +212,7 @@ async fn log_in(
         () = server.store.stopping().cancelled() => return Ok(None),
     };
     let Some(login) = login else {
-        let closed = async { writer.shutdown().await.and(read_to_end(reader).await) };
+        let closed = async { writer.shutdown().await.and(drain(reader).await) };
         return timeout(LINGER, closed).await.unwrap_or(Ok(())).map(|()| None);
     };
     permit.set_busy(true);
@@ -227,7 +227,7 @@ async fn serve_client(
     let AuthenticatedConnection { reader, writer, login } = client;
     let closed = server.store.stopping().child_token();
     let handle = server.store.handle(login.principal.clone());
-    let (queue, work) = mpsc::channel(WORK_MAX);
+    let (queue, work) = mpsc::channel(WORK_ITEMS_MAX);
     let out = WriteBuffer::new(writer, server.limits.stall_timeout);
     let command_reader = CommandReader::new(
         server.clone(),
@@ -268,7 +268,7 @@ async fn serve_client(
     {
         // The remaining input is read and discarded. Closing a socket with unread input resets the connection, and the
         // client may then lose the last replies.
-        let _ = timeout(LINGER, read_to_end(reader)).await;
+        let _ = timeout(LINGER, drain(reader)).await;
     }
     result
 }
@@ -308,7 +308,7 @@ fn send_error_and_close(socket: TcpStream, error: WireError) -> io::Result<TcpSt
 }
 
 /// Reads and discards everything that a client still sends.
-async fn read_to_end(mut socket: impl AsyncRead + Unpin) -> io::Result<()> {
+async fn drain(mut socket: impl AsyncRead + Unpin) -> io::Result<()> {
     let mut rest = [0; 1024];
     while socket.read(&mut rest).await? > 0 {}
     Ok(())

@@ -30,7 +30,7 @@ pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct AuthenticatedClient {
     pub(super) principal: Principal,
     /// Counts the connection towards the limit of the account. `None` if authentication is off.
-    pub(super) _counted: Option<ConnectionGuard>,
+    pub(super) _connection_guard: Option<ConnectionGuard>,
 }
 
 /// Authenticates the client of a new connection. Returns `None` if the client was refused or has disconnected.
@@ -43,7 +43,7 @@ pub(super) async fn authenticate(
 ) -> io::Result<Option<AuthenticatedClient>> {
     let anonymous = AuthRequest { credential: Credential::None, from: peer_ip, action: "connect" };
     if let Ok(principal) = store.authenticator().try_authenticate(&anonymous) {
-        return Ok(Some(AuthenticatedClient { principal, _counted: None }));
+        return Ok(Some(AuthenticatedClient { principal, _connection_guard: None }));
     }
     let mut login =
         LoginExchange { store, peer_ip, writer, buffer: Vec::new(), remaining: BYTES_MAX };
@@ -67,7 +67,7 @@ struct LoginExchange<'a> {
 impl LoginExchange<'_> {
     async fn run(&mut self, reader: &mut BoxedReader) -> io::Result<Option<AuthenticatedClient>> {
         for _ in 0..OTHER_LINES_MAX {
-            let Some(line) = self.line(reader).await? else { break };
+            let Some(line) = self.read_line(reader).await? else { break };
             if let Some(error) = errors::reject_http(&line) {
                 return self.send(&Reply::Err(error)).await.map(|()| None);
             }
@@ -85,9 +85,9 @@ impl LoginExchange<'_> {
         Ok(None)
     }
 
-    /// Returns the next line that is not empty, without its line break. Returns `None` if the client has left, or has
-    /// sent too much.
-    async fn line(&mut self, reader: &mut BoxedReader) -> io::Result<Option<Vec<u8>>> {
+    /// Returns the next line that is not empty, without its line break. Returns `None` if the client has disconnected,
+    /// or has sent too much.
+    async fn read_line(&mut self, reader: &mut BoxedReader) -> io::Result<Option<Vec<u8>>> {
         loop {
             while let Some(end) = memchr::memchr(b'\n', &self.buffer) {
                 let line: Vec<_> = self.buffer.drain(..=end).collect();
@@ -110,7 +110,7 @@ impl LoginExchange<'_> {
         let credential = Credential::parse(std::str::from_utf8(token).unwrap_or_default());
         let request = AuthRequest { credential, from: self.peer_ip, action: "AUTH" };
         let client = self.store.authenticate(&request).await.and_then(|principal| {
-            Ok(AuthenticatedClient { _counted: Some(principal.connect()?), principal })
+            Ok(AuthenticatedClient { _connection_guard: Some(principal.connect()?), principal })
         });
         match client {
             Ok(client) => self.send(&Reply::Ok).await.map(|()| Some(client)),

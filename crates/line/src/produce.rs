@@ -39,21 +39,23 @@ impl ReceivedBytes {
     #[inline]
     fn span(&self, topic: &str) -> TopicSpan {
         let start = topic.as_ptr().addr().wrapping_sub(self.0.as_ptr().addr());
-        debug_assert!(start + topic.len() <= self.0.len(), "it was cut from there");
+        debug_assert!(
+            start + topic.len() <= self.0.len(),
+            "the topic is a slice of the received bytes"
+        );
         // `start` fits into a `u32`, because one socket read is much shorter than 4 GiB. The topic's length fits into a
         // `u8`, because it was checked earlier.
         let (start, len) = (u32::try_from(start), u8::try_from(topic.len()));
         TopicSpan { start: start.unwrap_or(u32::MAX), len: len.unwrap_or(u8::MAX) }
     }
 
-    pub(super) fn topic(&self, at: TopicSpan) -> &[u8] {
-        let start = at.start as usize;
-        self.0.get(start..start + usize::from(at.len)).unwrap_or_default()
+    pub(super) fn topic(&self, position: TopicSpan) -> &[u8] {
+        let start = position.start as usize;
+        self.0.get(start..start + usize::from(position.len)).unwrap_or_default()
     }
 }
 
-/// The PRODUCE commands of one socket read (a run), after their records were sent to the partitions. It
-/// holds the data that is needed to write the replies.
+/// A run whose records were sent to the partitions, with the data needed to write the replies.
 pub(super) struct ProduceRun {
     pub(super) text: ReceivedBytes,
     pub(super) slots: Vec<ReplySlot>,
@@ -61,11 +63,11 @@ pub(super) struct ProduceRun {
     pub(super) appends: Vec<AppendHandle>,
 }
 
-/// Collects a run: the PRODUCE commands that arrive in one read of the socket.
+/// Collects the commands of a run.
 pub(super) struct ProduceRunBuilder {
     text: ReceivedBytes,
     slots: Vec<ReplySlot>,
-    // The number of PRODUCE commands in the previous run (the commands of one socket read).
+    // The number of PRODUCE commands in the previous run.
     previous_len: usize,
     errors: Vec<WireError>,
     writer: BatchWriter,
@@ -174,9 +176,9 @@ fn not_registered() -> WireError {
         .with_message("a sequence needs REGISTER_PRODUCER|id before it on this connection")
 }
 
-pub(super) fn sequence_too_old(upto: u64) -> WireError {
+pub(super) fn sequence_too_old(up_to: u64) -> WireError {
     ErrorCode::BadSequence.with_message(&format!(
-        "the cluster no longer knows this producer's sequences up to {upto}, so this record may be a repeat: send new records with higher sequences, or register with an id that no other producer uses"
+        "the cluster no longer knows this producer's sequences up to {up_to}, so this record may be a repeat: send new records with higher sequences, or register with an id that no other producer uses"
     ))
 }
 

@@ -85,26 +85,25 @@ impl PushEncoder {
 /// is assigned when MESSAGE lines are encoded.
 #[derive(Default)]
 struct MatchCache {
-    /// Two version numbers. The cached results in `results` are valid only while both are unchanged. The first changes
-    /// when the topics are renumbered. The second changes when the connection's subscriptions change.
+    /// The id of the topic table and the generation of the subscriptions for which `results` is valid.
     state: Option<(u64, u64)>,
     results: Vec<Option<bool>>,
 }
 
 impl MatchCache {
-    fn validate(&mut self, table_id: u64, changes: u64) {
-        let state = Some((table_id, changes));
+    fn validate(&mut self, table_id: u64, generation: u64) {
+        let state = Some((table_id, generation));
         if self.state != state {
             *self = Self { state, results: Vec::new() };
         }
     }
 
-    fn is_match(&mut self, topic: u32, decide: impl FnOnce() -> bool) -> bool {
+    fn is_match(&mut self, topic: u32, evaluate: impl FnOnce() -> bool) -> bool {
         let topic = topic as usize;
         match self.results.get(topic) {
             Some(Some(matched)) => *matched,
             _ => {
-                let matched = decide();
+                let matched = evaluate();
                 self.results.resize(self.results.len().max(topic + 1), None);
                 self.results[topic] = Some(matched);
                 matched
@@ -141,41 +140,41 @@ mod tests {
             batches in vec(records(), 1..6),
             subscriptions in vec((pattern(), 0..60_u64, 0..6_usize), 1..5),
             unsubscribed in vec(any::<prop::sample::Index>(), 0..2),
-            taken in 1..6_000_usize,
+            write_limit in 1..6_000_usize,
             is_expensive: bool,
         ) {
             let match_work = Cell::new(0);
             let (mut subscription_set, mut encoder) = (SubscriptionSet::default(), PushEncoder::default());
             let cache = Arc::new(FanoutCache::default());
             let _subscribers = [cache.register(), cache.register()];
-            // The socket accepts at most `taken` bytes in one write.
-            let (mut client, socket) = duplex(taken);
+            // The socket accepts at most `write_limit` bytes in one write.
+            let (mut client, socket) = duplex(write_limit);
             let mut out = WriteBuffer::new(Box::new(socket), Duration::MAX);
-            let (mut expect, mut base) = (Vec::new(), 0);
-            for (nth, records) in batches.iter().enumerate() {
+            let (mut expected, mut base) = (Vec::new(), 0);
+            for (batch_index, records) in batches.iter().enumerate() {
                 for (pattern, start, from) in &subscriptions {
                     // The test subscribes to each pattern before batch 0, and again before batch `from`. It may
                     // unsubscribe in between. This covers a client that resubscribes in the middle of the log.
-                    if *from == nth || nth == 0 {
+                    if *from == batch_index || batch_index == 0 {
                         subscription_set.subscribe(pattern, vec![Offset(*start)]);
                     }
                 }
-                if let Some(index) = unsubscribed.get(nth) {
+                if let Some(index) = unsubscribed.get(batch_index) {
                     subscription_set.unsubscribe(&index.get(&subscriptions).0);
                 }
-                let batch = batch(nth as u64, 1, base, records);
+                let batch = batch(batch_index as u64, 1, base, records);
                 base = batch.header.end_offset().0;
                 // `from` is the first offset that the subscriber may still need. It can lie in the middle of the batch,
                 // because a new subscription may start at any offset.
                 let partition = PartitionId(0);
                 let from = subscription_set.next(partition).min(batch.header.end_offset());
-                let mut show = |partition, offset, record: &aklight_common::record::Record<'_>| {
+                let mut encode = |partition, offset, record: &aklight_common::record::Record<'_>| {
                     let line: Reply<'_> = message(partition, offset, record);
-                    line.encode(&mut expect);
+                    line.encode(&mut expected);
                 };
                 let end = batch.header.end_offset();
                 let pending = |from| subscription_set.pending_records(partition, from, end, &match_work);
-                let shown = pending(from).deliver_to(&batch, &mut show).expect("decodes");
+                let expected_count = pending(from).deliver_to(&batch, &mut encode).expect("decodes");
                 // The first call encodes the batch as protocol lines. The second one finds these lines in the cache.
                 let [_, lines] = [(); 2].map(|()| {
                     cache.message_lines((partition, false), &batch, end, &mut encoder.topic_ids).expect("decodes")
@@ -185,20 +184,20 @@ mod tests {
                     // `match_work` counts the work spent on matching patterns. Starting it at its limit simulates
                     // expensive patterns, so that `write_matching` stops in the middle of a batch.
                     match_work.set(if is_expensive { MATCH_NODES_MAX } else { 0 });
-                    let (more, upto) = encoder.write_matching(&pending(from), &lines, &mut out);
-                    prop_assert!(upto > from);
-                    (sent, from) = (sent + more, upto);
+                    let (count, up_to) = encoder.write_matching(&pending(from), &lines, &mut out);
+                    prop_assert!(up_to > from);
+                    (sent, from) = (sent + count, up_to);
                 }
-                prop_assert_eq!(sent, shown);
+                prop_assert_eq!(sent, expected_count);
                 subscription_set.advance_to(partition, end.max(subscription_set.next(partition)));
             }
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-            let mut got = Vec::new();
+            let mut actual = Vec::new();
             // Dropping `out` closes the socket, which ends the read.
             let writing = async move { out.flush().await };
-            let both = futures_util::future::try_join(writing, client.read_to_end(&mut got));
-            runtime.expect("a runtime").block_on(both).expect("it takes all");
-            prop_assert_eq!(got, expect);
+            let both = futures_util::future::try_join(writing, client.read_to_end(&mut actual));
+            runtime.expect("a runtime").block_on(both).expect("written");
+            prop_assert_eq!(actual, expected);
         }
     }
 }

@@ -32,7 +32,7 @@ const BUDGET_BYTES_MIN: usize = 1 << 20;
 
 /// The maximum number of work items (a command, or the records of one socket read) that may wait for their replies. The
 /// total size of their command lines has a separate limit.
-pub(super) const WORK_MAX: usize = 256;
+pub(super) const WORK_ITEMS_MAX: usize = 256;
 
 /// The source of a client's bytes: a socket, or its replacement in a simulation.
 pub(crate) type BoxedReader = Box<dyn AsyncRead + Send + Sync + Unpin>;
@@ -200,8 +200,9 @@ impl CommandReader {
         let lines = self.decoder.lines();
         if self.store.principal().is_rate_limited() {
             let count = memchr::memchr_iter(b'\n', lines.bytes()).count();
-            let paced = self.store.principal().throttle(count as u64, lines.bytes().len() as u64);
-            self.closed.run_until_cancelled(paced).await.ok_or(ConnectionClosed)?;
+            let throttled =
+                self.store.principal().throttle(count as u64, lines.bytes().len() as u64);
+            self.closed.run_until_cancelled(throttled).await.ok_or(ConnectionClosed)?;
         }
         self.run.read_from(lines.bytes());
         for line in lines.iter() {
@@ -209,7 +210,7 @@ impl CommandReader {
                 Line::TooLong => {
                     let max = self.server.limits.line_bytes_max;
                     let error = ErrorCode::TooLarge.with_message(&format!(
-                        "a line has at most {max} bytes (the broker's --max-line); this one was ignored"
+                        "a line must have at most {max} bytes (the broker's --max-line); this one was ignored"
                     ));
                     self.queue_error(error).await?;
                 }

@@ -4,9 +4,9 @@
 //! to the store. So they share one write to the disk. A RECEIVE that follows them shares it too, which doubles the rate
 //! of a worker that waits for the disk.
 //!
-//! TCP does not show whether a client has left or has only closed its sending side. In both cases it cannot finish a
-//! message on this connection, and a message that is delivered to it loses an attempt. A RECEIVE therefore waits only
-//! while the client can still send.
+//! TCP does not show whether a client has disconnected or has only half-closed the connection. In both cases it cannot
+//! finish a message on this connection, and a message that is delivered to it loses an attempt. A RECEIVE therefore
+//! waits only while the client can still send.
 
 use std::io;
 use std::sync::Arc;
@@ -90,9 +90,9 @@ impl QueueWorker {
                     ReceiveRequest { max, wait_ms, visibility_timeout_ms, whole_groups: false };
                 let queue = self.queue(queue)?;
                 let mut count = 0;
-                if let Some((tasks, budget_permit)) = self.receive(&queue, request, out).await? {
-                    self.write_messages(queue.name(), &tasks, &budget_permit, out).await?;
-                    count = tasks.len() as u64;
+                if let Some((messages, budget_permit)) = self.receive(&queue, request, out).await? {
+                    self.write_messages(queue.name(), &messages, &budget_permit, out).await?;
+                    count = messages.len() as u64;
                 }
                 out.push(&Reply::End { count, next: None });
                 return Ok(());
@@ -112,7 +112,7 @@ impl QueueWorker {
                 (receipt, effects.map_err(to_wire_error)?)
             }
             _ => {
-                let text = "this is no command of a worker";
+                let text = "this is not a queue command";
                 return Err(ErrorCode::Internal.with_message(text).into());
             }
         };
@@ -131,7 +131,7 @@ impl QueueWorker {
         Ok(self.store.queue(name.map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?))
     }
 
-    /// Handles a RECEIVE. Returns `None` if the client has left.
+    /// Handles a RECEIVE. Returns `None` if the client has disconnected.
     async fn receive(
         &mut self,
         queue: &QueueHandle,
@@ -146,37 +146,37 @@ impl QueueWorker {
         if self.closed.is_cancelled() {
             return Ok(None);
         }
-        // The store is first queried without waiting, and this request cannot be cancelled. So a client that has closed
-        // its sending side still gets the messages that are available now.
+        // The store is first queried without waiting, and this request cannot be cancelled. So a client that has
+        // half-closed the connection still gets the messages that are available now.
         let receive = |request| self.response_budget.receive(queue, request, &self.permit);
         let first = receive(ReceiveRequest { wait_ms: 0, ..request.clone() }).await;
-        let (tasks, budget_permit) = first.map_err(to_wire_error)?;
-        if !tasks.is_empty() || request.wait_ms == 0 {
-            return Ok(Some((tasks, budget_permit)));
+        let (messages, budget_permit) = first.map_err(to_wire_error)?;
+        if !messages.is_empty() || request.wait_ms == 0 {
+            return Ok(Some((messages, budget_permit)));
         }
         drop(budget_permit);
-        let later = self.input_closed.run_until_cancelled(receive(request)).await;
-        Ok(later.transpose().map_err(to_wire_error)?)
+        let received = self.input_closed.run_until_cancelled(receive(request)).await;
+        Ok(received.transpose().map_err(to_wire_error)?)
     }
 
     async fn write_messages(
         &mut self,
         queue: &QueueName,
-        tasks: &DeliveredMessages,
+        messages: &DeliveredMessages,
         budget_permit: &BudgetPermit,
         out: &mut WriteBuffer,
     ) -> io::Result<()> {
         // All receipts are remembered before the first is written, because writing may fail.
         let (mut receipts, mut bytes) = (Vec::new(), 0);
-        for task in tasks.iter() {
-            task.receipt.add_to(&mut receipts);
-            bytes += size(&task);
+        for message in messages.iter() {
+            message.receipt.add_to(&mut receipts);
+            bytes += message_bytes(&message);
         }
         receipts.into_iter().for_each(|receipt| self.in_flight.add(queue, receipt));
         budget_permit.resize(bytes);
         let writing = async {
-            for task in tasks.iter() {
-                out.push_task(queue.as_str(), &task);
+            for message in messages.iter() {
+                out.push_task(queue.as_str(), &message);
                 out.flush_when_large().await?;
             }
             Ok(())
@@ -224,7 +224,7 @@ impl QueueWorker {
         let request =
             ReceiveRequest { max, wait_ms: 0, visibility_timeout_ms, whole_groups: false };
         match self.response_budget.receive(&self.queue(queue).ok()?, request, &self.permit).await {
-            Ok((tasks, _)) if tasks.is_empty() => None,
+            Ok((messages, _)) if messages.is_empty() => None,
             received => Some(received.map_err(to_wire_error)),
         }
     }
@@ -273,8 +273,8 @@ impl QueueWorker {
             for receipts in receipts.chunks(RECEIVE_MAX as usize) {
                 if let Err(error) = queue.nack(receipts, 0, DISCONNECT_REASON).await {
                     // The first failure ends the loop, because further requests could take seconds each. The remaining
-                    // messages come back after their visibility timeout.
-                    tracing::debug!(%error, "the messages of a worker that has left are not returned");
+                    // messages are redelivered after their visibility timeout.
+                    tracing::debug!(%error, "failed to return the messages of a disconnected worker");
                     return;
                 }
             }
@@ -283,9 +283,9 @@ impl QueueWorker {
 }
 
 /// Returns the approximate memory that a message takes, in bytes.
-fn size(task: &DeliveredMessage<'_>) -> usize {
-    let headers = task.attributes.headers().map(|(name, value)| name.len() + value.len());
-    task.group.len() + task.payload.len() + headers.sum::<usize>()
+fn message_bytes(message: &DeliveredMessage<'_>) -> usize {
+    let headers = message.attributes.headers().map(|(name, value)| name.len() + value.len());
+    message.group.len() + message.payload.len() + headers.sum::<usize>()
 }
 
 /// Translates an error of the store for a worker. If the outcome is unknown, the worker should repeat the command.

@@ -1,6 +1,6 @@
 //! The output of a connection, which is collected and written one buffer at a time.
 //!
-//! The broker cuts off a client that reads nothing for longer than the configured limit. If the client
+//! The broker disconnects a client that reads nothing for longer than the configured limit. If the client
 //! resumes reading within a few seconds, it still gets the rest of the current line and an error with the
 //! reason. A stalled client does not delay other clients.
 
@@ -28,7 +28,7 @@ const SHARED_MIN: usize = 4 << 10;
 /// The maximum number of buffers in one vectored write: Linux's `IOV_MAX`.
 const SLICES_MAX: usize = 1024;
 
-/// The time that a client gets to read the final error message after the broker has cut it off.
+/// The time that a stalled client gets to read the final error message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The destination of the bytes for a client: a socket, or its replacement in a simulation.
@@ -75,20 +75,20 @@ impl WriteBuffer {
 
     /// Adds the line of a reply.
     pub(crate) fn push(&mut self, reply: &Reply<'_>) {
-        self.end_acks();
+        self.flush_cumulative_acks();
         reply.encode(&mut self.bytes);
     }
 
     /// Adds the line that acknowledges one record.
     #[inline]
     pub(crate) fn push_ack(&mut self, lines: &mut AckLineEncoder, topic: &[u8], offset: Offset) {
-        self.end_acks();
+        self.flush_cumulative_acks();
         lines.put(&mut self.bytes, topic, offset);
     }
 
     /// Adds the line of a message of a queue.
     pub(crate) fn push_task(&mut self, queue: &str, task: &DeliveredMessage<'_>) {
-        self.end_acks();
+        self.flush_cumulative_acks();
         let attributes = if self.shows_headers { task.attributes } else { RecordAttributes::NONE };
         put_task(&mut self.bytes, queue, task.receipt, (task.group, task.payload), attributes);
     }
@@ -105,13 +105,13 @@ impl WriteBuffer {
         from: Offset,
         remaining: &mut u64,
     ) -> Result<WriteProgress, StoreError> {
-        self.end_acks();
+        self.flush_cumulative_acks();
         records.write_lines(lines, from, remaining, self.start + FLUSH_BYTES, &mut self.bytes)
     }
 
     /// Adds lines that other clients receive too.
     pub(crate) fn push_shared(&mut self, text: &Bytes, lines: Range<usize>) {
-        self.end_acks();
+        self.flush_cumulative_acks();
         if lines.len() < SHARED_MIN {
             self.bytes.extend_from_slice(&text[lines]);
         } else {
@@ -128,7 +128,7 @@ impl WriteBuffer {
     /// Writes the collected output if it is at least `FLUSH_BYTES` bytes long.
     ///
     /// # Errors
-    /// When the client has disconnected, or was cut off because it does not read.
+    /// When the client has disconnected, or has stalled.
     pub(crate) async fn flush_when_large(&mut self) -> io::Result<()> {
         if self.len() < FLUSH_BYTES {
             return Ok(());
@@ -139,9 +139,9 @@ impl WriteBuffer {
     /// Writes the collected output.
     ///
     /// # Errors
-    /// When the client has disconnected, or was cut off because it does not read ([`io::ErrorKind::TimedOut`]).
+    /// When the client has disconnected, or has stalled ([`io::ErrorKind::TimedOut`]).
     pub(crate) async fn flush(&mut self) -> io::Result<()> {
-        self.end_acks();
+        self.flush_cumulative_acks();
         let mut written = 0;
         while written < self.len() {
             let mut slices = io_slices(&self.bytes, self.start, &self.shared);
@@ -152,13 +152,13 @@ impl WriteBuffer {
                 Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(Ok(bytes)) => written += bytes,
                 Ok(Err(error)) => return Err(error),
-                Err(_) => return self.cut_off(written).await,
+                Err(_) => return self.disconnect_stalled(written).await,
             }
         }
         // The TLS layer buffers the bytes that the socket has not accepted yet, so it must be flushed.
         match timeout(self.stall_timeout, self.socket.flush()).await {
             Ok(flushed) => flushed?,
-            Err(_) => return self.cut_off(written).await,
+            Err(_) => return self.disconnect_stalled(written).await,
         }
         self.reset();
         Ok(())
@@ -183,21 +183,25 @@ impl WriteBuffer {
         let _ = timeout(CLOSE_TIMEOUT, self.socket.shutdown()).await;
     }
 
-    fn end_acks(&mut self) {
+    fn flush_cumulative_acks(&mut self) {
         let count = std::mem::take(&mut self.acks);
         if count > 0 {
             Reply::Acks(count).encode(&mut self.bytes);
         }
     }
 
-    async fn cut_off(&mut self, written: usize) -> io::Result<()> {
+    async fn disconnect_stalled(&mut self, written: usize) -> io::Result<()> {
         let slices = io_slices(&self.bytes, self.start, &self.shared);
-        let all: Vec<_> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
-        let (sent, unsent) = all.split_at(written);
+        let output: Vec<_> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
+        let (sent, unsent) = output.split_at(written);
         // If the last write ended within a line, the rest of that line is sent first, so that the error message below
         // begins on a new line.
         let in_line = sent.last().is_some_and(|byte| *byte != b'\n');
-        let line = if in_line { memchr::memchr(b'\n', unsent).map_or(0, |at| at + 1) } else { 0 };
+        let line = if in_line {
+            memchr::memchr(b'\n', unsent).map_or(0, |position| position + 1)
+        } else {
+            0
+        };
         let mut last_bytes = unsent[..line].to_vec();
         let seconds = self.stall_timeout.as_secs();
         let error = ErrorCode::Busy.with_message(&format!(
@@ -275,10 +279,10 @@ impl<'a> FilteredRecords<'a> {
 fn io_slices<'a>(bytes: &'a [u8], start: usize, shared: &'a [(usize, Bytes)]) -> Vec<IoSlice<'a>> {
     let mut slices = Vec::with_capacity(2 * shared.len() + 1);
     let mut from = start;
-    for (at, shared) in shared {
-        slices.push(IoSlice::new(&bytes[from..*at]));
+    for (position, shared) in shared {
+        slices.push(IoSlice::new(&bytes[from..*position]));
         slices.push(IoSlice::new(shared));
-        from = *at;
+        from = *position;
     }
     slices.push(IoSlice::new(&bytes[from..]));
     slices
@@ -303,7 +307,7 @@ mod tests {
         let (mut client, socket) = duplex(1 << 20);
         let mut out = WriteBuffer::new(Box::new(socket), STALL_TIMEOUT);
         let lines = lines();
-        let mut expect = String::new();
+        let mut expected = String::new();
         for round in 0..3 {
             out.push_shared(&lines, 0..50);
             out.push_cumulative_ack();
@@ -313,35 +317,36 @@ mod tests {
             out.push_cumulative_ack();
             out.flush().await.expect("the client is there");
             for part in [&lines[..50], b"ACKS|1\n", &lines[100..9_000], b"OK\n"] {
-                expect += std::str::from_utf8(part).expect("ASCII");
+                expected += std::str::from_utf8(part).expect("ASCII");
             }
-            expect += std::str::from_utf8(&lines[10..(20 * round).max(10)]).expect("ASCII");
-            expect += "ACKS|1\n";
+            expected += std::str::from_utf8(&lines[10..(20 * round).max(10)]).expect("ASCII");
+            expected += "ACKS|1\n";
         }
         drop(out);
-        let mut got = String::new();
-        client.read_to_string(&mut got).await.expect("it ends");
-        assert_eq!(got, expect);
+        let mut actual = String::new();
+        client.read_to_string(&mut actual).await.expect("it ends");
+        assert_eq!(actual, expected);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_cut_off_in_a_shared_line_gets_the_rest_of_it() {
-        // The client stalls after `taken` bytes. Lines have 10 bytes, so two of the cases deliberately stall in the
+    async fn a_client_that_stalls_in_a_shared_line_gets_the_rest_of_it() {
+        // The client stalls after `accepted` bytes. Lines have 10 bytes, so two of the cases deliberately stall in the
         // middle of a line. That line must be completed before the error is sent.
-        for taken in [6_005, 6_010, 9_999] {
-            let (mut client, socket) = duplex(3 + taken);
+        for accepted in [6_005, 6_010, 9_999] {
+            let (mut client, socket) = duplex(3 + accepted);
             let mut out = WriteBuffer::new(Box::new(socket), STALL_TIMEOUT);
             let lines = lines();
             out.push(&Reply::Ok);
             out.push_shared(&lines, 0..lines.len());
             let flushed = tokio::spawn(async move { out.flush().await.map_err(|e| e.kind()) });
             sleep(STALL_TIMEOUT + CLOSE_TIMEOUT / 2).await;
-            let mut got = String::new();
-            client.read_to_string(&mut got).await.expect("it ends");
+            let mut actual = String::new();
+            client.read_to_string(&mut actual).await.expect("it ends");
             assert_eq!(flushed.await.expect("no panic"), Err(io::ErrorKind::TimedOut));
-            let whole = std::str::from_utf8(&lines[..taken.next_multiple_of(10)]).expect("ASCII");
-            let rest = got.strip_prefix("OK\n").and_then(|got| got.strip_prefix(whole));
-            assert!(rest.is_some_and(|rest| rest.starts_with("ERR|busy|cut off")), "{taken}");
+            let whole =
+                std::str::from_utf8(&lines[..accepted.next_multiple_of(10)]).expect("ASCII");
+            let rest = actual.strip_prefix("OK\n").and_then(|actual| actual.strip_prefix(whole));
+            assert!(rest.is_some_and(|rest| rest.starts_with("ERR|busy|cut off")), "{accepted}");
         }
     }
 }

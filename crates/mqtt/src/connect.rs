@@ -37,11 +37,11 @@ const CLIENT_ID_BYTES_MAX: usize = 512;
 /// A client that was accepted.
 pub(super) struct AcceptedClient {
     pub(super) handle: StoreHandle,
-    pub(super) counted: ConnectionGuard,
+    pub(super) connection_guard: ConnectionGuard,
     pub(super) client_id: String,
     pub(super) owner: OwnedSession,
     pub(super) session: Session,
-    /// How long the client may be silent, or `None` if there is no limit.
+    /// The longest time without a packet from the client, or `None` if there is no limit.
     pub(super) keep_alive_timeout: Option<Duration>,
 }
 
@@ -63,16 +63,16 @@ pub(super) async fn open(
     let not_mqtt =
         || io::Error::new(io::ErrorKind::InvalidData, "its first packet is not MQTT's CONNECT");
     let (is_v5, connect) = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
-    let peer = ClientEncoder::new(is_v5, connect.as_ref().ok());
+    let encoder = ClientEncoder::new(is_v5, connect.as_ref().ok());
     let accepted =
-        async { accept(server, peer_ip, &peer, connect?, input, &mut output.bytes).await };
+        async { accept(server, peer_ip, &encoder, connect?, input, &mut output.bytes).await };
     match accepted.await {
-        Ok(accepted) => Ok((peer, accepted)),
+        Ok(accepted) => Ok((encoder, accepted)),
         Err(mut reason) => {
             if reason.is_temporary() {
                 reason.code = SERVER_UNAVAILABLE;
             }
-            peer.refuse(&mut output.bytes, &reason);
+            encoder.refuse(&mut output.bytes, &reason);
             output.close().await?;
             // A refused login needs no warning, because the audit log has already recorded it.
             let is_login = matches!(reason.code, BAD_USER_NAME_OR_PASSWORD | NOT_AUTHORIZED);
@@ -86,7 +86,7 @@ pub(super) async fn open(
 async fn accept(
     server: &Arc<MqttServer>,
     peer_ip: IpAddr,
-    peer: &ClientEncoder,
+    encoder: &ClientEncoder,
     connect: ConnectPacket<'_>,
     input: &mut FrameReader,
     out: &mut Vec<u8>,
@@ -96,13 +96,15 @@ async fn accept(
         return Err(Reason::new(BAD_AUTHENTICATION_METHOD, "send a key as the password instead"));
     }
     let is_id_empty = connect.client_id.is_empty();
-    if connect.client_id.len() > CLIENT_ID_BYTES_MAX || is_id_empty && !clean_start && !peer.is_v5 {
-        let text = format!("a client id has 1 to {CLIENT_ID_BYTES_MAX} bytes");
+    if connect.client_id.len() > CLIENT_ID_BYTES_MAX
+        || is_id_empty && !clean_start && !encoder.is_v5
+    {
+        let text = format!("a client id must have 1 to {CLIENT_ID_BYTES_MAX} bytes");
         return Err(Reason::new(CLIENT_IDENTIFIER_NOT_VALID, text));
     }
     let login = connect.password.map(|password| (connect.user.unwrap_or_default(), password));
     let authenticated = server.shared.authenticate(peer_ip, "connect with MQTT", login).await;
-    let (handle, counted) = authenticated.map_err(|auth_error| match auth_error {
+    let (handle, connection_guard) = authenticated.map_err(|auth_error| match auth_error {
         AuthError::Unauthorized(text) if login.is_some() => {
             Reason::new(BAD_USER_NAME_OR_PASSWORD, text)
         }
@@ -115,11 +117,11 @@ async fn accept(
         connect.client_id.to_owned()
     };
     let will = connect.will.map(|will| build_will(&handle, &will)).transpose()?;
-    let is_persistent = !peer.is_v5 && !clean_start;
+    let is_persistent = !encoder.is_v5 && !clean_start;
     let expiry =
         if is_persistent { u32::MAX } else { properties.number(SESSION_EXPIRY).unwrap_or(0) };
     let ttl_ms = session_ttl_ms(&handle, expiry);
-    let (owner, present) =
+    let (owner, resumed) =
         OwnedSession::acquire(server, &handle, (&client_id, clean_start), ttl_ms, will).await?;
 
     let mut connack_properties = Vec::new();
@@ -131,7 +133,9 @@ async fn accept(
     if ttl_ms / 1000 < expiry.into() {
         put_number(SESSION_EXPIRY, (ttl_ms / 1000) as u32);
     }
-    if peer.is_v5 && server.keep_alive_max > 0 && !(1..=server.keep_alive_max).contains(&keep_alive)
+    if encoder.is_v5
+        && server.keep_alive_max > 0
+        && !(1..=server.keep_alive_max).contains(&keep_alive)
     {
         keep_alive = server.keep_alive_max;
         put_number(SERVER_KEEP_ALIVE, keep_alive.into());
@@ -140,14 +144,14 @@ async fn accept(
         let assigned = PropertyValue::Bytes(client_id.as_bytes());
         put_property(&mut connack_properties, ASSIGNED_CLIENT_ID, assigned);
     }
-    peer.accept(out, present.is_some(), &connack_properties);
-    let mut session = present.unwrap_or_default();
+    encoder.accept(out, resumed.is_some(), &connack_properties);
+    let mut session = resumed.unwrap_or_default();
     if session.name == 0 {
         session.name = rand::random();
     }
     let keep_alive_timeout =
         (keep_alive > 0).then(|| Duration::from_millis(u64::from(keep_alive) * 1500));
-    Ok(AcceptedClient { handle, counted, client_id, owner, session, keep_alive_timeout })
+    Ok(AcceptedClient { handle, connection_guard, client_id, owner, session, keep_alive_timeout })
 }
 
 fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> {

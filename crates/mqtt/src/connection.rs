@@ -41,14 +41,14 @@ use super::topic_names::{FilterKind, parse_filter};
 const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 
 /// How often a connection saves its changed session, and checks the other members of its shared subscriptions.
-const TICK: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long one iteration of the connection's loop keeps reading packets if the account has a rate limit. The time is
 /// short, because the packets are acknowledged only when the iteration ends.
-const PACED_READ_TIME: Duration = Duration::from_millis(20);
+const THROTTLED_READ_TIME: Duration = Duration::from_millis(20);
 
 /// Before a connection ends, the socket is read at most this many times, in case the client has sent DISCONNECT.
-const LAST_READS: usize = 16;
+const FINAL_READS_MAX: usize = 16;
 
 /// How long a client gets to read its last packets. A refused client gets longer, because it may have to read thousands
 /// of packets before the one that gives the reason.
@@ -95,17 +95,17 @@ fn from_read_error(error: io::Error) -> DisconnectReason {
 struct MqttConnection {
     server: Arc<MqttServer>,
     handle: StoreHandle,
-    _counted: ConnectionGuard,
+    _connection_guard: ConnectionGuard,
     input: FrameReader,
     output: FrameWriter,
-    peer: ClientEncoder,
+    encoder: ClientEncoder,
     owner: OwnedSession,
     session: Session,
     publishes: PendingPublishes,
     sender: MessageSender,
     member: SharedMember,
     groups: Vec<GroupMembership>,
-    /// How long the client may be silent, or `None` if there is no limit.
+    /// The longest time without a packet from the client, or `None` if there is no limit.
     keep_alive_timeout: Option<Duration>,
     /// The number of bytes at the start of `output` that may be sent even if saving the session fails.
     safe_bytes: usize,
@@ -116,7 +116,7 @@ struct MqttConnection {
 /// Serves one client.
 ///
 /// # Errors
-/// When the client has left without DISCONNECT, was refused, or has broken the protocol.
+/// When the client has closed the connection without DISCONNECT, was refused, or has violated the protocol.
 pub async fn serve_connection(client: ClientConnection, server: Arc<MqttServer>) -> io::Result<()> {
     let store = server.shared.store.clone();
     // The futures that open and close the connection are boxed, so that they take no memory while it is idle.
@@ -131,16 +131,22 @@ impl MqttConnection {
     async fn open(client: ClientConnection, server: Arc<MqttServer>) -> io::Result<Box<Self>> {
         let permit = client.permit.clone();
         let (mut input, mut output) = server.shared.split(client, packet::frame_length);
-        let (peer, accepted) =
+        let (encoder, accepted) =
             connect::open(&server, permit.peer_ip(), &mut input, &mut output).await?;
-        let AcceptedClient { handle, counted, client_id, owner, mut session, keep_alive_timeout } =
-            accepted;
+        let AcceptedClient {
+            handle,
+            connection_guard,
+            client_id,
+            owner,
+            mut session,
+            keep_alive_timeout,
+        } = accepted;
         permit.set_busy(true);
         let state = owner.state().map_err(io::Error::other)?;
-        let (token, window) = (state.owner.map(|holder| holder.token), peer.window);
+        let (token, window) = (state.owner.map(|holder| holder.token), encoder.window);
         let member =
             SharedMember { client_id, session: state.id, token, window, assigned: Vec::new() };
-        let sender = MessageSender::resume(&handle, &mut session, &peer, &mut output.bytes);
+        let sender = MessageSender::resume(&handle, &mut session, &encoder, &mut output.bytes);
         let group = |filter: &String| match parse_filter(filter) {
             Ok((FilterKind::Shared, pattern)) => {
                 Some(GroupMembership::new(&handle, filter, pattern))
@@ -151,10 +157,10 @@ impl MqttConnection {
         Ok(Box::new(Self {
             server,
             handle,
-            _counted: counted,
+            _connection_guard: connection_guard,
             input,
             output,
-            peer,
+            encoder,
             owner,
             session,
             publishes: PendingPublishes::default(),
@@ -177,45 +183,48 @@ impl MqttConnection {
                 auth_error = handle.principal().revoked() => StoreError::from(auth_error).into(),
             }
         });
-        let (mut last_seen, mut last_tick) = (Instant::now(), Instant::now());
+        let (mut last_packet_at, mut last_tick) = (Instant::now(), Instant::now());
         loop {
-            let keep_alive_deadline = self.keep_alive_timeout.map(|silence| last_seen + silence);
+            let keep_alive_deadline =
+                self.keep_alive_timeout.map(|interval| last_packet_at + interval);
             let ticks =
                 self.session.has_changed && self.owner.ttl_ms > 0 || !self.groups.is_empty();
-            let wake_at =
-                keep_alive_deadline.into_iter().chain(ticks.then(|| last_tick + TICK)).min();
-            let waiting = self.output.bytes.len();
-            let is_due = self.groups.iter().any(|group| group.is_due)
-                || self.sender.can_deliver(&self.session, &self.peer, &self.output.bytes);
+            let wake_at = keep_alive_deadline
+                .into_iter()
+                .chain(ticks.then(|| last_tick + TICK_INTERVAL))
+                .min();
+            let unsent_bytes = self.output.bytes.len();
+            let has_work = self.groups.iter().any(|group| group.needs_update)
+                || self.sender.can_deliver(&self.session, &self.encoder, &self.output.bytes);
             let has_groups = !self.groups.is_empty();
             let groups = async {
                 select_all(self.groups.iter_mut().map(|group| Box::pin(group.changed()))).await.1
             };
             let mut frame = None;
             tokio::select! {
-                read = self.input.next(), if waiting < OUTPUT_BYTES_MAX => match read {
+                read = self.input.next(), if unsent_bytes < OUTPUT_BYTES_MAX => match read {
                     Ok(read) => frame = Some(read),
                     Err(error) => return from_read_error(error),
                 },
-                sent = self.output.send(), if waiting > 0 => if let Err(error) = sent {
+                sent = self.output.send(), if unsent_bytes > 0 => if let Err(error) = sent {
                     return DisconnectReason::Network(error);
                 },
-                () = yield_now(), if is_due => {}
+                () = yield_now(), if has_work => {}
                 () = self.sender.subscriptions.changed() => {}
                 _ = groups, if has_groups => {}
                 () = self.owner.watch.changed() => if let Err(reason) = self.owner.state() {
                     return DisconnectReason::ByServer(reason);
                 },
                 reason = &mut interrupted => return DisconnectReason::ByServer(reason),
-                () = sleep_until(wake_at.unwrap_or(last_seen)), if wake_at.is_some() => if wake_at == keep_alive_deadline {
-                    return DisconnectReason::ByServer(Reason::new(KEEP_ALIVE_TIMEOUT, "the client was silent for too long"));
+                () = sleep_until(wake_at.unwrap_or(last_packet_at)), if wake_at.is_some() => if wake_at == keep_alive_deadline {
+                    return DisconnectReason::ByServer(Reason::new(KEEP_ALIVE_TIMEOUT, "no packet arrived within the keep-alive interval"));
                 },
             }
             let now = Instant::now();
-            if ticks && now >= last_tick + TICK {
+            if ticks && now >= last_tick + TICK_INTERVAL {
                 last_tick = now;
                 self.session.must_save |= self.session.has_changed;
-                self.groups.iter_mut().for_each(|group| group.is_due = true);
+                self.groups.iter_mut().for_each(|group| group.needs_update = true);
             }
             let has_read = frame.is_some();
             // The future of an iteration is boxed, so that it takes no memory while the connection is idle.
@@ -224,7 +233,7 @@ impl MqttConnection {
             }
             // The time that the broker has spent on this iteration does not count towards the client's keep-alive
             // timeout.
-            last_seen = if has_read { Instant::now() } else { last_seen + now.elapsed() };
+            last_packet_at = if has_read { Instant::now() } else { last_packet_at + now.elapsed() };
         }
     }
 
@@ -233,14 +242,14 @@ impl MqttConnection {
         if let Some(frame) = frame {
             self.process_packets(frame).await?;
         }
-        self.step_all().await?;
-        let Self { handle, session, peer, output, sender, .. } = self;
-        if sender.can_deliver(session, peer, &output.bytes) {
+        self.update_groups().await?;
+        let Self { handle, session, encoder, output, sender, .. } = self;
+        if sender.can_deliver(session, encoder, &output.bytes) {
             let count = if sender.may_search() {
                 let _permit = self.server.searches.acquire(handle.principal().name()).await;
-                run_blocking(|| sender.deliver(handle, session, peer, &mut output.bytes))?
+                run_blocking(|| sender.deliver(handle, session, encoder, &mut output.bytes))?
             } else {
-                sender.deliver(handle, session, peer, &mut output.bytes)?
+                sender.deliver(handle, session, encoder, &mut output.bytes)?
             };
             self.server.shared.store.stats().records_pushed.inc_by(count);
             self.collect_finished();
@@ -252,7 +261,7 @@ impl MqttConnection {
     async fn process_packets(&mut self, first: Frame) -> Result<(), DisconnectReason> {
         let (mut next, mut result, mut is_caught_up) = (Some(first), Ok(()), false);
         let deadline =
-            self.handle.principal().is_rate_limited().then(|| Instant::now() + PACED_READ_TIME);
+            self.handle.principal().is_rate_limited().then(|| Instant::now() + THROTTLED_READ_TIME);
         let mut bytes = 0;
         while let Some(frame) = next {
             bytes += frame.bytes.len() as u64;
@@ -277,17 +286,17 @@ impl MqttConnection {
         frame: &[u8],
         is_caught_up: &mut bool,
     ) -> Result<(), DisconnectReason> {
-        let Self { handle, session, peer, output, sender, publishes, owner, .. } = self;
-        match packet::decode(frame, peer.is_v5)? {
+        let Self { handle, session, encoder, output, sender, publishes, owner, .. } = self;
+        match packet::decode(frame, encoder.is_v5)? {
             Packet::Publish { id, message } => {
-                let (subscriptions, is_v5) = (&sender.subscriptions, peer.is_v5);
+                let (subscriptions, is_v5) = (&sender.subscriptions, encoder.is_v5);
                 let is_persistent = owner.ttl_ms > 0 || owner.is_resumed;
                 let publisher = Publisher { handle, session, subscriptions, is_v5, is_persistent };
                 publishes.publish(publisher, id, &message)?;
             }
             Packet::Ack { kind: PUBREL, id, .. } => publishes.release(session, id),
             Packet::Ack { kind, id, reason } => {
-                sender.acknowledge(session, (peer, &mut output.bytes), (kind, id, reason))
+                sender.acknowledge(session, (encoder, &mut output.bytes), (kind, id, reason))
             }
             Packet::Subscribe { id, subscription_id, filters } => {
                 // The broker first stores this client's pending messages and catches up with the log. The subscription
@@ -303,12 +312,12 @@ impl MqttConnection {
                 }
                 // The groups of shared subscriptions are updated now. A new group begins at the end of the log, so it
                 // would miss the client's next message if it were created later.
-                self.step_all().await?;
-                self.peer.ack_filters(&mut self.output.bytes, SUBACK, id, &results);
+                self.update_groups().await?;
+                self.encoder.ack_filters(&mut self.output.bytes, SUBACK, id, &results);
             }
             Packet::Unsubscribe { id, filters } => self.unsubscribe(id, filters).await?,
             Packet::Ping if !handle.has_quorum() => {
-                let text = "this broker is cut off from its cluster";
+                let text = "this broker cannot reach a quorum";
                 return Err(Reason::new(SERVER_BUSY, text).into());
             }
             Packet::Ping => output.bytes.extend_from_slice(&[PINGRESP, 0]),
@@ -342,7 +351,7 @@ impl MqttConnection {
             self.handle.authorize_read(std::slice::from_ref(&pattern))?;
             let is_full = self.session.subscriptions.len() >= SUBSCRIPTIONS_MAX || kind == FilterKind::Shared && self.groups.len() >= SHARED_MAX;
             if is_full && existing.is_none() {
-                let text = format!("a client has at most {SUBSCRIPTIONS_MAX} subscriptions, and {SHARED_MAX} shared ones");
+                let text = format!("a client must have at most {SUBSCRIPTIONS_MAX} subscriptions, and {SHARED_MAX} shared ones");
                 return Err(Reason::new(QUOTA_EXCEEDED, text));
             }
             Ok((kind, pattern))
@@ -364,7 +373,7 @@ impl MqttConnection {
             subscription.options -= subscription.qos() / 2;
             self.groups.extend(is_new.then(|| GroupMembership::new(&self.handle, filter, pattern)));
         } else {
-            if self.peer.is_bridge {
+            if self.encoder.is_bridge {
                 subscription.options |= Subscription::BRIDGE_OPTIONS;
             }
             if subscription.wants_retained(is_new) {
@@ -386,16 +395,16 @@ impl MqttConnection {
             self.session.must_save |= existed;
             self.sender.remove_subscription(filter);
             consume_budget().await;
-            if let Some(nth) = self.groups.iter().position(|group| group.filter == filter) {
+            if let Some(index) = self.groups.iter().position(|group| group.filter == filter) {
                 self.collect_finished();
-                self.step(nth, MemberStatus::Left).await?;
-                self.groups.swap_remove(nth);
+                self.update_group(index, MemberStatus::Left).await?;
+                self.groups.swap_remove(index);
             } else if existed && let Ok((kind, pattern)) = parse_filter(filter) {
                 self.sender.subscriptions.remove((kind, &pattern));
             }
             results.push(Ok(if existed { SUCCESS } else { NO_SUBSCRIPTION_EXISTED }));
         }
-        self.peer.ack_filters(&mut self.output.bytes, UNSUBACK, id, &results);
+        self.encoder.ack_filters(&mut self.output.bytes, UNSUBACK, id, &results);
         Ok(())
     }
 
@@ -403,28 +412,29 @@ impl MqttConnection {
         for (filter, position) in self.sender.finished.drain(..) {
             if let Some(group) = self.groups.iter_mut().find(|group| group.filter == filter) {
                 group.finished.push(position);
-                group.is_due = true;
+                group.needs_update = true;
             }
         }
     }
 
-    async fn step_all(&mut self) -> Result<(), Reason> {
-        for nth in 0..self.groups.len() {
-            self.step(nth, MemberStatus::Connected).await?;
+    async fn update_groups(&mut self) -> Result<(), Reason> {
+        for index in 0..self.groups.len() {
+            self.update_group(index, MemberStatus::Connected).await?;
         }
         Ok(())
     }
 
-    /// Updates the group of the client's `nth` shared subscription. Records that the group assigns to this client are
+    /// Updates the shared subscription group at `index`. Records that the group assigns to this client are
     /// queued for delivery.
-    async fn step(&mut self, nth: usize, status: MemberStatus) -> Result<(), Reason> {
-        let group = &mut self.groups[nth];
-        if group.is_due || status != MemberStatus::Connected {
+    async fn update_group(&mut self, index: usize, status: MemberStatus) -> Result<(), Reason> {
+        let group = &mut self.groups[index];
+        if group.needs_update || status != MemberStatus::Connected {
             let context = (&self.server.shared, &self.handle);
-            let assigned = group.step(context, &self.member, status, self.owner.ttl_ms).await?;
+            let assigned = group.update(context, &self.member, status, self.owner.ttl_ms).await?;
             if let Some(subscription) = self.session.subscriptions.get(&group.filter) {
-                for at in assigned {
-                    let delivery = Delivery::new(at, DeliverySource::Shared(group.filter.clone()));
+                for position in assigned {
+                    let delivery =
+                        Delivery::new(position, DeliverySource::Shared(group.filter.clone()));
                     self.sender.assign(delivery.with_subscription(subscription));
                 }
             }
@@ -435,7 +445,7 @@ impl MqttConnection {
     async fn store(&mut self) -> Result<(), Reason> {
         if !self.publishes.is_empty() {
             self.save().await?;
-            let records = self.publishes.store(&self.peer, &mut self.output.bytes).await?;
+            let records = self.publishes.store(&self.encoder, &mut self.output.bytes).await?;
             self.server.shared.store.stats().records_stored.inc_by(records);
         }
         Ok(())
@@ -468,7 +478,7 @@ impl MqttConnection {
         }
         // Packets that have already arrived are processed before the connection ends. One of them may be the client's
         // DISCONNECT.
-        let mut reads = 0..LAST_READS;
+        let mut reads = 0..FINAL_READS_MAX;
         while matches!(disconnect, DisconnectReason::Network(_) | DisconnectReason::ByServer(_)) {
             let frame = self.input.buffered().or_else(|| {
                 reads.next()?;
@@ -477,14 +487,15 @@ impl MqttConnection {
             let Some(frame) = frame else { break };
             disconnect = self.process_packets(frame).await.err().unwrap_or(disconnect);
         }
-        let status = if self.owner.ttl_ms > 0 { MemberStatus::Away } else { MemberStatus::Left };
-        for nth in 0..self.groups.len() {
+        let status =
+            if self.owner.ttl_ms > 0 { MemberStatus::Disconnected } else { MemberStatus::Left };
+        for index in 0..self.groups.len() {
             // A failure is ignored, because the other members notice by themselves that this connection has ended.
-            let _ = self.step(nth, status).await;
+            let _ = self.update_group(index, status).await;
         }
         self.update_positions();
         let (safe_bytes, is_unsaved) = (self.safe_bytes, self.is_unsaved);
-        let Self { handle, mut input, mut output, peer, owner, session, .. } = *self;
+        let Self { handle, mut input, mut output, encoder, owner, session, .. } = *self;
         let keeps_will = !matches!(disconnect, DisconnectReason::ByClient(SUCCESS));
         let released =
             owner.release(&handle, Some(&session).filter(|_| !is_unsaved), keeps_will).await;
@@ -493,11 +504,11 @@ impl MqttConnection {
         }
         if let DisconnectReason::ByServer(reason) | DisconnectReason::Refused(reason) = &disconnect
         {
-            peer.disconnect(&mut output.bytes, reason);
+            encoder.disconnect(&mut output.bytes, reason);
         }
         let is_refused = matches!(disconnect, DisconnectReason::Refused(_));
         let wait = if is_refused { CLOSE_TIMEOUT_REFUSED } else { CLOSE_TIMEOUT };
-        // Errors are ignored, because the last packets cannot reach a client that has left or does not read.
+        // Errors are ignored, because the last packets cannot reach a client that has disconnected or does not read.
         let _ = timeout(wait, async { output.close().await.and(input.discard().await) }).await;
         match disconnect {
             DisconnectReason::ByClient(_) | DisconnectReason::ByServer(_) => Ok(()),

@@ -22,7 +22,7 @@ use super::session::{
     Session, to_log_position,
 };
 use super::subscriptions::{LoadedRecord, READ_AHEAD_BYTES, Subscriptions};
-use super::topic_names::{FilterKind, LAST, parse_filter, to_mqtt_name};
+use super::topic_names::{FilterKind, LAST_PREFIX, parse_filter, to_mqtt_name};
 
 /// No message is added to a client's output once it has this many bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
@@ -59,7 +59,7 @@ pub(super) struct MessageSender {
     unlisted: Option<RecordPosition>,
     assigned: VecDeque<(SendReason, Delivery)>,
     loaded: VecDeque<(SendReason, LoadedRecord)>,
-    /// The messages of shared subscriptions that the client is done with, each with its filter.
+    /// The messages of shared subscriptions that need no further delivery to the client, each with its filter.
     pub(super) finished: Vec<(String, RecordPosition)>,
     last_id: u16,
     /// Whether a new record is sent before a record of a shared subscription. The two kinds alternate.
@@ -71,7 +71,7 @@ impl MessageSender {
     pub(super) fn resume(
         handle: &StoreHandle,
         session: &mut Session,
-        peer: &ClientEncoder,
+        encoder: &ClientEncoder,
         out: &mut Vec<u8>,
     ) -> Self {
         let mut this = Self::default();
@@ -86,7 +86,7 @@ impl MessageSender {
                 Some(delivery) => {
                     this.listed.push_back((SendReason::Resend(sent.id), delivery.clone()))
                 }
-                None => peer.ack(out, PUBREL, sent.id, None),
+                None => encoder.ack(out, PUBREL, sent.id, None),
             }
         }
         for (filter, subscription) in &session.subscriptions {
@@ -115,7 +115,7 @@ impl MessageSender {
     }
 
     /// Whether new records must wait, because resent, retained or `$last/` records have to be sent first.
-    fn is_behind(&self) -> bool {
+    fn is_catching_up(&self) -> bool {
         !self.listed.is_empty() || !self.pending_retained.is_empty() || self.listing.is_some()
     }
 
@@ -143,11 +143,16 @@ impl MessageSender {
     }
 
     /// Whether [`Self::deliver`] may have something to do.
-    pub(super) fn can_deliver(&self, session: &Session, peer: &ClientEncoder, out: &[u8]) -> bool {
-        let is_idle = !self.is_behind() && self.assigned.is_empty() && self.loaded.is_empty();
+    pub(super) fn can_deliver(
+        &self,
+        session: &Session,
+        encoder: &ClientEncoder,
+        out: &[u8],
+    ) -> bool {
+        let is_idle = !self.is_catching_up() && self.assigned.is_empty() && self.loaded.is_empty();
         (!is_idle || self.subscriptions.has_more())
             && out.len() < OUTPUT_BYTES
-            && in_flight(session) < peer.window
+            && in_flight(session) < encoder.window
     }
 
     /// Appends PUBLISH packets to `out` until it is full or the client's limit of messages in flight is reached. Reads
@@ -156,7 +161,7 @@ impl MessageSender {
         &mut self,
         handle: &StoreHandle,
         session: &mut Session,
-        peer: &mut ClientEncoder,
+        encoder: &mut ClientEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, StoreError> {
         if self.loaded.is_empty() {
@@ -167,20 +172,21 @@ impl MessageSender {
             self.load(handle, session, &mut assigned)?;
             (self.listed, self.assigned) = (listed, assigned);
         }
-        let is_behind = self.is_behind()
+        let is_catching_up = self.is_catching_up()
             || self.loaded.front().is_some_and(|(reason, _)| *reason != SendReason::New);
-        if !is_behind {
+        if !is_catching_up {
             self.subscriptions.read(handle, session)?;
         }
         let (mut in_flight_count, mut count, now_us) = (in_flight(session), 0, handle.now_us());
-        while out.len() < OUTPUT_BYTES && in_flight_count < peer.window {
+        while out.len() < OUTPUT_BYTES && in_flight_count < encoder.window {
             self.prefers_new = !self.prefers_new;
-            let takes_new = !is_behind && (self.prefers_new || self.loaded.is_empty());
+            let takes_new = !is_catching_up && (self.prefers_new || self.loaded.is_empty());
             let new = takes_new.then(|| self.subscriptions.pop()).flatten();
             let next =
                 new.map(|loaded| (SendReason::New, loaded)).or_else(|| self.loaded.pop_front());
             let Some((reason, loaded)) = next else { break };
-            in_flight_count += usize::from(self.send(session, (peer, out), reason, loaded, now_us));
+            in_flight_count +=
+                usize::from(self.send(session, (encoder, out), reason, loaded, now_us));
             (count, session.has_changed) = (count + 1, true);
         }
         if self.loaded.is_empty() {
@@ -214,7 +220,7 @@ impl MessageSender {
         else {
             return;
         };
-        self.listing = Some((filter, starts(handle)));
+        self.listing = Some((filter, start_offsets(handle)));
         let ends: Vec<_> = pending_retained.ends.iter().copied().map(Offset).collect();
         let (mut positions, source) = if kind == FilterKind::Last {
             let latest = handle.latest(&[pattern]).unwrap_or_default().into_iter();
@@ -226,12 +232,12 @@ impl MessageSender {
         };
         // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
         // would let it overtake older records of its topic.
-        let is_in_backlog = |nth: usize, offset: u64| {
-            offset >= subscription.start[nth].max(self.subscriptions.unsent(nth))
+        let is_in_backlog = |index: usize, offset: u64| {
+            offset >= subscription.start[index].max(self.subscriptions.unsent(index))
         };
-        positions.retain(|&(partition, first, now)| {
+        positions.retain(|&(partition, first, current_offset)| {
             (partition, first) >= to_log_position(pending_retained.from)
-                && !(first == now && is_in_backlog(partition.0 as usize, first.0))
+                && !(first == current_offset && is_in_backlog(partition.0 as usize, first.0))
         });
         positions.sort_unstable();
         self.unlisted =
@@ -276,7 +282,7 @@ impl MessageSender {
                 }
                 // Retention has moved retained records since they were listed, so they are listed again.
                 None if matches!(reason, SendReason::Retained(_))
-                    && self.listing.as_ref().is_some_and(|it| it.1 != starts(handle)) =>
+                    && self.listing.as_ref().is_some_and(|it| it.1 != start_offsets(handle)) =>
                 {
                     list.clear();
                     self.pending_retained
@@ -293,7 +299,7 @@ impl MessageSender {
     fn send(
         &mut self,
         session: &mut Session,
-        (peer, out): (&mut ClientEncoder, &mut Vec<u8>),
+        (encoder, out): (&mut ClientEncoder, &mut Vec<u8>),
         reason: SendReason,
         loaded: LoadedRecord,
         now_us: u64,
@@ -318,17 +324,17 @@ impl MessageSender {
             pending_retained.from = (delivery.at.0, first.0 + 1);
         }
         let id = resent
-            .map(|nth| session.sent[nth].id)
+            .map(|index| session.sent[index].id)
             .or_else(|| (qos > 0).then(|| self.new_id(session)));
         let retain = delivery.retain == RetainMode::Always
             || delivery.retain == RetainMode::AsPublished
                 && attributes.header(RETAIN_HEADER).is_some();
         let mut name = to_mqtt_name(&topic);
         if delivery.source == DeliverySource::Last {
-            name = format!("{LAST}{name}").into();
+            name = format!("{LAST_PREFIX}{name}").into();
         }
         let mut properties =
-            if peer.is_v5 { headers::properties(attributes, age_us) } else { Vec::new() };
+            if encoder.is_v5 { headers::properties(attributes, age_us) } else { Vec::new() };
         delivery.ids.iter().for_each(|id| {
             put_property(&mut properties, SUBSCRIPTION_ID, PropertyValue::Number(*id))
         });
@@ -336,10 +342,10 @@ impl MessageSender {
         let packet = OutgoingPublish { flags, id, topic: &name, properties, payload: &payload };
         let is_sent = (resent.is_some() || !headers::has_expired(attributes, age_us))
             && as_valid_str(name.as_bytes()).is_some_and(|name| !name.is_empty())
-            && peer.publish(out, packet);
+            && encoder.publish(out, packet);
         match (id.filter(|_| is_sent), resent) {
             (None, _) => self.drop_message(session, reason, delivery),
-            (Some(_), Some(nth)) => session.sent[nth].is_current = true,
+            (Some(_), Some(index)) => session.sent[index].is_current = true,
             (Some(id), None) => {
                 let sent = InFlightMessage { id, delivery: Some(delivery), is_current: true };
                 session.sent.push_back(sent);
@@ -349,7 +355,7 @@ impl MessageSender {
         is_sent && id.is_some()
     }
 
-    /// Forgets a message that needs no acknowledgement, or cannot be sent.
+    /// Drops a message that needs no acknowledgement, or cannot be sent.
     fn drop_message(&mut self, session: &mut Session, reason: SendReason, delivery: Delivery) {
         session.sent.retain(|sent| reason != SendReason::Resend(sent.id) || sent.is_current);
         self.finish(delivery);
@@ -374,29 +380,29 @@ impl MessageSender {
     pub(super) fn acknowledge(
         &mut self,
         session: &mut Session,
-        (peer, out): (&ClientEncoder, &mut Vec<u8>),
+        (encoder, out): (&ClientEncoder, &mut Vec<u8>),
         (kind, id, reason): (u8, u16, u8),
     ) {
-        let nth = session.sent.iter().position(|sent| sent.id == id);
+        let index = session.sent.iter().position(|sent| sent.id == id);
         session.has_changed = true;
         let delivery = if kind == PUBREC && reason < UNSPECIFIED_ERROR {
-            let unknown = nth
+            let unknown = index
                 .is_none()
                 .then(|| Reason::new(PACKET_IDENTIFIER_NOT_FOUND, "no such message is in flight"));
-            peer.ack(out, PUBREL, id, unknown.as_ref());
-            session.must_save |= nth.is_some();
-            nth.and_then(|nth| {
-                session.sent[nth].is_current = true;
-                session.sent[nth].delivery.take()
+            encoder.ack(out, PUBREL, id, unknown.as_ref());
+            session.must_save |= index.is_some();
+            index.and_then(|index| {
+                session.sent[index].is_current = true;
+                session.sent[index].delivery.take()
             })
         } else {
-            nth.and_then(|nth| session.sent.remove(nth)?.delivery)
+            index.and_then(|index| session.sent.remove(index)?.delivery)
         };
         delivery.into_iter().for_each(|delivery| self.finish(delivery));
     }
 }
 
-fn starts(handle: &StoreHandle) -> Vec<Offset> {
+fn start_offsets(handle: &StoreHandle) -> Vec<Offset> {
     handle.partitions().iter().map(|partition| partition.start).collect()
 }
 

@@ -62,7 +62,7 @@ pub(super) fn from_message(
                 if !(1..=HEADER_NAME_BYTES_MAX).contains(&name.len()) || is_reserved(name) =>
             {
                 return refuse(format!(
-                    "the name of a user property has 1 to {HEADER_NAME_BYTES_MAX} bytes, and is not one that AKLight uses, such as {QOS}"
+                    "a user property name must have 1 to {HEADER_NAME_BYTES_MAX} bytes, and must not be one that AKLight uses, such as {QOS}"
                 ));
             }
             (PropertyValue::Pair(name, value), _) => attributes.push(name, value.as_bytes()),
@@ -71,7 +71,7 @@ pub(super) fn from_message(
     }
     if attributes.get().headers().count() > HEADERS_MAX {
         return refuse(format!(
-            "a message has at most {HEADERS_MAX} properties, with its QoS and retain flag"
+            "a message must have at most {HEADERS_MAX} properties, with its QoS and retain flag"
         ));
     }
     Ok(attributes)
@@ -86,13 +86,13 @@ pub(super) fn qos(attributes: RecordAttributes<'_>) -> u8 {
     }
 }
 
-fn number(bytes: &[u8]) -> Option<u32> {
+fn parse_number(bytes: &[u8]) -> Option<u32> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
 
 /// Whether the message has expired, if it was stored `age_us` microseconds ago.
 pub(super) fn has_expired(attributes: RecordAttributes<'_>, age_us: u64) -> bool {
-    let seconds = attributes.header(PROPERTIES[1].1).and_then(number);
+    let seconds = attributes.header(PROPERTIES[1].1).and_then(parse_number);
     // An expiry interval of 0 counts as one second, so that the message still reaches the connected subscribers.
     seconds.is_some_and(|seconds| age_us >= u64::from(seconds.max(1)) * 1_000_000)
 }
@@ -105,11 +105,12 @@ pub(super) fn properties(attributes: RecordAttributes<'_>, age_us: u64) -> Vec<u
         let Some(bytes) = attributes.header(name) else { continue };
         let value = match id {
             PAYLOAD_FORMAT => {
-                number(bytes).filter(|format| *format <= 1).map(PropertyValue::Number)
+                parse_number(bytes).filter(|format| *format <= 1).map(PropertyValue::Number)
             }
             MESSAGE_EXPIRY => {
                 let age = u32::try_from(age_us / 1_000_000).unwrap_or(u32::MAX);
-                number(bytes).map(|seconds| PropertyValue::Number(seconds.saturating_sub(age)))
+                parse_number(bytes)
+                    .map(|seconds| PropertyValue::Number(seconds.saturating_sub(age)))
             }
             CORRELATION_DATA => {
                 u16::try_from(bytes.len()).ok().map(|_| PropertyValue::Bytes(bytes))

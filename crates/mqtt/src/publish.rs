@@ -65,7 +65,7 @@ impl PendingPublishes {
         id: u16,
         message: &Message<'_>,
     ) -> Result<(), Reason> {
-        let aliased = self.resolve(message)?;
+        let aliased = self.resolve_alias(message)?;
         let message = Message { topic: aliased.as_deref().unwrap_or(message.topic), ..*message };
         let Session { received, sequence: highest, .. } = &*publisher.session;
         let existing = received.get(&id).copied().filter(|_| message.qos == 2);
@@ -104,10 +104,10 @@ impl PendingPublishes {
 
     /// Handles topic aliases. If the message has only an alias, returns the topic that it stands for. If the message
     /// has both a topic and an alias, remembers the pair and returns `None`.
-    fn resolve(&mut self, message: &Message<'_>) -> Result<Option<String>, Reason> {
+    fn resolve_alias(&mut self, message: &Message<'_>) -> Result<Option<String>, Reason> {
         let alias = message.properties.number(TOPIC_ALIAS);
         if alias.is_some_and(|alias| !(1..=ALIASES_MAX).contains(&alias)) {
-            let text = format!("an alias is a number from 1 to {ALIASES_MAX}");
+            let text = format!("a topic alias must be a number from 1 to {ALIASES_MAX}");
             return Err(Reason::new(TOPIC_ALIAS_INVALID, text));
         }
         if message.topic.is_empty() {
@@ -170,7 +170,7 @@ impl PendingPublishes {
     /// When some messages may not be stored. The client resends the unacknowledged messages on its next connection.
     pub(super) async fn store(
         &mut self,
-        peer: &ClientEncoder,
+        encoder: &ClientEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, Reason> {
         let (acks, mut failed) = (std::mem::take(&mut self.acks), HashMap::new());
@@ -184,7 +184,7 @@ impl PendingPublishes {
             if matches!(&result, Ok(Some(partition)) if failed.contains_key(partition)) {
                 break;
             }
-            peer.ack(out, kind, id, result.as_ref().err());
+            encoder.ack(out, kind, id, result.as_ref().err());
         }
         let records = std::mem::take(&mut self.records);
         failed.into_values().next().map_or(Ok(records), |error| Err(error.into()))

@@ -64,31 +64,33 @@ impl OwnedSession {
         for _ in 0..ATTEMPTS_MAX {
             handle.refresh_states().await?;
             let (old, now_ms) = (stored.get(), handle.now_us() / 1000);
-            let present = old
+            let resumable = old
                 .as_ref()
                 .filter(|old| !clean_start && old.keep_ms > 0 && !old.has_expired(now_ms));
-            let session = present
+            let session = resumable
                 .map(|state| serde_json::from_str::<Session>(&state.value).unwrap_or_default());
             let new = ClientState {
-                value: present.map(|state| state.value.clone()).unwrap_or_default(),
-                id: present.map_or_else(rand::random, |state| state.id),
+                value: resumable.map(|state| state.value.clone()).unwrap_or_default(),
+                id: resumable.map_or_else(rand::random, |state| state.id),
                 owner: Some(owner_guard.owner),
                 will: will.clone(),
                 keep_ms: ttl_ms,
                 ..ClientState::default()
             };
-            if present.is_some() {
+            if resumable.is_some() {
                 // This broker catches up with the log, because the session may refer to records that its replica does
                 // not have yet.
                 handle.strict_read_barrier().await?;
             }
             // The will of the previous connection is published now, unless the client resumes its session before the
             // will's delay has passed.
-            let is_due = |will: &&Will| {
-                present.is_none_or(|old| will.delay_ms == 0 || old.due_will(now_ms).is_some())
+            let should_publish = |will: &&Will| {
+                resumable
+                    .is_none_or(|old| will.delay_ms == 0 || old.publishable_will(now_ms).is_some())
             };
-            let due = old.as_ref().and_then(|old| old.will.as_ref()).filter(is_due);
-            if let Some(will) = due.filter(|_| !has_stored_will) {
+            let will_to_publish =
+                old.as_ref().and_then(|old| old.will.as_ref()).filter(should_publish);
+            if let Some(will) = will_to_publish.filter(|_| !has_stored_will) {
                 handle.store_will(will).await?;
                 has_stored_will = true;
             }
@@ -130,7 +132,7 @@ impl OwnedSession {
         keeps_will: bool,
     ) -> Result<bool, Reason> {
         if keeps_will && self.state()?.will.is_some() {
-            // The saved state is refreshed before the will is published. This broker may have been cut off from the
+            // The saved state is refreshed before the will is published. This broker may have been partitioned from the
             // cluster, and the client may have reconnected to another one.
             handle.refresh_states().await?;
         }

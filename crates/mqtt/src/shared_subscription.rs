@@ -33,7 +33,7 @@ const ATTEMPTS_MAX: usize = 32;
 struct SharedGroup {
     /// For each partition, the first offset that was never assigned.
     next: Vec<u64>,
-    /// The records that were assigned to members that are gone, and that must be assigned again.
+    /// The records that were assigned to members that have disconnected, and that must be assigned again.
     returned: VecDeque<RecordPosition>,
     members: Vec<SharedMember>,
     /// The index of the member that gets the next record.
@@ -58,12 +58,12 @@ pub(super) struct SharedMember {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemberStatus {
     Connected,
-    Away,
+    Disconnected,
     Left,
 }
 
 impl SharedGroup {
-    /// Takes back the records of members whose connection has ended. Removes the members whose session has ended too.
+    /// Reclaims the records of members whose connection has ended. Removes the members whose session has ended too.
     fn check_members(&mut self, handle: &StoreHandle) {
         let now_ms = handle.now_us() / 1000;
         self.members.retain_mut(|member| {
@@ -84,12 +84,12 @@ impl SharedGroup {
         let has_capacity = |member: &SharedMember| {
             member.token.is_some() && member.assigned.len() < member.window.min(ASSIGNED_MAX)
         };
-        let mut candidates = (0..count).map(|nth| (self.next_member + nth) % count);
-        let Some(nth) = candidates.find(|nth| has_capacity(&self.members[*nth])) else {
+        let mut candidates = (0..count).map(|index| (self.next_member + index) % count);
+        let Some(index) = candidates.find(|index| has_capacity(&self.members[*index])) else {
             return false;
         };
-        self.members[nth].assigned.push(position);
-        self.next_member = nth + 1;
+        self.members[index].assigned.push(position);
+        self.next_member = index + 1;
         true
     }
 }
@@ -97,8 +97,8 @@ impl SharedGroup {
 /// One connection's membership in a group.
 pub(super) struct GroupMembership {
     pub(super) filter: String,
-    /// Whether [`Self::step`] may have something to do.
-    pub(super) is_due: bool,
+    /// Whether [`Self::update`] may have something to do.
+    pub(super) needs_update: bool,
     /// The records whose delivery to the client is complete, but which the saved group still lists as assigned.
     pub(super) finished: Vec<RecordPosition>,
     pattern: Pattern,
@@ -107,8 +107,8 @@ pub(super) struct GroupMembership {
     records: PatternWatch,
     /// The assigned records that were passed on for delivery.
     dispatched: HashSet<RecordPosition>,
-    /// For each partition, the offset up to which the log was searched without finding a new record for the group.
-    searched: Vec<u64>,
+    /// For each partition, the offset up to which the log was scanned without finding a new record for the group.
+    scanned: Vec<u64>,
 }
 
 impl GroupMembership {
@@ -116,14 +116,14 @@ impl GroupMembership {
         let stored = handle.account_state(GROUP, filter);
         Self {
             filter: filter.to_owned(),
-            is_due: true,
+            needs_update: true,
             finished: Vec::new(),
             records: handle.watch(pattern.clone()),
             changes: stored.watch(),
             pattern,
             stored,
             dispatched: HashSet::new(),
-            searched: vec![0; handle.ends().len()],
+            scanned: vec![0; handle.ends().len()],
         }
     }
 
@@ -133,12 +133,12 @@ impl GroupMembership {
             () = self.changes.changed() => {}
             () = self.records.changed() => {}
         }
-        self.is_due = true;
+        self.needs_update = true;
     }
 
     /// Updates the members of the shared subscription, and assigns records to them.
     /// Returns the records that are newly assigned to this member.
-    pub(super) async fn step(
+    pub(super) async fn update(
         &mut self,
         (shared, handle): (&FramedServerState, &StoreHandle),
         own_member: &SharedMember,
@@ -153,11 +153,11 @@ impl GroupMembership {
             let mut group = self.with_own_member(handle, before.clone(), own_member, status);
             self.distribute(handle, &mut group).await?;
             let keep_ms = old.as_ref().map_or(TTL_MS_MIN, |old| old.keep_ms).max(ttl_ms);
-            let is_old = |old: &ClientState| {
+            let needs_renewal = |old: &ClientState| {
                 old.has_expired((handle.now_us() / 1000).saturating_add(keep_ms / 2))
             };
             let is_same = (&group.members, &group.returned) == (&before.members, &before.returned);
-            if !is_same || old.as_deref().is_some_and(is_old) {
+            if !is_same || old.as_deref().is_some_and(needs_renewal) {
                 let value =
                     serde_json::to_string(&group).ok().filter(|_| !group.members.is_empty());
                 let new =
@@ -166,7 +166,7 @@ impl GroupMembership {
                     continue;
                 }
             }
-            self.is_due = false;
+            self.needs_update = false;
             self.finished.drain(..).for_each(|position| _ = self.dispatched.remove(&position));
             let own =
                 group.members.iter().filter(|member| member.client_id == own_member.client_id);
@@ -211,16 +211,16 @@ impl GroupMembership {
         match (own, status) {
             (None, MemberStatus::Connected) => group.members.push(own_member.clone()),
             (None, _) => {}
-            (Some(nth), MemberStatus::Connected) => {
-                (group.members[nth].token, group.members[nth].window) =
+            (Some(index), MemberStatus::Connected) => {
+                (group.members[index].token, group.members[index].window) =
                     (own_member.token, own_member.window)
             }
-            (Some(nth), MemberStatus::Away) => {
-                group.members[nth].token = None;
-                group.returned.extend(group.members[nth].assigned.drain(..));
+            (Some(index), MemberStatus::Disconnected) => {
+                group.members[index].token = None;
+                group.returned.extend(group.members[index].assigned.drain(..));
             }
-            (Some(nth), MemberStatus::Left) => {
-                group.returned.extend(group.members.remove(nth).assigned)
+            (Some(index), MemberStatus::Left) => {
+                group.returned.extend(group.members.remove(index).assigned)
             }
         }
         group
@@ -242,20 +242,20 @@ impl GroupMembership {
             }
             group.returned.pop_front();
         }
-        let (filter, count) = (handle.filter(&self.pattern)?, self.searched.len());
+        let (filter, count) = (handle.filter(&self.pattern)?, self.scanned.len());
         // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others.
         let first = rand::random_range(0..count);
-        for nth in (0..count).map(|nth| (first + nth) % count) {
-            let (from, mut is_found) = (Offset(group.next[nth].max(self.searched[nth])), false);
+        for index in (0..count).map(|index| (first + index) % count) {
+            let (from, mut is_found) = (Offset(group.next[index].max(self.scanned[index])), false);
             let reading =
-                handle.read_from((PartitionId(nth as u32), from), &filter, |offset, _| {
+                handle.read_from((PartitionId(index as u32), from), &filter, |offset, _| {
                     is_found = true;
-                    group.assign((nth as u32, offset.0))
+                    group.assign((index as u32, offset.0))
                 });
-            let reached = reading.await?.0;
-            group.next[nth] = reached;
+            let scanned_to = reading.await?.0;
+            group.next[index] = scanned_to;
             if !is_found {
-                self.searched[nth] = reached;
+                self.scanned[index] = scanned_to;
             }
         }
         Ok(())

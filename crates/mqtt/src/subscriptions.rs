@@ -99,9 +99,9 @@ impl Subscriptions {
         self.trees[usize::from(kind == FilterKind::Last)].remove(pattern);
         if self.trees.iter().all(|tree| tree.get(pattern).is_none()) {
             self.subscription_set.unsubscribe(pattern);
-            if let Some(nth) = self.watched.iter().position(|watched| watched == pattern) {
-                self.watched.swap_remove(nth);
-                self.watches.swap_remove(nth);
+            if let Some(index) = self.watched.iter().position(|watched| watched == pattern) {
+                self.watched.swap_remove(index);
+                self.watches.swap_remove(index);
             }
         }
     }
@@ -122,7 +122,7 @@ impl Subscriptions {
     pub(super) fn update_positions(&self, session: &mut Session, partitions: usize) {
         session.next = (0..partitions)
             .filter(|_| !self.subscription_set.is_empty())
-            .map(|nth| self.unsent(nth))
+            .map(|index| self.unsent(index))
             .collect();
         session.half_sent.retain(|(id, offset)| session.next.get(*id as usize) == Some(offset));
         for LoadedRecord { delivery, .. } in self.read_ahead.iter().filter_map(VecDeque::front) {
@@ -197,7 +197,7 @@ impl Subscriptions {
             }
             None => handle.push_watched(&mut self.subscription_set, &mut self.watches, deliver)?,
         };
-        self.has_more = pushed.more;
+        self.has_more = pushed.has_more;
         Ok(())
     }
 }
@@ -236,7 +236,7 @@ impl ReadAheadBuilder<'_> {
     }
 
     fn buffer_record(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
-        let nth = partition.0 as usize;
+        let index = partition.0 as usize;
         let sender = record.attributes.header(SENDER);
         let is_own = sender.is_some_and(|it| it == self.name.to_string().as_bytes());
         for (tree, source) in self.trees.iter().zip([DeliverySource::Plain, DeliverySource::Last]) {
@@ -245,7 +245,7 @@ impl ReadAheadBuilder<'_> {
             }
             let mut delivery = None;
             tree.matches(record.topic, &mut 0, &mut |subscription| {
-                if subscription.start[nth] <= offset && !(is_own && subscription.is_no_local()) {
+                if subscription.start[index] <= offset && !(is_own && subscription.is_no_local()) {
                     let new = || Delivery::new((partition.0, offset), source.clone());
                     delivery =
                         Some(delivery.take().unwrap_or_else(new).with_subscription(subscription));
@@ -253,8 +253,8 @@ impl ReadAheadBuilder<'_> {
                 ControlFlow::Continue(())
             });
             if let Some(delivery) = delivery {
-                self.read_ahead.resize_with(self.read_ahead.len().max(nth + 1), VecDeque::new);
-                self.read_ahead[nth].push_back(LoadedRecord::new(delivery, record));
+                self.read_ahead.resize_with(self.read_ahead.len().max(index + 1), VecDeque::new);
+                self.read_ahead[index].push_back(LoadedRecord::new(delivery, record));
                 self.bytes.1 += LoadedRecord::bytes(record);
             }
         }

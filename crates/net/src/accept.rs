@@ -17,12 +17,12 @@ use tokio_util::task::TaskTracker;
 
 use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
 
-/// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
+/// The delay before `accept` is retried after it has failed for lack of file descriptors or memory.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The part of a server that depends on its protocol.
 pub trait ConnectionHandler: Send + Sync + 'static {
-    /// Serves a connection, in a task of its own. The connection must end when one of its permits is evicted.
+    /// Serves a connection, in its own task. The connection must end when one of its permits is evicted.
     fn serve(&self, connection: AcceptedConnection) -> impl Future<Output = ()> + Send;
 
     /// Closes a connection that got no permit. This runs in the accept loop, so it must not block.
@@ -36,7 +36,7 @@ pub trait ConnectionHandler: Send + Sync + 'static {
 pub struct AcceptedConnection {
     /// The socket, from which nothing has been read.
     pub socket: TcpStream,
-    /// The address of the other side.
+    /// The peer's address.
     pub peer: SocketAddr,
     /// The index in [`AcceptLoop::listeners`] of the listener that accepted the socket.
     pub listener: usize,
@@ -129,13 +129,13 @@ impl AcceptLoop {
         while stopping.run_until_cancelled(accept_one()).await.is_some() {}
         drop(listeners);
         connections.close();
-        // The count below tells whether the time was enough.
+        // The returned count shows whether the drain timed out.
         let _ = timeout(drain_timeout, connections.wait()).await;
         connections.len()
     }
 }
 
-/// Returns the next connection of any listener, the address of the other side, and the index of the listener. After an
+/// Returns the next connection of any listener, the peer's address, and the index of the listener. After an
 /// error, calls `report_error` and tries again.
 pub async fn accept(
     listeners: &[Arc<TcpListener>],

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A semaphore of which one account can hold only some permits.
+/// A semaphore with a per-account quota.
 pub struct AccountSemaphore {
     total: Arc<Semaphore>,
     per_account: usize,
@@ -31,8 +31,8 @@ impl AccountSemaphore {
     /// Waits for a permit.
     pub async fn acquire(&self, account: &str) -> AccountPermit {
         // Acquiring fails only if a semaphore is closed, and these never are.
-        let own = self.account_semaphore(account).acquire_owned().await.ok();
-        AccountPermit { _permits: [own, self.total.clone().acquire_owned().await.ok()] }
+        let account_permit = self.account_semaphore(account).acquire_owned().await.ok();
+        AccountPermit { _permits: [account_permit, self.total.clone().acquire_owned().await.ok()] }
     }
 
     fn account_semaphore(&self, account: &str) -> Arc<Semaphore> {

@@ -28,9 +28,8 @@ const PRE_AUTH_MAX: usize = 256;
 /// that containers are given to stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a connection must be silent before TCP checks whether the client still exists. Without this check, the
-/// connection of a host that vanished would stay open.
-const KEEPALIVE: Duration = Duration::from_secs(60);
+/// The idle time before TCP keepalive probes start. Without them, a half-open connection would never be closed.
+const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 /// The listening sockets and connection settings of one client protocol.
 pub struct ClientListener {
@@ -96,7 +95,8 @@ pub async fn open_stream(
     login_timeout: Duration,
 ) -> io::Result<MaybeTlsStream> {
     socket.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4);
+    let keepalive =
+        TcpKeepalive::new().with_time(TCP_KEEPALIVE_IDLE).with_interval(TCP_KEEPALIVE_IDLE / 4);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
     let read_timeout =
         if store.authenticator().allows_anonymous() { Duration::MAX } else { login_timeout };

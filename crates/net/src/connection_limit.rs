@@ -34,7 +34,7 @@ use crate::malloc_trim;
 /// The maximum number of evicted connections that have not ended yet. Each of them still has an open socket.
 const CLOSING_MAX: usize = 64;
 
-/// The pause between two attempts to acquire a permit.
+/// The delay between two attempts to acquire a permit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a refusal is cached, in microseconds. During this time, further connections from the same
@@ -76,7 +76,7 @@ struct ConnectionState {
     is_producer: AtomicBool,
     is_busy: AtomicBool,
     is_stalled: AtomicBool,
-    /// When `is_stalled` last changed. Bytes that the client sends do not renew this time.
+    /// When `is_stalled` last changed. Bytes that the client sends do not update it.
     stalled_us: AtomicU64,
     evicted: CancellationToken,
 }
@@ -117,12 +117,15 @@ impl ConnectionLimiter {
         let now_us = self.clock.monotonic_us();
         let mut state = self.state.lock();
         if state.connections.len() >= self.limit() {
-            if state.last_rejection.is_some_and(|(ip, until)| ip == peer_ip && now_us < until) {
+            if state
+                .last_rejection
+                .is_some_and(|(ip, expires_us)| ip == peer_ip && now_us < expires_us)
+            {
                 return None;
             }
             let eviction_candidate = self.eviction_candidate(&state.connections, now_us);
-            let id = eviction_candidate
-                .or_else(|| candidate_of_top_address(&state.connections, peer_ip));
+            let id =
+                eviction_candidate.or_else(|| fair_share_candidate(&state.connections, peer_ip));
             let Some(id) = id.filter(|_| state.closing < CLOSING_MAX) else {
                 state.last_rejection = Some((peer_ip, now_us + REJECTION_CACHE_US));
                 return None;
@@ -162,7 +165,8 @@ impl ConnectionLimiter {
         let idle = connections
             .iter()
             .filter(|(_, connection)| !connection.is_active() && has_timed_out(connection));
-        let counts = if self.is_by_address { counts(connections) } else { HashMap::new() };
+        let counts =
+            if self.is_by_address { count_by_address(connections) } else { HashMap::new() };
         let rank = |connection: &ConnectionState| {
             (Reverse(counts.get(&connection.peer_ip)), connection.rank())
         };
@@ -171,26 +175,26 @@ impl ConnectionLimiter {
 }
 
 /// Counts the permits of each client address.
-fn counts(connections: &HashMap<u64, Arc<ConnectionState>>) -> HashMap<IpAddr, usize> {
+fn count_by_address(connections: &HashMap<u64, Arc<ConnectionState>>) -> HashMap<IpAddr, usize> {
     let mut counts = HashMap::new();
     connections.values().for_each(|connection| *counts.entry(connection.peer_ip).or_default() += 1);
     counts
 }
 
-/// Chooses a connection to close in favour of a new one from the address `peer_ip`. Finds the address with the most
+/// Chooses a connection to close in favor of a new one from the address `peer_ip`. Finds the address with the most
 /// connections, and returns the id of its least useful one. Returns `None` unless that address has at least two
 /// connections more than `peer_ip`.
-fn candidate_of_top_address(
+fn fair_share_candidate(
     connections: &HashMap<u64, Arc<ConnectionState>>,
     peer_ip: IpAddr,
 ) -> Option<u64> {
-    let counts = counts(connections);
-    let own = counts.get(&peer_ip).copied().unwrap_or_default();
-    let (largest, most) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    let counts = count_by_address(connections);
+    let own_count = counts.get(&peer_ip).copied().unwrap_or_default();
+    let (top_address, top_count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
     // With a difference of one, the two addresses would keep evicting each other's connections.
     let candidates = connections
         .iter()
-        .filter(|(_, connection)| connection.peer_ip == largest && most > own + 1);
+        .filter(|(_, connection)| connection.peer_ip == top_address && top_count > own_count + 1);
     candidates.min_by_key(|(_, connection)| connection.rank()).map(|(id, _)| *id)
 }
 
@@ -218,8 +222,8 @@ impl ConnectionState {
 
     /// Returns the eviction rank. The connection with the lowest rank is evicted first.
     fn rank(&self) -> (bool, bool, bool, u64) {
-        let is = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
-        (self.is_active(), is(&self.is_producer), is(&self.is_valid), self.last_active_us())
+        let load = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
+        (self.is_active(), load(&self.is_producer), load(&self.is_valid), self.last_active_us())
     }
 }
 
@@ -383,17 +387,17 @@ mod tests {
 
     use super::*;
 
-    fn address(last: u8) -> IpAddr {
-        IpAddr::from([10, 0, 0, last])
+    fn address(last_octet: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, last_octet])
     }
 
     #[test]
     fn an_unauthenticated_flood_evicts_only_its_own_connections() {
         let clock = ManualClock::at(0);
         let limiter = ConnectionLimiter::per_address(4, clock.clone());
-        let acquire = |last| {
+        let acquire = |last_octet| {
             clock.advance_us(1);
-            let permit = limiter.try_acquire(address(last)).expect("one is idle");
+            let permit = limiter.try_acquire(address(last_octet)).expect("one is idle");
             permit.set_busy(false);
             permit
         };
@@ -412,41 +416,41 @@ mod tests {
             permit.set_busy(false);
             Some(permit)
         };
-        let all: Vec<_> = (0..5).map(|_| acquire().expect("a free permit")).collect();
-        all[0].mark_valid();
-        all[0].mark_producer();
-        all[1].mark_valid();
-        all[4].set_busy(true);
+        let permits: Vec<_> = (0..5).map(|_| acquire().expect("a free permit")).collect();
+        permits[0].mark_valid();
+        permits[0].mark_producer();
+        permits[1].mark_valid();
+        permits[4].set_busy(true);
         assert!(acquire().is_none(), "no connection has been idle for long");
         clock.advance_us(3_000_000);
-        all[2].touch();
+        permits[2].touch();
         let is_evicted = |permit: &ConnectionPermit| permit.evicted().is_cancelled();
         // Each new connection replaces an idle one. The new connections do not replace each other, because they have
         // not been idle for long enough.
         let mut new_permits = Vec::new();
         for next in [3, 1] {
-            assert!(!is_evicted(&all[next]));
+            assert!(!is_evicted(&permits[next]));
             new_permits.push(acquire().expect("one is idle"));
-            assert!(is_evicted(&all[next]), "{next}");
+            assert!(is_evicted(&permits[next]), "{next}");
         }
         assert!(acquire().is_none(), "a producer may be idle for longer");
         clock.advance_us(6_000_000);
-        new_permits.iter().chain([&all[2]]).for_each(ConnectionPermit::touch);
+        new_permits.iter().chain([&permits[2]]).for_each(ConnectionPermit::touch);
         new_permits.push(acquire().expect("the producer is idle"));
-        assert!(is_evicted(&all[0]));
-        assert!(acquire().is_none() && !is_evicted(&all[2]) && !is_evicted(&all[4]));
+        assert!(is_evicted(&permits[0]));
+        assert!(acquire().is_none() && !is_evicted(&permits[2]) && !is_evicted(&permits[4]));
         // A connection can be evicted if its client does not read what the broker sends.
         clock.advance_us(3_000_000);
-        new_permits.iter().chain([&all[2]]).for_each(|permit| permit.set_busy(true));
+        new_permits.iter().chain([&permits[2]]).for_each(|permit| permit.set_busy(true));
         assert!(acquire().is_none());
-        all[4].set_stalled(true);
+        permits[4].set_stalled(true);
         assert!(acquire().is_none(), "it has only just stopped reading");
         clock.advance_us(3_000_000);
-        assert!(acquire().is_some() && is_evicted(&all[4]));
+        assert!(acquire().is_some() && is_evicted(&permits[4]));
     }
 
     #[test]
-    fn the_address_with_most_permits_loses_some_until_others_have_as_many() {
+    fn a_full_limiter_rebalances_permits_between_addresses() {
         let limiter = ConnectionLimiter::new(6, Duration::ZERO, ManualClock::at(0));
         let acquire = |peer_ip| limiter.try_acquire(address(peer_ip));
         let first: Vec<_> = (0..6).map(|_| acquire(1).expect("a free permit")).collect();
@@ -463,14 +467,14 @@ mod tests {
     fn evictions_stop_at_the_limit_of_closing_connections() {
         let limiter = ConnectionLimiter::new(2 * CLOSING_MAX, Duration::ZERO, ManualClock::at(0));
         let acquire = || limiter.try_acquire(address(1)).inspect(|permit| permit.set_busy(false));
-        let all: Vec<_> = std::iter::from_fn(acquire).take(500).collect();
-        assert_eq!(all.len(), 3 * CLOSING_MAX);
-        drop(all);
+        let permits: Vec<_> = std::iter::from_fn(acquire).take(500).collect();
+        assert_eq!(permits.len(), 3 * CLOSING_MAX);
+        drop(permits);
         assert!(limiter.try_acquire(address(1)).is_some());
     }
 
     #[test]
-    fn addresses_that_one_client_can_choose_from_are_one() {
+    fn ipv6_prefixes_and_mapped_ipv4_addresses_count_as_one_client() {
         let same = |one: &str, other: &str| {
             network(one.parse().expect("an address")) == network(other.parse().expect("an address"))
         };

@@ -5,10 +5,9 @@
 //! topics gets ranges of these lines. Each topic has a numeric id. A subscriber matches a topic against its patterns
 //! only once, and stores the result in its own table under that id.
 //!
-//! Invariants: Lines are made only from committed batches, which never change. As a further precaution, the
-//! cache key is the index and term of the batch's Raft entry, and not the offset of its first record. The
-//! cached lines take at most `CACHE_BYTES_MAX` bytes. No lines are cached while there are fewer than two
-//! subscribers.
+//! Invariants: Lines are encoded only from committed batches, which never change. As a further precaution, the cache
+//! key is the index and term of the batch's Raft entry, and not the offset of its first record. The cached lines take
+//! at most `CACHE_BYTES_MAX` bytes. No lines are cached while there are fewer than two subscribers.
 //!
 //! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a batch
 //! encodes the lines itself and assigns its own topic ids, so other subscribers do not wait for it.
@@ -64,13 +63,13 @@ const LINE_OVERHEAD_BYTES: usize = 48;
 /// size, the system call costs only a small fraction of a microsecond for each line.
 pub const FLUSH_BYTES: usize = 64 << 10;
 
-/// The size of a page of memory in bytes.
+/// The memory page size.
 const PAGE_BYTES: usize = 4096;
 
 /// Reserves `capacity` bytes in an empty buffer. In a large buffer, the data is aligned to a page boundary,
 /// because the kernel copies large writes several times more slowly from most other addresses.
 pub fn reserve_aligned(bytes: &mut Vec<u8>, capacity: usize) {
-    debug_assert!(bytes.is_empty(), "what is there would be moved");
+    debug_assert!(bytes.is_empty(), "the buffer must be empty");
     if bytes.capacity().max(capacity) < FLUSH_BYTES {
         return bytes.reserve_exact(capacity);
     }
@@ -120,7 +119,7 @@ impl BatchLines {
 
     /// Returns the position in the text at which a line begins.
     pub fn start(&self, line: usize) -> usize {
-        line.checked_sub(1).map_or(0, |before| self.lines[before].0 as usize)
+        line.checked_sub(1).map_or(0, |previous| self.lines[previous].0 as usize)
     }
 
     /// The topic of a line.
@@ -187,7 +186,7 @@ impl FanoutCache {
             return Ok(Some(cached));
         }
         // A stream reads a long batch in several steps, and only the first step may encode the whole batch. Otherwise a
-        // batch that drops out of the cache would be encoded again at every step.
+        // batch that is evicted from the cache would be encoded again at every step.
         let is_shared = state.subscribers > 1
             && pending.from <= header.base_offset
             && pending.end.0.saturating_sub(header.base_offset.0) <= CACHE_LAG_MAX
@@ -215,8 +214,8 @@ impl FanoutCache {
     ) -> Result<Arc<BatchLines>, BatchDecodeError> {
         let header = &batch.header;
         let cache_key = (partition, header.index, header.term, shows_headers);
-        let is_near = end.0.saturating_sub(header.base_offset.0) <= CACHE_LAG_MAX;
-        if !is_near || batch.body.len() > BATCH_BYTES_MAX {
+        let is_near_end = end.0.saturating_sub(header.base_offset.0) <= CACHE_LAG_MAX;
+        if !is_near_end || batch.body.len() > BATCH_BYTES_MAX {
             return own_ids.encode(cache_key, batch).map(Arc::new);
         }
         own_ids.clear();
@@ -265,7 +264,7 @@ pub struct TopicIds {
     table_id: u64,
 }
 
-/// Counts the `TopicIds` tables created in this process. Each table takes its unique id from this counter.
+/// The id of the next `TopicIds` table.
 static NEXT_TABLE_ID: AtomicU64 = AtomicU64::new(0);
 
 impl Default for TopicIds {
@@ -345,7 +344,7 @@ mod tests {
 
     use super::*;
 
-    fn one(index: u64, term: u64, payload: &str) -> Batch {
+    fn single_record_batch(index: u64, term: u64, payload: &str) -> Batch {
         batch(index, term, 7, &[("a/b".to_owned(), Vec::new(), payload.into())])
     }
 
@@ -359,34 +358,34 @@ mod tests {
             let cache = Arc::new(FanoutCache::default());
             let _subscribers = [cache.register(), cache.register()];
             let (mut names, mut own_ids) = (HashMap::new(), TopicIds::default());
-            for (nth, (records, base)) in (0..).zip(&batches) {
-                let (partition, batch) = (PartitionId(2), batch(nth, 1, *base, records));
+            for (index, (records, base)) in (0..).zip(&batches) {
+                let (partition, batch) = (PartitionId(2), batch(index, 1, *base, records));
                 // The test covers both cached and uncached lines. So for every second batch, it claims that the end of
                 // the log is far ahead, which keeps the batch out of the cache.
-                let end = Offset(batch.header.end_offset().0 + nth % 2 * CACHE_LAG_MAX);
+                let end = Offset(batch.header.end_offset().0 + index % 2 * CACHE_LAG_MAX);
                 let lines = cache.message_lines((partition, false), &batch, end, &mut own_ids).expect("decodes");
                 prop_assert_eq!(lines.topics().len(), records.len());
                 for (line, topic_id) in lines.topics().enumerate() {
                     let (topic, key, payload) = &records[line];
                     let (key, payload) = ((&key[..]).into(), (&payload[..]).into());
                     let offset = Offset(base + line as u64);
-                    let mut expect = Vec::new();
-                    Reply::Message { topic, offset, partition, key, payload, attributes: Default::default() }.encode(&mut expect);
-                    prop_assert!(lines.text()[lines.start(line)..].starts_with(&expect));
+                    let mut expected = Vec::new();
+                    Reply::Message { topic, offset, partition, key, payload, attributes: Default::default() }.encode(&mut expected);
+                    prop_assert!(lines.text()[lines.start(line)..].starts_with(&expected));
                     prop_assert_eq!(lines.topic(line), topic);
                     // `table_id` identifies the table that assigns ids to topics. Within one table, an id always means
                     // the same topic.
                     let cached = names.entry((lines.table_id(), topic_id)).or_insert(topic);
                     prop_assert_eq!(cached, &topic);
                 }
-                let all: usize = lines.text().iter().filter(|byte| **byte == b'\n').count();
-                prop_assert_eq!(all, records.len());
+                let line_count: usize = lines.text().iter().filter(|byte| **byte == b'\n').count();
+                prop_assert_eq!(line_count, records.len());
             }
         }
     }
 
     #[test]
-    fn large_writes_begin_at_a_page() {
+    fn large_buffers_are_page_aligned() {
         for capacity in [0, 1, FLUSH_BYTES - 1, FLUSH_BYTES, 10 * FLUSH_BYTES + 1] {
             let mut bytes = Vec::new();
             reserve_aligned(&mut bytes, capacity);
@@ -407,23 +406,27 @@ mod tests {
                 .message_lines((PartitionId(partition), false), batch, Offset(8), own_ids)
                 .expect("decodes")
         };
-        let first = lookup(0, &one(4, 1, "old"));
-        assert!(Arc::ptr_eq(&first, &lookup(0, &one(4, 1, "old"))), "made once");
+        let first = lookup(0, &single_record_batch(4, 1, "old"));
+        assert!(Arc::ptr_eq(&first, &lookup(0, &single_record_batch(4, 1, "old"))), "encoded once");
         assert_eq!(text(&first), "MESSAGE|a/b|7|0||old\n");
-        assert_eq!(text(&lookup(0, &one(4, 2, "new"))), "MESSAGE|a/b|7|0||new\n");
-        assert_eq!(text(&lookup(0, &one(5, 1, "next"))), "MESSAGE|a/b|7|0||next\n");
-        assert_eq!(text(&lookup(1, &one(4, 1, "other"))), "MESSAGE|a/b|7|1||other\n");
+        assert_eq!(text(&lookup(0, &single_record_batch(4, 2, "new"))), "MESSAGE|a/b|7|0||new\n");
+        assert_eq!(text(&lookup(0, &single_record_batch(5, 1, "next"))), "MESSAGE|a/b|7|0||next\n");
+        assert_eq!(
+            text(&lookup(1, &single_record_batch(4, 1, "other"))),
+            "MESSAGE|a/b|7|1||other\n"
+        );
     }
 
     #[test]
-    fn nothing_is_cached_for_one_subscriber_and_little_for_many() {
+    fn the_cache_is_off_for_one_subscriber_and_bounded_for_many() {
         let cache = Arc::new(FanoutCache::default());
         let cached = || {
             let state = cache.state.lock();
             (state.batches.len(), state.cached_bytes, state.topic_ids.ids.len())
         };
         let read_long = |index, end, bytes| {
-            let (batch, own_ids) = (one(index, 1, &"x".repeat(bytes)), &mut TopicIds::default());
+            let (batch, own_ids) =
+                (single_record_batch(index, 1, &"x".repeat(bytes)), &mut TopicIds::default());
             cache.message_lines((PartitionId(0), false), &batch, end, own_ids).expect("decodes")
         };
         let read = |index, end| read_long(index, end, 100_000);

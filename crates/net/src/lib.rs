@@ -1,4 +1,4 @@
-//! What the servers of all protocols share. This crate knows no protocol's commands.
+//! What the servers of all protocols share. This crate is independent of their commands.
 //!
 //! - [`accept`] is the accept loop of every port. [`client_listener`] adds what the ports of the line protocol, Kafka
 //!   and MQTT have in common.

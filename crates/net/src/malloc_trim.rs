@@ -1,8 +1,8 @@
-//! Returns unused memory to the system after connections have ended.
+//! Returns unused memory to the system after connections have closed.
 //!
-//! The allocator of glibc keeps freed memory, unless it lies at the end of a heap. In one measurement, a
+//! glibc's allocator keeps freed memory, unless it lies at the end of a heap. In one measurement, a
 //! broker held six times the memory that it needed after 15,500 connections (`docs/operations/scaling.md`). The broker
-//! therefore asks the allocator to return whole pages a few seconds after connections have ended. This takes
+//! therefore asks the allocator to return whole pages a few seconds after connections have closed. This takes
 //! less than a millisecond when there is little to return. It takes longer while thousands of connections
 //! are opened and closed, so the broker postpones it during such periods.
 //!
@@ -26,18 +26,18 @@ pub(crate) fn record_connection_closed() {
     CLOSED_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Returns unused memory to the system after connections have ended. Runs forever.
+/// Returns unused memory to the system after connections have closed. Runs forever.
 pub async fn trim_periodically() {
-    let (mut seen, mut returned) = (0, 0);
+    let (mut previous, mut trimmed) = (0, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let ended = CLOSED_CONNECTIONS.load(Ordering::Relaxed);
-        if ended != returned && ended - seen < CHURN_THRESHOLD {
+        let closed = CLOSED_CONNECTIONS.load(Ordering::Relaxed);
+        if closed != trimmed && closed - previous < CHURN_THRESHOLD {
             // Runs on a blocking thread, so that other tasks can continue. Nothing can be done about a failure.
             let _ = tokio::task::spawn_blocking(trim).await;
-            returned = ended;
+            trimmed = closed;
         }
-        seen = ended;
+        previous = closed;
     }
 }
 

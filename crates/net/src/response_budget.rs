@@ -8,7 +8,8 @@
 //! - Other requests reserve nothing, because thousands of them may wait for a message. Their responses count too, and
 //!   may exceed `SOFT_LIMIT_BYTES`. Beyond `HARD_LIMIT_BYTES`, the connections that have stalled longest are closed at once.
 //!
-//! The messages of a closed connection come back after their visibility timeout, unless `ack=auto` finished them.
+//! The messages of a closed connection are redelivered after their visibility timeout, unless `ack=auto` acknowledged
+//! them.
 //!
 //! The responses to HTTP queries share a budget of their own ([`ResponseBudget::track`]). They reserve nothing.
 
@@ -35,8 +36,8 @@ const HARD_LIMIT_BYTES: usize = 4 * SOFT_LIMIT_BYTES;
 /// A request for a response up to this length never waits for memory. So stalled clients do not delay ordinary workers.
 const SMALL_RESPONSE_BYTES: usize = 256 << 10;
 
-/// A client that has read nothing for this long is disconnected if another client is waiting for memory. TCP resends a
-/// lost packet in less time.
+/// A client that has read nothing for this long is disconnected if another client is waiting for memory. TCP
+/// retransmits a lost packet in less time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a request waits for memory. It is longer than [`STALL_TIMEOUT`], and shorter than the timeouts of clients.
@@ -62,7 +63,7 @@ struct BudgetState {
     bytes: usize,
 }
 
-/// The part of the budget that one response has. It is released when this value is dropped.
+/// One response's share of the budget. It is released when this value is dropped.
 pub struct BudgetPermit {
     budget: Arc<ResponseBudget>,
     id: u64,
@@ -152,8 +153,8 @@ impl BudgetPermit {
     /// Sets the length of the response.
     pub fn resize(&self, bytes: usize) {
         let state = &mut *self.budget.state.lock();
-        if let Some((own, _)) = state.responses.get_mut(&self.id) {
-            state.bytes = state.bytes - std::mem::replace(own, bytes) + bytes;
+        if let Some((length, _)) = state.responses.get_mut(&self.id) {
+            state.bytes = state.bytes - std::mem::replace(length, bytes) + bytes;
         }
         state.shrink_to(HARD_LIMIT_BYTES, Duration::ZERO);
     }

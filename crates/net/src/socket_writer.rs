@@ -23,14 +23,14 @@ use tokio::time::{Sleep, sleep};
 /// disconnects a client that does not read.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The writing half of a socket. While the socket is full, a write is retried regularly.
+/// The write half of a socket. While the socket is full, a write is retried regularly.
 pub struct SocketWriter {
     socket: OwnedWriteHalf,
     /// The timer for the next attempt, while the socket is not reported as writable.
     retry: Option<Pin<Box<Sleep>>>,
 }
 
-/// Returns the reading half and the writing half of a socket.
+/// Returns the read and write halves of a socket.
 pub fn split(socket: TcpStream) -> (OwnedReadHalf, SocketWriter) {
     let (reader, socket) = socket.into_split();
     (reader, SocketWriter { socket, retry: None })

@@ -5,10 +5,13 @@ use std::collections::btree_map::Entry;
 
 use crate::ast::Grouping;
 use crate::data::{Error, Labels, ResultSeries};
-use crate::functions::{ChargeFn, check_label, values_at};
-use crate::statistics::ranking;
+use crate::functions::{ChargeFn, check_label_name, values_at};
+use crate::statistics::rank_order;
 
-fn groups(vector: Vec<ResultSeries>, grouping: &Grouping) -> BTreeMap<Labels, Vec<ResultSeries>> {
+fn group_series(
+    vector: Vec<ResultSeries>,
+    grouping: &Grouping,
+) -> BTreeMap<Labels, Vec<ResultSeries>> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for series in vector {
         groups.entry(grouping.key(&series.labels)).or_default().push(series);
@@ -32,7 +35,7 @@ pub fn reduce(
         };
         ResultSeries { labels, values: (0..vector[0].values.len()).map(value).collect() }
     };
-    groups(vector, grouping).into_iter().map(series).collect()
+    group_series(vector, grouping).into_iter().map(series).collect()
 }
 
 /// Evaluates PromQL's `topk` and `bottomk`, which keep the highest or lowest values of each group of series. `counts`
@@ -43,25 +46,25 @@ pub fn top_k(
     counts: &[f64],
     is_top: bool,
 ) -> Vec<ResultSeries> {
-    let mut all = Vec::new();
-    for mut vector in groups(vector, grouping).into_values() {
+    let mut selected = Vec::new();
+    for mut vector in group_series(vector, grouping).into_values() {
         for (step, count) in counts.iter().enumerate() {
             let values = vector.iter_mut().map(|series| &mut series.values[step]);
             let mut present: Vec<_> = values.filter_map(|slot| Some(((*slot)?, slot))).collect();
-            present.sort_by(|a, b| ranking(a.0, b.0, is_top));
+            present.sort_by(|a, b| rank_order(a.0, b.0, is_top));
             present.into_iter().skip(*count as usize).for_each(|(_, slot)| *slot = None);
         }
         sort(&mut vector, is_top);
-        all.append(&mut vector);
+        selected.append(&mut vector);
     }
-    all
+    selected
 }
 
-/// Sorts series by their value at the first time step. The order matters only for an instant query (a query at one
-/// time), because the result of a query over a range of times is sorted by labels afterwards.
+/// Sorts series by their value at the first time step. The order matters only for an instant query, because the result
+/// of a range query is sorted by labels afterwards.
 pub fn sort(vector: &mut [ResultSeries], is_descending: bool) {
     let first = |series: &ResultSeries| series.values[0].unwrap_or(f64::NAN);
-    vector.sort_by(|a, b| ranking(first(a), first(b), is_descending));
+    vector.sort_by(|a, b| rank_order(first(a), first(b), is_descending));
 }
 
 /// Evaluates PromQL's `count_values`, which counts the series that have each value. In the result, the label `label`
@@ -72,7 +75,7 @@ pub fn count_values(
     label: &str,
     mut charge: impl ChargeFn,
 ) -> Result<Vec<ResultSeries>, Error> {
-    check_label(label)?;
+    check_label_name(label)?;
     // The counts are found by group and then by value, so that long labels are not compared for each sample.
     let mut groups = BTreeMap::<Labels, BTreeMap<String, Vec<Option<f64>>>>::new();
     for series in vector {

@@ -1,4 +1,4 @@
-//! The tree of a query. The parser builds only trees whose types are valid.
+//! The abstract syntax tree of a query. The parser builds only trees whose types are valid.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ pub enum Expr {
         matchers: Vec<Matcher>,
         offset_ms: i64,
     },
-    /// A selector with a range, such as `x[5m]`. It yields the raw samples within that range.
+    /// A range vector selector, such as `x[5m]`. It yields the raw samples within that range.
     Range {
         matchers: Vec<Matcher>,
         range_ms: i64,
@@ -70,7 +70,7 @@ pub struct BinaryExpr {
 pub struct GroupModifier {
     pub is_left: bool,
     /// The labels that each result copies from the "one" side of the many-to-one match.
-    pub copied: Vec<String>,
+    pub include: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy)]

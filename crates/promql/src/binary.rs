@@ -1,7 +1,7 @@
-//! Evaluates binary operators, such as `+`, `>` and `unless`, and pairs the series of two vectors by their labels.
+//! Evaluates binary operators, such as `+`, `>` and `unless`, and vector matching.
 //!
-//! Series are paired once, not at each time step. Several series on one side may have the same matching labels, because
-//! one may replace another over time. This is an error only if they have values at the same step.
+//! Series are matched once, not at each time step. Several series on one side may have the same matching labels,
+//! because one may replace another over time. This is an error only if they have values at the same step.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -83,22 +83,23 @@ impl BinaryExpr {
     }
 
     fn match_groups<'a>(&self, vector: &'a [ResultSeries]) -> BTreeMap<Labels, MatchGroup<'a>> {
-        let mut all = BTreeMap::new();
+        let mut groups = BTreeMap::new();
         for series in vector {
             let new = || MatchGroup {
                 vector: Vec::new(),
                 by_step: vec![StepMatch::NoMatch; series.values.len()],
             };
-            let match_group = all.entry(self.matching.key(&series.labels)).or_insert_with(new);
-            let own = StepMatch::One(match_group.vector.len() as u32);
+            let match_group = groups.entry(self.matching.key(&series.labels)).or_insert_with(new);
+            let unique = StepMatch::One(match_group.vector.len() as u32);
             match_group.vector.push(series);
-            for (choice, _) in
+            for (step_match, _) in
                 match_group.by_step.iter_mut().zip(&series.values).filter(|it| it.1.is_some())
             {
-                *choice = if *choice == StepMatch::NoMatch { own } else { StepMatch::Several };
+                *step_match =
+                    if *step_match == StepMatch::NoMatch { unique } else { StepMatch::Several };
             }
         }
-        all
+        groups
     }
 
     /// Filters the values of `vector`. A value is matched if a matching series in `others` has a value at the same time
@@ -135,21 +136,23 @@ impl BinaryExpr {
             let matching = self.matching.key(&series.labels);
             let Some(match_group) = one_side.get(&matching) else { continue };
             let mut results = BTreeMap::new();
-            for (step, (value, choice)) in
+            for (step, (value, step_match)) in
                 series.values.iter().zip(&match_group.by_step).enumerate()
             {
-                let (value, at) = match (value, choice) {
+                let (value, index) = match (value, step_match) {
                     (None, _) | (_, StepMatch::NoMatch) => continue,
-                    (Some(value), StepMatch::One(at)) => (*value, *at as usize),
-                    (Some(_), StepMatch::Several) => return Err(ambiguous(&matching, is_swapped)),
+                    (Some(value), StepMatch::One(index)) => (*value, *index as usize),
+                    (Some(_), StepMatch::Several) => {
+                        return Err(duplicate_series_error(&matching, is_swapped));
+                    }
                 };
-                let matched = match_group.vector[at];
+                let matched = match_group.vector[index];
                 let other = matched.values[step].unwrap_or(f64::NAN);
                 let (left, right) = if is_swapped { (other, value) } else { (value, other) };
-                let result = match results.entry(at) {
+                let result = match results.entry(index) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(new) => {
-                        let labels = self.labels(&series.labels, &matched.labels);
+                        let labels = self.result_labels(&series.labels, &matched.labels);
                         charge(&labels)?;
                         new.insert(ResultSeries { labels, values: vec![None; series.values.len()] })
                     }
@@ -162,13 +165,13 @@ impl BinaryExpr {
     }
 
     /// Returns the labels of the series that results from combining two matching series.
-    fn labels(&self, own: &Labels, matched: &Labels) -> Labels {
-        let mut labels = own.clone();
+    fn result_labels(&self, many_side: &Labels, matched: &Labels) -> Labels {
+        let mut labels = many_side.clone();
         self.drop_name(&mut labels);
         match (&self.group_modifier, &self.matching) {
             (Some(modifier), _) => {
                 modifier
-                    .copied
+                    .include
                     .iter()
                     .for_each(|name| set_label(&mut labels, name, label_value(matched, name)));
             }
@@ -179,7 +182,7 @@ impl BinaryExpr {
     }
 }
 
-fn ambiguous(labels: &Labels, is_left: bool) -> Error {
+fn duplicate_series_error(labels: &Labels, is_left: bool) -> Error {
     let side = if is_left { "left" } else { "right" };
     Error::Failed(format!(
         "several series on the {side} side of an operator match {labels:?}: aggregate that side, or match on more labels"

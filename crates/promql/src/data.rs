@@ -19,7 +19,7 @@ pub enum Error {
     /// The query or its steps are not valid, whatever the data is.
     #[error("{0}")]
     Invalid(String),
-    /// The query cannot be computed for this data, or it exceeds a limit.
+    /// The query cannot be evaluated for this data, or it exceeds a limit.
     #[error("{0}")]
     Failed(String),
     /// The [`Querier`] has failed.
@@ -34,11 +34,11 @@ pub struct Sample {
     pub ms: i64,
     /// The value.
     pub value: f64,
-    /// The querier may thin out a series and return only one sample per interval. This is that interval in
-    /// milliseconds, or 0 if the querier returns every sample. If it is not 0, the sample counts as the series' value
-    /// for longer, and `rate` may also use the previous sample.
+    /// The querier may downsample a series to one sample per interval. This is that interval in
+    /// milliseconds, or 0 if the querier returns every sample. If it is not 0, the lookback delta is extended, and
+    /// `rate` may also use the previous sample.
     pub spacing_ms: u32,
-    /// Whether this is a staleness marker, which has no value and marks that the series has ended.
+    /// Whether this is a staleness marker, which has no value.
     pub is_stale: bool,
 }
 
@@ -65,7 +65,7 @@ pub struct Series {
     pub samples: Vec<Sample>,
 }
 
-/// The evenly spaced times at which a query is computed, in Unix milliseconds.
+/// The evenly spaced times at which a query is evaluated, in Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Steps {
     first_ms: i64,
@@ -139,8 +139,8 @@ impl Steps {
 pub enum SelectHints {
     /// The last sample before each step.
     Last,
-    /// Enough samples to follow the trend, as for `rate`. A querier may omit some ([`Sample::spacing_ms`]).
-    Trend,
+    /// Downsampled data is enough, as for `rate` ([`Sample::spacing_ms`]).
+    Downsampled,
     /// Every sample, as for `max_over_time`.
     All,
 }
@@ -158,7 +158,7 @@ pub struct SelectRequest<'a> {
     pub hints: SelectHints,
 }
 
-/// A storage of samples.
+/// A source of samples.
 pub trait Querier {
     /// Returns the series that `request` selects. The querier may return more samples than were requested. It may also
     /// return several series with the same labels, which the evaluator then merges.

@@ -1,4 +1,4 @@
-//! Evaluates the tree of a query, and limits its memory and work.
+//! Evaluates the syntax tree of a query, and limits its memory and work.
 //!
 //! Invariant: in every vector that [`Evaluator::vector`] returns, each series has a value, and no two series have the
 //! same labels.
@@ -13,7 +13,7 @@ use crate::data::{
 };
 use crate::functions::{self, Function, map, values_at};
 use crate::matcher::Matcher;
-use crate::range_functions::{LOOKBACK_MS, RangeFunction, SampleWindow, seconds, valid_at};
+use crate::range_functions::{LOOKBACK_MS, RangeFunction, SampleWindow, latest_sample_at, seconds};
 use crate::{aggregate, statistics};
 
 /// The maximum size in bytes of all series that a query computes. It is enough for 1,000 series of 8,000 time steps.
@@ -24,7 +24,7 @@ const LABEL_BYTES: usize = 96;
 
 /// The maximum number of samples that functions such as `rate` may read in one query, summed over all time steps.
 /// Reading that many takes a few seconds.
-const READS_MAX: usize = 1_000_000_000;
+const SAMPLE_READS_MAX: usize = 1_000_000_000;
 
 struct Evaluator<'a> {
     querier: &'a mut dyn Querier,
@@ -52,7 +52,7 @@ pub fn evaluate(
         ValueType::Vector => QueryResult::Vector(evaluator.vector(expr, steps)?),
         ValueType::Range => {
             let RangeVector { mut series, ends, range_ms } =
-                evaluator.ranges(expr, steps, SelectHints::All)?;
+                evaluator.range_vector(expr, steps, SelectHints::All)?;
             let span = ends.first_ms() - range_ms..=ends.first_ms();
             series.iter_mut().for_each(|it| it.samples.retain(|sample| span.contains(&sample.ms)));
             series.retain(|it| !it.samples.is_empty());
@@ -67,7 +67,7 @@ fn unlabelled(values: Vec<f64>) -> ResultSeries {
 
 /// Removes the series that have no value, and merges series with the same labels. Fails if two such series have a value
 /// at the same time step.
-fn distinct(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Error> {
+fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Error> {
     let mut by_labels = BTreeMap::new();
     for (index, result) in results.into_iter().enumerate() {
         if result.values.iter().all(Option::is_none) {
@@ -114,11 +114,11 @@ impl Evaluator<'_> {
             Expr::Call(Function::Pi, _) => vec![std::f64::consts::PI; steps.count()],
             Expr::Call(Function::Scalar, args) => {
                 let results = self.vector(&args[0], steps)?;
-                let only = |step| {
+                let single_value = |step| {
                     let mut values = values_at(&results, step);
                     values.next().filter(|_| values.next().is_none()).unwrap_or(f64::NAN)
                 };
-                (0..steps.count()).map(only).collect()
+                (0..steps.count()).map(single_value).collect()
             }
             Expr::Binary(it) => {
                 let pairs =
@@ -133,9 +133,9 @@ impl Evaluator<'_> {
     fn vector(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<ResultSeries>, Error> {
         // Each node counts as one series, because functions such as `absent` create one.
         self.charge(&Labels::new(), steps)?;
-        let results = distinct(match expr {
+        let results = merge_duplicates(match expr {
             Expr::Selector { matchers, offset_ms } => {
-                self.instants(matchers, steps.earlier_by(*offset_ms), |sample| sample.value)?
+                self.select_instant(matchers, steps.earlier_by(*offset_ms), |sample| sample.value)?
             }
             Expr::Call(function, args) => self.call(*function, args, steps)?,
             Expr::Aggregate(aggregation, grouping, args) => {
@@ -163,7 +163,7 @@ impl Evaluator<'_> {
         Ok(joined.into_iter().map(sorted).collect())
     }
 
-    fn instants(
+    fn select_instant(
         &mut self,
         matchers: &[Matcher],
         steps: Steps,
@@ -174,13 +174,14 @@ impl Evaluator<'_> {
             self.select(&SelectRequest { matchers, steps, from_ms, hints: SelectHints::Last })?;
         let result = |Series { labels, samples }| {
             self.charge(&labels, steps)?;
-            let values = steps.times().map(|ms| valid_at(&samples, ms).map(value)).collect();
+            let values =
+                steps.times().map(|ms| latest_sample_at(&samples, ms).map(value)).collect();
             Ok(ResultSeries { labels, values })
         };
         series.into_iter().map(result).collect()
     }
 
-    fn ranges(
+    fn range_vector(
         &mut self,
         expr: &Expr,
         steps: Steps,
@@ -228,16 +229,17 @@ impl Evaluator<'_> {
         Ok(self.vector(inner, steps)?.into_iter().map(series).collect())
     }
 
-    fn over_time(
+    fn call_over_time(
         &mut self,
         function: RangeFunction,
         args: &[Expr],
         steps: Steps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let range = usize::from(args[0].kind() != ValueType::Range);
-        let parameters = self.scalar(args.get(1 - range).unwrap_or(&Expr::Number(0.0)), steps)?;
+        let range_arg = usize::from(args[0].kind() != ValueType::Range);
+        let parameters =
+            self.scalar(args.get(1 - range_arg).unwrap_or(&Expr::Number(0.0)), steps)?;
         let RangeVector { series, ends, range_ms } =
-            self.ranges(&args[range], steps, function.hints())?;
+            self.range_vector(&args[range_arg], steps, function.hints())?;
         let mut results = Vec::new();
         for Series { mut labels, samples } in series {
             self.charge(&labels, steps)?;
@@ -248,7 +250,7 @@ impl Evaluator<'_> {
             for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
                 let window = SampleWindow::new(&samples, end_ms, range_ms);
                 self.reads += function.cost(&window);
-                if self.reads > READS_MAX {
+                if self.reads > SAMPLE_READS_MAX {
                     let text = "the query takes too long: use a shorter range, or a longer step";
                     return Err(Error::Failed(text.to_owned()));
                 }
@@ -267,16 +269,22 @@ impl Evaluator<'_> {
     ) -> Result<Vec<ResultSeries>, Error> {
         let times = || steps.times().map(seconds).collect::<Vec<_>>();
         let mut results = match (function, args) {
-            (Function::OverTime(function), _) => return self.over_time(function, args, steps),
+            (Function::OverTime(function), _) => {
+                return self.call_over_time(function, args, steps);
+            }
             (Function::Vector, [scalar]) => {
                 return Ok(vec![unlabelled(self.scalar(scalar, steps)?)]);
             }
             (Function::Timestamp, [Expr::Selector { matchers, offset_ms }]) => {
                 let results =
-                    self.instants(matchers, steps.earlier_by(*offset_ms), |it| seconds(it.ms))?;
+                    self.select_instant(matchers, steps.earlier_by(*offset_ms), |it| {
+                        seconds(it.ms)
+                    })?;
                 return Ok(map(results, |_, time| Some(time)));
             }
-            (Function::AbsentOverTime, _) => self.over_time(RangeFunction::Present, args, steps)?,
+            (Function::AbsentOverTime, _) => {
+                self.call_over_time(RangeFunction::Present, args, steps)?
+            }
             (Function::HistogramQuantile, [_, vector]) | (_, [vector, ..]) => {
                 self.vector(vector, steps)?
             }
@@ -285,8 +293,9 @@ impl Evaluator<'_> {
         let scalars = args.iter().filter(|arg| arg.kind() == ValueType::Scalar);
         let scalars: Vec<_> =
             scalars.map(|arg| self.scalar(arg, steps)).collect::<Result<_, _>>()?;
-        let scalar = |nth: usize, step: usize| scalars.get(nth).map_or(1.0, |values| values[step]);
-        let texts: Vec<_> = args.iter().skip(1).map(Expr::text).collect();
+        let scalar =
+            |index: usize, step: usize| scalars.get(index).map_or(1.0, |values| values[step]);
+        let string_args: Vec<_> = args.iter().skip(1).map(Expr::text).collect();
         Ok(match function {
             Function::Math { apply, .. } => {
                 map(results, |step, value| apply(value, &[scalar(0, step), scalar(1, step)]))
@@ -300,11 +309,11 @@ impl Evaluator<'_> {
             Function::Absent | Function::AbsentOverTime => vec![absent(&args[0], &results, steps)],
             Function::HistogramQuantile => functions::histogram_quantile(&scalars[0], results),
             Function::LabelJoin => {
-                functions::label_join(&mut results, &texts, |it| self.charge(it, steps))?;
+                functions::label_join(&mut results, &string_args, |it| self.charge(it, steps))?;
                 results
             }
             Function::LabelReplace => {
-                functions::label_replace(&mut results, &texts, |it| self.charge(it, steps))?;
+                functions::label_replace(&mut results, &string_args, |it| self.charge(it, steps))?;
                 results
             }
             Function::Sort { is_descending } => {

@@ -8,11 +8,11 @@ use jiff::tz::TimeZone;
 
 use crate::ast::ValueType;
 use crate::data::{Error, Labels, NAME, ResultSeries, label_value, set_label};
-use crate::matcher::anchored;
+use crate::matcher::compile_anchored;
 use crate::range_functions::RangeFunction;
 use crate::statistics;
 
-/// The maximum length of a label that a function builds. Nested calls could otherwise double it again and again.
+/// The maximum length of a label that a function builds. Nested calls could otherwise grow it exponentially.
 const LABEL_BYTES_MAX: usize = 16 << 10;
 
 /// The maximum product of the lengths of a regular expression and of the label that `label_replace` matches it against.
@@ -102,7 +102,7 @@ impl Function {
             Self::Round => return (vec![Vector, Scalar], 1),
             Self::Date(_) => return (vec![Vector], 0),
             Self::OverTime(RangeFunction::Quantile) => vec![Scalar, Range],
-            Self::OverTime(RangeFunction::Prediction) => vec![Range, Scalar],
+            Self::OverTime(RangeFunction::PredictLinear) => vec![Range, Scalar],
             Self::OverTime(_) | Self::AbsentOverTime => vec![Range],
             Self::Math { scalars, .. } => [vec![Vector], vec![Scalar; scalars]].concat(),
             Self::HistogramQuantile => vec![Scalar, Vector],
@@ -128,8 +128,8 @@ fn clamp(value: f64, low: f64, high: f64) -> f64 {
 /// Rounds to a multiple of `unit`. A half is rounded up.
 pub fn round(value: f64, unit: f64) -> f64 {
     // Dividing by 10 is exact more often than multiplying by 0.1.
-    let per_one = 1.0 / unit;
-    (value * per_one + 0.5).floor() / per_one
+    let inverse = 1.0 / unit;
+    (value * inverse + 0.5).floor() / inverse
 }
 
 /// Converts a Unix time in seconds to a date in UTC, and returns the field that `part` selects, such as the hour.
@@ -138,7 +138,7 @@ pub fn date(part: fn(DateTime) -> i16, seconds: f64) -> f64 {
     time.map_or(f64::NAN, |time| part(TimeZone::UTC.to_datetime(time)).into())
 }
 
-/// Replaces each value by the result of `function`, which also gets the number of the step. Removes the metrics' names.
+/// Replaces each value by the result of `function`, which also gets the step index. Drops the metric name.
 pub fn map(
     mut vector: Vec<ResultSeries>,
     function: impl Fn(usize, f64) -> Option<f64>,
@@ -157,16 +157,16 @@ pub fn values_at(vector: &[ResultSeries], step: usize) -> impl Iterator<Item = f
     vector.iter().filter_map(move |series| series.values[step])
 }
 
-/// Evaluates PromQL's `label_replace`, which sets a label if another label matches a regular expression. `texts` holds
+/// Evaluates PromQL's `label_replace`, which sets a label if another label matches a regular expression. `args` holds
 /// the label to set, its new value, the label to read, and the regular expression.
 pub fn label_replace(
     vector: &mut [ResultSeries],
-    texts: &[&str],
+    args: &[&str],
     charge: impl ChargeFn,
 ) -> Result<(), Error> {
-    let [target, replacement, source, regex] = texts[..] else { return Ok(()) };
+    let [target, replacement, source, regex] = args[..] else { return Ok(()) };
     let regex_bytes = regex.len();
-    let regex = anchored(regex).map_err(Error::Failed)?;
+    let regex = compile_anchored(regex).map_err(Error::Failed)?;
     let groups = replacement.matches('$').count();
     relabel(vector, target, charge, |labels| {
         let text = label_value(labels, source);
@@ -175,22 +175,22 @@ pub fn label_replace(
                 "the regular expression is too long for such a long label: shorten one of them";
             return Err(Error::Failed(reason.to_owned()));
         }
-        let Some(found) = regex.captures(text) else { return Ok(None) };
-        check_length(groups * found[0].len())?;
+        let Some(captures) = regex.captures(text) else { return Ok(None) };
+        check_length(groups * captures[0].len())?;
         let mut value = String::new();
-        found.expand(replacement, &mut value);
+        captures.expand(replacement, &mut value);
         Ok(Some(value))
     })
 }
 
-/// Evaluates PromQL's `label_join`, which joins the values of several labels into one label. `texts` holds the label to
+/// Evaluates PromQL's `label_join`, which joins the values of several labels into one label. `args` holds the label to
 /// set, the separator, and the labels to read.
 pub fn label_join(
     vector: &mut [ResultSeries],
-    texts: &[&str],
+    args: &[&str],
     charge: impl ChargeFn,
 ) -> Result<(), Error> {
-    let [target, separator, sources @ ..] = texts else { return Ok(()) };
+    let [target, separator, sources @ ..] = args else { return Ok(()) };
     relabel(vector, target, charge, |labels| {
         let parts: Vec<_> = sources.iter().map(|name| label_value(labels, name)).collect();
         check_length(parts.iter().map(|part| part.len() + separator.len()).sum())?;
@@ -204,7 +204,7 @@ fn relabel(
     mut charge: impl ChargeFn,
     value: impl Fn(&Labels) -> Result<Option<String>, Error>,
 ) -> Result<(), Error> {
-    check_label(target)?;
+    check_label_name(target)?;
     for series in vector {
         if let Some(value) = value(&series.labels)? {
             set_label(&mut series.labels, target, &value);
@@ -222,13 +222,13 @@ fn check_length(bytes: usize) -> Result<(), Error> {
 }
 
 /// Checks that a label name has only ASCII letters, digits and underscores, and does not begin with a digit.
-pub fn check_label(name: &str) -> Result<(), Error> {
+pub fn check_label_name(name: &str) -> Result<(), Error> {
     let is_valid = name.starts_with(|c: char| !c.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if is_valid {
         Ok(())
     } else {
-        Err(Error::Failed(format!("{name:?} is not a name for a label")))
+        Err(Error::Failed(format!("{name:?} is not a valid label name")))
     }
 }
 

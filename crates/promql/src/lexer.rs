@@ -33,11 +33,11 @@ pub enum Token<'a> {
 
 /// Splits a query into tokens, and returns each with its byte position. The last token is [`Token::End`]. An error
 /// consists of a byte position and a message.
-pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
+pub fn tokenize(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
     let (mut tokens, mut rest, mut in_brackets) = (Vec::new(), text, false);
     loop {
         rest = rest.trim_start();
-        let at = text.len() - rest.len();
+        let position = text.len() - rest.len();
         let (token, length) = match rest.chars().next() {
             None => (Token::End, 0),
             Some('#') => {
@@ -45,9 +45,9 @@ pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
                 continue;
             }
             Some(quote @ ('"' | '\'' | '`')) => {
-                quoted(rest, quote).map_err(|reason| (at, reason))?
+                lex_string(rest, quote).map_err(|reason| (position, reason))?
             }
-            Some('0'..='9' | '.') => number(rest).map_err(|reason| (at, reason))?,
+            Some('0'..='9' | '.') => lex_number(rest).map_err(|reason| (position, reason))?,
             // In `[5m:1m]` the colon is punctuation. Elsewhere it is a part of a name.
             Some(first) if is_identifier_char(first) && !(first == ':' && in_brackets) => {
                 let length = rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len());
@@ -55,11 +55,11 @@ pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
             }
             Some(other) => match SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol)) {
                 Some(symbol) => (Token::Symbol(symbol), symbol.len()),
-                None => return Err((at, format!("unexpected character {other:?}"))),
+                None => return Err((position, format!("unexpected character {other:?}"))),
             },
         };
         in_brackets = (in_brackets || token == Token::Symbol("[")) && token != Token::Symbol("]");
-        tokens.push((at, token));
+        tokens.push((position, token));
         if length == 0 {
             return Ok(tokens);
         }
@@ -72,11 +72,11 @@ fn is_identifier_char(c: char) -> bool {
 }
 
 /// Reads the number or the duration at the beginning of `rest`. Returns it with its length.
-fn number(rest: &str) -> Result<(Token<'static>, usize), String> {
-    let (mut before, is_hex) = (' ', rest.starts_with("0x") || rest.starts_with("0X"));
+fn lex_number(rest: &str) -> Result<(Token<'static>, usize), String> {
+    let (mut previous, is_hex) = (' ', rest.starts_with("0x") || rest.starts_with("0X"));
     let ends = |c: char| {
-        let is_exponent = matches!((before, c), ('e' | 'E', '+' | '-')) && !is_hex;
-        before = c;
+        let is_exponent = matches!((previous, c), ('e' | 'E', '+' | '-')) && !is_hex;
+        previous = c;
         !(c.is_ascii_alphanumeric() || c == '.' || is_exponent)
     };
     let text = &rest[..rest.find(ends).unwrap_or(rest.len())];
@@ -105,19 +105,19 @@ pub fn duration_ms(mut text: &str) -> Option<i64> {
 }
 
 /// Reads the string at the beginning of `rest`. Returns it with its length. The escapes are those of Go.
-fn quoted(rest: &str, quote: char) -> Result<(Token<'static>, usize), String> {
+fn lex_string(rest: &str, quote: char) -> Result<(Token<'static>, usize), String> {
     let (mut text, mut chars) = (String::new(), rest[1..].chars());
     loop {
         text.push(match chars.next().ok_or("this string has no closing quote")? {
             c if c == quote => return Ok((Token::Text(text), rest.len() - chars.as_str().len())),
-            '\\' if quote != '`' => escaped(&mut chars)
+            '\\' if quote != '`' => lex_escape(&mut chars)
                 .ok_or("this string has an unknown escape: write \\\\ for a backslash")?,
             c => c,
         });
     }
 }
 
-fn escaped(chars: &mut std::str::Chars<'_>) -> Option<char> {
+fn lex_escape(chars: &mut std::str::Chars<'_>) -> Option<char> {
     let digits = match chars.next()? {
         c @ ('\\' | '"' | '\'') => return Some(c),
         'n' => return Some('\n'),

@@ -59,18 +59,18 @@ impl Query {
         }
     }
 
-    /// Computes the query at one time, in Unix milliseconds.
+    /// Evaluates an instant query at `ms`, in Unix milliseconds.
     ///
     /// # Errors
-    /// When the query cannot be computed for this data, exceeds a limit, or the querier fails.
+    /// When the query cannot be evaluated for this data, exceeds a limit, or the querier fails.
     pub fn instant_query(&self, ms: i64, querier: &mut dyn Querier) -> Result<QueryResult, Error> {
         evaluator::evaluate(&self.0, Steps::new(ms, ms, 1)?, querier)
     }
 
-    /// Computes the query at each step. The series are sorted by their labels.
+    /// Evaluates a range query. The series are sorted by their labels.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::instant_query`], and when the result is a range or a text.
+    /// Fails in the same cases as [`Self::instant_query`], and when the result is a range vector or a string.
     pub fn range_query(
         &self,
         steps: Steps,

@@ -1,4 +1,4 @@
-//! A condition on one label, such as `job=~"web.*"`. A missing label counts as an empty one.
+//! A label matcher, such as `job=~"web.*"`. A missing label counts as an empty one.
 
 use regex_lite::{Regex, RegexBuilder};
 
@@ -9,16 +9,16 @@ use crate::data::{Labels, label_value};
 const REGEX_BYTES_MIN: usize = 8 << 10;
 const REGEX_GROWTH: usize = 96;
 
-/// The maximum number of groups in a regular expression. The limit saves memory, because matching stores the position
-/// of every group for every state of the compiled expression.
+/// The maximum number of capture groups in a regular expression. The limit saves memory, because matching stores the
+/// position of every group for every state of the compiled expression.
 const GROUPS_MAX: usize = 16;
 
-/// A condition on one label.
+/// A label matcher.
 #[derive(Debug, Clone)]
 pub struct Matcher {
     /// The name of the label.
     pub name: String,
-    test: MatchKind,
+    kind: MatchKind,
     is_negated: bool,
     is_written_as_regex: bool,
 }
@@ -36,25 +36,25 @@ impl Matcher {
         // Grafana writes `=~` even for a single value.
         let (is_negated, is_written_as_regex) =
             (operator.starts_with('!'), operator.ends_with('~'));
-        let is_plain = !is_written_as_regex || regex_lite::escape(value) == value;
-        let test = if is_plain {
+        let is_literal = !is_written_as_regex || regex_lite::escape(value) == value;
+        let kind = if is_literal {
             MatchKind::Equals(value.to_owned())
         } else {
-            MatchKind::Matches(anchored(value)?)
+            MatchKind::Matches(compile_anchored(value)?)
         };
-        Ok(Self { name: name.to_owned(), test, is_negated, is_written_as_regex })
+        Ok(Self { name: name.to_owned(), kind, is_negated, is_written_as_regex })
     }
 
     /// Returns the value that the label must have, if only one is accepted.
     #[must_use]
     pub fn only_value(&self) -> Option<&str> {
-        match &self.test {
+        match &self.kind {
             MatchKind::Equals(value) if !self.is_negated => Some(value),
             _ => None,
         }
     }
 
-    /// Returns the value of the condition if it was written with a plain `=`.
+    /// Returns the matcher's value if it was written with a plain `=`.
     pub(crate) fn written_value(&self) -> Option<&str> {
         self.only_value().filter(|_| !self.is_written_as_regex)
     }
@@ -62,14 +62,14 @@ impl Matcher {
     /// Whether the label may have this value.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
-        let is_match = match &self.test {
+        let is_match = match &self.kind {
             MatchKind::Equals(expected) => expected == value,
             MatchKind::Matches(regex) => regex.is_match(value),
         };
         is_match != self.is_negated
     }
 
-    /// Whether a series with these labels satisfies the condition.
+    /// Whether a series with these labels satisfies the matcher.
     #[must_use]
     pub fn matches(&self, labels: &Labels) -> bool {
         self.accepts(label_value(labels, &self.name))
@@ -77,12 +77,14 @@ impl Matcher {
 }
 
 /// Compiles a regular expression that must match a whole value.
-pub(crate) fn anchored(text: &str) -> Result<Regex, String> {
+pub(crate) fn compile_anchored(text: &str) -> Result<Regex, String> {
     let bytes_max = REGEX_BYTES_MIN + REGEX_GROWTH * text.len();
     let regex = RegexBuilder::new(&format!("^(?:{text})$")).size_limit(bytes_max).build();
     let regex = regex.map_err(|error| format!("the regular expression is not valid: {error}"))?;
     if regex.captures_len() > GROUPS_MAX + 1 {
-        return Err(format!("a regular expression has at most {GROUPS_MAX} groups: write (?:…)"));
+        return Err(format!(
+            "a regular expression must have at most {GROUPS_MAX} groups: write (?:…)"
+        ));
     }
     Ok(regex)
 }

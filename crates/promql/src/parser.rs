@@ -1,9 +1,9 @@
-//! Builds the tree of a query by precedence climbing, and checks its types.
+//! Builds the syntax tree of a query by precedence climbing, and checks its types.
 
 use crate::ast::{Aggregation, BinaryExpr, Expr, GroupModifier, Grouping, Operator, ValueType};
 use crate::data::{Error, NAME};
 use crate::functions::Function;
-use crate::lexer::{Token, tokens};
+use crate::lexer::{Token, tokenize};
 use crate::matcher::Matcher;
 use crate::statistics;
 
@@ -11,7 +11,7 @@ use crate::statistics;
 /// comparison, the longest query of Grafana's dashboard "Node Exporter Full" has fewer than 30.
 const OPERANDS_MAX: usize = 200;
 
-/// The maximum number of label conditions in a query. The limit bounds memory, because each condition may compile to a
+/// The maximum number of label matchers in a query. The limit bounds memory, because each matcher may compile to a
 /// regular expression of a megabyte.
 const MATCHERS_MAX: usize = 200;
 
@@ -19,10 +19,10 @@ const MATCHERS_MAX: usize = 200;
 const NAMES_MAX: usize = 200;
 
 /// The evaluation interval of a subquery that specifies none, as in `x[5m:]`. It is the default of Prometheus.
-const SUBQUERY_MS: i64 = 60_000;
+const DEFAULT_SUBQUERY_STEP_MS: i64 = 60_000;
 
-/// The precedence of `^`, which binds more tightly than a sign and groups to the right.
-const POWER: u8 = 6;
+/// The precedence of `^`, which binds more tightly than a unary operator and is right-associative.
+const POWER_PRECEDENCE: u8 = 6;
 
 struct Parser<'a> {
     text: &'a str,
@@ -33,9 +33,9 @@ struct Parser<'a> {
 }
 
 pub fn parse(text: &str) -> Result<Expr, Error> {
-    let tokens = tokens(text).map_err(|(at, reason)| invalid(text, at, &reason))?;
+    let tokens = tokenize(text).map_err(|(pos, reason)| parse_error(text, pos, &reason))?;
     let mut parser = Parser { text, tokens, next: 0, operands: 0, matchers: 0 };
-    let expr = parser.expression(0)?;
+    let expr = parser.parse_expr(0)?;
     match parser.peek() {
         Token::End => Ok(expr),
         _ => parser.expected("an operator or the end"),
@@ -43,14 +43,14 @@ pub fn parse(text: &str) -> Result<Expr, Error> {
 }
 
 /// Returns an error that begins with the line and the column, as Grafana's editor expects.
-fn invalid(text: &str, at: usize, reason: &str) -> Error {
-    let line = text[..at].matches('\n').count() + 1;
-    let column = text[..at].chars().rev().take_while(|c| *c != '\n').count() + 1;
+fn parse_error(text: &str, pos: usize, reason: &str) -> Error {
+    let line = text[..pos].matches('\n').count() + 1;
+    let column = text[..pos].chars().rev().take_while(|c| *c != '\n').count() + 1;
     Error::Invalid(format!("{line}:{column}: parse error: {reason}"))
 }
 
 /// Returns the operator that a token stands for, with its precedence.
-fn operator(token: &Token<'_>) -> Option<(Operator, u8)> {
+fn lookup_operator(token: &Token<'_>) -> Option<(Operator, u8)> {
     use Operator::{And, Arithmetic, Comparison, Or, Unless};
     let (Token::Symbol(text) | Token::Identifier(text)) = token else { return None };
     Some(match text.to_ascii_lowercase().as_str() {
@@ -68,13 +68,13 @@ fn operator(token: &Token<'_>) -> Option<(Operator, u8)> {
         "*" => (Arithmetic(|a, b| a * b), 5),
         "/" => (Arithmetic(|a, b| a / b), 5),
         "%" => (Arithmetic(|a, b| a % b), 5),
-        "^" => (Arithmetic(f64::powf), POWER),
+        "^" => (Arithmetic(f64::powf), POWER_PRECEDENCE),
         _ => return None,
     })
 }
 
 /// Returns the aggregation with this name, and the types of its arguments.
-fn aggregation(name: &str) -> Option<(Aggregation, &'static [ValueType])> {
+fn lookup_aggregation(name: &str) -> Option<(Aggregation, &'static [ValueType])> {
     use ValueType::{Scalar, Text, Vector};
     Some(match name.to_ascii_lowercase().as_str() {
         "topk" => (Aggregation::TopK { is_top: true }, &[Scalar, Vector]),
@@ -92,18 +92,18 @@ impl<'a> Parser<'a> {
     }
 
     /// Skips the next token if it is this symbol or keyword.
-    fn eat(&mut self, text_to_match: &str) -> bool {
-        let found = self.is_next(text_to_match);
+    fn eat(&mut self, expected: &str) -> bool {
+        let found = self.is_next(expected);
         self.next += usize::from(found);
         found
     }
 
-    fn is_next(&self, text_to_match: &str) -> bool {
-        matches!(self.peek(), Token::Symbol(text) | Token::Identifier(text) if text.eq_ignore_ascii_case(text_to_match))
+    fn is_next(&self, expected: &str) -> bool {
+        matches!(self.peek(), Token::Symbol(text) | Token::Identifier(text) if text.eq_ignore_ascii_case(expected))
     }
 
-    fn expect(&mut self, sign: &str) -> Result<(), Error> {
-        if self.eat(sign) { Ok(()) } else { self.expected(&format!("\"{sign}\"")) }
+    fn expect(&mut self, symbol: &str) -> Result<(), Error> {
+        if self.eat(symbol) { Ok(()) } else { self.expected(&format!("\"{symbol}\"")) }
     }
 
     fn expected<T>(&self, what: &str) -> Result<T, Error> {
@@ -111,62 +111,67 @@ impl<'a> Parser<'a> {
     }
 
     fn fail<T>(&self, token: usize, reason: &str) -> Result<T, Error> {
-        Err(invalid(self.text, self.tokens[token].0, reason))
+        Err(parse_error(self.text, self.tokens[token].0, reason))
     }
 
     /// Parses operands that are joined by operators of at least this precedence.
-    fn expression(&mut self, lowest: u8) -> Result<Expr, Error> {
-        let mut left = self.operand()?;
+    fn parse_expr(&mut self, min_precedence: u8) -> Result<Expr, Error> {
+        let mut left = self.parse_operand()?;
         while let Some((operator, precedence)) =
-            operator(self.peek()).filter(|(_, precedence)| *precedence >= lowest)
+            lookup_operator(self.peek()).filter(|(_, precedence)| *precedence >= min_precedence)
         {
-            let at = self.next;
+            let pos = self.next;
             self.next += 1;
             let is_bool = self.eat("bool");
-            let matching = self.grouping("on", "ignoring")?;
-            let group_modifier = if matching.is_some() { self.group_modifier()? } else { None };
-            let right =
-                self.expression(if precedence == POWER { precedence } else { precedence + 1 })?;
+            let matching = self.parse_grouping("on", "ignoring")?;
+            let group_modifier =
+                if matching.is_some() { self.parse_group_modifier()? } else { None };
+            let right = self.parse_expr(if precedence == POWER_PRECEDENCE {
+                precedence
+            } else {
+                precedence + 1
+            })?;
             let has_matching = matching.is_some();
             let matching = matching.unwrap_or(Grouping::Without(Vec::new()));
             let binary = BinaryExpr { operator, left, right, is_bool, matching, group_modifier };
             if let Some(reason) = type_error(&binary, has_matching) {
-                return self.fail(at, reason);
+                return self.fail(pos, reason);
             }
             left = Expr::Binary(Box::new(binary));
         }
         Ok(left)
     }
 
-    fn group_modifier(&mut self) -> Result<Option<GroupModifier>, Error> {
+    fn parse_group_modifier(&mut self) -> Result<Option<GroupModifier>, Error> {
         let is_left = self.eat("group_left");
         if !is_left && !self.eat("group_right") {
             return Ok(None);
         }
-        let copied = if self.is_next("(") { self.names()? } else { Vec::new() };
-        Ok(Some(GroupModifier { is_left, copied }))
+        let include = if self.is_next("(") { self.parse_label_list()? } else { Vec::new() };
+        Ok(Some(GroupModifier { is_left, include }))
     }
 
-    fn grouping(&mut self, only: &str, without: &str) -> Result<Option<Grouping>, Error> {
+    fn parse_grouping(&mut self, only: &str, without: &str) -> Result<Option<Grouping>, Error> {
         Ok(if self.eat(only) {
-            Some(Grouping::Only(self.names()?))
+            Some(Grouping::Only(self.parse_label_list()?))
         } else if self.eat(without) {
-            Some(Grouping::Without(self.names()?))
+            Some(Grouping::Without(self.parse_label_list()?))
         } else {
             None
         })
     }
 
-    fn names(&mut self) -> Result<Vec<String>, Error> {
-        let at = self.next;
-        let names = self.list(["(", ")"], |parser| parser.label().map(str::to_owned))?;
+    fn parse_label_list(&mut self) -> Result<Vec<String>, Error> {
+        let pos = self.next;
+        let names =
+            self.parse_list(["(", ")"], |parser| parser.parse_label().map(str::to_owned))?;
         if names.len() > NAMES_MAX {
-            return self.fail(at, &format!("a list has at most {NAMES_MAX} labels"));
+            return self.fail(pos, &format!("a list must have at most {NAMES_MAX} labels"));
         }
         Ok(names)
     }
 
-    fn label(&mut self) -> Result<&'a str, Error> {
+    fn parse_label(&mut self) -> Result<&'a str, Error> {
         let Token::Identifier(name) = *self.peek() else {
             return self.expected("the name of a label");
         };
@@ -175,7 +180,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses a list of items between two brackets. A comma may follow the last item.
-    fn list<T>(
+    fn parse_list<T>(
         &mut self,
         [open, close]: [&str; 2],
         item: impl Fn(&mut Self) -> Result<T, Error>,
@@ -191,39 +196,42 @@ impl<'a> Parser<'a> {
         Ok(items)
     }
 
-    fn operand(&mut self) -> Result<Expr, Error> {
-        let at = self.next;
+    fn parse_operand(&mut self) -> Result<Expr, Error> {
+        let pos = self.next;
         self.count_operand()?;
         let token = self.peek().clone();
         self.next += usize::from(!matches!(token, Token::End | Token::Symbol("{")));
         let expr = match token {
-            Token::Symbol(sign @ ("+" | "-")) => return self.signed(at, sign == "-"),
+            Token::Symbol(symbol @ ("+" | "-")) => {
+                return self.parse_unary(pos, symbol == "-");
+            }
             Token::Symbol("(") => {
-                let inner = self.expression(0)?;
+                let inner = self.parse_expr(0)?;
                 self.expect(")")?;
                 inner
             }
-            Token::Symbol("{") => self.selector(at, None)?,
+            Token::Symbol("{") => self.parse_selector(pos, None)?,
             Token::Number(number) => Expr::Number(number),
             Token::Text(text) => Expr::Text(text),
-            Token::Identifier(word) => self.identifier_operand(at, word)?,
-            _ => return self.fail(at, "expected a number, a metric or a function"),
+            Token::Identifier(word) => self.parse_identifier(pos, word)?,
+            _ => return self.fail(pos, "expected a number, a metric or a function"),
         };
-        self.suffixes(expr)
+        self.parse_suffixes(expr)
     }
 
     fn count_operand(&mut self) -> Result<(), Error> {
         self.operands += 1;
         if self.operands > OPERANDS_MAX {
-            return self.fail(self.next, &format!("a query has at most {OPERANDS_MAX} operands"));
+            return self
+                .fail(self.next, &format!("a query must have at most {OPERANDS_MAX} operands"));
         }
         Ok(())
     }
 
-    fn signed(&mut self, at: usize, is_negative: bool) -> Result<Expr, Error> {
-        let right = self.expression(POWER)?;
+    fn parse_unary(&mut self, pos: usize, is_negative: bool) -> Result<Expr, Error> {
+        let right = self.parse_expr(POWER_PRECEDENCE)?;
         if !matches!(right.kind(), ValueType::Scalar | ValueType::Vector) {
-            return self.fail(at, "a sign needs a scalar or an instant vector");
+            return self.fail(pos, "a unary operator needs a scalar or an instant vector");
         }
         if !is_negative {
             return Ok(right);
@@ -235,102 +243,113 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses an operand that begins with a word: a number, an aggregation, a call or a selector.
-    fn identifier_operand(&mut self, at: usize, word: &str) -> Result<Expr, Error> {
+    fn parse_identifier(&mut self, pos: usize, word: &str) -> Result<Expr, Error> {
         if word.eq_ignore_ascii_case("inf") || word.eq_ignore_ascii_case("nan") {
             return Ok(Expr::Number(word.parse().unwrap_or(f64::NAN)));
         }
         let is_applied = ["(", "by", "without"].iter().any(|next| self.is_next(next));
-        if let Some((aggregation, types)) = aggregation(word).filter(|_| is_applied) {
-            let before = self.grouping("by", "without")?;
-            let args = self.list(["(", ")"], |parser| parser.expression(0))?;
-            self.check_arguments(at, word, &args, types, types.len())?;
-            let grouping = if before.is_some() { before } else { self.grouping("by", "without")? };
+        if let Some((aggregation, types)) = lookup_aggregation(word).filter(|_| is_applied) {
+            let before = self.parse_grouping("by", "without")?;
+            let args = self.parse_list(["(", ")"], |parser| parser.parse_expr(0))?;
+            self.check_arguments(pos, word, &args, types, types.len())?;
+            let grouping =
+                if before.is_some() { before } else { self.parse_grouping("by", "without")? };
             let grouping = grouping.unwrap_or(Grouping::Only(Vec::new()));
             return Ok(Expr::Aggregate(aggregation, grouping, args));
         }
         if !self.is_next("(") {
-            return self.selector(at, Some(word));
+            return self.parse_selector(pos, Some(word));
         }
         let Some(function) = Function::from_name(word) else {
-            return self
-                .fail(at, &format!("the function {word} is unknown, or AKLight does not have it"));
+            return self.fail(
+                pos,
+                &format!("the function {word} is unknown, or AKLight does not have it"),
+            );
         };
-        let args = self.list(["(", ")"], |parser| parser.expression(0))?;
+        let args = self.parse_list(["(", ")"], |parser| parser.parse_expr(0))?;
         let (types, required) = function.arguments(args.len());
-        self.check_arguments(at, word, &args, &types, required)?;
+        self.check_arguments(pos, word, &args, &types, required)?;
         Ok(Expr::Call(function, args))
     }
 
     fn check_arguments(
         &self,
-        at: usize,
+        pos: usize,
         name: &str,
         args: &[Expr],
         types: &[ValueType],
         required: usize,
     ) -> Result<(), Error> {
-        let fit = args.iter().zip(types).all(|(arg, kind)| arg.kind() == *kind);
-        if fit && (required..=types.len()).contains(&args.len()) {
+        let types_match = args.iter().zip(types).all(|(arg, kind)| arg.kind() == *kind);
+        if types_match && (required..=types.len()).contains(&args.len()) {
             return Ok(());
         }
         let types: Vec<_> = types.iter().map(ValueType::to_string).collect();
         let types = if types.is_empty() { "no argument".to_owned() } else { types.join(", ") };
-        self.fail(at, &format!("{name} takes {types}"))
+        self.fail(pos, &format!("{name} takes {types}"))
     }
 
-    fn selector(&mut self, at: usize, name: Option<&str>) -> Result<Expr, Error> {
-        let mut matchers =
-            if self.is_next("{") { self.list(["{", "}"], Self::matcher)? } else { Vec::new() };
+    fn parse_selector(&mut self, pos: usize, name: Option<&str>) -> Result<Expr, Error> {
+        let mut matchers = if self.is_next("{") {
+            self.parse_list(["{", "}"], Self::parse_matcher)?
+        } else {
+            Vec::new()
+        };
         matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name).ok()));
         if matchers.iter().all(|matcher| matcher.accepts("")) {
-            return self.fail(at, "a selector needs a name, or a label that must not be empty");
+            return self.fail(pos, "a selector needs a name, or a label that must not be empty");
         }
         Ok(Expr::Selector { matchers, offset_ms: 0 })
     }
 
-    fn matcher(&mut self) -> Result<Matcher, Error> {
+    fn parse_matcher(&mut self) -> Result<Matcher, Error> {
         self.matchers += 1;
         if self.matchers > MATCHERS_MAX {
-            return self.fail(self.next, &format!("a query has at most {MATCHERS_MAX} conditions"));
+            return self.fail(
+                self.next,
+                &format!("a query must have at most {MATCHERS_MAX} label matchers"),
+            );
         }
-        let name = self.label()?;
-        let Some(sign) = ["=", "!=", "=~", "!~"].into_iter().find(|sign| self.eat(sign)) else {
+        let name = self.parse_label()?;
+        let Some(symbol) = ["=", "!=", "=~", "!~"].into_iter().find(|symbol| self.eat(symbol))
+        else {
             return self.expected("=, !=, =~ or !~");
         };
         let Token::Text(value) = self.peek() else { return self.expected("a value in quotes") };
         let matcher =
-            Matcher::new(name, sign, value).or_else(|reason| self.fail(self.next, &reason))?;
+            Matcher::new(name, symbol, value).or_else(|reason| self.fail(self.next, &reason))?;
         self.next += 1;
         Ok(matcher)
     }
 
     /// Parses the suffixes that may follow an operand, such as `[5m]` and `offset 1h`.
-    fn suffixes(&mut self, mut expr: Expr) -> Result<Expr, Error> {
+    fn parse_suffixes(&mut self, mut expr: Expr) -> Result<Expr, Error> {
         loop {
-            let at = self.next;
+            let pos = self.next;
             if self.eat("[") {
-                expr = self.range(at, expr)?;
+                expr = self.parse_range(pos, expr)?;
             } else if self.eat("offset") {
                 let (Expr::Selector { offset_ms, .. }
                 | Expr::Range { offset_ms, .. }
                 | Expr::Subquery { offset_ms, .. }) = &mut expr
                 else {
-                    return self.fail(at, "offset must follow a selector or a range");
+                    return self.fail(pos, "offset must follow a selector or a range");
                 };
-                *offset_ms = if self.eat("-") { -self.duration(0)? } else { self.duration(0)? };
+                *offset_ms =
+                    if self.eat("-") { -self.parse_duration(0)? } else { self.parse_duration(0)? };
             } else if self.is_next("@") {
-                return self.fail(at, "AKLight does not have the @ modifier: use offset");
+                return self.fail(pos, "AKLight does not have the @ modifier: use offset");
             } else {
                 return Ok(expr);
             }
         }
     }
 
-    fn range(&mut self, at: usize, expr: Expr) -> Result<Expr, Error> {
-        let range_ms = self.duration(1)?;
+    fn parse_range(&mut self, pos: usize, expr: Expr) -> Result<Expr, Error> {
+        let range_ms = self.parse_duration(1)?;
         let step_ms = match self.eat(":") {
-            true if self.is_next("]") => Some(SUBQUERY_MS),
-            true => Some(self.duration(1)?),
+            true if self.is_next("]") => Some(DEFAULT_SUBQUERY_STEP_MS),
+            true => Some(self.parse_duration(1)?),
             false => None,
         };
         self.expect("]")?;
@@ -341,11 +360,11 @@ impl<'a> Parser<'a> {
             (inner, Some(step_ms)) if inner.kind() == ValueType::Vector => {
                 Ok(Expr::Subquery { inner: Box::new(inner), range_ms, step_ms, offset_ms: 0 })
             }
-            _ => self.fail(at, "[5m] must follow a selector, and [5m:1m] an instant vector"),
+            _ => self.fail(pos, "[5m] must follow a selector, and [5m:1m] an instant vector"),
         }
     }
 
-    fn duration(&mut self, min_ms: i64) -> Result<i64, Error> {
+    fn parse_duration(&mut self, min_ms: i64) -> Result<i64, Error> {
         match *self.peek() {
             Token::Duration(ms) if ms >= min_ms => {
                 self.next += 1;

@@ -1,12 +1,12 @@
 //! Computes a value from the recent samples of one series. This serves selectors, which take the latest sample, and
-//! functions such as `rate`, which take all samples in a period (a window).
+//! functions such as `rate`, which take all samples in a window.
 //!
 //! A window includes both of its ends, as in Prometheus 2.
 
 use crate::data::{Sample, SelectHints};
 use crate::statistics;
 
-/// A sample is the value of its series for this long, unless a newer one follows. It is the default of Prometheus.
+/// The lookback delta: the maximum age of a sample that an instant selector returns. Same default as Prometheus.
 pub const LOOKBACK_MS: i64 = 300_000;
 
 /// A function of a range vector.
@@ -24,9 +24,9 @@ pub enum RangeFunction {
         is_counter: bool,
     },
     /// Counts the pairs of consecutive samples for which the function returns true: `resets` and `changes`.
-    Pairs(fn(f64, f64) -> bool),
+    CountPairs(fn(f64, f64) -> bool),
     Derivative,
-    Prediction,
+    PredictLinear,
     Last,
     Present,
 }
@@ -38,8 +38,8 @@ pub struct SampleWindow<'a> {
     pub range_ms: i64,
 }
 
-/// Returns the sample that is the value of a series at this time.
-pub fn valid_at(samples: &[Sample], ms: i64) -> Option<&Sample> {
+/// Returns the latest sample at or before `ms` within the lookback delta, unless it is a staleness marker.
+pub fn latest_sample_at(samples: &[Sample], ms: i64) -> Option<&Sample> {
     let last = samples[..samples.partition_point(|it| it.ms <= ms)].last()?;
     (!last.is_stale && ms - last.ms <= LOOKBACK_MS.max(validity_ms(last))).then_some(last)
 }
@@ -52,42 +52,47 @@ fn validity_ms(sample: &Sample) -> i64 {
 
 impl<'a> SampleWindow<'a> {
     /// Selects the samples of a window. If the querier has omitted samples, the window is widened to hold two samples.
-    pub fn new(all: &'a [Sample], end_ms: i64, range_ms: i64) -> Self {
-        let end = all.partition_point(|it| it.ms <= end_ms);
-        let mut start = all[..end].partition_point(|it| it.ms < end_ms - range_ms);
-        if let [.., before, last] = &all[..end]
+    pub fn new(samples: &'a [Sample], end_ms: i64, range_ms: i64) -> Self {
+        let end = samples.partition_point(|it| it.ms <= end_ms);
+        let mut start = samples[..end].partition_point(|it| it.ms < end_ms - range_ms);
+        if let [.., previous, last] = &samples[..end]
             && last.spacing_ms > 0
-            && (end_ms - last.ms).max(last.ms - before.ms) <= validity_ms(last) * 5 / 4
+            && (end_ms - last.ms).max(last.ms - previous.ms) <= validity_ms(last) * 5 / 4
         {
             start = start.min(end - 2);
         }
-        Self { samples: &all[start..end], end_ms, range_ms }
+        Self { samples: &samples[start..end], end_ms, range_ms }
     }
 
     fn extrapolated_delta(&self, is_counter: bool) -> Option<f64> {
         let [first, .., last] = self.samples else { return None };
         let resets = self.samples.array_windows().filter(|[a, b]| is_counter && b.value < a.value);
-        let delta = resets.fold(last.value - first.value, |sum, [before, _]| sum + before.value);
-        let covered = seconds(last.ms - first.ms);
+        let delta =
+            resets.fold(last.value - first.value, |sum, [previous, _]| sum + previous.value);
+        let sampled_seconds = seconds(last.ms - first.ms);
         let is_widened = first.ms < self.end_ms - self.range_ms;
         if is_widened {
-            return Some(delta / covered * seconds(self.range_ms));
+            return Some(delta / sampled_seconds * seconds(self.range_ms));
         }
-        // The growth is extrapolated to both ends of the window. If the gap to an end is clearly longer than the
+        // The increase is extrapolated to both ends of the window. If the gap to an end is clearly longer than the
         // sampling interval, the series probably begins or ends inside the window, so it is extended by only half an
         // interval. A counter is not extrapolated back to below 0.
-        let interval = covered / (self.samples.len() - 1) as f64;
-        let mut before = seconds(first.ms - (self.end_ms - self.range_ms));
+        let interval = sampled_seconds / (self.samples.len() - 1) as f64;
+        let mut start_gap = seconds(first.ms - (self.end_ms - self.range_ms));
         if is_counter && delta > 0.0 && first.value >= 0.0 {
-            before = before.min(covered * (first.value / delta));
+            start_gap = start_gap.min(sampled_seconds * (first.value / delta));
         }
         let extrapolate = |gap: f64| if gap < interval * 1.1 { gap } else { interval / 2.0 };
-        let after = seconds(self.end_ms - last.ms);
-        Some(delta * ((covered + extrapolate(before) + extrapolate(after)) / covered))
+        let end_gap = seconds(self.end_ms - last.ms);
+        Some(
+            delta
+                * ((sampled_seconds + extrapolate(start_gap) + extrapolate(end_gap))
+                    / sampled_seconds),
+        )
     }
 
     /// Fits a straight line by least squares. Returns its slope per second, and its value at `ms`.
-    fn fit(&self, ms: i64) -> Option<(f64, f64)> {
+    fn linear_regression(&self, ms: i64) -> Option<(f64, f64)> {
         let [first, _, ..] = self.samples else { return None };
         let count = self.samples.len() as f64;
         let points = || self.samples.iter().map(|it| (seconds(it.ms - ms), it.value - first.value));
@@ -112,10 +117,10 @@ impl RangeFunction {
             "delta" => Self::Delta { is_counter: false, is_per_second: false },
             "irate" => Self::InstantDelta { is_counter: true },
             "idelta" => Self::InstantDelta { is_counter: false },
-            "resets" => Self::Pairs(|a, b| b < a),
-            "changes" => Self::Pairs(|a, b| a != b && !(a.is_nan() && b.is_nan())),
+            "resets" => Self::CountPairs(|a, b| b < a),
+            "changes" => Self::CountPairs(|a, b| a != b && !(a.is_nan() && b.is_nan())),
             "deriv" => Self::Derivative,
-            "predict_linear" => Self::Prediction,
+            "predict_linear" => Self::PredictLinear,
             "last_over_time" => Self::Last,
             "present_over_time" => Self::Present,
             "quantile_over_time" => Self::Quantile,
@@ -125,9 +130,9 @@ impl RangeFunction {
 
     pub fn hints(self) -> SelectHints {
         match self {
-            Self::Delta { .. } | Self::Derivative | Self::Prediction => SelectHints::Trend,
+            Self::Delta { .. } | Self::Derivative | Self::PredictLinear => SelectHints::Downsampled,
             Self::InstantDelta { is_counter: true } | Self::Last | Self::Present => {
-                SelectHints::Trend
+                SelectHints::Downsampled
             }
             _ => SelectHints::All,
         }
@@ -154,17 +159,19 @@ impl RangeFunction {
                 window.extrapolated_delta(is_counter)? / seconds(window.range_ms)
             }
             Self::InstantDelta { is_counter } => {
-                let [.., before, _] = window.samples else { return None };
-                let is_reset = is_counter && last.value < before.value;
-                let delta = if is_reset { last.value } else { last.value - before.value };
-                if is_counter { delta / seconds(last.ms - before.ms) } else { delta }
+                let [.., previous, _] = window.samples else { return None };
+                let is_reset = is_counter && last.value < previous.value;
+                let delta = if is_reset { last.value } else { last.value - previous.value };
+                if is_counter { delta / seconds(last.ms - previous.ms) } else { delta }
             }
-            Self::Pairs(counts) => {
-                window.samples.array_windows().filter(|[a, b]| counts(a.value, b.value)).count()
+            Self::CountPairs(predicate) => {
+                window.samples.array_windows().filter(|[a, b]| predicate(a.value, b.value)).count()
                     as f64
             }
-            Self::Derivative => window.fit(now_ms)?.0,
-            Self::Prediction => window.fit(now_ms).map(|(slope, now)| now + slope * parameter)?,
+            Self::Derivative => window.linear_regression(now_ms)?.0,
+            Self::PredictLinear => {
+                window.linear_regression(now_ms).map(|(slope, now)| now + slope * parameter)?
+            }
             Self::Last => last.value,
             Self::Present => 1.0,
         })

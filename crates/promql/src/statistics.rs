@@ -31,9 +31,9 @@ fn variance(values: &[f64]) -> f64 {
     // The first value is subtracted from all values, so that equal values give a variance of exactly 0. Subtracting
     // only the mean would not guarantee this, because the mean is rounded.
     let count = values.len() as f64;
-    let distances = || values.iter().map(|value| value - values[0]);
-    let mean = distances().sum::<f64>() / count;
-    distances().map(|distance| (distance - mean).powi(2)).sum::<f64>() / count
+    let deviations = || values.iter().map(|value| value - values[0]);
+    let mean = deviations().sum::<f64>() / count;
+    deviations().map(|deviation| (deviation - mean).powi(2)).sum::<f64>() / count
 }
 
 /// Orders numbers from low to high, with NaN first.
@@ -42,7 +42,7 @@ pub fn ascending(a: f64, b: f64) -> Ordering {
 }
 
 /// Orders numbers for a ranking, in which NaN comes last.
-pub fn ranking(a: f64, b: f64, is_descending: bool) -> Ordering {
+pub fn rank_order(a: f64, b: f64, is_descending: bool) -> Ordering {
     if is_descending { ascending(b, a) } else { ascending(-b, -a) }
 }
 
@@ -77,9 +77,9 @@ pub fn histogram_quantile(phi: f64, buckets: &mut Vec<(f64, f64)>) -> f64 {
     });
     // A bucket includes all lower buckets, so its count should not be smaller than theirs. It can be smaller if the
     // counts were read at different times, and is then raised.
-    for at in 1..buckets.len() {
-        if buckets[at].1 < buckets[at - 1].1 {
-            buckets[at].1 = buckets[at - 1].1;
+    for index in 1..buckets.len() {
+        if buckets[index].1 < buckets[index - 1].1 {
+            buckets[index].1 = buckets[index - 1].1;
         }
     }
     let [.., (highest, _), (f64::INFINITY, total)] = buckets[..] else { return f64::NAN };
@@ -87,10 +87,10 @@ pub fn histogram_quantile(phi: f64, buckets: &mut Vec<(f64, f64)>) -> f64 {
         return f64::NAN;
     }
     let (rank, finite) = (phi * total, &buckets[..buckets.len() - 1]);
-    let Some(at) = finite.iter().position(|(_, count)| *count >= rank) else { return highest };
-    let (upper, count) = finite[at];
-    let (lower, below) = match at.checked_sub(1) {
-        Some(before) => finite[before],
+    let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else { return highest };
+    let (upper, count) = finite[index];
+    let (lower, below) = match index.checked_sub(1) {
+        Some(previous) => finite[previous],
         None if upper <= 0.0 => return upper,
         None => (0.0, 0.0),
     };

@@ -4,19 +4,19 @@ use aklight_promql::{
     Error, Labels, Querier, Query, QueryResult, ResultSeries, Sample, SelectRequest, Series, Steps,
 };
 
-const SCRIPT: &str = include_str!("answers.txt");
+const SCRIPT: &str = include_str!("expected_results.txt");
 const FIRST_MS: i64 = 1_700_000_000_000;
 const NOW_MS: i64 = FIRST_MS + 300_000;
 
 struct MemoryQuerier(Vec<Series>);
 
 impl Querier for MemoryQuerier {
-    fn select(&mut self, selection: &SelectRequest<'_>) -> Result<Vec<Series>, Error> {
-        let mut all = self.0.clone();
-        all.retain(|it| selection.matchers.iter().all(|matcher| matcher.matches(&it.labels)));
-        let span = selection.from_ms..=selection.steps.last_ms();
-        all.iter_mut().for_each(|it| it.samples.retain(|sample| span.contains(&sample.ms)));
-        Ok(all)
+    fn select(&mut self, request: &SelectRequest<'_>) -> Result<Vec<Series>, Error> {
+        let mut selected = self.0.clone();
+        selected.retain(|it| request.matchers.iter().all(|matcher| matcher.matches(&it.labels)));
+        let range = request.from_ms..=request.steps.last_ms();
+        selected.iter_mut().for_each(|it| it.samples.retain(|sample| range.contains(&sample.ms)));
+        Ok(selected)
     }
 }
 
@@ -26,24 +26,24 @@ fn labels(text: &str) -> Labels {
 }
 
 fn querier() -> MemoryQuerier {
-    let sample = |(nth, text): (i64, &str)| match text {
-        "stale" => Some(Sample::stale(FIRST_MS + nth * 15_000)),
-        number => Some(Sample::new(FIRST_MS + nth * 15_000, number.parse().ok()?)),
+    let sample = |(index, text): (i64, &str)| match text {
+        "stale" => Some(Sample::stale(FIRST_MS + index * 15_000)),
+        number => Some(Sample::new(FIRST_MS + index * 15_000, number.parse().ok()?)),
     };
     let series = |line: &str| {
-        let (head, values) = line.strip_prefix("series ")?.split_once(' ')?;
+        let (label_text, values) = line.strip_prefix("series ")?.split_once(' ')?;
         Some(Series {
-            labels: labels(head),
+            labels: labels(label_text),
             samples: (0..).zip(values.split(' ')).filter_map(sample).collect(),
         })
     };
     MemoryQuerier(SCRIPT.lines().filter_map(series).collect())
 }
 
-fn at_now(query: &str, storage: &mut MemoryQuerier) -> Result<Vec<ResultSeries>, Error> {
-    Ok(match Query::parse(query)?.instant_query(NOW_MS, storage)? {
-        QueryResult::Scalar(line) => vec![line],
-        QueryResult::Vector(lines) => lines,
+fn query_now(query: &str, source: &mut MemoryQuerier) -> Result<Vec<ResultSeries>, Error> {
+    Ok(match Query::parse(query)?.instant_query(NOW_MS, source)? {
+        QueryResult::Scalar(series) => vec![series],
+        QueryResult::Vector(results) => results,
         other => panic!("{other:?}"),
     })
 }
@@ -54,24 +54,24 @@ fn results_match_prometheus() {
     assert!(cases.len() > 90);
     for case in cases {
         let (query, expected) = case.split_once('\n').unwrap_or((case, ""));
-        let mut lines = match (at_now(query, &mut querier()), expected.trim()) {
+        let mut results = match (query_now(query, &mut querier()), expected.trim()) {
             (Err(Error::Invalid(_)), "bad_data") | (Err(Error::Failed(_)), "execution") => continue,
             (result, _) => result.unwrap_or_else(|error| panic!("{query}: {error}")),
         };
         if !query.starts_with("sort") {
-            lines.sort_by(|one, other| one.labels.cmp(&other.labels));
+            results.sort_by(|one, other| one.labels.cmp(&other.labels));
         }
-        assert_eq!(lines.len(), expected.lines().count(), "{query}: {lines:?}");
-        for (line, expected) in lines.iter().zip(expected.lines()) {
-            let (head, number) = expected.rsplit_once(' ').expect("labels and a value");
-            let (found, number) =
-                (line.values[0].expect("a value"), number.parse::<f64>().expect("a number"));
-            let is_near = (found - number).abs() <= 1e-12 * number.abs() && number.is_finite();
+        assert_eq!(results.len(), expected.lines().count(), "{query}: {results:?}");
+        for (series, expected) in results.iter().zip(expected.lines()) {
+            let (label_text, number) = expected.rsplit_once(' ').expect("labels and a value");
+            let (actual, number) =
+                (series.values[0].expect("a value"), number.parse::<f64>().expect("a number"));
+            let is_near = (actual - number).abs() <= 1e-12 * number.abs() && number.is_finite();
             assert!(
-                is_near || found.to_string() == number.to_string(),
-                "{query}: {found} for {expected}"
+                is_near || actual.to_string() == number.to_string(),
+                "{query}: {actual} for {expected}"
             );
-            assert_eq!(line.labels, labels(head.trim()), "{query}");
+            assert_eq!(series.labels, labels(label_text.trim()), "{query}");
         }
     }
 }
@@ -80,32 +80,32 @@ fn results_match_prometheus() {
 fn each_step_of_a_range_query_equals_the_instant_query() {
     let steps = Steps::new(FIRST_MS - 20_000, NOW_MS + 400_000, 20_000).expect("valid");
     for query in SCRIPT.lines().filter_map(|line| Query::parse(line.strip_prefix("query ")?).ok()) {
-        let Ok(lines) = query.range_query(steps, &mut querier()) else { continue };
+        let Ok(results) = query.range_query(steps, &mut querier()) else { continue };
         for (step, ms) in steps.times().enumerate() {
             let single_step = query
                 .range_query(Steps::new(ms, ms, 1).expect("valid"), &mut querier())
                 .expect("a result");
-            let describe = |lines: &[ResultSeries], step: usize| {
-                let present = lines.iter().filter_map(|it| Some((&it.labels, it.values[step]?)));
+            let describe = |results: &[ResultSeries], step: usize| {
+                let present = results.iter().filter_map(|it| Some((&it.labels, it.values[step]?)));
                 format!("{:?}", present.collect::<Vec<_>>())
             };
-            assert_eq!(describe(&lines, step), describe(&single_step, 0), "{query:?} at {ms}");
+            assert_eq!(describe(&results, step), describe(&single_step, 0), "{query:?} at {ms}");
         }
     }
 }
 
 #[test]
 fn rate_looks_further_back_in_downsampled_data() {
-    let sample = |back: i64, value| Sample {
+    let sample = |age_seconds: i64, value| Sample {
         spacing_ms: 600_000,
-        ..Sample::new(NOW_MS - back * 1000, value)
+        ..Sample::new(NOW_MS - age_seconds * 1000, value)
     };
     let samples = vec![sample(1000, 100.0), sample(400, 1300.0)];
-    let storage = &mut MemoryQuerier(vec![Series { labels: labels("__name__=a"), samples }]);
+    let source = &mut MemoryQuerier(vec![Series { labels: labels("__name__=a"), samples }]);
     let steps = Steps::new(NOW_MS - 1_000_000, NOW_MS + 2_000_000, 1_000_000).expect("valid");
     let mut values = |query| {
         Query::parse(query)
-            .and_then(|it| it.range_query(steps, storage))
+            .and_then(|it| it.range_query(steps, source))
             .expect("a result")
             .remove(0)
             .values
@@ -159,8 +159,8 @@ fn a_hostile_query_gets_an_error() {
     for (open, close) in
         [("abs(", ")"), ("(", ")"), ("-", ""), ("1^", ""), ("", "+1"), ("max without () (", ")")]
     {
-        assert_eq!(at_now(&nested(open, close, 199), &mut querier()).expect(open).len(), 3);
+        assert_eq!(query_now(&nested(open, close, 199), &mut querier()).expect(open).len(), 3);
     }
     let subqueries = nested("last_over_time(", "[1ms:1s])", 199);
-    assert_eq!(at_now(&subqueries, &mut querier()).expect("a result").len(), 3);
+    assert_eq!(query_now(&subqueries, &mut querier()).expect("a result").len(), 3);
 }

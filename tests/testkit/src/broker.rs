@@ -12,7 +12,7 @@ use crate::process::{RunningProcess, program};
 use crate::{LineClient, TIMEOUT};
 
 /// The text that a broker logs when it serves clients.
-pub(crate) const SERVES: &str = "serves clients on ";
+pub(crate) const READY_LOG_TEXT: &str = "serves clients on ";
 
 /// A running broker. It is killed when this value is dropped.
 pub struct BrokerProcess {
@@ -24,7 +24,7 @@ pub struct BrokerProcess {
 }
 
 impl BrokerProcess {
-    /// Starts a broker on ports that the system chooses, and waits until it serves clients.
+    /// Starts a broker on ephemeral ports, and waits until it serves clients.
     pub fn start(data_dir: &Path) -> Self {
         Self::start_with(data_dir, &[])
     }
@@ -32,8 +32,8 @@ impl BrokerProcess {
     /// Like [`Self::start`], with more flags.
     pub fn start_with(data_dir: &Path, flags: &[&str]) -> Self {
         let mut broker = Self::spawn(data_dir, flags);
-        let line = broker.wait_for_log(SERVES);
-        (broker.address, broker.http) = addresses(&line).expect("both addresses");
+        let line = broker.wait_for_log(READY_LOG_TEXT);
+        (broker.address, broker.http) = parse_addresses(&line).expect("both addresses");
         broker
     }
 
@@ -57,12 +57,12 @@ impl BrokerProcess {
         LineClient::connect(self.address)
     }
 
-    /// Kills the broker with SIGKILL, and waits until it has ended.
+    /// Kills the broker with SIGKILL, and waits until it has exited.
     pub fn kill(mut self) {
         self.process.kill();
     }
 
-    /// Stops the broker with SIGTERM, and waits until it has ended.
+    /// Stops the broker with SIGTERM, and waits until it has exited.
     pub fn terminate(mut self) -> ExitStatus {
         self.signal(Signal::SIGTERM);
         self.wait()
@@ -83,7 +83,7 @@ impl DerefMut for BrokerProcess {
     }
 }
 
-/// Returns the command that starts a broker. Without `--listen` in `flags`, the system chooses the ports.
+/// Returns the command that starts a broker. Without `--listen` in `flags`, the ports are ephemeral.
 pub fn broker_command(data_dir: &Path, flags: &[&str]) -> Command {
     // Cargo builds only the programs of the package under test. So the broker's tests cannot run `aklight broker`.
     let is_broker_test = std::env::var("CARGO_PKG_NAME").is_ok_and(|name| name == "aklight-broker");
@@ -97,10 +97,10 @@ pub fn broker_command(data_dir: &Path, flags: &[&str]) -> Command {
 }
 
 /// Reserves consecutive client ports, one for each broker, and returns the first. Also reserves each broker's default
-/// HTTP port (client port + 70) and its default port for other brokers (client port + 90).
+/// HTTP port (client port + 70) and peer port (client port + 90).
 pub fn free_ports(brokers: u16) -> u16 {
-    let above: Vec<u16> = (0..brokers).flat_map(|n| [n, n + 70, n + 90]).skip(1).collect();
-    ports::reserve_with_offsets(&above).expect("free ports")
+    let offsets: Vec<u16> = (0..brokers).flat_map(|n| [n, n + 70, n + 90]).skip(1).collect();
+    ports::reserve_with_offsets(&offsets).expect("free ports")
 }
 
 /// Reserves the ports of one broker, and returns its client port.
@@ -108,8 +108,8 @@ pub fn free_port() -> u16 {
     free_ports(1)
 }
 
-fn addresses(line: &str) -> Option<(SocketAddr, SocketAddr)> {
-    let (_, rest) = line.split_once(SERVES)?;
+fn parse_addresses(line: &str) -> Option<(SocketAddr, SocketAddr)> {
+    let (_, rest) = line.split_once(READY_LOG_TEXT)?;
     let (address, rest) = rest.split_once(" and HTTP on ")?;
     let (http, _) = rest.split_once(',')?;
     Some((address.parse().ok()?, http.parse().ok()?))

@@ -12,11 +12,11 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::broker::SERVES;
+use crate::broker::READY_LOG_TEXT;
 use crate::http::{get, post, try_http};
 use crate::{BrokerProcess, FetchedRecord, LineClient, free_port, wait_until};
 
-/// Brokers that know each other. They are killed when this value is dropped.
+/// A cluster of broker processes, which are killed on drop.
 pub struct Cluster {
     dir: TempDir,
     flags: Vec<String>,
@@ -49,13 +49,12 @@ impl Cluster {
         cluster
     }
 
-    /// Chooses ports for more brokers. Returns the address at which other brokers will reach the
-    /// last one.
+    /// Chooses ports for more brokers. Returns the peer address of the last one.
     pub fn plan(&mut self, ids: impl IntoIterator<Item = u64>) -> SocketAddr {
         for id in ids {
             let port = free_port();
             let [client, http, peer] =
-                [0, 70, 90].map(|above| ([127, 0, 0, 1], port + above).into());
+                [0, 70, 90].map(|offset| ([127, 0, 0, 1], port + offset).into());
             let node = ClusterNode { client, http, peer, process: None };
             self.nodes.insert(id, node);
         }
@@ -67,12 +66,12 @@ impl Cluster {
         self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
     }
 
-    /// Returns all brokers, including those that do not run.
+    /// Returns all brokers, including stopped ones.
     pub fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Returns the brokers that run.
+    /// Returns the running brokers.
     pub fn running(&self) -> Vec<u64> {
         let running = self.nodes.iter().filter(|(_, node)| node.process.is_some());
         running.map(|(id, _)| *id).collect()
@@ -88,11 +87,13 @@ impl Cluster {
         let peers: String =
             self.nodes.iter().map(|(id, node)| format!("{id}@{},", node.peer)).collect();
         let node = &self.nodes[&id];
-        let number = id.to_string();
+        let node_id = id.to_string();
         let addresses = [node.client, node.http, node.peer].map(|address| address.to_string());
-        let mut flags = vec!["--node-id", &number, "--peers", &peers];
+        let mut flags = vec!["--node-id", &node_id, "--peers", &peers];
         let names = ["--listen", "--listen-http", "--listen-peer"];
-        flags.extend(names.into_iter().zip(&addresses).flat_map(|(name, at)| [name, at.as_str()]));
+        flags.extend(
+            names.into_iter().zip(&addresses).flat_map(|(name, value)| [name, value.as_str()]),
+        );
         flags.extend(self.flags.iter().map(String::as_str));
         let process = BrokerProcess::spawn(&self.data_dir(id), &flags);
         self.nodes.get_mut(&id).expect("planned").process = Some(process);
@@ -101,16 +102,16 @@ impl Cluster {
     /// Starts a broker and waits until it serves clients.
     pub fn start_one(&mut self, id: u64) {
         self.spawn(id);
-        self.process(id).wait_for_log(SERVES);
+        self.process(id).wait_for_log(READY_LOG_TEXT);
     }
 
-    /// Starts all brokers that do not run, and waits until the cluster is ready.
+    /// Starts all stopped brokers, and waits until the cluster is ready.
     pub fn start_all(&mut self) {
         let mut stopped = self.ids();
         stopped.retain(|id| self.nodes[id].process.is_none());
         stopped.iter().for_each(|id| self.spawn(*id));
         for id in stopped {
-            self.process(id).wait_for_log(SERVES);
+            self.process(id).wait_for_log(READY_LOG_TEXT);
         }
         self.wait_until_ready();
     }
@@ -136,14 +137,14 @@ impl Cluster {
         self.take(id).kill();
     }
 
-    /// Kills all brokers with `kill -9`, without waiting for one to end before the next is killed.
+    /// Kills all brokers with `kill -9`, without waiting for one to exit before the next is killed.
     pub fn kill_all(&mut self) {
         let running = self.running();
         running.iter().for_each(|id| self.process(*id).signal(Signal::SIGKILL));
         running.iter().for_each(|id| self.kill(*id));
     }
 
-    /// Stops a broker with SIGTERM, and waits until it has ended.
+    /// Stops a broker with SIGTERM, and waits until it has exited.
     pub fn stop(&mut self, id: u64) -> ExitStatus {
         self.take(id).terminate()
     }
@@ -153,7 +154,7 @@ impl Cluster {
         self.nodes[&id].client
     }
 
-    /// Returns the address at which other brokers reach a broker.
+    /// Returns a broker's peer address.
     pub fn peer(&self, id: u64) -> SocketAddr {
         self.nodes[&id].peer
     }
@@ -169,7 +170,7 @@ impl Cluster {
     }
 
     /// Connects to a broker with the line protocol.
-    pub fn nc(&self, id: u64) -> LineClient {
+    pub fn connect(&self, id: u64) -> LineClient {
         LineClient::connect(self.client(id))
     }
 
@@ -178,7 +179,7 @@ impl Cluster {
         get(self.nodes[&id].http, path)
     }
 
-    /// Sends a broker a change request. Returns the status and the text of its response.
+    /// Sends a broker an admin request. Returns the status and the text of its response.
     pub fn post(&self, id: u64, path: &str, body: &Value) -> (u16, String) {
         let (status, response) = post(self.nodes[&id].http, path, &body.to_string());
         let response: Value = serde_json::from_str(&response).expect(&response);
@@ -186,18 +187,18 @@ impl Cluster {
         (status, response[field].as_str().expect("a text").to_owned())
     }
 
-    /// Sends a broker a change request, and checks that it succeeds.
+    /// Sends a broker an admin request, and checks that it succeeds.
     pub fn post_ok(&self, id: u64, path: &str, body: &Value) -> String {
         let (status, text) = self.post(id, path, body);
         assert_eq!(status, 200, "{path} {body}: {text}");
         text
     }
 
-    /// Sends a broker a change request, and checks that it fails with this status and a text that contains `reason`.
+    /// Sends a broker an admin request, and checks that it fails with this status and a text that contains `reason`.
     #[track_caller]
     pub fn post_refused(&self, id: u64, path: &str, body: &Value, status: u16, reason: &str) {
-        let (got, text) = self.post(id, path, body);
-        assert!(got == status && text.contains(reason), "{path} {body}: {got} {text}");
+        let (actual, text) = self.post(id, path, body);
+        assert!(actual == status && text.contains(reason), "{path} {body}: {actual} {text}");
     }
 
     /// Sends an arbitrary HTTP request to a broker.
@@ -212,7 +213,7 @@ impl Cluster {
         Some(serde_json::from_str(&body).expect("JSON"))
     }
 
-    /// Returns a Raft group (a partition or the metadata) as a broker shows it.
+    /// Returns a Raft group (a partition or the metadata) as a broker reports it.
     pub fn group(&self, id: u64, group: &str) -> Option<Value> {
         let view = self.view(id)?;
         view["groups"].as_array()?.iter().find(|g| g["group"] == group).cloned()
@@ -230,7 +231,7 @@ impl Cluster {
     /// Returns the leader's id.
     pub fn agreed_leader(&self, group: &str) -> u64 {
         let running = self.running();
-        wait_until(&format!("all agree who leads {group}"), || {
+        wait_until(&format!("all brokers agree on the leader of {group}"), || {
             let leaders: BTreeSet<_> = running.iter().map(|id| self.leader(*id, group)).collect();
             let leader = (leaders.len() == 1).then(|| leaders.first().copied().flatten()).flatten();
             leader.filter(|leader| running.contains(leader))
@@ -240,8 +241,10 @@ impl Cluster {
     /// Waits until every running broker is ready and every group has a leader.
     pub fn wait_until_ready(&self) {
         let running = self.running();
-        wait_until("all are ready", || running.iter().all(|id| self.get(*id, "/readyz").0 == 200));
-        let view = self.view(running[0]).expect("it shows the cluster");
+        wait_until("all brokers are ready", || {
+            running.iter().all(|id| self.get(*id, "/readyz").0 == 200)
+        });
+        let view = self.view(running[0]).expect("a cluster view");
         for group in view["groups"].as_array().expect("a list") {
             self.agreed_leader(group["group"].as_str().expect("its name"));
         }
@@ -249,38 +252,38 @@ impl Cluster {
 
     /// Returns every record of a broker, as [`read_records`] does.
     pub fn records(&self, id: u64) -> Vec<(u32, u64, String)> {
-        read_records(&mut self.nc(id), 0)
+        read_records(&mut self.connect(id), 0)
     }
 }
 
 /// Returns the records of a broker from the offset `from` on, as (partition, offset, `topic|key|payload`). Checks that
 /// the offsets have no gaps, and that they reach the end offsets that the broker has reported before.
-pub fn read_records(nc: &mut LineClient, from: u64) -> Vec<(u32, u64, String)> {
+pub fn read_records(client: &mut LineClient, from: u64) -> Vec<(u32, u64, String)> {
     let cluster = wait_until("the end of every partition is known", || {
-        let cluster = nc.listing("CLUSTER");
+        let cluster = client.listing("CLUSTER");
         let mut partitions = cluster.iter().filter(|line| line.starts_with("PARTITION|"));
         let has_leader = |line: &String| line.split('|').nth(2).is_some_and(|id| id != "-");
         partitions.all(has_leader).then_some(cluster)
     });
-    let mut all = Vec::new();
+    let mut records = Vec::new();
     for line in cluster.iter().filter_map(|line| line.strip_prefix("PARTITION|")) {
         let fields: Vec<u64> = line.split('|').map(|f| f.parse().unwrap_or(0)).collect();
         let (partition, mut next, end) = (fields[0] as u32, fields[2].max(from), fields[3]);
         for FetchedRecord { topic, offset, key, payload } in
-            nc.fetch_all("#", partition, next, 1000)
+            client.fetch_all("#", partition, next, 1000)
         {
             assert_eq!(offset, next, "the offsets of partition {partition} have no gap");
-            all.push((partition, offset, format!("{topic}|{key}|{payload}")));
+            records.push((partition, offset, format!("{topic}|{key}|{payload}")));
             next += 1;
         }
-        assert!(next >= end, "partition {partition} ends at {end}, but is shown up to {next}");
+        assert!(next >= end, "partition {partition} ends at {end}, but was read only up to {next}");
     }
-    all
+    records
 }
 
-/// Checks that two brokers showed the same records. If not, the message names the first difference.
+/// Checks that two brokers returned the same records. If not, the message names the first difference.
 pub fn assert_same(one: &[(u32, u64, String)], other: &[(u32, u64, String)]) {
     let difference = one.iter().zip(other).find(|(one, other)| one != other);
     assert_eq!(difference, None);
-    assert_eq!(one.len(), other.len(), "one of them shows more");
+    assert_eq!(one.len(), other.len(), "the record counts differ");
 }

@@ -1,4 +1,4 @@
-//! A broker in memory that speaks the line protocol on a real socket, and fails as a test requires.
+//! An in-memory broker that speaks the line protocol on a real socket, with fault injection.
 //!
 //! It has two partitions. It stores records, recognizes duplicates by their sequence number, pushes new records to
 //! subscribers, and returns stored records on request. A [`FaultPlan`] makes one connection fail at an exact point,
@@ -32,9 +32,9 @@ pub struct FaultPlan {
     /// Close the connection when the first ACK arrives, without processing that ACK.
     pub lose_ack: bool,
     /// Never respond.
-    pub silent: bool,
+    pub unresponsive: bool,
     /// Never respond to a PRODUCE_ONCE.
-    pub silent_for_records: bool,
+    pub ignores_records: bool,
     /// Fail the commands that need a leader with `unavailable`. Producers can still register.
     pub leaderless: bool,
     /// The maximum number of bytes in one write to the socket.
@@ -112,8 +112,8 @@ pub struct BrokerState {
     pub positions: HashMap<String, BTreeMap<u32, u64>>,
     /// The highest sequence number of each producer.
     pub highest: HashMap<String, u64>,
-    /// The received sequence numbers, each after the number of its connection, in the order of arrival.
-    pub seen: Vec<(usize, u64)>,
+    /// The (connection number, sequence number) of each received record, in order of arrival.
+    pub received_sequences: Vec<(usize, u64)>,
     /// The received lines, except PRODUCE_ONCE.
     pub lines: Vec<String>,
     /// The number of accepted connections.
@@ -130,7 +130,7 @@ pub struct BrokerState {
     /// Close each new connection at once.
     pub closed: bool,
     /// Apply [`FaultPlan::leaderless`] to every connection.
-    pub cut_off: bool,
+    pub isolated: bool,
     /// Report in CLUSTER that the partitions have no leader, but serve all commands.
     pub leaderless: bool,
     /// The start offset that CLUSTER reports for partition 0.
@@ -142,7 +142,7 @@ pub struct BrokerState {
     /// Refuse lease records with `forbidden`.
     pub refuses_leases: bool,
     /// Once partition 0 has more than this number of records, store new ones without acknowledging them.
-    pub mute_after: Option<usize>,
+    pub stop_acking_after: Option<usize>,
 
     fault: Option<Fault>,
     is_ordered: bool,
@@ -242,7 +242,7 @@ impl FakeBroker {
     /// Opens the port again. The records are kept, and new ones are acknowledged.
     pub fn restart(&self) {
         let mut state = self.lock();
-        (state.is_stopped, state.mute_after) = (false, None);
+        (state.is_stopped, state.stop_acking_after) = (false, None);
         let listener = TcpListener::bind(self.address).expect("the reserved port");
         let shared = self.shared.clone();
         let thread = thread::spawn(move || {
@@ -270,7 +270,7 @@ impl FakeBroker {
         self.shared.lock()
     }
 
-    /// Begins or ends a fault.
+    /// Injects or clears a fault.
     pub fn set_fault(&self, fault: Option<Fault>) {
         let mut state = self.lock();
         state.fault = fault;
@@ -316,7 +316,7 @@ impl FakeBroker {
         state.partitions[0].clone()
     }
 
-    /// Returns those of [`Self::records`] that have a topic.
+    /// Returns the [`Self::records`] of one topic.
     pub fn records_in(&self, topic: &str) -> Vec<StoredRecord> {
         self.records().into_iter().filter(|record| record.topic == topic).collect()
     }

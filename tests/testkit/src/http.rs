@@ -1,4 +1,4 @@
-//! Sends HTTP requests as plain bytes, so that a test controls every header.
+//! Sends raw HTTP requests, so that a test controls every header.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ pub fn json(address: SocketAddr, path: &str) -> serde_json::Value {
     serde_json::from_str(&body).unwrap_or_else(|error| panic!("{path}: {error}: {body}"))
 }
 
-/// Sends a POST request with a body of JSON. Returns the status and the body.
+/// Sends a POST request with a JSON body. Returns the status and the body.
 pub fn post(address: SocketAddr, path: &str, body: &str) -> (u16, String) {
     let head = format!("POST {path} HTTP/1.1\r\nContent-Type: application/json\r\n");
     try_http(address, &head, body).expect("HTTP is served")

@@ -1,4 +1,4 @@
-//! What the tests of several crates share: processes, brokers, clusters, a fake broker, and waiting.
+//! Shared test helpers: processes, brokers, clusters, a fake broker, and polling.
 //!
 //! Functions panic instead of returning errors, because a failure here is a failure of the test. This crate starts
 //! brokers as programs and does not depend on the broker's crates, so that the tests of a client build without them.

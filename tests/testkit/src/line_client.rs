@@ -1,4 +1,4 @@
-//! A client that sends and reads lines, as a user of `nc` does.
+//! A blocking client that sends and reads raw lines of the line protocol.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ pub struct FetchedRecord {
 
 /// A connection that sends and reads lines.
 pub struct LineClient {
-    /// The socket. Reading from it bypasses the buffer of lines.
+    /// The socket. Reading from it bypasses the line buffer.
     pub socket: TcpStream,
     reader: BufReader<TcpStream>,
 }
@@ -58,7 +58,7 @@ impl LineClient {
 
     /// Returns the next line without its newline, or `None` at the end of the connection.
     pub fn line(&mut self) -> Option<String> {
-        self.try_line().unwrap_or_else(|error| panic!("no line came: {error}"))
+        self.try_line().unwrap_or_else(|error| panic!("no line received: {error}"))
     }
 
     /// Returns the next line. Returns an error instead of panicking, because the broker may be killed at any
@@ -69,7 +69,7 @@ impl LineClient {
             return Ok(None);
         }
         if line.pop() != Some(b'\n') {
-            return Err(io::Error::other("half a line, and the end of the connection"));
+            return Err(io::Error::other("the connection closed in the middle of a line"));
         }
         Ok(Some(String::from_utf8_lossy(&line).into_owned()))
     }
@@ -91,15 +91,15 @@ impl LineClient {
         let mut lines = Vec::new();
         loop {
             let line = self.line().expect("a reply");
-            let ends = line.starts_with("END|") || line.starts_with("ERR|");
+            let is_last = line.starts_with("END|") || line.starts_with("ERR|");
             lines.push(line);
-            if ends {
+            if is_last {
                 return lines;
             }
         }
     }
 
-    /// Returns the records of a partition that match a pattern, from the offset `next` on. Each FETCH asks for at most
+    /// Returns the records of a partition that match a pattern, from the offset `next` on. Each FETCH requests at most
     /// `max` records.
     pub fn fetch_all(
         &mut self,

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{LONG_TIMEOUT, wait_within};
 
-/// How long the output of a process that has ended may stay open. Its own children may still have the pipe.
+/// How long the output of an exited process may stay open. Its own children may still have the pipe.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a command that runs a program of this workspace. Any `AKLIGHT_…` variables are removed from its environment.
@@ -83,7 +83,7 @@ pub struct RunningProcess {
     /// The process.
     pub child: Child,
     /// The lines of standard output that [`Self::wait_for`], [`Self::poll`] and [`Self::wait`] have read.
-    pub seen: Vec<String>,
+    pub stdout_lines: Vec<String>,
     stdout: Arc<LineBuffer>,
     stderr: Arc<LineBuffer>,
     timeout: Duration,
@@ -101,7 +101,7 @@ impl RunningProcess {
         let mut child = command.stdout(Stdio::piped()).spawn().expect("the program is built");
         let stdout = LineBuffer::collect(child.stdout.take());
         let stderr = LineBuffer::collect(child.stderr.take());
-        Self { child, seen: Vec::new(), stdout, stderr, timeout }
+        Self { child, stdout_lines: Vec::new(), stdout, stderr, timeout }
     }
 
     /// Returns the process id.
@@ -123,18 +123,20 @@ impl RunningProcess {
     #[track_caller]
     pub fn wait_for(&mut self, parts: &[&str]) -> String {
         let found = (self.stdout.unread(self.timeout))
-            .inspect(|line| self.seen.push(line.clone()))
+            .inspect(|line| self.stdout_lines.push(line.clone()))
             .find(|line| parts.iter().all(|part| line.contains(part)));
-        found.unwrap_or_else(|| panic!("no line with {parts:?}; seen:\n{}", self.seen.join("\n")))
+        found.unwrap_or_else(|| {
+            panic!("no line with {parts:?}; stdout:\n{}", self.stdout_lines.join("\n"))
+        })
     }
 
     /// Reads the next line of standard output if it is already there. Returns the last line that was read.
     pub fn poll(&mut self) -> Option<&String> {
-        self.seen.extend(self.stdout.unread(Duration::ZERO).next());
-        self.seen.last()
+        self.stdout_lines.extend(self.stdout.unread(Duration::ZERO).next());
+        self.stdout_lines.last()
     }
 
-    /// Reads the log up to a line that contains `text`, and returns that line. The process may have ended already.
+    /// Reads the log up to a line that contains `text`, and returns that line. The process may have exited already.
     #[track_caller]
     pub fn wait_for_log(&self, text: &str) -> String {
         let found = self.stderr.unread(self.timeout).find(|line| line.contains(text));
@@ -146,20 +148,20 @@ impl RunningProcess {
         send(self.pid(), signal);
     }
 
-    /// Waits until the process ends, and reads its remaining output.
+    /// Waits until the process exits, and reads its remaining output.
     pub fn wait(&mut self) -> ExitStatus {
-        let status = wait_for_end_within(&mut self.child, self.timeout);
-        self.seen.extend(self.stdout.unread(CLOSE_TIMEOUT));
+        let status = wait_for_exit_within(&mut self.child, self.timeout);
+        self.stdout_lines.extend(self.stdout.unread(CLOSE_TIMEOUT));
         self.stderr.wait_for_close();
         status
     }
 
-    /// Waits until the process ends. Also returns the part of its log that [`Self::wait_for_log`] has not read.
+    /// Waits until the process exits. Also returns the part of its log that [`Self::wait_for_log`] has not read.
     pub fn wait_for_exit(&mut self) -> (ExitStatus, String) {
         (self.wait(), self.stderr.unread(Duration::ZERO).collect::<Vec<_>>().join("\n"))
     }
 
-    /// Waits until the process ends, and checks that its exit code is 1 and that its log contains all of these texts.
+    /// Waits until the process exits, and checks that its exit code is 1 and that its log contains all of these texts.
     #[track_caller]
     pub fn expect_failure(&mut self, texts: &[&str]) {
         let (status, log) = self.wait_for_exit();
@@ -167,13 +169,13 @@ impl RunningProcess {
         assert!(texts.iter().all(|text| log.contains(text)), "{texts:?}: {log}");
     }
 
-    /// Kills the process with SIGKILL, and waits until it has ended.
+    /// Kills the process with SIGKILL, and waits until it has exited.
     pub fn kill(&mut self) {
         self.child.kill().expect("it runs");
         self.wait();
     }
 
-    /// Returns the largest resident size that the process has had, in KiB.
+    /// Returns the peak RSS of the process, in KiB.
     pub fn peak_kib(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("it runs");
         let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
@@ -197,13 +199,13 @@ impl Drop for RunningProcess {
     }
 }
 
-/// Waits until a child process ends, for at most [`LONG_TIMEOUT`].
+/// Waits until a child process exits, for at most [`LONG_TIMEOUT`].
 pub fn wait_for_end(child: &mut Child) -> ExitStatus {
-    wait_for_end_within(child, LONG_TIMEOUT)
+    wait_for_exit_within(child, LONG_TIMEOUT)
 }
 
-fn wait_for_end_within(child: &mut Child, timeout: Duration) -> ExitStatus {
-    wait_within(timeout, "the process ends", || child.try_wait().expect("a child"))
+fn wait_for_exit_within(child: &mut Child, timeout: Duration) -> ExitStatus {
+    wait_within(timeout, "the process exits", || child.try_wait().expect("a child"))
 }
 
 /// Sends a signal to a process.
@@ -211,14 +213,14 @@ pub fn send(pid: u32, signal: Signal) {
     kill(Pid::from_raw(pid.cast_signed()), signal).expect("the process exists");
 }
 
-/// Returns the id and the command line of each child of a process. Spaces separate the words of a command line.
+/// Returns the id and the command line of each child of a process. Spaces separate the arguments.
 pub fn children(pid: u32) -> Vec<(u32, String)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let lists =
         threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
     let child = |pid: &str| {
-        let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        (pid.parse().expect("a pid"), String::from_utf8_lossy(&words).replace('\0', " "))
+        let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        (pid.parse().expect("a pid"), String::from_utf8_lossy(&cmdline).replace('\0', " "))
     };
     lists.collect::<String>().split_whitespace().map(child).collect()
 }

@@ -35,11 +35,11 @@ impl<T> PollResult for Option<T> {
     }
 }
 
-/// Calls `poll` until it returns `true` or a value, for at most `timeout`. `what` describes the event.
+/// Calls `poll` until it returns `true` or a value, for at most `timeout`. `description` describes the event.
 #[track_caller]
 pub fn wait_within<P: PollResult>(
     timeout: Duration,
-    what: &str,
+    description: &str,
     mut poll: impl FnMut() -> P,
 ) -> P::Value {
     let started = Instant::now();
@@ -47,22 +47,22 @@ pub fn wait_within<P: PollResult>(
         if let Some(value) = poll().into_value() {
             return value;
         }
-        assert!(started.elapsed() < timeout, "not within {timeout:?}: {what}");
+        assert!(started.elapsed() < timeout, "not within {timeout:?}: {description}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Calls [`wait_within`] with [`TIMEOUT`].
 #[track_caller]
-pub fn wait_until<P: PollResult>(what: &str, poll: impl FnMut() -> P) -> P::Value {
-    wait_within(TIMEOUT, what, poll)
+pub fn wait_until<P: PollResult>(description: &str, poll: impl FnMut() -> P) -> P::Value {
+    wait_within(TIMEOUT, description, poll)
 }
 
 /// Like [`wait_until`], but lets the other tasks of an async test run meanwhile.
-pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
+        assert!(started.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

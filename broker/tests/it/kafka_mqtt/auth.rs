@@ -1,9 +1,9 @@
-//! Kafka and MQTT with authentication required: logins, the audit log, and what a revoked key leaves behind.
+//! Kafka and MQTT with authentication required: logins, the audit log, and the effects of revoking a key.
 
 use std::io::{ErrorKind, Read};
 use std::net::SocketAddr;
 
-use aklight_auth::{ROOT, Secrets};
+use aklight_auth::{ClusterSecrets, ROOT};
 use aklight_kafka::codec::api::{ApiKey, SUPPORTED_APIS, SupportedApi};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::Value;
@@ -22,9 +22,9 @@ const BEFORE_LOGIN: [ApiKey; 3] =
     [ApiKey::SaslHandshake, ApiKey::ApiVersions, ApiKey::SaslAuthenticate];
 
 /// Kafka's error code SASL_AUTHENTICATION_FAILED, and MQTT's reason code Bad User Name or Password.
-const REFUSED: (i16, u8) = (58, 0x86);
+const LOGIN_FAILED_CODES: (i16, u8) = (58, 0x86);
 
-const AUDIT: &str = "/api/records?match=$SYS/audit&limit=1000";
+const AUDIT_PATH: &str = "/api/records?match=$SYS/audit&limit=1000";
 
 /// More connections than the pre-auth limit of a port allows.
 const MANY_CONNECTIONS: usize = 300;
@@ -47,8 +47,8 @@ impl KafkaMqttBroker {
     }
 
     /// Returns how often the audit log has this action with this outcome.
-    fn audited(&self, action: &str, allowed: bool) -> usize {
-        let all = self.http("GET", AUDIT, "");
+    fn audit_count(&self, action: &str, allowed: bool) -> usize {
+        let all = self.http("GET", AUDIT_PATH, "");
         let all: Value = serde_json::from_str(&all).expect(&all);
         let entries = all["records"].as_array().expect("records").iter().map(|it| &it["payload"]);
         entries.filter(|it| it["action"] == action && it["allowed"] == allowed).count()
@@ -78,7 +78,7 @@ fn no_kafka_request_is_served_without_a_login() {
     }
     let count = requests.count();
     wait_until("each is recorded", || {
-        server.audited("send a Kafka request without SASL", false) == count
+        server.audit_count("send a Kafka request without SASL", false) == count
     });
 }
 
@@ -90,20 +90,20 @@ fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
     let secrets = read_secrets(server.dir.path());
     let tokens = invalid_tokens(&secrets).map(|(_, token)| token);
     let invalid: Vec<_> =
-        tokens.into_iter().chain([deleted, Secrets::random().key(ROOT, 0)]).collect();
+        tokens.into_iter().chain([deleted, ClusterSecrets::random().key(ROOT, 0)]).collect();
     let valid = [server.root(), token_of(&secrets, 0)];
     let login_codes = |credential: &str| {
-        let hello = with_key(credential);
-        (log_in(server.kafka, credential).1, MqttTestClient::try_connect(server.mqtt, hello).1[1])
+        let options = with_key(credential);
+        (log_in(server.kafka, credential).1, MqttTestClient::try_connect(server.mqtt, options).1[1])
     };
     valid.iter().for_each(|credential| assert_eq!(login_codes(credential), (0, 0)));
-    invalid
-        .iter()
-        .for_each(|credential| assert_eq!(login_codes(credential), REFUSED, "{credential}"));
+    invalid.iter().for_each(|credential| {
+        assert_eq!(login_codes(credential), LOGIN_FAILED_CODES, "{credential}")
+    });
     for action in ["log in with SASL/PLAIN", "connect with MQTT"] {
-        wait_until(action, || server.audited(action, false) == invalid.len());
+        wait_until(action, || server.audit_count(action, false) == invalid.len());
     }
-    let logs = [AUDIT, "/debug/events"].map(|path| server.http("GET", path, "")).concat();
+    let logs = [AUDIT_PATH, "/debug/events"].map(|path| server.http("GET", path, "")).concat();
     for credential in invalid.iter().chain(&valid) {
         assert!(!logs.contains(&credential[credential.len() - 30..]), "{credential}");
     }
@@ -116,10 +116,10 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
-    let hello = with_key(&root);
+    let options = with_key(&root);
     let mut authenticated: Vec<_> =
         (0..MANY_CONNECTIONS).map(|_| log_in(server.kafka, &root).0).collect();
-    let mut devices: Vec<_> = (0..MANY_CONNECTIONS).map(|_| server.mqtt_client(hello)).collect();
+    let mut devices: Vec<_> = (0..MANY_CONNECTIONS).map(|_| server.mqtt_client(options)).collect();
     for address in [server.kafka, server.mqtt] {
         let mut unauthenticated: Vec<_> =
             (0..MANY_CONNECTIONS).map(|_| open_socket(address)).collect();
@@ -143,12 +143,12 @@ fn the_deletion_of_a_kafka_group_is_recorded() {
     });
     kafka.call(&commit, |r| r.i32());
     kafka.call(&request(ApiKey::DeleteGroups, 0, |out| out.count(1).string("g")), |r| r.i32());
-    wait_until("it is recorded", || server.audited("delete the Kafka group g", true) == 1);
+    wait_until("it is recorded", || server.audit_count("delete the Kafka group g", true) == 1);
 }
 
 #[test]
-fn a_delayed_will_needs_its_permission_when_it_is_due() {
-    const AFTER_A_SECOND: &[u8] = &[0x18, 0, 0, 0, 1];
+fn a_delayed_will_is_authorized_when_it_is_published() {
+    const WILL_DELAY_1S: &[u8] = &[0x18, 0, 0, 0, 1];
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
     let mut admin = server.mqtt_client(with_key(&root));
@@ -157,7 +157,7 @@ fn a_delayed_will_needs_its_permission_when_it_is_due() {
     let clients = ids.map(|id| {
         let key = server.key(&format!(r#"{{"id": "{id}", "rights": ["write wills/#"]}}"#));
         let will = Some(&*format!("wills/{id}"));
-        let (properties, will_properties, key) = (PERSISTENT, AFTER_A_SECOND, Some(&*key));
+        let (properties, will_properties, key) = (PERSISTENT, WILL_DELAY_1S, Some(&*key));
         server.mqtt_client(ConnectOptions { id, properties, will, will_properties, key })
     });
     server.http("PATCH", "/auth/keys/limited", r#"{"rights": ["write other"]}"#);
@@ -190,9 +190,9 @@ fn no_port_executes_the_body_of_an_http_request() {
                 assert!(response.lines().count() <= 1, "{response}");
             }
         }
-        let mut nc = server.broker.connect();
-        assert_eq!(nc.request(&format!("AUTH|{key}")), "OK");
-        assert_eq!(nc.listing("TOPICS|attack"), ["END|0"]);
+        let mut client = server.broker.connect();
+        assert_eq!(client.request(&format!("AUTH|{key}")), "OK");
+        assert_eq!(client.listing("TOPICS|attack"), ["END|0"]);
     }
 }
 
@@ -201,12 +201,12 @@ fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
     const NOT_AUTHORIZED: u8 = 0x87;
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "oncall", "rights": ["write actions/alerts"]}"#);
-    let hello = with_key(&key);
+    let options = with_key(&key);
     let action = r##"{"action":"test","rule":"+","match":"#","by":"ada"}"##;
-    server.mqtt_client(hello).publish(0, "actions/alerts", action);
+    server.mqtt_client(options).publish(0, "actions/alerts", action);
     let stored = server.http("GET", "/api/last?match=actions/alerts", "");
     assert!(stored.contains(r#""by":"oncall""#), "{stored}");
-    wait_until("it is recorded", || server.audited("act on alerts: test + for #", true) == 1);
-    let with_will = ConnectOptions { will: Some("actions/alerts"), ..hello };
+    wait_until("it is recorded", || server.audit_count("act on alerts: test + for #", true) == 1);
+    let with_will = ConnectOptions { will: Some("actions/alerts"), ..options };
     assert_eq!(MqttTestClient::try_connect(server.mqtt, with_will).1[1], NOT_AUTHORIZED);
 }

@@ -138,12 +138,12 @@ pub fn mqtt_frame(rng: &mut SmallRng) -> Vec<u8> {
 
 fn corrupt(bytes: &mut Vec<u8>, rng: &mut SmallRng) {
     for _ in 0..rng.random_range(0..3) {
-        let at = rng.random_range(0..bytes.len());
+        let position = rng.random_range(0..bytes.len());
         match rng.random_range(0..8) {
-            0 => bytes.truncate(at + 1),
-            1 => bytes.insert(at, 0xff),
-            2..4 => bytes[at] = rng.random_range(0..5),
-            _ => bytes[at] = rng.random(),
+            0 => bytes.truncate(position + 1),
+            1 => bytes.insert(position, 0xff),
+            2..4 => bytes[position] = rng.random_range(0..5),
+            _ => bytes[position] = rng.random(),
         }
     }
 }

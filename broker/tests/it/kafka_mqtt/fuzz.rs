@@ -19,7 +19,7 @@ fn no_frame_makes_the_broker_panic() {
     for seed in 0..300 {
         let rng = &mut SmallRng::seed_from_u64(seed);
         // Some frames are skipped: an invalid one would end the connection, and a fetch or a join could block.
-        let is_quick = |frame: &Vec<u8>| match request::decode(frame) {
+        let is_non_blocking = |frame: &Vec<u8>| match request::decode(frame) {
             Ok((_, Request::Fetch(fetch))) => fetch.wait_ms < 10,
             Ok((
                 _,
@@ -29,15 +29,15 @@ fn no_frame_makes_the_broker_panic() {
             Ok(_) => true,
         };
         let requests: Vec<_> =
-            (0..30).map(|_| kafka_frame(rng)).filter(is_quick).flatten().collect();
-        let is_whole = |frame: &Vec<u8>| {
+            (0..30).map(|_| kafka_frame(rng)).filter(is_non_blocking).flatten().collect();
+        let is_valid = |frame: &Vec<u8>| {
             packet::frame_length(frame).ok() == Some(Some(frame.len()))
                 && packet::decode(frame, true).is_ok()
         };
-        let hello = connect(session("a", &[0x11, 0, 0, 1, 0]));
-        let packets = (0..30).map(|_| mqtt_frame(rng)).filter(is_whole).flatten();
+        let options = connect(session("a", &[0x11, 0, 0, 1, 0]));
+        let packets = (0..30).map(|_| mqtt_frame(rng)).filter(is_valid).flatten();
         for (address, bytes) in
-            [(server.kafka, requests), (server.mqtt, hello.into_iter().chain(packets).collect())]
+            [(server.kafka, requests), (server.mqtt, options.into_iter().chain(packets).collect())]
         {
             let mut socket = TcpStream::connect(address).expect("the broker listens");
             // The broker may close the connection at any point.

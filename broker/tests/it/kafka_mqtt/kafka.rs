@@ -75,7 +75,7 @@ impl KafkaTestClient {
             out.count(1).string(topic).count(1).i32(0).i64(offset).i32(1000)
         });
         self.call(&request, |r| {
-            let _head = (r.take(8)?, r.string()?, r.take(8)?);
+            let _header = (r.take(8)?, r.string()?, r.take(8)?);
             Some((r.i16()?, r.i64()?, r.take(16).and_then(|_| r.i64())))
         })
     }
@@ -88,7 +88,7 @@ fn a_batch_is_stored_once_and_never_after_a_gap() {
     assert_eq!(kafka.produce("a", Some(2), 2), (45, -1));
     assert_eq!(kafka.produce("a", Some(0), 2), (0, 0));
     assert_eq!(kafka.produce("b", Some(0), 1), (0, 2), "each topic has its own sequence");
-    let server = server.kill_and_start(&[]);
+    let server = server.kill_and_restart(&[]);
     let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("a", Some(0), 2), (0, 0));
     assert_eq!(kafka.produce("a", Some(3), 1), (45, -1));
@@ -98,7 +98,7 @@ fn a_batch_is_stored_once_and_never_after_a_gap() {
 }
 
 #[test]
-fn a_partition_that_has_forgotten_producers_lets_them_continue_in_order() {
+fn evicted_producers_continue_in_order() {
     let server = KafkaMqttBroker::start(&[]);
     let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("idle", Some(0), 1).0, 0);
@@ -110,7 +110,7 @@ fn a_partition_that_has_forgotten_producers_lets_them_continue_in_order() {
     let mut other = server.kafka_client();
     assert_eq!(other.produce("new", Some(1), 1), (56, -1), "it has overtaken the first batch");
     assert_eq!(kafka.produce("idle", Some(1), 1), (56, -1), "it may have overtaken one");
-    // Both batches are in one request, so the first cannot be stored yet when the second is looked at.
+    // Both batches are in one request, so the first cannot be stored yet when the second is checked.
     kafka.send(&produce(&[("idle", &batch(Some(1), 1)), ("idle", &batch(Some(2), 1))]));
     assert_eq!(kafka.produced(), [(0, 16_385), (56, -1)]);
     assert_eq!(kafka.produce("idle", Some(2), 1), (0, 16_386));
@@ -245,9 +245,9 @@ fn a_corrupt_batch_is_not_stored_and_its_neighbour_may_be_sent_again() {
 #[test]
 fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
     let server = KafkaMqttBroker::start(&TWO_SEGMENTS);
-    let (mut kafka, mut nc) = (server.kafka_client(), server.broker.connect());
+    let (mut kafka, mut client) = (server.kafka_client(), server.broker.connect());
     assert_eq!(kafka.produce("quiet", None, 1), (0, 0));
-    outlive_retention(&mut nc);
+    outlive_retention(&mut client);
     let (_, later) = kafka.produce("quiet", None, 1);
     kafka.produce("filler", None, 1);
     for name in ["quiet", "quiet._all_"] {
@@ -267,14 +267,14 @@ fn the_end_of_an_epoch_is_the_end_of_the_partition() {
         out.count(1).string("a").count(1).i32(0).i32(0)
     });
     let response = kafka.call(&request, |r| {
-        let _head = (r.i32()?, r.string()?, r.i32()?);
+        let _header = (r.i32()?, r.string()?, r.i32()?);
         Some((r.i16()?, r.i32()?, r.i32()?, r.i64()?))
     });
     assert_eq!(response, (0, 0, 0, first + 3));
 }
 
 #[test]
-fn a_commit_is_stored_although_the_client_leaves_at_once() {
+fn a_commit_is_stored_although_the_client_disconnects_at_once() {
     let server = KafkaMqttBroker::start(&[]);
     let commit = request(ApiKey::OffsetCommit, 0, |out| {
         out.string("g").count(1).string("a/b").count(1).i32(1).i64(42).string("")
@@ -287,11 +287,11 @@ fn a_commit_is_stored_although_the_client_leaves_at_once() {
         server.kafka_client().call(&fetch, |r| (r.i32()?, r.string()?, r.take(8)?, r.i64()).3)
     };
     wait_until("the offset is stored", || offset(&server) == 42);
-    assert_eq!(offset(&server.kill_and_start(&[])), 42);
+    assert_eq!(offset(&server.kill_and_restart(&[])), 42);
 }
 
 #[test]
-fn each_listener_names_its_own_address() {
+fn each_listener_advertises_its_own_address() {
     let dir = tempfile::tempdir().expect("a directory");
     let ports = [(); 2].map(|()| ports::reserve(0).expect("a port"));
     let listen = format!("--listen-kafka={},{}", ports[0], ports[1]);

@@ -52,16 +52,16 @@ impl MqttTestClient {
     }
 
     /// Connects. Also returns the flag Session Present and the reason code.
-    pub fn try_connect(address: SocketAddr, hello: ConnectOptions<'_>) -> (Self, [u8; 2]) {
+    pub fn try_connect(address: SocketAddr, options: ConnectOptions<'_>) -> (Self, [u8; 2]) {
         let mut this = Self::open(address);
-        let response = this.call(&connect(hello));
+        let response = this.call(&connect(options));
         assert_eq!(response[0], CONNACK);
-        let at = 2 + usize::from(response[1] >> 7);
-        (this, [response[at], response[at + 1]])
+        let position = 2 + usize::from(response[1] >> 7);
+        (this, [response[position], response[position + 1]])
     }
 
-    pub fn connect(address: SocketAddr, hello: ConnectOptions<'_>) -> Self {
-        let (this, [_, reason]) = Self::try_connect(address, hello);
+    pub fn connect(address: SocketAddr, options: ConnectOptions<'_>) -> Self {
+        let (this, [_, reason]) = Self::try_connect(address, options);
         assert_eq!(reason, 0);
         this
     }
@@ -133,11 +133,11 @@ fn retained_messages_outlive_retention_and_a_kill() {
     let mut slow = server.mqtt_client(session("", ONE_IN_FLIGHT));
     slow.subscribe("large/#", 1);
     outlive_retention(&mut server.broker.connect());
-    let mut taken = [(); 4].map(|()| slow.receive().replace(&large, "large"));
-    taken.sort();
-    assert_eq!(taken, [0, 1, 2, 3].map(|n| format!("large/{n}=large")));
+    let mut messages = [(); 4].map(|()| slow.receive().replace(&large, "large"));
+    messages.sort();
+    assert_eq!(messages, [0, 1, 2, 3].map(|n| format!("large/{n}=large")));
     server.broker.connect().refused("PRODUCE|$retained||x", "forbidden");
-    let server = server.kill_and_start(&TWO_SEGMENTS);
+    let server = server.kill_and_restart(&TWO_SEGMENTS);
     let mut reader = server.mqtt_client(ConnectOptions::default());
     reader.subscribe("r/#", 1);
     assert_eq!(reader.receive(), "r/a=1");
@@ -152,13 +152,13 @@ fn both_directions_of_qos_2_continue_after_a_kill() {
     reading.subscribe("t", 2);
     assert_eq!(writing.call(&publish(QOS_2, "t", "1")), ack(PUBREC, 1));
     let (_, id) = reading.message();
-    let server = server.kill_and_start(&[]);
+    let server = server.kill_and_restart(&[]);
     let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     assert_eq!(reading.message(), ("t=1".to_owned(), id));
     assert_eq!(reading.call(&ack(PUBREC, id)), ack(PUBREL, id));
     assert_eq!(writing.call(&publish(QOS_2 | DUP, "t", "1")), ack(PUBREC, 1));
     assert_eq!(writing.call(&ack(PUBREL, 1)), ack(PUBCOMP, 1));
-    let server = server.kill_and_start(&[]);
+    let server = server.kill_and_restart(&[]);
     let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     assert_eq!(reading.next(), ack(PUBREL, id));
     // The same packet identifier now names a new message, whose first attempt was lost.
@@ -190,12 +190,15 @@ fn a_shared_backlog_does_not_starve_other_subscriptions() {
     writer.publish(0, "stop", "now");
     // The broker wakes subscribers after it has acknowledged to the writer. A second record gives it time for that.
     writer.publish(0, "job", "later");
-    let taken = [(); 10].map(|()| worker.receive());
-    assert!(taken[0] == "job=first" && taken.contains(&"stop=now".to_owned()), "{taken:?}");
+    let messages = [(); 10].map(|()| worker.receive());
+    assert!(
+        messages[0] == "job=first" && messages.contains(&"stop=now".to_owned()),
+        "{messages:?}"
+    );
 }
 
 #[test]
-fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
+fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
     let mut cluster = Cluster::planned(3, &["--listen-mqtt=127.0.0.1:0"]);
     (1..=3).for_each(|id| cluster.spawn(id));
     let addresses = [1, 2, 3].map(|id| {
@@ -204,19 +207,21 @@ fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
     });
     cluster.wait_until_ready();
     let names: Vec<_> = (0..8).map(|n| format!("status/{n}")).collect();
-    let hellos =
+    let client_options =
         names.iter().map(|id| ConnectOptions { id, will: Some(id), ..ConnectOptions::default() });
-    let admitted = |address, hello| {
+    let admitted = |address, options| {
         wait_until("a broker admits the client", || {
-            let (client, [_, reason]) = MqttTestClient::try_connect(address, hello);
+            let (client, [_, reason]) = MqttTestClient::try_connect(address, options);
             (reason == 0).then_some(client)
         })
     };
-    let first: Vec<_> = hellos.clone().map(|hello| admitted(addresses[0], hello)).collect();
+    let first: Vec<_> =
+        client_options.clone().map(|options| admitted(addresses[0], options)).collect();
     cluster.process(1).signal(Signal::SIGSTOP);
     drop(first);
-    let _back: Vec<_> = hellos.map(|hello| admitted(addresses[1], hello)).collect();
-    let wills = |cluster: &Cluster| cluster.nc(2).listing("TOPICS|status/#");
+    let _reconnected: Vec<_> =
+        client_options.map(|options| admitted(addresses[1], options)).collect();
+    let wills = |cluster: &Cluster| cluster.connect(2).listing("TOPICS|status/#");
     let before = wills(&cluster);
     assert_eq!(before.len(), names.len() + 1, "taking over a session publishes its will");
     cluster.process(1).signal(Signal::SIGCONT);
@@ -232,12 +237,12 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
     let root = server.root();
     let key = server.key(r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
     let lamp = ConnectOptions { id: "same", ..with_key(&key) };
-    for (hello, reason) in [
+    for (options, reason) in [
         (ConnectOptions::default(), 0x87),
         (ConnectOptions { key: Some("lamp.wrong"), ..lamp }, 0x86),
         (ConnectOptions { will: Some("other"), ..lamp }, 0x87),
     ] {
-        assert_eq!(MqttTestClient::try_connect(server.mqtt, hello).1, [0, reason]);
+        assert_eq!(MqttTestClient::try_connect(server.mqtt, options).1, [0, reason]);
     }
     let mut admin = server.mqtt_client(ConnectOptions { key: Some(&root), ..lamp });
     admin.publish(RETAIN, "hidden", "1");
@@ -256,23 +261,23 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
 #[test]
 fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
     let server = KafkaMqttBroker::start(&[]);
-    let hello = ConnectOptions { will: Some("$queue/mine"), ..ConnectOptions::default() };
+    let options = ConnectOptions { will: Some("$queue/mine"), ..ConnectOptions::default() };
     let forged = [vec![0x26], text("$from"), text("payroll")].concat();
-    assert_eq!(MqttTestClient::try_connect(server.mqtt, hello).1[1], 0);
-    let hello = ConnectOptions { will_properties: &forged, ..hello };
-    assert_ne!(MqttTestClient::try_connect(server.mqtt, hello).1[1], 0);
+    assert_eq!(MqttTestClient::try_connect(server.mqtt, options).1[1], 0);
+    let options = ConnectOptions { will_properties: &forged, ..options };
+    assert_ne!(MqttTestClient::try_connect(server.mqtt, options).1[1], 0);
 }
 
 #[test]
 fn a_session_continues_without_permission_for_its_shared_subscription() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "lamp", "rights": ["read a", "read b", "write b"]}"#);
-    let hello = ConnectOptions { key: Some(&key), ..session("c", PERSISTENT) };
-    let mut client = server.mqtt_client(hello);
+    let options = ConnectOptions { key: Some(&key), ..session("c", PERSISTENT) };
+    let mut client = server.mqtt_client(options);
     assert_eq!([client.subscribe("$share/g/a", 1), client.subscribe("b", 1)], [1, 1]);
     client.disconnect();
     server.http("PATCH", "/auth/keys/lamp", r#"{"rights": ["read b", "write b"]}"#);
-    let mut client = server.mqtt_client(hello);
+    let mut client = server.mqtt_client(options);
     client.publish(0, "b", "1");
     assert_eq!(client.receive(), "b=1");
 }
@@ -282,8 +287,8 @@ fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
         .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 5}}"#);
-    let hello = ConnectOptions { id: "c", ..with_key(&key) };
-    let mut client = server.mqtt_client(hello);
+    let options = ConnectOptions { id: "c", ..with_key(&key) };
+    let mut client = server.mqtt_client(options);
     // The long message makes the broker read thousands of the short ones at once.
     let long = publish(QOS_1, "a", &"x".repeat(30_000));
     client.send(&[long, publish(QOS_1, "a", "").repeat(3000)].concat());
@@ -291,16 +296,16 @@ fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
 }
 
 #[test]
-fn the_last_packets_of_a_client_with_a_rate_limit_count_although_it_connects_again() {
+fn the_last_packets_of_a_throttled_client_are_processed_on_takeover() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
         .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 50}}"#);
     let mut reader = server.mqtt_client(with_key(&server.root()));
     reader.subscribe("a", 0);
-    let hello = ConnectOptions { id: "c", will: Some("a"), ..with_key(&key) };
-    let mut client = server.mqtt_client(hello);
+    let options = ConnectOptions { id: "c", will: Some("a"), ..with_key(&key) };
+    let mut client = server.mqtt_client(options);
     client.send(&[publish(0, "a", "x").repeat(150), vec![DISCONNECT, 0]].concat());
-    server.mqtt_client(hello).publish(0, "a", "back");
+    server.mqtt_client(options).publish(0, "a", "back");
     (0..150).for_each(|_| assert_eq!(reader.receive(), "a=x"));
     assert_eq!(reader.receive(), "a=back");
 }
@@ -309,8 +314,8 @@ fn the_last_packets_of_a_client_with_a_rate_limit_count_although_it_connects_aga
 fn a_bridge_gets_the_retain_flag_and_none_of_its_own_messages() {
     let server = KafkaMqttBroker::start(&[]);
     let mut bridge = MqttTestClient::open(server.mqtt);
-    let hello = frame(CONNECT, &[&text("MQTT"), &[0x84, 2, 0, 0], &text("b")]);
-    assert_eq!(bridge.call(&hello), [CONNACK, 2, 0, 0]);
+    let options = frame(CONNECT, &[&text("MQTT"), &[0x84, 2, 0, 0], &text("b")]);
+    assert_eq!(bridge.call(&options), [CONNACK, 2, 0, 0]);
     bridge.call(&frame(SUBSCRIBE, &[&[0, 1], &text("t"), &[0]]));
     let own = frame(PUBLISH | QOS_1, &[&text("t"), &[0, 1], b"own"]);
     assert_eq!(bridge.call(&own), ack(PUBACK, 1));
@@ -335,13 +340,13 @@ fn a_retained_message_does_not_overtake_a_backlog() {
 fn a_session_continues_between_the_two_copies_of_a_record() {
     let server = KafkaMqttBroker::start(&[]);
     let properties = [PERSISTENT, ONE_IN_FLIGHT].concat();
-    let hello = session("c", &properties);
-    let mut reader = server.mqtt_client(hello);
+    let options = session("c", &properties);
+    let mut reader = server.mqtt_client(options);
     assert_eq!([reader.subscribe("t", 1), reader.subscribe("$last/t", 1)], [1, 1]);
     server.mqtt_client(ConnectOptions::default()).publish(0, "t", "1");
     assert_eq!(reader.message().0, "t=1");
     reader.disconnect();
-    let mut reader = server.mqtt_client(hello);
+    let mut reader = server.mqtt_client(options);
     assert_eq!([reader.receive(), reader.receive()], ["t=1", "$last/t=1"]);
 }
 

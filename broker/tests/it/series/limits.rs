@@ -93,7 +93,7 @@ fn one_account_cannot_hold_all_permits_for_queries() {
 }
 
 #[test]
-fn a_query_ends_when_its_client_leaves() {
+fn a_query_is_cancelled_when_its_client_disconnects() {
     let fixture = QueryFixture::start();
     drop(fixture.start_slow_queries(2));
     let socket = fixture.send(&fixture.viewer, "1");

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use aklight_auth::{
-    ACCESS_SECONDS, AuthConfig, AuthRequest, Authenticator, Credential, ROOT, SECRET_FILE, Secrets,
+    ACCESS_SECONDS, AuthConfig, AuthRequest, Authenticator, ClusterSecrets, Credential, ROOT,
+    SECRET_FILE,
 };
 use aklight_common::clock::{ManualClock, SystemClock};
 use aws_lc_rs::hmac;
@@ -14,8 +15,8 @@ use serde_json::{Value, json};
 
 use super::try_http;
 
-pub fn read_secrets(dir: &Path) -> Secrets {
-    Secrets::read(&dir.join(SECRET_FILE)).expect("readable").expect("a secret")
+pub fn read_secrets(dir: &Path) -> ClusterSecrets {
+    ClusterSecrets::read(&dir.join(SECRET_FILE)).expect("readable").expect("a secret")
 }
 
 pub fn root_key(dir: &Path) -> String {
@@ -41,7 +42,7 @@ pub fn create_key(http: SocketAddr, root: &str, account: &str) -> String {
 }
 
 /// Returns an access token of `root` that was issued some seconds ago.
-pub fn token_of(secrets: &Secrets, age_seconds: u64) -> String {
+pub fn token_of(secrets: &ClusterSecrets, age_seconds: u64) -> String {
     let clock = ManualClock::at(SystemClock::shared().wall_us() - age_seconds * 1_000_000);
     let config = AuthConfig {
         allows_anonymous: false,
@@ -58,7 +59,7 @@ pub fn token_of(secrets: &Secrets, age_seconds: u64) -> String {
 }
 
 /// Returns tokens that a broker with these secrets must refuse, each after its description.
-pub fn invalid_tokens(secrets: &Secrets) -> [(&'static str, String); 4] {
+pub fn invalid_tokens(secrets: &ClusterSecrets) -> [(&'static str, String); 4] {
     let (valid, public) = (token_of(secrets, 0), &secrets.jwks()["keys"][0]);
     let unsigned = |algorithm: &str| {
         let header = json!({"typ": "JWT", "alg": algorithm, "kid": public["kid"]}).to_string();
@@ -69,7 +70,7 @@ pub fn invalid_tokens(secrets: &Secrets) -> [(&'static str, String); 4] {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &public_key), unsigned("HS256").as_bytes());
     [
         ("expired", token_of(secrets, ACCESS_SECONDS)),
-        ("of another cluster", token_of(&Secrets::random(), 0)),
+        ("of another cluster", token_of(&ClusterSecrets::random(), 0)),
         ("alg none", format!("{}.", unsigned("none"))),
         ("HS256", format!("{}.{}", unsigned("HS256"), URL_SAFE_NO_PAD.encode(tag))),
     ]

@@ -1,4 +1,4 @@
-//! Clients that produce records continuously. If a broker does not reply, they change to the next one. They remember
+//! Clients that produce records continuously. If a broker does not reply, they fail over to the next one. They remember
 //! the acknowledgements that they got.
 
 use std::collections::BTreeMap;
@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 
 use super::{LineClient, wait_until};
 
-/// The pause before the next broker is tried. It keeps clients from wasting processor time while
+/// The pause before the next broker is tried. It keeps clients from wasting CPU time while
 /// they search for a running broker.
-const PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// The number of keys of each client. There are several, so that both partitions get records.
 const KEYS: u64 = 4;
@@ -60,16 +60,19 @@ impl LoadGenerator {
         Self { ended, clients: clients.into() }
     }
 
-    /// Waits until each client has got `more` additional acknowledgements.
-    pub fn wait_for_more(&self, more: usize) {
-        let goals: Vec<_> =
-            self.clients.iter().map(|(ack_log, _)| ack_log.count() + more).collect();
+    /// Waits until each client has got `additional` additional acknowledgements.
+    pub fn wait_for_more(&self, additional: usize) {
+        let targets: Vec<_> =
+            self.clients.iter().map(|(ack_log, _)| ack_log.count() + additional).collect();
         wait_until("the clients get acknowledgements", || {
-            self.clients.iter().zip(&goals).all(|((ack_log, _), goal)| ack_log.count() >= *goal)
+            self.clients
+                .iter()
+                .zip(&targets)
+                .all(|((ack_log, _), target)| ack_log.count() >= *target)
         });
     }
 
-    /// Ends the clients, and returns the acknowledgements that they got.
+    /// Stops the clients, and returns the acknowledgements that they got.
     pub fn stop(self) -> Vec<Arc<AckLog>> {
         self.ended.store(true, Ordering::SeqCst);
         let ended = self.clients.into_iter().map(|(ack_log, client)| {
@@ -157,7 +160,7 @@ fn produce(brokers: &[SocketAddr], ack_log: &AckLog, ended: &AtomicBool) {
         }
         // Connections are expected to break, because brokers are killed.
         if produce_on_connection(*address, ack_log, ended, connection, &mut next).is_err() {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RECONNECT_DELAY);
         }
     }
 }
@@ -169,10 +172,10 @@ fn produce_on_connection(
     connection: u64,
     next: &mut u64,
 ) -> io::Result<()> {
-    let mut nc = LineClient::try_connect(address)?;
-    nc.try_send(&format!("REGISTER_PRODUCER|{}", ack_log.name))?;
+    let mut client = LineClient::try_connect(address)?;
+    client.try_send(&format!("REGISTER_PRODUCER|{}", ack_log.name))?;
     // A broker that is stopping may close a new connection, and one that is starting may refuse it.
-    let registered = nc.try_line()?.filter(|line| !line.starts_with("ERR|unavailable|"));
+    let registered = client.try_line()?.filter(|line| !line.starts_with("ERR|unavailable|"));
     assert_eq!(registered.ok_or(io::ErrorKind::ConnectionAborted)?, "OK");
     let (mut first_unacked, mut sent) = (*next, *next);
     while !ended.load(Ordering::SeqCst) {
@@ -182,8 +185,8 @@ fn produce_on_connection(
         if !ack_log.once {
             *next = sent;
         }
-        nc.try_send(&lines.join("\n"))?;
-        let Some(line) = nc.try_line()? else { return Ok(()) };
+        client.try_send(&lines.join("\n"))?;
+        let Some(line) = client.try_line()? else { return Ok(()) };
         if !ack_log.ack(first_unacked, &line, connection) {
             return Ok(());
         }

@@ -44,22 +44,22 @@ pub fn partition_of(key: &str) -> u32 {
 
 /// Stores a record with the key `k`.
 #[track_caller]
-pub fn produce(nc: &mut LineClient, topic: &str, payload: &Value) {
-    nc.acked(&format!("PRODUCE|{topic}|k|{payload}"));
+pub fn produce(client: &mut LineClient, topic: &str, payload: &Value) {
+    client.acked(&format!("PRODUCE|{topic}|k|{payload}"));
 }
 
 /// Returns the start offset and the end offset of partition 0.
-pub fn log_range(nc: &mut LineClient) -> std::ops::Range<u64> {
-    let lines = nc.listing("CLUSTER");
+pub fn log_range(client: &mut LineClient) -> std::ops::Range<u64> {
+    let lines = client.listing("CLUSTER");
     let line = lines.iter().find(|line| line.starts_with("PARTITION|")).expect("a partition");
     let field = |nth| line.split('|').nth(nth).and_then(|it| it.parse::<u64>().ok()).expect(line);
     field(3)..field(4)
 }
 
 /// Returns the connection if the broker has accepted it.
-pub fn if_accepted(mut nc: LineClient) -> Option<LineClient> {
-    nc.try_send("PING|in").ok()?;
-    (nc.try_line().ok()?? == "PONG|in").then_some(nc)
+pub fn if_accepted(mut client: LineClient) -> Option<LineClient> {
+    client.try_send("PING|in").ok()?;
+    (client.try_line().ok()?? == "PONG|in").then_some(client)
 }
 
 /// Connects, and sends these bytes. A read from the socket fails after [`TIMEOUT`].
@@ -98,8 +98,8 @@ pub fn file_contains(path: &Path, text: &[u8]) -> bool {
 /// Flips a bit in the first occurrence of `text` in a file.
 pub fn corrupt(path: &Path, text: &[u8]) {
     edit_file(path, |bytes| {
-        let at = find_bytes(bytes, text).expect("stored");
-        bytes[at] ^= 0x10;
+        let position = find_bytes(bytes, text).expect("stored");
+        bytes[position] ^= 0x10;
     });
 }
 

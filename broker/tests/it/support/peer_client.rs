@@ -1,4 +1,4 @@
-//! Sends messages to the port for brokers, as another broker or an attacker would.
+//! Sends messages to the peer port, as another broker or an attacker would.
 
 use std::time::Duration;
 
@@ -33,15 +33,20 @@ impl TestPeerClient {
         Envelope { version: WIRE_VERSION, cluster, from, to, group, kind, body }
     }
 
-    pub fn call(&self, at: &Peer, message: Envelope) -> Result<Bytes, PeerError> {
-        self.runtime.block_on(async { self.transport.call(at, message, TTL).await })
+    pub fn call(&self, target: &Peer, message: Envelope) -> Result<Bytes, PeerError> {
+        self.runtime.block_on(async { self.transport.call(target, message, TTL).await })
     }
 
     /// Sends a message over a stream, as brokers do for the message kinds that carry the most data.
-    pub fn stream(&self, at: &Peer, kind: RpcKind, message: Envelope) -> Result<Bytes, PeerError> {
+    pub fn stream(
+        &self,
+        target: &Peer,
+        kind: RpcKind,
+        message: Envelope,
+    ) -> Result<Bytes, PeerError> {
         self.runtime.block_on(async {
             let messages = stream::iter([message]).chain(stream::pending()).boxed();
-            let mut responses = self.transport.stream(at, kind, messages, TTL).await?;
+            let mut responses = self.transport.stream(target, kind, messages, TTL).await?;
             let ended = || PeerError::Refused("the stream ended".to_owned());
             let response =
                 tokio::time::timeout(TTL, responses.next()).await.expect("it ends in time");
@@ -51,7 +56,7 @@ impl TestPeerClient {
 }
 
 /// Returns every kind of message, including those that are added later.
-pub fn kinds() -> impl Iterator<Item = RpcKind> {
+pub fn rpc_kinds() -> impl Iterator<Item = RpcKind> {
     (0..1000).filter_map(RpcKind::from_number)
 }
 
@@ -83,12 +88,12 @@ pub fn heartbeat(term: u64, from: u64) -> Vec<u8> {
     [crc32c::crc32c(&body).to_le_bytes().to_vec(), body].concat()
 }
 
-pub fn assert_unharmed(cluster: &Cluster) {
+pub fn assert_healthy(cluster: &Cluster) {
     for id in cluster.ids() {
         for key in 0..4 {
-            cluster.nc(id).acked(&format!("PRODUCE|t|key{key}|still"));
+            cluster.connect(id).acked(&format!("PRODUCE|t|key{key}|still"));
         }
-        let view = cluster.view(id).expect("it shows");
+        let view = cluster.view(id).expect("a cluster view");
         for group in view["groups"].as_array().expect("a list") {
             assert!(group["term"].as_u64().expect("a term") < 1000, "{group}");
         }

@@ -8,17 +8,17 @@ pub struct Tmpfs(PathBuf);
 
 impl Tmpfs {
     /// Returns `None` unless the user is root. The container tests run as root.
-    pub fn mount(at: &Path, size: &str) -> Option<Self> {
+    pub fn mount(path: &Path, size: &str) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             eprintln!("not run: mounting a tmpfs needs root");
             return None;
         }
-        std::fs::create_dir_all(at).expect("a directory");
+        std::fs::create_dir_all(path).expect("a directory");
         let size = format!("size={size}");
         let status =
-            Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(at).status();
+            Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).status();
         assert!(status.expect("mount is there").success());
-        Some(Self(at.to_owned()))
+        Some(Self(path.to_owned()))
     }
 
     pub fn resize(&self, size: &str) {
@@ -29,8 +29,8 @@ impl Tmpfs {
 
     /// Shrinks the file system, so that only this many bytes are free.
     pub fn leave_free(&self, bytes: u64) {
-        let now = nix::sys::statvfs::statvfs(&self.0).expect("a file system");
-        let used = (now.blocks() - now.blocks_free()) * now.fragment_size();
+        let stats = nix::sys::statvfs::statvfs(&self.0).expect("a file system");
+        let used = (stats.blocks() - stats.blocks_free()) * stats.fragment_size();
         self.resize(&(used + bytes).to_string());
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Action {
     /// The name of a rule, or `+` for all rules.
     #[schema(example = "+")]
     rule: String,
-    /// A pattern of the samples' topics.
+    /// The topic pattern of the samples.
     #[schema(example = "metrics/#")]
     r#match: String,
     /// The user's name. The default is `page`. When authentication is required, the account name is stored instead.
@@ -54,7 +54,7 @@ pub(crate) struct Action {
     until: Option<UnixMillis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    /// The condition of a rule that is added, as in `> 80`.
+    /// The condition of the new rule, as in `> 80`.
     #[serde(skip_serializing_if = "Option::is_none")]
     fire: Option<String>,
     /// How long the condition must hold, as in `5m`.
@@ -105,7 +105,7 @@ impl Action {
         }
         if rule.len() > RULE_BYTES_MAX {
             return Err(format!(
-                "a rule's name has at most {RULE_BYTES_MAX} bytes: write this rule into a rules file, with a shorter name"
+                "a rule's name must have at most {RULE_BYTES_MAX} bytes: write this rule into a rules file, with a shorter name"
             ));
         }
         if rule == "+" {

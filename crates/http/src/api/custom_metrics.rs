@@ -1,8 +1,7 @@
-//! `POST /metrics/TOPIC`: stores a custom number that a script sends: `curl -d 42
-//! http://host:7070/metrics/shop/orders`.
+//! `POST /metrics/TOPIC`: stores a custom metric: `curl -d 42 http://host:7070/metrics/shop/orders`.
 //!
 //! The body is a number, or the JSON object of a sample (`{"value":42,"unit":"orders"}`). It is stored under
-//! `metrics/TOPIC`, like a sample from a producer. If the body contains no time, this broker's time is added.
+//! `metrics/TOPIC`, like a sample from a producer. The timestamp defaults to this broker's time.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +30,7 @@ pub(crate) async fn handler(
     let topic = format!("metrics/{name}");
     check_topic(topic.as_bytes()).map_err(Problem::bad_request)?;
     store.authorize_write(&topic)?;
-    let (payload, value) = sample(&body, store.now_us() / 1000).ok_or_else(|| {
+    let (payload, value) = parse_sample(&body, store.now_us() / 1000).ok_or_else(|| {
         Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}")
     })?;
     store.write(&topic, topic.as_bytes(), payload.as_bytes()).await?;
@@ -42,7 +41,7 @@ pub(crate) async fn handler(
 
 /// Returns the payload for a request body, and its value. If the sample has no timestamp, it gets `now_ms`. The fields
 /// are copied as text, because parsing and printing a number may change its last digits.
-fn sample(body: &[u8], now_ms: u64) -> Option<(String, &str)> {
+fn parse_sample(body: &[u8], now_ms: u64) -> Option<(String, &str)> {
     let body: &RawValue = serde_json::from_slice(body).ok()?;
     let now = RawValue::from_string(now_ms.to_string()).ok()?;
     let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(body.get())
@@ -50,8 +49,8 @@ fn sample(body: &[u8], now_ms: u64) -> Option<(String, &str)> {
     let value = fields.get("value").copied()?.get();
     serde_json::from_str::<f64>(value).ok()?;
     let ts = fields.remove("ts").unwrap_or(&now);
-    let others = serde_json::to_string(&fields).ok()?;
-    Some((format!("{{\"ts\":{ts},{}", &others[1..]), value))
+    let other_fields = serde_json::to_string(&fields).ok()?;
+    Some((format!("{{\"ts\":{ts},{}", &other_fields[1..]), value))
 }
 
 #[cfg(test)]
@@ -61,7 +60,7 @@ mod tests {
     #[test]
     fn a_number_or_an_object_with_a_value_is_a_sample() {
         let read = |body: &str| {
-            let (payload, _) = sample(body.as_bytes(), 7)?;
+            let (payload, _) = parse_sample(body.as_bytes(), 7)?;
             serde_json::from_str::<serde_json::Value>(&payload).ok()
         };
         assert_eq!(read(" 42\n"), Some(json!({ "ts": 7, "value": 42 })));

@@ -18,7 +18,8 @@ use crate::problem::Problem;
 /// Either `{"producer": "…"}` or `{"consumer": "…"}`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-pub(crate) enum Forget {
+#[schema(as = Forget)]
+pub(crate) enum ForgetRequest {
     /// A host, by the name of its producer.
     Producer(String),
     /// A consumer.
@@ -28,25 +29,25 @@ pub(crate) enum Forget {
 /// Hides a host or a consumer that has stopped, until it sends again.
 ///
 /// The request is stored as a record of `info/docker/{producer}` or `consumers/{consumer}`.
-#[utoipa::path(post, path = "/api/forget", request_body = Forget,
+#[utoipa::path(post, path = "/api/forget", request_body = ForgetRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
         (status = 409, description = "The consumer cannot be forgotten now")))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
-    JsonBody(forget): JsonBody<Forget>,
+    JsonBody(forget): JsonBody<ForgetRequest>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let (Forget::Producer(name) | Forget::Consumer(name)) = &forget;
+    let (ForgetRequest::Producer(name) | ForgetRequest::Consumer(name)) = &forget;
     check_client_id(name.as_bytes())
         .map_err(|rule| Problem::bad_request(format!("'{name}' is not a valid name: {rule}")))?;
     let ts = store.now_us() / 1000;
     let (topic, key, tombstone, pattern) = match &forget {
-        Forget::Producer(name) => (
+        ForgetRequest::Producer(name) => (
             format!("info/docker/{name}"),
             name.clone(),
             json!({ "ts": ts, "value": 0, "unit": "present" }),
             format!("metrics/docker/{name}/+"),
         ),
-        Forget::Consumer(name) => (
+        ForgetRequest::Consumer(name) => (
             format!("consumers/{name}"),
             format!("consumers/{name}"),
             json!({ "ts": ts, "value": 0, "unit": "consumer", "state": "forgotten" }),
@@ -55,14 +56,14 @@ pub(crate) async fn handler(
     };
     // Write permission is checked first. Otherwise a consumer could lose its positions and still be shown.
     store.authorize_write(&topic)?;
-    if let Forget::Consumer(name) = &forget {
+    if let ForgetRequest::Consumer(name) = &forget {
         match store.change_cluster(ClusterChange::DeleteConsumer(name.clone())).await {
             // It is not an error if the consumer has no stored positions.
             Ok(_) | Err(StoreError::NoConsumer(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    // The new record states that the host or consumer is gone, so it must come after that sender's last record.
+    // The tombstone must come after the sender's last record.
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
     let pattern = Pattern::new(&pattern).map_err(Problem::bad_request)?;
     store.write_after(&pattern, &topic, key.as_bytes(), tombstone.to_string().as_bytes()).await?;

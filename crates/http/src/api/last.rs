@@ -1,10 +1,10 @@
 //! `GET /api/last?match=PATTERN&except=PATTERN&from=MS&limit=N&where=FIELD=TEXT`: returns the newest record
-//! of each topic, sorted by the names of the topics.
+//! of each topic, sorted by topic.
 //!
 //! With `from`, only topics that have a record since that time are returned. With `where`, a record is
 //! returned only if the field FIELD of its payload holds TEXT. For example, `state=firing` finds all alerts
 //! that are firing, however old they are. If the records exceed `limit` or the maximum size of a response, only
-//! the most recent ones are returned. `omitted` is then the number of the others.
+//! the most recent ones are returned. `omitted` is then the number of records left out.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ const TOPICS_PER_READ: usize = 1000;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct LastQuery {
-    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
     #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
     /// Only topics that have a record since this time, in Unix milliseconds.
@@ -36,13 +36,13 @@ pub(crate) struct LastQuery {
     from: Option<UnixMillis>,
     /// The maximum number of topics that match the other parameters. Those with the newest records are returned.
     limit: Option<usize>,
-    /// Only records whose payload has a text in a field, as in `state=firing`.
+    /// Only records in which a payload field equals a string, as in `state=firing`.
     #[param(value_type = Option<String>)]
     r#where: Option<FieldFilter>,
-    /// Words with spaces between them. Each must occur in the topic or the payload, in any case of letters. With this
+    /// Words separated by spaces. Each must occur in the topic or the payload, ignoring case. With this
     /// parameter, `limit` keeps the first topics by name.
     search: Option<String>,
-    /// Patterns of topics to leave out.
+    /// Topic patterns to exclude.
     #[param(value_type = Option<String>)]
     except: Option<Patterns>,
 }
@@ -60,7 +60,7 @@ impl TryFrom<String> for FieldFilter {
 
     fn try_from(condition: String) -> Result<Self, Self::Error> {
         let (field, text) =
-            condition.split_once('=').ok_or("where must be a field, = and a text")?;
+            condition.split_once('=').ok_or("where must have the form FIELD=TEXT")?;
         Ok(Self { field: field.to_owned(), text: text.to_owned() })
     }
 }
@@ -73,7 +73,7 @@ impl FieldFilter {
 }
 
 /// Whether each of the lowercase `words` occurs in the topic or the payload.
-fn has_words(record: &Record<'_>, words: &str) -> bool {
+fn contains_words(record: &Record<'_>, words: &str) -> bool {
     words.is_empty() || {
         let text =
             format!("{} {}", record.topic, String::from_utf8_lossy(record.payload)).to_lowercase();
@@ -91,19 +91,19 @@ pub(crate) async fn handler(
     let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } = query;
     let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
     let read = context.read(move |store, cancelled| {
-        let mut all = store.latest(&patterns)?;
+        let mut latest = store.latest(&patterns)?;
         let is_included = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
-        all.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
+        latest.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
         // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that have
         // been idle for longest.
         if search.is_none() {
-            all.sort_unstable_by_key(|newest| Reverse(newest.time_us));
+            latest.sort_unstable_by_key(|newest| Reverse(newest.time_us));
         }
         let words = search.as_deref().unwrap_or_default().to_lowercase();
         let is_filtered = r#where.is_some() || !words.is_empty();
-        // The key of a record is the index of its topic in `all`.
+        // The key of a record is the index of its topic in `latest`.
         let (mut page, mut matching) = (RecordPage::new(limit.unwrap_or(usize::MAX)), 0);
-        for (start, chunk) in (0..).step_by(TOPICS_PER_READ).zip(all.chunks(TOPICS_PER_READ)) {
+        for (start, chunk) in (0..).step_by(TOPICS_PER_READ).zip(latest.chunks(TOPICS_PER_READ)) {
             if cancelled.is_cancelled() || (page.is_full() && !is_filtered) {
                 matching += chunk.len();
                 continue;
@@ -114,7 +114,7 @@ pub(crate) async fn handler(
                 if let Some(index) = indexes.get(record.topic)
                     && !cancelled.is_cancelled()
                     && r#where.as_ref().is_none_or(|it| it.matches(record.payload))
-                    && has_words(record, &words)
+                    && contains_words(record, &words)
                 {
                     matching += 1;
                     page.add(*index, record);
@@ -122,11 +122,11 @@ pub(crate) async fn handler(
             };
             store.read_latest(chunk, &mut add)?;
         }
-        let (mut listing, mut records) = (RecordList::default(), page.into_json(matching));
-        listing.omitted += matching - records.len();
-        records.sort_unstable_by_key(|(index, _)| &all[*index].topic);
-        records.into_iter().for_each(|(_, json)| listing.push_json(&json));
-        Ok(listing.into_response_body(store.now_us() / 1000))
+        let (mut list, mut records) = (RecordList::default(), page.into_json(matching));
+        list.omitted += matching - records.len();
+        records.sort_unstable_by_key(|(index, _)| &latest[*index].topic);
+        records.into_iter().for_each(|(_, json)| list.push_json(&json));
+        Ok(list.into_response_body(store.now_us() / 1000))
     });
     read.await
 }

@@ -40,7 +40,7 @@ use crate::sse_wait::{SseWaiter, WakeReason};
 /// How long a stream waits between two reads. Records that are committed in this time are sent together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a stream may be silent before it sends an `alive` event. Without this event, the web UI would not notice
+/// How long a stream may be idle before it sends an `alive` event. Without this event, the web UI would not notice
 /// that the broker has become unreachable.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -53,7 +53,7 @@ const LAG_MAX: u64 = 50_000;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct LiveQuery {
-    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
     #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
 }
@@ -146,30 +146,30 @@ impl SseSession {
                 "the stream is {lag} records behind: the client reads too slowly"
             ));
         }
-        let mut listing = RecordList::default();
-        let mut add = |_, _, record: &Record<'_>| listing.push(record);
+        let mut records = RecordList::default();
+        let mut add = |_, _, record: &Record<'_>| records.push(record);
         let pushed = match store.push(subscriptions, &mut add) {
             Ok(pushed) => pushed,
             // A denial is not reported here. The next wait notices the invalid credential and ends the stream.
             Err(StoreError::Denied(_)) => return None,
             Err(error) => return Some(status_event("gap", &json!({ "error": error.to_string() }))),
         };
-        if pushed.more {
+        if pushed.has_more {
             self.phase = SessionPhase::Read;
         }
         if let Some(gap) = pushed.gaps.first() {
             return Some(status_event("gap", &json!({ "error": gap.text })));
         }
-        if listing.omitted > 0 {
+        if records.omitted > 0 {
             let error = "the new records are too large for one event";
             return Some(status_event("gap", &json!({ "error": error })));
         }
-        if listing.is_empty() {
+        if records.is_empty() {
             return None;
         }
         // The records' JSON is valid UTF-8, so the conversion loses nothing. It has no line breaks, so it fits on one
         // `data` line of the event.
-        let list = String::from_utf8_lossy(&listing.into_list()).into_owned();
+        let list = String::from_utf8_lossy(&records.into_list()).into_owned();
         Some(Event::default().event("records").data(list))
     }
 

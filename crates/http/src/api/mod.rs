@@ -1,7 +1,7 @@
 //! Serves the records over HTTP, as JSON. The web UI uses this interface, and scripts can use it too.
 //!
 //! - `GET /api/last`: the newest record of each topic (`last`)
-//! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
+//! - `GET /api/history`: values over a time range, downsampled to a given number of time steps (`history`)
 //! - `GET /api/records`: records of a time range, the newest first (`records`)
 //! - `GET /api/live`: records as they are committed, as server-sent events (`live`)
 //! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`)
@@ -10,7 +10,7 @@
 //!
 //! `match` takes one or more patterns, separated by `|`. A pattern cannot contain this character.
 //!
-//! A request may take a tenth of a second of processor time, but the broker's own work has priority. So
+//! A request may take a tenth of a second of CPU time, but the broker's own work has priority. So
 //! records are read on separate threads, and only a few requests read at once.
 
 pub(super) mod actions;
@@ -49,11 +49,11 @@ const CONCURRENT_READS_MAX: usize = 3;
 /// How many of these requests one account may have, so that its slow queries do not block other accounts.
 const ACCOUNT_READS_MAX: usize = CONCURRENT_READS_MAX - 1;
 
-/// The maximum number of patterns in a request. The tree of topics is searched once for each pattern.
+/// The maximum number of patterns in a request. The topic tree is searched once for each pattern.
 const PATTERNS_MAX: usize = 16;
 
-/// The maximum size of the records in a response, in bytes. This is enough for some thousand topics with samples of the
-/// usual size.
+/// The maximum size of the records in a response, in bytes. This is enough for a few thousand topics with samples of
+/// the usual size.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The limits that all API requests share: on concurrent reads of the log, on responses that clients have not read
@@ -82,17 +82,19 @@ pub(crate) struct ReadContext {
 impl FromRequestParts<SharedState> for ReadContext {
     type Rejection = Problem;
 
-    async fn from_request_parts(head: &mut Parts, state: &SharedState) -> Result<Self, Problem> {
-        let AuthenticatedStore(store) = AuthenticatedStore::from_request_parts(head, state).await?;
-        let conn = ConnectInfo::<ConnectionContext>::from_request_parts(head, state).await;
+    async fn from_request_parts(parts: &mut Parts, state: &SharedState) -> Result<Self, Problem> {
+        let AuthenticatedStore(store) =
+            AuthenticatedStore::from_request_parts(parts, state).await?;
+        let conn = ConnectInfo::<ConnectionContext>::from_request_parts(parts, state).await;
         let ConnectInfo(conn) = conn.map_err(Problem::internal)?;
         Ok(Self { state: state.clone(), store, conn })
     }
 }
 
 impl ReadContext {
-    /// Responds with the JSON that `read` returns. `read` runs on a thread of its own, and sees all records that were
-    /// acknowledged before the request. Its token is cancelled when the client leaves, and it should then return early.
+    /// Responds with the JSON that `read` returns. `read` runs on a blocking thread, and sees all records that were
+    /// acknowledged before the request. Its token is cancelled when the client disconnects, and it should then return
+    /// early.
     pub(super) async fn read<F>(self, read: F) -> Result<Response, Problem>
     where
         F: FnOnce(&StoreHandle, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
@@ -150,7 +152,7 @@ impl TryFrom<String> for Patterns {
         });
         let patterns: Vec<_> = patterns.take(PATTERNS_MAX + 1).collect::<Result<_, _>>()?;
         if patterns.len() > PATTERNS_MAX {
-            return Err(format!("at most {PATTERNS_MAX} patterns at once"));
+            return Err(format!("a parameter must list at most {PATTERNS_MAX} patterns"));
         }
         Ok(Self(patterns))
     }

@@ -4,7 +4,7 @@
 //! `time` is when a broker accepted the record, in Unix milliseconds. A JSON payload is parsed before
 //! it is copied, so that it cannot make the response unparsable for a client. Any other payload is written as
 //! a string. A JSON payload is also written as a string if many parsers would reject it. This is the case if
-//! it has a number that no float can hold, half a surrogate pair, or deep nesting.
+//! it has a number that no float can hold, an unpaired surrogate, or deep nesting.
 
 use std::collections::BTreeMap;
 
@@ -58,9 +58,9 @@ impl RecordList {
     /// Returns the complete JSON response, with this broker's time in milliseconds and the number of omitted records.
     pub(super) fn into_response_body(self, now_ms: u64) -> Vec<u8> {
         let omitted = self.omitted;
-        let head =
+        let prefix =
             format!(r#"{{"now":{now_ms},"omitted":{omitted},"left_out":{omitted},"records":"#);
-        [head.as_bytes(), &self.into_list(), b"}"].concat()
+        [prefix.as_bytes(), &self.into_list(), b"}"].concat()
     }
 }
 
@@ -115,7 +115,7 @@ impl<K: Ord> RecordPage<K> {
         }
     }
 
-    /// Whether no record fits whose key is greater than all earlier keys.
+    /// Whether a record with a key above all previous ones would be dropped.
     pub(super) fn is_full(&self) -> bool {
         self.end.is_some() || self.records.len() == self.limit
     }
@@ -124,7 +124,7 @@ impl<K: Ord> RecordPage<K> {
     /// response. The first record is returned even if it is too large, because otherwise a client could not page past
     /// it.
     pub(super) fn into_json(self, count: usize) -> Vec<(K, Vec<u8>)> {
-        let (mut all, mut bytes) = (Vec::new(), 0);
+        let (mut encoded, mut bytes) = (Vec::new(), 0);
         for (key, OwnedRecord { topic, time_us, payload, attributes }) in
             self.records.into_iter().take(count)
         {
@@ -133,12 +133,12 @@ impl<K: Ord> RecordPage<K> {
             put_record(&mut json, &Record { time_us, attributes: attributes.get(), ..record });
             // A comma follows each record.
             bytes += json.len() + 1;
-            if bytes > RESPONSE_BYTES_MAX && !all.is_empty() {
+            if bytes > RESPONSE_BYTES_MAX && !encoded.is_empty() {
                 break;
             }
-            all.push((key, json));
+            encoded.push((key, json));
         }
-        all
+        encoded
     }
 }
 
@@ -164,7 +164,7 @@ fn put_record(out: &mut Vec<u8>, record: &Record<'_>) {
 /// Writes a payload: JSON as it is, everything else as a string. The payload `null` is written as a string, because
 /// `null` in a response means that there is no payload.
 fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
-    let is_embeddable = |value: &Value| !value.is_null() && is_within(value, DEPTH_MAX);
+    let is_embeddable = |value: &Value| !value.is_null() && is_within_depth(value, DEPTH_MAX);
     let value = serde_json::from_slice(payload).ok().filter(is_embeddable);
     match value {
         // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but
@@ -177,12 +177,12 @@ fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
     }
 }
 
-/// Returns whether a value has at most `levels` levels of nesting.
-fn is_within(value: &Value, levels: usize) -> bool {
-    let is_lower = |inner| is_within(inner, levels - 1);
+/// Returns whether a value has at most `depth` levels of nesting.
+fn is_within_depth(value: &Value, depth: usize) -> bool {
+    let fits = |inner| is_within_depth(inner, depth - 1);
     match value {
-        Value::Array(items) => levels > 0 && items.iter().all(is_lower),
-        Value::Object(fields) => levels > 0 && fields.values().all(is_lower),
+        Value::Array(items) => depth > 0 && items.iter().all(fits),
+        Value::Object(fields) => depth > 0 && fields.values().all(fits),
         _ => true,
     }
 }
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn any_payload_is_encoded_as_one_line_of_json() {
-        let begin = r#"{"topic":"a/\"b","time":7,"payload":"#;
-        for (payload, expect) in [
+        let prefix = r#"{"topic":"a/\"b","time":7,"payload":"#;
+        for (payload, expected) in [
             (&br#"{"value":1.50}"#[..], r#"{"value":1.50}"#),
             (b"{\r\n\"value\":1}", r#"{"value":1}"#),
             (b"123456789012345678901234", "123456789012345678901234"),
@@ -220,17 +220,17 @@ mod tests {
             (br#""\ud800""#, r#""\"\\ud800\"""#),
             (b"", "\"\""),
         ] {
-            assert_eq!(to_json(payload), format!("{begin}{expect}}}"));
+            assert_eq!(to_json(payload), format!("{prefix}{expected}}}"));
         }
     }
 
     #[test]
     fn deeply_nested_json_is_encoded_as_a_string() {
-        for (levels, begin) in [(64, "[["), (65, "\"[["), (100_000, "\"[[")] {
-            let nested = "[".repeat(levels) + &"]".repeat(levels);
+        for (depth, prefix) in [(64, "[["), (65, "\"[["), (100_000, "\"[[")] {
+            let nested = "[".repeat(depth) + &"]".repeat(depth);
             let json = to_json(nested.as_bytes());
             let (_, payload) = json.split_once("\"payload\":").expect("a payload");
-            assert!(payload.starts_with(begin), "{levels} levels");
+            assert!(payload.starts_with(prefix), "{depth} levels");
         }
     }
 }

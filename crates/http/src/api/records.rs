@@ -33,8 +33,7 @@ use crate::schemas::Records;
 const LIMIT_MAX: usize = 1000;
 const LIMIT_DEFAULT: usize = 100;
 
-/// The log is searched backwards from its end, one time range after another. `FIRST_WINDOW_US` is the length of the
-/// first range in microseconds. Each further range is `WINDOW_GROWTH` times as long as the previous one.
+/// The length of the first search window. Each further window is `WINDOW_GROWTH` times as long as the previous one.
 const FIRST_WINDOW_US: u64 = 5 * 1_000_000;
 const WINDOW_GROWTH: u64 = 4;
 
@@ -49,13 +48,13 @@ const READ_BYTES_MAX: usize = 64 << 20;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct RecordsQuery {
-    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    /// Topic patterns, separated by `|`. `+` matches one level, and `#` all remaining levels.
     #[param(value_type = String, example = "metrics/#")]
     r#match: Patterns,
-    /// The beginning, in Unix milliseconds. The default is a day before the end.
+    /// The start of the range, in Unix milliseconds. The default is a day before the end.
     #[param(value_type = Option<u64>)]
     from: Option<UnixMillis>,
-    /// The end, in Unix milliseconds. The default is now.
+    /// The end of the range, in Unix milliseconds. The default is now.
     #[param(value_type = Option<u64>)]
     to: Option<UnixMillis>,
     /// The maximum number of records.
@@ -116,12 +115,12 @@ fn read(
     let from = query.from.map(|UnixMillis(ms)| ms * 1000);
     let from = from.unwrap_or_else(|| now_us.min(to).saturating_sub(DEFAULT_LOOKBACK_US));
     let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
-    let mut spans = store.time_range_reader(&query.r#match.0, from, READ_BYTES_MAX)?;
-    let (mut end, mut length) = (to, FIRST_WINDOW_US);
-    let (mut page, mut found) = (RecordPage::new(limit), 0);
+    let mut reader = store.time_range_reader(&query.r#match.0, from, READ_BYTES_MAX)?;
+    let (mut end, mut window_us) = (to, FIRST_WINDOW_US);
+    let (mut page, mut record_count) = (RecordPage::new(limit), 0);
     let mut is_complete = true;
-    while end > from && found < limit && is_complete {
-        let start = end.min(now_us).saturating_sub(length).max(from);
+    while end > from && record_count < limit && is_complete {
+        let start = end.min(now_us).saturating_sub(window_us).max(from);
         let mut in_window = 0;
         let mut add = |PartitionId(partition), Offset(offset), record: &Record<'_>| {
             let position = RecordPosition { time_us: record.time_us, partition, offset };
@@ -130,19 +129,19 @@ fn read(
                 page.add(Reverse(position), record);
             }
         };
-        is_complete &= spans.read(&(start..end), &mut add)?;
-        if !is_complete && found > 0 {
+        is_complete &= reader.read(&(start..end), &mut add)?;
+        if !is_complete && record_count > 0 {
             break;
         }
-        found = limit.min(found + in_window);
-        (end, length) = (start, length.saturating_mul(WINDOW_GROWTH));
+        record_count = limit.min(record_count + in_window);
+        (end, window_us) = (start, window_us.saturating_mul(WINDOW_GROWTH));
     }
-    // The records of an incomplete window are the oldest ones, and `found` does not count them.
-    let (mut listing, records) = (RecordList::default(), page.into_json(found));
-    records.iter().for_each(|(_, json)| listing.push_json(json));
-    listing.omitted += found - records.len();
-    let has_more = !is_complete || found == limit || listing.omitted > 0;
-    let mut response = listing.into_response_body(now_us / 1000);
+    // The records of an incomplete window are the oldest ones, and `record_count` does not count them.
+    let (mut list, records) = (RecordList::default(), page.into_json(record_count));
+    records.iter().for_each(|(_, json)| list.push_json(json));
+    list.omitted += record_count - records.len();
+    let has_more = !is_complete || record_count == limit || list.omitted > 0;
+    let mut response = list.into_response_body(now_us / 1000);
     response.pop();
     let last = records.last().filter(|_| has_more);
     let next = last.map_or("null".to_owned(), |(Reverse(position), _)| {

@@ -1,4 +1,4 @@
-//! Creates, shows, changes and deletes users and keys, and makes login links.
+//! Creates, shows, changes and deletes users and keys, and issues login links.
 //!
 //! Responses describe an account with [`AccountResponse`]. They never contain the stored account, which holds the
 //! password's hash.
@@ -25,7 +25,8 @@ const DEFAULT_ROLE: &str = "viewer";
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct NewUser {
+#[schema(as = NewUser)]
+struct CreateUserRequest {
     #[schema(example = "ada")]
     username: String,
     #[schema(min_length = 8, max_length = 256)]
@@ -39,7 +40,8 @@ struct NewUser {
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct NewKey {
+#[schema(as = NewKey)]
+pub(crate) struct CreateKeyRequest {
     #[schema(example = "shop")]
     id: String,
     /// The old name `rights` is also accepted.
@@ -60,14 +62,15 @@ struct AccountUpdate {
     #[schema(value_type = Option<Permissions>)]
     permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
-    /// Ends a user's sessions, tokens and links, or gives a key a new secret.
+    /// Revokes a user's sessions, tokens and links, or rotates a key's secret.
     #[serde(default)]
     renew: bool,
 }
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct NewLink {
+#[schema(as = NewLink)]
+pub(crate) struct CreateLoginLinkRequest {
     /// The user. The default is the current user.
     username: Option<String>,
 }
@@ -75,7 +78,7 @@ pub(crate) struct NewLink {
 #[derive(Serialize, ToSchema)]
 pub(crate) struct LoginLink {
     link: String,
-    /// The seconds for which the link is valid.
+    /// The lifetime of the link, in seconds.
     expires_in: u64,
 }
 
@@ -99,10 +102,10 @@ pub(crate) struct AccountResponse {
     /// Set if an administrator with limited permissions has created the account.
     #[serde(skip_serializing_if = "Option::is_none")]
     created_by: Option<String>,
-    /// Only of a user: the same as `name`.
+    /// Only for a user: the same as `name`.
     #[serde(skip_serializing_if = "Option::is_none")]
     username: Option<String>,
-    /// Only of a key whose secret is shown: `id.secret`.
+    /// Only for a key whose secret is shown: `id.secret`.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
 }
@@ -110,7 +113,7 @@ pub(crate) struct AccountResponse {
 /// Creates a user.
 ///
 /// Without permissions, the user gets the role `viewer`. Without a password, the user logs in with links.
-#[utoipa::path(post, path = "/auth/register", request_body = NewUser,
+#[utoipa::path(post, path = "/auth/register", request_body = CreateUserRequest,
     responses((status = 201, description = "The user", body = AccountResponse),
         (status = 409, description = "The name is taken, or no account can be created now")))]
 pub(crate) async fn register(
@@ -119,7 +122,7 @@ pub(crate) async fn register(
     body: Bytes,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
     let fields = "username, and optionally password, permissions and limits";
-    let NewUser { username, password, permissions, limits } =
+    let CreateUserRequest { username, password, permissions, limits } =
         read_secret_json(&headers, &body, fields)?;
     let grants = Some(parse_grants(&permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]))?);
     let edit = AccountEdit { grants, limits, password, rotate_credentials: false };
@@ -128,12 +131,12 @@ pub(crate) async fn register(
 }
 
 /// Creates a key.
-#[utoipa::path(post, path = "/auth/keys", request_body = NewKey,
+#[utoipa::path(post, path = "/auth/keys", request_body = CreateKeyRequest,
     responses((status = 201, description = "The key, with its secret", body = AccountResponse),
         (status = 409, description = "The name is taken, or no account can be created now")))]
 pub(crate) async fn create_key(
     AuthenticatedStore(store): AuthenticatedStore,
-    JsonBody(NewKey { id, permissions, limits }): JsonBody<NewKey>,
+    JsonBody(CreateKeyRequest { id, permissions, limits }): JsonBody<CreateKeyRequest>,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
     let edit = AccountEdit { grants: Some(permissions), limits, ..AccountEdit::default() };
     store.create_account(AccountKind::Key, &id, edit).await?;
@@ -195,7 +198,7 @@ pub(crate) async fn edit_user(
 /// Changes a key.
 #[utoipa::path(patch, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
     request_body = AccountUpdate,
-    responses((status = 200, description = "The key, with its secret if it was renewed", body = AccountResponse),
+    responses((status = 200, description = "The key, with its secret if it was rotated", body = AccountResponse),
         (status = 409, description = "The account cannot be changed in this way, or not now")))]
 pub(crate) async fn edit_key(
     AuthenticatedStore(store): AuthenticatedStore,
@@ -248,17 +251,17 @@ pub(crate) async fn delete_key(
     Ok(DoneResponse::json(format!("deleted: the key {id}")))
 }
 
-/// Makes a link that logs a browser in, once and within an hour.
-#[utoipa::path(post, path = "/auth/links", request_body = NewLink,
+/// Creates a single-use login link that expires after an hour.
+#[utoipa::path(post, path = "/auth/links", request_body = CreateLoginLinkRequest,
     responses((status = 200, description = "The link", body = LoginLink),
         (status = 404, description = "There is no such user"),
-        (status = 409, description = "No link can be made")))]
+        (status = 409, description = "The link cannot be created")))]
 pub(crate) async fn link(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
     AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
-    JsonBody(NewLink { username }): JsonBody<NewLink>,
+    JsonBody(CreateLoginLinkRequest { username }): JsonBody<CreateLoginLinkRequest>,
 ) -> Result<Json<LoginLink>, Problem> {
     let name = username.as_deref().or(store.principal().account_name()).unwrap_or(ROOT);
     let url = state.config.public_url.clone().unwrap_or_else(|| {

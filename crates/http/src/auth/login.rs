@@ -32,7 +32,7 @@ struct LoginRequest {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct LinkLoginRequest {
-    /// What follows `#login=` in the link.
+    /// The part of the link after `#login=`.
     token: String,
 }
 
@@ -70,12 +70,12 @@ pub(crate) async fn password_login(
 fn with_session(
     state: &SharedState,
     conn: &ConnectionContext,
-    request: &HeaderMap,
+    headers: &HeaderMap,
     session: &NewSession,
     Json(token): Json<Token>,
 ) -> Result<Response, Problem> {
-    let cookie = set_cookie(state.store()?, request, Some(&session.token), state.is_https(conn));
-    let session_secret = Some(session_header(request, &session.secret));
+    let cookie = set_cookie(state.store()?, headers, Some(&session.token), state.is_https(conn));
+    let session_secret = Some(session_header(headers, &session.secret));
     Ok((cookie, Json(Token { session_secret, ..token })).into_response())
 }
 
@@ -94,7 +94,7 @@ pub(crate) async fn link_login(
     with_session(&state, &conn, &headers, &session, token_for(&principal)?)
 }
 
-/// Changes a user's own password, and ends the user's sessions and tokens.
+/// Changes a user's own password, and revokes the user's sessions and tokens.
 #[utoipa::path(post, path = "/auth/password", request_body = ChangePasswordRequest,
     responses((status = 200, description = "Done", body = DoneResponse),
         (status = 409, description = "The account cannot be changed in this way, or not now")))]

@@ -1,4 +1,4 @@
-//! The routes for logins, accounts and sessions. They translate between JSON and the store, and decide nothing.
+//! The routes for logins, accounts and sessions. They only translate between JSON and the store.
 //!
 //! - `POST /auth/login`, `/auth/link`, `/auth/password`: users log in (`login`)
 //! - `POST /oauth/token`: programs exchange a key for a token (`oauth`)
@@ -28,7 +28,7 @@ struct Token {
     access_token: String,
     /// Always `Bearer`.
     token_type: &'static str,
-    /// The seconds for which the token is valid.
+    /// The lifetime of the token, in seconds.
     expires_in: u64,
     /// If a session was opened: the value of the header `X-AKLight-Session`, which must be sent with the cookie.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,7 +49,7 @@ pub(crate) async fn jwks(State(state): State<SharedState>) -> Response {
     Json(state.authenticator.secrets().jwks()).into_response()
 }
 
-/// Returns the certificates of the cluster's authority, one for each secret.
+/// Returns the cluster's CA certificates, one for each secret.
 #[utoipa::path(get, path = "/auth/ca.pem",
     responses((status = 200, description = "PEM", body = String, content_type = "application/x-pem-file")))]
 pub(crate) async fn ca_certificates(State(state): State<SharedState>) -> Response {

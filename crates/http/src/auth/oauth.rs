@@ -46,8 +46,8 @@ pub(crate) async fn token(
 ) -> Response {
     let form = String::from_utf8_lossy(&body);
     let field = |name: &str| {
-        let mut all = form.split('&').filter_map(|field| field.split_once('='));
-        all.find(|(found, _)| *found == name).map(|(_, value)| form_decode(value))
+        let mut pairs = form.split('&').filter_map(|field| field.split_once('='));
+        pairs.find(|(key, _)| *key == name).map(|(_, value)| form_decode(value))
     };
     let (key, is_basic) = match Authorization::from_headers(&headers) {
         // Unlike plain HTTP Basic, OAuth URL-encodes the id and the secret (RFC 6749, section 2.3.1).
@@ -67,8 +67,8 @@ pub(crate) async fn token(
     let invalid = Problem::bad_request("send the form grant_type=client_credentials");
     match field("grant_type").as_deref() {
         Some("client_credentials") => {}
-        Some(_) => return error("unsupported_grant_type", &invalid),
-        None => return error("invalid_request", &invalid),
+        Some(_) => return error_response("unsupported_grant_type", &invalid),
+        None => return error_response("invalid_request", &invalid),
     }
     match principal.try_request(body.len() as u64).and_then(|()| token_for(&principal)) {
         Ok(token) => token.into_response(),
@@ -78,9 +78,9 @@ pub(crate) async fn token(
 
 fn auth_error_response(auth_error: AuthError, is_basic: bool) -> Response {
     if !matches!(auth_error, AuthError::Unauthorized(_)) {
-        return error("temporarily_unavailable", &auth_error.into());
+        return error_response("temporarily_unavailable", &auth_error.into());
     }
-    let mut response = error("invalid_client", &auth_error.into());
+    let mut response = error_response("invalid_client", &auth_error.into());
     if is_basic {
         // RFC 6749, section 5.2, requires `WWW-Authenticate` to name the scheme that the client has used.
         let scheme = HeaderValue::from_static("Basic realm=\"aklight\"");
@@ -89,7 +89,7 @@ fn auth_error_response(auth_error: AuthError, is_basic: bool) -> Response {
     response
 }
 
-fn error(code: &'static str, problem: &Problem) -> Response {
+fn error_response(code: &'static str, problem: &Problem) -> Response {
     problem.with_body(Json(OAuthError { error: code, error_description: problem.text.clone() }))
 }
 

@@ -10,7 +10,7 @@ use aklight_common::series::{self, MetricFamily, MetricType, Series};
 use aklight_store::StoreHandle;
 use foldhash::fast::RandomState;
 
-use super::{BackfillMarker, too_large};
+use super::{OutOfOrderRange, too_large};
 use crate::problem::Problem;
 
 /// The maximum size of all records of a request. A batch of 8,192 histograms, which is the default of OpenTelemetry's
@@ -21,13 +21,13 @@ const RECORDS_BYTES_MAX: usize = 128 << 20;
 const SERIES_BYTES_MAX: usize = 16 << 20;
 
 /// How far a sample's time may be ahead of the broker's clock. A later time is usually in the wrong unit.
-const AHEAD_MS_MAX: u64 = 86_400_000;
+const CLOCK_SKEW_MS_MAX: u64 = 86_400_000;
 
-/// How far the timestamp of a running total of deltas may be ahead of the broker's clock. Each total is dated after the
-/// previous one, so one timestamp far in the future would hide all following totals from queries.
-const DELTA_AHEAD_MS_MAX: u64 = 10_000;
+/// How far the timestamp of a running total of deltas may be ahead of the broker's clock. Each total gets a later
+/// timestamp than the previous one, so one timestamp far in the future would hide all following totals from queries.
+const DELTA_CLOCK_SKEW_MS_MAX: u64 = 10_000;
 
-/// How long before the first delta of a counter its initial 0 is dated. A window of one minute then contains both
+/// How far a counter's initial 0 precedes its first delta. A window of one minute then contains both
 /// samples, and `irate` shows no spike.
 const INITIAL_ZERO_MS: u64 = 15_000;
 
@@ -37,11 +37,11 @@ const INITIAL_INTERVAL_MS: u64 = 60_000;
 /// The longest sampling interval. A longer gap between two samples counts as a pause of the sender.
 const INTERVAL_MS_MAX: u64 = 300_000;
 
-/// The shortest sampling interval of a running total. Late deltas are dated a millisecond apart, and with such an
+/// The shortest sampling interval of a running total. Late deltas get timestamps a millisecond apart, and with such an
 /// interval a query would expect so many samples that it reads only some of them.
 const DELTA_INTERVAL_MS_MIN: u64 = 1_000;
 
-/// The number of recent delta ids that are stored with a total, to detect repeated deltas. The OpenTelemetry collector
+/// The number of recent delta ids that are stored with a total, to detect duplicates. The OpenTelemetry collector
 /// has up to ten requests in flight.
 const DELTA_IDS_MAX: usize = 12;
 
@@ -49,13 +49,13 @@ const DELTA_IDS_MAX: usize = 12;
 /// that is not found within this limit is stored again. PromQL counts it once.
 const SEARCH_BYTES: usize = 32 << 20;
 
-/// The length of the first period of the log that is searched. Each further period is four times as long.
+/// The length of the first search window. Each further window is four times as long.
 const INITIAL_SEARCH_MS: u64 = 1_000;
 
 /// The search goes back this much further than the time of the oldest sample, because a sender's clock may be ahead.
 const SEARCH_MARGIN_MS: u64 = 10_000;
 
-/// A response lists at most `LISTED_NAMES_MAX` rejected metrics per reason. Each name is cut to `NAME_CHARS_MAX`
+/// A response lists at most `LISTED_NAMES_MAX` rejected metrics per reason. Each name is truncated to `NAME_CHARS_MAX`
 /// characters.
 const LISTED_NAMES_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 200;
@@ -92,7 +92,7 @@ struct StoredSamples {
 struct StoredRecord {
     ts_ms: u64,
     received_ms: u64,
-    backfill: Option<BackfillMarker>,
+    out_of_order: Option<OutOfOrderRange>,
     interval_ms: u64,
     value: Option<f64>,
     /// The ids of the last deltas that were added to the value, the newest last.
@@ -102,10 +102,10 @@ struct StoredRecord {
 #[derive(Clone, Copy)]
 pub(super) struct Point {
     pub(super) ts_ms: u64,
-    /// The sample's value, or `None` to mark the end of the series.
+    /// The sample's value, or `None` for a staleness marker.
     pub(super) value: Option<f64>,
-    /// The number of the point in the request. The samples of one histogram have the same number.
-    pub(super) number: usize,
+    /// The index of the data point in the request. The samples of one histogram share it.
+    pub(super) ordinal: usize,
     /// Set if the value is a delta (a change since the previous point). This id detects a delta that is sent twice.
     pub(super) delta: Option<u32>,
 }
@@ -122,17 +122,17 @@ impl SampleBatch {
         Self { series: Vec::new(), rejections: Rejections::default(), now_ms, bytes: 0 }
     }
 
-    /// Adds samples of a series, or notes why they are rejected. Fails if the batch is too large.
+    /// Adds samples of a series, or records why they are rejected. Fails if the batch is too large.
     pub(super) fn add(
         &mut self,
         family: MetricFamily<'_>,
         labels: Vec<(&str, &str)>,
         mut samples: Vec<Point>,
     ) -> Result<(), Problem> {
-        let latest_ms = self.now_ms + AHEAD_MS_MAX;
+        let latest_ms = self.now_ms + CLOCK_SKEW_MS_MAX;
         for point in samples.extract_if(.., |point| !(1..=latest_ms).contains(&point.ts_ms)) {
             let reason = "their time is missing, or over a day ahead of the broker's clock";
-            self.rejections.add(reason, family.name, [point.number]);
+            self.rejections.add(reason, family.name, [point.ordinal]);
         }
         // The labels count towards the size limit even if the series is rejected, because checking them still costs
         // time.
@@ -148,8 +148,8 @@ impl SampleBatch {
             }
             Err(error) => {
                 self.bytes += series::DESCRIPTION_BYTES_MAX;
-                let numbers = samples.iter().map(|it| it.number);
-                self.rejections.add(&error.to_string(), family.name, numbers);
+                let ordinals = samples.iter().map(|it| it.ordinal);
+                self.rejections.add(&error.to_string(), family.name, ordinals);
             }
         }
         if self.bytes > RECORDS_BYTES_MAX { Err(too_large()) } else { Ok(()) }
@@ -167,16 +167,16 @@ impl SampleBatch {
         }
         let topics: Vec<_> = self.series.iter().map(|points| points.series.topic()).collect();
         let mut stored = vec![None; topics.len()];
-        store.latest_for_dedup(&topics, &mut |at, record| {
-            stored[at] = Some(StoredRecord::from_record(record))
+        store.latest_for_dedup(&topics, &mut |index, record| {
+            stored[index] = Some(StoredRecord::from_record(record))
         })?;
         for (points, last) in self.series.iter_mut().zip(stored) {
             (points.is_new, points.last) = (last.is_none(), last);
             points.samples.sort_by_key(|point| point.ts_ms);
         }
-        let mut found = self.search(store)?;
-        for (at, points) in self.series.iter_mut().enumerate() {
-            let found = found.remove(&at).unwrap_or_default();
+        let mut found = self.search_log(store)?;
+        for (index, points) in self.series.iter_mut().enumerate() {
+            let found = found.remove(&index).unwrap_or_default();
             points.add_deltas(&found, self.now_ms, &mut self.rejections);
             points.reject_conflicts(&found, &mut self.rejections);
         }
@@ -185,58 +185,61 @@ impl SampleBatch {
 
     /// Searches the log backwards for the points that may be stored before the newest record of their series. Returns
     /// the stored samples by the index of their series. Reads nothing if all points are in order.
-    fn search(&self, store: &StoreHandle) -> Result<BTreeMap<usize, StoredSamples>, Problem> {
+    fn search_log(&self, store: &StoreHandle) -> Result<BTreeMap<usize, StoredSamples>, Problem> {
         let (mut indexes, mut missing, mut bytes) = (HashMap::new(), 0, 0);
         let (mut from_ms, mut end_ms) = (u64::MAX, 0);
-        for (at, points) in self.series.iter().enumerate() {
+        for (index, points) in self.series.iter().enumerate() {
             let Some(last) = &points.last else { continue };
             let count = points.maybe_stored(last).len();
             if points.maybe_stored(last).iter().all(|point| last.covers(point)) {
                 continue;
             }
-            indexes.insert(points.series.topic(), at);
+            indexes.insert(points.series.topic(), index);
             (missing, bytes) = (missing + count, bytes + points.bytes());
-            let ahead_ms = last.max_ms().saturating_sub(last.received_ms);
+            let skew_ms = last.max_ms().saturating_sub(last.received_ms);
             let oldest_ms = points.samples[0].ts_ms.min(last.received_ms);
             from_ms =
-                from_ms.min(oldest_ms.saturating_sub(ahead_ms.saturating_add(SEARCH_MARGIN_MS)));
+                from_ms.min(oldest_ms.saturating_sub(skew_ms.saturating_add(SEARCH_MARGIN_MS)));
             end_ms = end_ms.max(last.received_ms + 1);
         }
-        let mut all = BTreeMap::<_, StoredSamples>::new();
+        let mut by_series = BTreeMap::<_, StoredSamples>::new();
         if indexes.is_empty() {
-            return Ok(all);
+            return Ok(by_series);
         }
         let topics: Vec<_> = indexes.keys().copied().collect();
-        let mut spans = store.time_range_reader_for_dedup(&topics, SEARCH_BYTES + 2 * bytes)?;
-        let (mut length_ms, mut is_complete) = (INITIAL_SEARCH_MS, true);
+        let mut reader = store.time_range_reader_for_dedup(&topics, SEARCH_BYTES + 2 * bytes)?;
+        let (mut window_ms, mut is_complete) = (INITIAL_SEARCH_MS, true);
         while is_complete && missing > 0 && end_ms > from_ms {
-            let start_ms = end_ms.saturating_sub(length_ms).max(from_ms);
-            is_complete = spans.read(&(start_ms * 1000..end_ms * 1000), &mut |_, _, record| {
-                let Some(&at) = indexes.get(record.topic) else { return };
+            let start_ms = end_ms.saturating_sub(window_ms).max(from_ms);
+            is_complete = reader.read(&(start_ms * 1000..end_ms * 1000), &mut |_, _, record| {
+                let Some(&index) = indexes.get(record.topic) else { return };
                 let (stored, found) =
-                    (StoredRecord::from_record(record), all.entry(at).or_default());
-                let samples = &self.series[at].samples;
+                    (StoredRecord::from_record(record), by_series.entry(index).or_default());
+                let samples = &self.series[index].samples;
                 let point = samples.binary_search_by_key(&stored.ts_ms, |point| point.ts_ms);
                 let is_new = found.values.insert(stored.ts_ms, stored.value).is_none();
                 found.deltas.extend(stored.deltas);
-                // The total of a delta may have another time than the delta, so deltas never end the search early.
-                if is_new && point.is_ok_and(|nth| samples[nth].delta.is_none()) {
+                // The total of a delta may have a different timestamp than the delta, so deltas never end the search
+                // early.
+                if is_new && point.is_ok_and(|position| samples[position].delta.is_none()) {
                     missing = missing.saturating_sub(1);
                 }
             })?;
-            (end_ms, length_ms) = (start_ms, length_ms.saturating_mul(4));
+            (end_ms, window_ms) = (start_ms, window_ms.saturating_mul(4));
         }
-        Ok(all)
+        Ok(by_series)
     }
 
     /// Moves all samples of a series to its first entry, and removes its other entries.
     fn merge_duplicate_series(&mut self) {
-        let mut firsts =
+        let mut first_indexes =
             HashMap::with_capacity_and_hasher(self.series.len(), RandomState::default());
         let topics = self.series.iter().map(|points| points.series.topic()).enumerate();
-        let positions = topics.map(|(at, topic)| (at, *firsts.entry(topic).or_insert(at)));
-        for (at, first) in positions.filter(|(at, first)| at != first).collect::<Vec<_>>() {
-            let samples = mem::take(&mut self.series[at].samples);
+        let positions =
+            topics.map(|(index, topic)| (index, *first_indexes.entry(topic).or_insert(index)));
+        for (index, first) in positions.filter(|(index, first)| index != first).collect::<Vec<_>>()
+        {
+            let samples = mem::take(&mut self.series[index].samples);
             self.series[first].samples.extend(samples);
         }
         self.series.retain(|points| !points.samples.is_empty());
@@ -248,7 +251,7 @@ impl SampleBatch {
             let topic = points.series.topic();
             let Some(reason) = points.is_new.then(|| reason(topic)).flatten() else { return true };
             let name = series::display_name(topic).unwrap_or_default();
-            self.rejections.add(reason, &name, points.samples.iter().map(|point| point.number));
+            self.rejections.add(reason, &name, points.samples.iter().map(|point| point.ordinal));
             false
         });
     }
@@ -263,19 +266,19 @@ impl StoredRecord {
         Self {
             ts_ms: ms("ts"),
             received_ms: record.time_us / 1000,
-            backfill: BackfillMarker::from_payload(payload),
+            out_of_order: OutOfOrderRange::from_payload(payload),
             interval_ms: ms("interval_ms"),
             value: series::value(payload).flatten(),
             deltas: deltas.filter_map(|id| u32::from_str_radix(id, 16).ok()).collect(),
         }
     }
 
-    /// Returns the greatest time of the series' samples up to this record, in Unix milliseconds.
+    /// Returns the series' highest timestamp up to this record, in Unix milliseconds.
     fn max_ms(&self) -> u64 {
-        self.backfill.map_or(self.ts_ms, |marker| marker.max_ms.cast_unsigned())
+        self.out_of_order.map_or(self.ts_ms, |range| range.max_ms.cast_unsigned())
     }
 
-    /// Whether this record alone shows that a point, or another one with its time, is stored.
+    /// Whether this record alone shows that a point, or another one with its timestamp, is stored.
     fn covers(&self, point: &Point) -> bool {
         point.delta.map_or(point.ts_ms == self.ts_ms, |id| self.deltas.contains(&id))
     }
@@ -289,17 +292,17 @@ impl SeriesSamples {
     /// Returns the points that may be stored already, given the newest record of the series. The points must be sorted.
     fn maybe_stored(&self, last: &StoredRecord) -> &[Point] {
         let is_old = |point: &Point| point.ts_ms <= last.max_ms() || last.covers(point);
-        &self.samples[..self.samples.iter().rposition(is_old).map_or(0, |at| at + 1)]
+        &self.samples[..self.samples.iter().rposition(is_old).map_or(0, |index| index + 1)]
     }
 
     /// Turns deltas into running totals, and removes those that were added before. A delta that is not finite is
-    /// rejected, because it would ruin the total.
+    /// rejected, because it would corrupt the total.
     fn add_deltas(&mut self, found: &StoredSamples, now_ms: u64, rejections: &mut Rejections) {
         self.samples.retain(|point| {
             let Some(id) = point.delta else { return true };
             if point.value.is_some_and(|value| !value.is_finite()) {
                 let name = series::display_name(self.series.topic()).unwrap_or_default();
-                rejections.add("a delta must be a finite number", &name, [point.number]);
+                rejections.add("a delta must be a finite number", &name, [point.ordinal]);
                 return false;
             }
             let is_added =
@@ -312,8 +315,10 @@ impl SeriesSamples {
             (last_ms, total.filter(|it| it.is_finite()).unwrap_or_default());
         for point in self.samples.iter_mut().filter(|point| point.delta.is_some()) {
             total += point.value.unwrap_or_default();
-            // Each total is dated after the previous one. Otherwise the counter would seem to have restarted.
-            last_ms = point.ts_ms.min(now_ms + DELTA_AHEAD_MS_MAX).max(last_ms.saturating_add(1));
+            // Each total gets a later timestamp than the previous one. Otherwise the counter would appear to have been
+            // reset.
+            last_ms =
+                point.ts_ms.min(now_ms + DELTA_CLOCK_SKEW_MS_MAX).max(last_ms.saturating_add(1));
             (point.ts_ms, point.value) = (last_ms, Some(total));
         }
         // The total is known to begin at 0. Without this sample, rules and `increase` would miss the first delta.
@@ -339,11 +344,11 @@ impl SeriesSamples {
                 previous = Some((point.ts_ms, point.value));
                 return true;
             };
-            if !is_same(value, point.value) {
+            if !is_same_value(value, point.value) {
                 let reason =
                     "another point has the same name, labels and time (set service.instance.id)";
                 let name = series::display_name(self.series.topic()).unwrap_or_default();
-                rejections.add(reason, &name, [point.number]);
+                rejections.add(reason, &name, [point.ordinal]);
             }
             false
         });
@@ -365,7 +370,7 @@ impl SeriesSamples {
     ) -> impl Iterator<Item = Range<usize>> {
         let mut last = self.last.as_ref().map(|last| (last.ts_ms, last.interval_ms));
         let mut deltas = self.last.as_ref().map(|last| last.deltas.clone()).unwrap_or_default();
-        let mut backfill = self.last.as_ref().and_then(|last| last.backfill);
+        let mut out_of_order = self.last.as_ref().and_then(|last| last.out_of_order);
         let mut max_ms = self.last.as_ref().map_or(0, StoredRecord::max_ms);
         self.samples.iter().map(move |point| {
             let interval_ms = last.map_or(INITIAL_INTERVAL_MS, |(last_ms, interval_ms)| {
@@ -386,16 +391,16 @@ impl SeriesSamples {
                 // `deltas` is inserted as the first field, so that it is not confused with a label of the same name.
                 let field = format!("\"deltas\":\"{}\",", ids.join(" "));
                 out.splice(start + 1..start + 1, field.into_bytes());
-            } else if backfill.is_some() || point.ts_ms < max_ms {
+            } else if out_of_order.is_some() || point.ts_ms < max_ms {
                 let [ts_ms, now_ms] = [point.ts_ms, now_ms].map(u64::cast_signed);
-                let first = BackfillMarker { max_ms: ts_ms, from_ms: ts_ms, received_ms: now_ms };
-                let marker = backfill.get_or_insert(first);
+                let first = OutOfOrderRange { max_ms: ts_ms, from_ms: ts_ms, received_ms: now_ms };
+                let range = out_of_order.get_or_insert(first);
                 if point.ts_ms < max_ms {
-                    (marker.from_ms, marker.received_ms) = (marker.from_ms.min(ts_ms), now_ms);
+                    (range.from_ms, range.received_ms) = (range.from_ms.min(ts_ms), now_ms);
                 }
                 max_ms = max_ms.max(point.ts_ms);
-                marker.max_ms = max_ms.cast_signed();
-                out.splice(start + 1..start + 1, marker.to_field().into_bytes());
+                range.max_ms = max_ms.cast_signed();
+                out.splice(start + 1..start + 1, range.to_field().into_bytes());
             }
             start..out.len()
         })
@@ -403,7 +408,7 @@ impl SeriesSamples {
 }
 
 /// Whether two values are equal. All kinds of NaN count as equal, because a payload does not distinguish them.
-fn is_same(one: Option<f64>, other: Option<f64>) -> bool {
+fn is_same_value(one: Option<f64>, other: Option<f64>) -> bool {
     one == other || one.is_some_and(f64::is_nan) && other.is_some_and(f64::is_nan)
 }
 
@@ -431,9 +436,9 @@ impl fmt::Display for Rejections {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} points were refused, and the others are stored.", self.count())?;
         for (reason, names) in &self.names_by_reason {
-            let more = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
+            let suffix = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
             let names = names[..names.len().min(LISTED_NAMES_MAX)].join(", ");
-            write!(f, " Refused because {reason}: {names}{more}.")?;
+            write!(f, " Refused because {reason}: {names}{suffix}.")?;
         }
         Ok(())
     }

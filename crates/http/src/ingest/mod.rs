@@ -4,15 +4,15 @@
 //!
 //! - A sender retries a request whose response it has not received. A sample is skipped only if the log has it. For
 //!   samples that are older than the newest one, the log is searched backwards.
-//! - A delta is added to the newest value, because PromQL expects counters that keep growing. Each total is stored with
+//! - A delta is added to the newest value, because PromQL expects cumulative counters. Each total is stored with
 //!   the ids of its latest deltas, so that no delta is added twice.
 //! - A series without a stored sample is new, and is rejected if a limit is reached.
 //!
-//! These checks use only the log. So they still work after a restart, and when the sender changes to another broker.
+//! These checks use only the log. So they still work after a restart, and when the sender switches to another broker.
 
-mod backfill;
 mod batch;
 pub(super) mod otlp;
+mod out_of_order;
 pub(super) mod remote_write;
 
 use std::collections::HashMap;
@@ -23,9 +23,9 @@ use aklight_common::series;
 use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_store::StoreHandle;
 use axum::http::StatusCode;
-pub(super) use backfill::BackfillMarker;
 use batch::{Rejections, SampleBatch, SeriesSamples};
 use bytes::{Buf, Bytes};
+pub(super) use out_of_order::OutOfOrderRange;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -34,13 +34,13 @@ use super::SharedState;
 use super::problem::Problem;
 use crate::HttpConfig;
 
-/// The maximum number of requests that are decoded or stored at a time. Each may take some hundred megabytes.
+/// The maximum number of requests that are decoded or stored at a time. Each may take a few hundred megabytes.
 const REQUESTS_MAX: usize = 4;
 
 /// How many of these requests one account may have, so that its expensive requests do not block other senders.
 const ACCOUNT_REQUESTS_MAX: usize = REQUESTS_MAX - 1;
 
-/// How long a request waits while `REQUESTS_MAX` others are running. Senders give up after ten seconds.
+/// How long a request waits while `REQUESTS_MAX` others are running. Senders time out after ten seconds.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum size of a body after decompression. Ten thousand points take about a tenth of it.
@@ -50,7 +50,7 @@ const DECODED_BYTES_MAX: usize = 16 << 20;
 /// hundred bytes in memory.
 const FIELDS_MAX: usize = 1_000_000;
 
-/// The nesting depth up to which fields are counted. The decoder (prost) rejects messages that are nested more deeply.
+/// The nesting depth up to which fields are counted. prost rejects messages that are nested more deeply.
 const NESTING_MAX: usize = 100;
 
 /// The records of a request are stored in chunks of about this size, so that other clients are served between them.
@@ -85,7 +85,7 @@ impl IngestState {
         store: &StoreHandle,
         decode: impl FnOnce(&mut SampleBatch) -> Result<(), Problem> + Send + 'static,
     ) -> Result<Rejections, Problem> {
-        let mut batch = blocking(store, move |store| {
+        let mut batch = run_blocking(store, move |store| {
             let mut batch = SampleBatch::new(store.now_us() / 1000);
             decode(&mut batch).map(|()| batch)
         })
@@ -93,18 +93,18 @@ impl IngestState {
         let _delta_guard =
             if batch.has_deltas() { Some(self.delta_lock.lock().await) } else { None };
         store.strict_read_barrier().await?;
-        batch = blocking(store, move |store| batch.deduplicate(store).map(|()| batch)).await?;
+        batch = run_blocking(store, move |store| batch.deduplicate(store).map(|()| batch)).await?;
         let has_new = |batch: &SampleBatch| batch.series.iter().any(|points| points.is_new);
         let mut create_guard = None;
         if has_new(&batch) {
             create_guard = Some(self.create_lock.lock().await);
             let limits = (self.series_max, self.source_series_max);
-            batch =
-                blocking(store, move |store| Ok(apply_series_limits(batch, store, limits))).await?;
+            batch = run_blocking(store, move |store| Ok(apply_series_limits(batch, store, limits)))
+                .await?;
         }
         let _create_guard = create_guard.filter(|_| has_new(&batch));
         write(store, &batch.series).await?;
-        // Freeing ten thousand series takes some milliseconds, for which the sender need not wait.
+        // Freeing ten thousand series takes a few milliseconds, for which the sender need not wait.
         tokio::task::spawn_blocking(move || drop(batch.series));
         Ok(batch.rejections)
     }
@@ -120,7 +120,7 @@ async fn store(
         timeout(QUEUE_TIMEOUT, state.ingest.permits.acquire(store.principal().name())).await;
     let permit = permit
         .map_err(|_| Problem::unavailable("too many concurrent ingest requests: try again"))?;
-    // The task continues if the client leaves, so the permit and the locks are held until the store is done.
+    // The task continues if the client disconnects, so the permit and the locks are held until the store is done.
     let task = tokio::spawn(async move {
         let _permit = permit;
         state.ingest.store(&store, decode).await
@@ -128,8 +128,8 @@ async fn store(
     task.await.map_err(|_| Problem::shutting_down())?
 }
 
-/// Runs `work` on a thread of its own.
-async fn blocking(
+/// Runs `work` on a blocking thread.
+async fn run_blocking(
     store: &StoreHandle,
     work: impl FnOnce(&StoreHandle) -> Result<SampleBatch, Problem> + Send + 'static,
 ) -> Result<SampleBatch, Problem> {
@@ -141,13 +141,13 @@ async fn blocking(
 fn apply_series_limits(
     mut batch: SampleBatch,
     store: &StoreHandle,
-    (all_max, source_max): (usize, usize),
+    (total_max, source_max): (usize, usize),
 ) -> SampleBatch {
-    let (mut all, mut sources) = (store.series_count(None), HashMap::new());
-    let total_limit_reason = format!("the log has {all_max} series (--max-series)");
+    let (mut total, mut sources) = (store.series_count(None), HashMap::new());
+    let total_limit_reason = format!("the log has {total_max} series (--max-series)");
     let source_limit_reason = format!("their source has {source_max} series (--max-source-series)");
     batch.reject_new(|topic| {
-        if all >= all_max {
+        if total >= total_max {
             return Some(&total_limit_reason);
         }
         let source = series::source(topic);
@@ -156,17 +156,18 @@ fn apply_series_limits(
         if *count >= source_max {
             return Some(&source_limit_reason);
         }
-        (all, *count) = (all + 1, *count + 1);
+        (total, *count) = (total + 1, *count + 1);
         None
     });
     batch
 }
 
 /// Stores the samples. The samples of one series go into one batch, so they are stored atomically.
-async fn write(store: &StoreHandle, all: &[SeriesSamples]) -> Result<(), Problem> {
-    let mut rest = all.iter().peekable();
-    let mut payloads =
-        Vec::with_capacity(all.iter().map(SeriesSamples::bytes).sum::<usize>().min(CHUNK_BYTES));
+async fn write(store: &StoreHandle, samples: &[SeriesSamples]) -> Result<(), Problem> {
+    let mut rest = samples.iter().peekable();
+    let mut payloads = Vec::with_capacity(
+        samples.iter().map(SeriesSamples::bytes).sum::<usize>().min(CHUNK_BYTES),
+    );
     while rest.peek().is_some() {
         let (mut chunk, mut bytes) = (Vec::new(), 0);
         let now_ms = store.now_us() / 1000;
@@ -191,8 +192,8 @@ fn too_large() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large: send smaller batches")
 }
 
-/// Decodes a request in Protocol Buffers, unless it would take too much memory. Its metrics stay encoded, and are
-/// decoded one at a time. That is faster, because each metric reuses memory that is still in the processor's cache.
+/// Decodes a protobuf request, unless it would take too much memory. Its metrics stay encoded, and are
+/// decoded one at a time. That is faster, because each metric reuses memory that is still in the CPU cache.
 fn decode_request<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Problem> {
     // The fields of a short body are not counted. Each takes at least two bytes, so they cannot exceed the limit.
     if bytes.len() > 2 * FIELDS_MAX && count_fields(&bytes, NESTING_MAX) > FIELDS_MAX {

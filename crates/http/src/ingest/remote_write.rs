@@ -17,8 +17,8 @@ use crate::body::header_text;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
-/// The NaN by which Prometheus signals that a series has ended.
-const STALE_BITS: u64 = 0x7ff0_0000_0000_0002;
+/// Prometheus's staleness marker.
+const STALE_NAN_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 #[derive(Message)]
 struct WriteRequest {
@@ -50,7 +50,7 @@ struct Sample {
     #[prost(double, tag = "1")]
     value: f64,
     #[prost(int64, tag = "2")]
-    ms: i64,
+    ts_ms: i64,
 }
 
 /// Stores samples that Prometheus sends by remote write 1.0.
@@ -74,14 +74,14 @@ pub(crate) async fn write(
         let text = "send remote write 1.0, with the header Content-Type: application/x-protobuf";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
-    let rejections = super::store(state, store, move |batch| add(&body, batch)).await?;
+    let rejections = super::store(state, store, move |batch| add_samples(&body, batch)).await?;
     if rejections.count() > 0 {
         return Err(Problem::bad_request(rejections));
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn add(body: &[u8], batch: &mut SampleBatch) -> Result<(), Problem> {
+fn add_samples(body: &[u8], batch: &mut SampleBatch) -> Result<(), Problem> {
     let invalid =
         |error| Problem::bad_request(format!("the body is not compressed with Snappy: {error}"));
     if snap::raw::decompress_len(body).map_err(invalid)? > DECODED_BYTES_MAX {
@@ -89,23 +89,28 @@ fn add(body: &[u8], batch: &mut SampleBatch) -> Result<(), Problem> {
     }
     let request: WriteRequest =
         decode_request(snap::raw::Decoder::new().decompress_vec(body).map_err(invalid)?.into())?;
-    let mut numbers = 0..;
+    let mut ordinals = 0..;
     for series in request.series {
         let TimeSeries { labels, samples, histograms } = decode(&series[..])?;
         let name = labels.iter().find(|label| label.name == NAME).map_or("", |label| &label.value);
         if !histograms.is_empty() {
-            let points = numbers.by_ref().take(histograms.len());
+            let points = ordinals.by_ref().take(histograms.len());
             batch.rejections.add("native histograms are not supported", name, points);
         }
-        let point = |(sample, number): (&Sample, usize)| {
-            let value = Some(sample.value).filter(|value| value.to_bits() != STALE_BITS);
-            Point { ts_ms: sample.ms.try_into().unwrap_or_default(), value, number, delta: None }
+        let point = |(sample, ordinal): (&Sample, usize)| {
+            let value = Some(sample.value).filter(|value| value.to_bits() != STALE_NAN_BITS);
+            Point {
+                ts_ms: sample.ts_ms.try_into().unwrap_or_default(),
+                value,
+                ordinal,
+                delta: None,
+            }
         };
-        let points: Vec<_> = samples.iter().zip(numbers.by_ref()).map(point).collect();
+        let points: Vec<_> = samples.iter().zip(ordinals.by_ref()).map(point).collect();
         let mut names: Vec<_> = labels.iter().map(|label| &label.name).collect();
         names.sort_unstable();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
-            let rejected = points.iter().map(|it| it.number);
+            let rejected = points.iter().map(|it| it.ordinal);
             batch.rejections.add("two labels have the same name", name, rejected);
         } else if !points.is_empty() {
             let labels =

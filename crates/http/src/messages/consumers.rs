@@ -1,4 +1,4 @@
-//! `/messages/consumers`: shows how far the persistent consumers of the line protocol have read, and rewinds them.
+//! `/messages/consumers`: shows the offsets and lag of the line protocol's persistent consumers, and rewinds them.
 //!
 //! The cluster stores a consumer's positions, but not its patterns. So the lag counts the records of all topics.
 
@@ -67,5 +67,5 @@ pub(crate) async fn rewind(
     body: Bytes,
 ) -> Result<Json<ListedConsumer>, Problem> {
     let RewindRequest { to } = parse_object(&body)?;
-    Ok(Json(store.rewind(&id, to.us(store.now_us())).await?.into()))
+    Ok(Json(store.rewind(&id, to.unix_us(store.now_us())).await?.into()))
 }

@@ -40,8 +40,9 @@ impl Encoding {
         attributes: RecordAttributes<'_>,
     ) -> Self {
         let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
-        let all = is_text(key) && is_text(payload) && attributes.headers().all(|(_, v)| is_text(v));
-        if all { Self::Text } else { Self::Base64 }
+        let is_utf8 =
+            is_text(key) && is_text(payload) && attributes.headers().all(|(_, v)| is_text(v));
+        if is_utf8 { Self::Text } else { Self::Base64 }
     }
 
     pub(super) fn is_text(&self) -> bool {
@@ -95,7 +96,7 @@ impl MessageContent {
         for (name, value) in headers {
             if !(1..=HEADER_NAME_BYTES_MAX).contains(&name.len()) {
                 return Err(Problem::bad_request(format!(
-                    "the name of a header or an attribute has 1 to {HEADER_NAME_BYTES_MAX} bytes"
+                    "a header or attribute name must have 1 to {HEADER_NAME_BYTES_MAX} bytes"
                 )));
             }
             let value = encoding.decode(value)?;
@@ -105,7 +106,7 @@ impl MessageContent {
         // Clients of the line protocol could not read a longer message.
         if bytes > LINE_BYTES_MAX {
             return Err(Problem::bad_request(format!(
-                "a message has at most {LINE_BYTES_MAX} bytes, and this one has {bytes}"
+                "the message has {bytes} bytes, but the limit is {LINE_BYTES_MAX}"
             )));
         }
         Ok(Self { key, payload, attributes })
@@ -130,8 +131,8 @@ pub(super) fn one_or_many<T: DeserializeOwned>(
     if !body.trim_ascii().starts_with(b"[") {
         return Ok(vec![convert(parse_object(body)?)?]);
     }
-    let all: Vec<&RawValue> = parse(body)?;
-    if !(1..=MESSAGES_MAX).contains(&all.len()) {
+    let items: Vec<&RawValue> = parse(body)?;
+    if !(1..=MESSAGES_MAX).contains(&items.len()) {
         return Err(Problem::bad_request(format!("send 1 to {MESSAGES_MAX} messages at once")));
     }
     let read = |(index, item): (usize, &&RawValue)| {
@@ -139,7 +140,7 @@ pub(super) fn one_or_many<T: DeserializeOwned>(
             Problem::bad_request(format!("the message at index {index}: {}", problem.text))
         })
     };
-    all.iter().enumerate().map(read).collect()
+    items.iter().enumerate().map(read).collect()
 }
 
 fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, Problem> {

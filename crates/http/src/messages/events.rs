@@ -5,7 +5,7 @@
 //! data: {"topic":"news","partition":0,"offset":45,"time":1795233755011,"key":"news","data":"hello"}
 //! ```
 //!
-//! The id holds the next offset of every partition. So a client can continue after any event, at any broker. The id
+//! The id holds the next offset of every partition. So a client can resume after any event, at any broker. The id
 //! differs between streams. The `data` line does not, so it is encoded once for all of them ([`FanoutCache`]).
 
 use std::borrow::Cow;
@@ -49,7 +49,7 @@ struct RecordEvent<'a> {
 /// Writes the `data` line of a record, and the empty line that ends its event. Returns their length.
 fn put_data<T>(
     out: &mut Vec<u8>,
-    at: (PartitionId, Offset),
+    (partition, offset): (PartitionId, Offset),
     topic: &[u8],
     record: &RawRecord<'_, T>,
 ) -> usize {
@@ -57,8 +57,8 @@ fn put_data<T>(
     let encoding = Encoding::for_message(key, payload, attributes);
     let event = RecordEvent {
         topic: String::from_utf8_lossy(topic),
-        partition: at.0.0,
-        offset: at.1.0,
+        partition: partition.0,
+        offset: offset.0,
         time: time_us / 1000,
         key: (!attributes.has_null_key()).then(|| encoding.encode(key)),
         data: (!attributes.has_null_payload()).then(|| encoding.encode(payload)),
@@ -106,8 +106,8 @@ impl SseBuffer {
     fn put_id(&mut self) -> usize {
         let start = self.tail.len();
         for (partition, offset) in self.positions.iter().enumerate() {
-            let before = if partition == 0 { "id: " } else { "," };
-            let _ = write!(self.tail, "{before}{partition}:{offset}");
+            let separator = if partition == 0 { "id: " } else { "," };
+            let _ = write!(self.tail, "{separator}{partition}:{offset}");
         }
         self.tail.push(b'\n');
         self.tail.len() - start
@@ -119,8 +119,8 @@ impl SseBuffer {
         if end - start < LONG_LINE_BYTES {
             self.tail.extend_from_slice(&lines.text()[start..end]);
         } else {
-            let before = std::mem::take(&mut self.tail).into();
-            self.chunks.extend([before, lines.text().slice(start..end)]);
+            let buffered = std::mem::take(&mut self.tail).into();
+            self.chunks.extend([buffered, lines.text().slice(start..end)]);
         }
         end - start
     }
@@ -147,7 +147,7 @@ impl SseBuffer {
         store: &StoreHandle,
         fanout: &FanoutCache,
     ) -> Result<(u64, Offset), StoreError> {
-        let (partition, at, base) =
+        let (partition, index, base) =
             (pending.partition, pending.partition.0 as usize, batch.header.base_offset);
         let filter = |topic| {
             let subscribed =
@@ -155,11 +155,11 @@ impl SseBuffer {
             let from = subscribed.map(|name| store.deleted_before(name, partition));
             Some(from.map(|from| (topic, from.max(pending.from))))
         };
-        // `lines` is filled only when the first subscribed record is found. So a batch that no stream wants is never
-        // encoded.
+        // `lines` is filled only when the first subscribed record is found. So a batch that no stream subscribes to is
+        // never encoded.
         let (mut records, mut lines) = (batch.stored_records(), None);
         let (mut sent, mut next) = (0, base);
-        while self.budgets[at] > 0
+        while self.budgets[index] > 0
             && let Some(record) = records.next(filter)
         {
             let (record, offset) = (record?, next);
@@ -172,13 +172,13 @@ impl SseBuffer {
                     put_data(out, (partition, offset), topic, record);
                 })?);
             }
-            self.positions[at] = next;
+            self.positions[index] = next;
             let mut bytes = self.put_id();
             bytes += match lines.as_ref().and_then(Option::as_ref) {
                 Some(lines) => self.put_shared(lines, (offset.0 - base.0) as usize),
                 None => put_data(&mut self.tail, (partition, offset), topic, &record),
             };
-            self.budgets[at] = self.budgets[at].saturating_sub(bytes);
+            self.budgets[index] = self.budgets[index].saturating_sub(bytes);
             sent += 1;
         }
         Ok((sent, next.max(pending.from)))

@@ -8,7 +8,7 @@
 //! - `/messages/consumers`: shows the lag of persistent consumers, and rewinds them (`consumers`)
 //!
 //! The handlers only translate. The store checks the permissions for each topic and queue. `content` reads bodies and
-//! keeps bytes that are not text intact. `times` reads durations and times.
+//! keeps bytes that are not text intact. `times` parses durations and timestamps.
 
 pub(super) mod consumers;
 mod content;

@@ -34,11 +34,11 @@ use crate::{AuthenticatedStore, SharedState, csrf};
 /// The maximum number of attributes of a message. It leaves space for the headers that a queue adds.
 const ATTRIBUTES_MAX: usize = HEADERS_MAX - 10;
 
-/// A duration is a text such as `20s` or `500ms`, or a number of seconds.
+/// A duration is a string such as `20s` or `500ms`, or a number of seconds.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewMessage {
-    /// A text, or any other JSON, which is then stored as it was sent.
+    /// A string, or any other JSON, which is then stored as it was sent.
     #[schema(value_type = Value, example = "resize 18.png")]
     data: Box<RawValue>,
     /// The messages of a group are delivered in order, one at a time.
@@ -49,7 +49,7 @@ struct NewMessage {
     /// The duration after which the message is deleted, unless it is in flight.
     #[schema(value_type = Option<NumberOrText>)]
     ttl: Option<DurationMillis>,
-    /// For five minutes, a further message with this value is dropped, and gets the id of the first.
+    /// The deduplication id. For five minutes, a duplicate is dropped and gets the id of the first message.
     dedup: Option<String>,
     /// Names must not begin with `$`.
     #[serde(default)]
@@ -72,11 +72,12 @@ impl NewMessage {
         if attributes.len() > ATTRIBUTES_MAX || attributes.keys().any(|name| name.starts_with('$'))
         {
             return Err(Problem::bad_request(format!(
-                "a message has at most {ATTRIBUTES_MAX} attributes, and their names do not begin with '$'"
+                "a message must have at most {ATTRIBUTES_MAX} attributes, and their names must not begin with '$'"
             )));
         }
         let mut content = MessageContent::read(encoding, group, &data, attributes)?;
-        let [delay, ttl] = [delay, ttl].map(|span| span.map(|DurationMillis(ms)| ms.to_string()));
+        let [delay, ttl] =
+            [delay, ttl].map(|duration| duration.map(|DurationMillis(ms)| ms.to_string()));
         for (name, value) in [(header::DELAY, delay), (header::TTL, ttl), (header::DEDUP, dedup)] {
             if let Some(value) = value {
                 content.attributes.push(name, value.as_bytes());
@@ -94,7 +95,7 @@ pub(crate) struct SendResponse {
 
 /// Sends one message, or an array of them.
 ///
-/// All of them are stored, or none. The queue is created if it does not exist.
+/// The messages are stored atomically. The queue is created if it does not exist.
 #[utoipa::path(post, path = "/messages/messages/queue/{name}", params(QueuePath),
     request_body = NewMessages,
     responses((status = 200, description = "A majority of the brokers has the messages", body = SendResponse),
@@ -146,9 +147,9 @@ struct ReceiveResponse {
 #[derive(Serialize, ToSchema)]
 struct ReceivedMessage {
     id: u64,
-    /// Needed to acknowledge or return the message, or to extend its visibility timeout.
+    /// Needed to acknowledge or nack the message, or to extend its visibility timeout.
     receipt: String,
-    /// How often the message has been delivered, this time included.
+    /// The delivery count, including this delivery.
     attempt: u32,
     /// Empty if the message has no group.
     group: String,
@@ -157,7 +158,7 @@ struct ReceivedMessage {
     attributes: BTreeMap<String, String>,
     /// When the message was sent, in Unix milliseconds.
     sent_ms: u64,
-    /// Left out for `text`.
+    /// Omitted for `text`.
     #[serde(default, skip_serializing_if = "Encoding::is_text")]
     encoding: Encoding,
 }
@@ -187,7 +188,7 @@ impl From<DeliveredMessage<'_>> for ReceivedMessage {
 #[utoipa::path(get, path = "/messages/messages/queue/{name}",
     params(QueuePath, ReceiveQuery, ("X-AKLight-Take" = Option<String>, Header, nullable = false, example = "1",
         description = "Shows that a browser sends this request on purpose. Other programs do not need it")),
-    responses((status = 200, description = "The messages, or none if the wait is over", body = ReceiveResponse)))]
+    responses((status = 200, description = "The messages, or none if the wait timed out", body = ReceiveResponse)))]
 pub(crate) async fn receive(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
@@ -234,10 +235,10 @@ pub(crate) struct ReceiptPath {
     receipt: Receipt,
 }
 
-/// Builds the response to an ack, a nack or an extension. `effects` is the store's result, and is `[true]` if the
-/// receipt was valid. The last argument is the verb for the response.
-fn outcome(effects: &[bool], receipt: Receipt, verb: &str) -> Result<Json<DoneResponse>, Problem> {
-    if effects == [true] {
+/// Builds the response to an ack, a nack or an extension. `applied` is the store's result, and is `[true]` if the
+/// receipt was valid. `verb` is shown in the response.
+fn respond(applied: &[bool], receipt: Receipt, verb: &str) -> Result<Json<DoneResponse>, Problem> {
+    if applied == [true] {
         return Ok(DoneResponse::json(format!("{verb}: {receipt}")));
     }
     let text = format!(
@@ -254,7 +255,7 @@ pub(crate) async fn ack(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    outcome(&store.queue(name).ack(&[receipt]).await?, receipt, "finished")
+    respond(&store.queue(name).ack(&[receipt]).await?, receipt, "finished")
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -273,7 +274,7 @@ struct NackRequest {
 #[serde(deny_unknown_fields)]
 pub(crate) struct NoQuery {}
 
-/// Returns a message to its position in the queue. After its last attempt, it becomes a dead letter.
+/// Nacks a message, which keeps its position in the queue. After its last attempt, it becomes a dead letter.
 #[utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/return", params(ReceiptPath),
     request_body = Option<NackRequest>,
     responses((status = 200, description = "Done", body = DoneResponse),
@@ -286,7 +287,7 @@ pub(crate) async fn nack(
 ) -> Result<Json<DoneResponse>, Problem> {
     let NackRequest { delay, reason } = parse_object(&body)?;
     let delay_ms = delay.map_or(0, DurationMillis::saturating_ms);
-    outcome(&store.queue(name).nack(&[receipt], delay_ms, &reason).await?, receipt, "returned")
+    respond(&store.queue(name).nack(&[receipt], delay_ms, &reason).await?, receipt, "returned")
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -310,8 +311,8 @@ pub(crate) async fn extend(
 ) -> Result<Json<DoneResponse>, Problem> {
     let (ExtendRequest { hold: timeout }, queue) = (parse_object(&body)?, store.queue(name));
     let timeout_ms = match timeout {
-        Some(span) => span.saturating_ms(),
+        Some(duration) => duration.saturating_ms(),
         None => queue.settings().await?.unwrap_or_default().visibility_timeout_ms,
     };
-    outcome(&queue.set_visibility_timeout(&[receipt], timeout_ms).await?, receipt, "held")
+    respond(&queue.set_visibility_timeout(&[receipt], timeout_ms).await?, receipt, "held")
 }

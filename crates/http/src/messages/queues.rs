@@ -1,4 +1,4 @@
-//! `/messages/queues`: creates, shows, changes, empties and deletes queues.
+//! `/messages/queues`: creates, shows, changes, purges and deletes queues.
 //!
 //! A queue is shown in the JSON form of [`QueueView`], which AKLight's own programs read.
 
@@ -24,7 +24,7 @@ pub(crate) struct QueuePath {
     pub(super) name: QueueName,
 }
 
-/// A setting that is left out keeps its value. In a new queue it has its default.
+/// An omitted setting keeps its value. In a new queue it has its default.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct QueueChange {
@@ -44,7 +44,7 @@ struct QueueChange {
     #[serde(default, deserialize_with = "deserialize_present")]
     #[schema(value_type = Option<u32>, minimum = 1)]
     attempts: Option<Option<u32>>,
-    /// The queue for dead letters. The default is null: the queue's name with `.dead`.
+    /// The dead-letter queue. The default is null: the queue's name with `.dead`.
     #[serde(default, deserialize_with = "deserialize_present")]
     #[schema(value_type = Option<String>)]
     dead: Option<Option<QueueName>>,
@@ -78,7 +78,7 @@ pub(crate) struct Queues {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RedriveRequest {
-    /// The queue that gets the messages. By default, each returns to the queue that it came from.
+    /// The destination queue. By default, each message returns to its source queue.
     #[schema(value_type = Option<String>)]
     to: Option<QueueName>,
 }
@@ -89,7 +89,7 @@ pub(crate) struct RedriveResponse {
     moved: u64,
 }
 
-async fn view(queue: &aklight_store::QueueHandle) -> Result<Json<QueueView>, Problem> {
+async fn view_response(queue: &aklight_store::QueueHandle) -> Result<Json<QueueView>, Problem> {
     let name = queue.name();
     let missing = || Problem::new(StatusCode::NOT_FOUND, format!("there is no queue '{name}'"));
     queue.view().await?.map(Json).ok_or_else(missing)
@@ -126,17 +126,17 @@ pub(crate) async fn create(
         );
         return Err(Problem::new(StatusCode::CONFLICT, text));
     }
-    Ok((StatusCode::CREATED, view(&queue).await?))
+    Ok((StatusCode::CREATED, view_response(&queue).await?))
 }
 
-/// Shows the settings of a queue and the numbers of its messages.
+/// Shows the settings of a queue and its message counts.
 #[utoipa::path(get, path = "/messages/queues/{name}", params(QueuePath),
     responses((status = 200, description = "The queue", body = QueueView)))]
 pub(crate) async fn get(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
 ) -> Result<Json<QueueView>, Problem> {
-    view(&store.queue(name)).await
+    view_response(&store.queue(name)).await
 }
 
 /// Changes the settings of a queue.
@@ -153,7 +153,7 @@ pub(crate) async fn update(
     }
     let queue = store.queue(name.clone());
     queue.configure(|settings| change.apply(&name, settings)).await?;
-    view(&queue).await
+    view_response(&queue).await
 }
 
 /// Deletes a queue with all its messages.

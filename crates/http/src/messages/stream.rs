@@ -8,7 +8,7 @@
 //! event: cut     {"error": …}   the stream ends for this reason
 //! ```
 //!
-//! Every event has an id. A client that sends it as `Last-Event-ID` continues without loss or repeat.
+//! Every event has an id. A client that sends it as `Last-Event-ID` resumes without loss or duplicates.
 //!
 //! A stream is a position in the log, like a subscription of the line protocol. It reads only when its earlier events
 //! were sent, so a slow client lags and delays nobody. The stream of the web UI (`api/live`) differs: it sends lists
@@ -35,19 +35,19 @@ use utoipa::IntoParams;
 
 use super::events::SseBuffer;
 use super::times::StartTime;
-use super::topics::pattern;
+use super::topics::parse_pattern;
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
 use crate::sse_wait::{SseWaiter, WakeReason};
 use crate::{AuthenticatedStore, SharedState};
 
-/// How long a stream may be silent before it sends `alive`. Proxies often close a connection after 30 s of silence.
+/// How long a stream may be idle before it sends `alive`. Proxies often close a connection that is idle for 30 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The maximum number of streams that may be in tokio's run queue at the same time. One record can wake thousands of
 /// streams, and other tasks must not wait behind all of them. A stream that is scheduled late sends more events with
 /// one write.
-const READY_MAX: usize = 32;
+const RUNNABLE_STREAMS_MAX: usize = 32;
 
 /// What all event streams share.
 pub(crate) struct SseState {
@@ -57,7 +57,7 @@ pub(crate) struct SseState {
 
 impl Default for SseState {
     fn default() -> Self {
-        Self { fanout: Arc::default(), run_permits: Semaphore::new(READY_MAX) }
+        Self { fanout: Arc::default(), run_permits: Semaphore::new(RUNNABLE_STREAMS_MAX) }
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct StreamQuery {
 }
 
 /// Reads a list of positions, as in the id of an event.
-fn positions(text: &str) -> Option<StartPosition> {
+fn parse_positions(text: &str) -> Option<StartPosition> {
     let read = |pair: &str| {
         let (partition, offset) = pair.split_once(':')?;
         Some((PartitionId(partition.parse().ok()?), Offset(offset.parse().ok()?)))
@@ -85,20 +85,24 @@ fn positions(text: &str) -> Option<StartPosition> {
 
 /// Decides where a stream begins. `Last-Event-ID` takes precedence over the query, because a browser repeats its
 /// original query when it reconnects.
-fn start(params: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<StartPosition, Problem> {
+fn parse_start(
+    params: &StreamQuery,
+    headers: &HeaderMap,
+    now_us: u64,
+) -> Result<StartPosition, Problem> {
     if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
         let invalid =
             || Problem::bad_request("Last-Event-ID must be the id of an event, as in 0:46,1:49");
-        return id.to_str().ok().and_then(positions).ok_or_else(invalid);
+        return id.to_str().ok().and_then(parse_positions).ok_or_else(invalid);
     }
     match (params.from, params.offset.as_deref()) {
         (None, None) => Ok(StartPosition::End),
-        (Some(since), None) => Ok(StartPosition::Time(since.us(now_us))),
+        (Some(since), None) => Ok(StartPosition::Time(since.unix_us(now_us))),
         (None, Some(text)) => {
-            let all = text.parse().ok().map(|offset| StartPosition::Offset(Offset(offset)));
+            let single = text.parse().ok().map(|offset| StartPosition::Offset(Offset(offset)));
             let invalid =
                 || Problem::bad_request("offset must be a number, or a list as in 0:46,1:49");
-            all.or_else(|| positions(text)).ok_or_else(invalid)
+            single.or_else(|| parse_positions(text)).ok_or_else(invalid)
         }
         (Some(_), Some(_)) => Err(Problem::bad_request("give either from or offset")),
     }
@@ -112,9 +116,9 @@ fn start(params: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<Start
 #[utoipa::path(get, path = "/messages/messages/topic/{name}",
     params(
         ("name" = String, Path, example = "shop/+",
-            description = "A topic or a pattern. `+` stands for one level, and `#` (`%23`) for all further levels"),
+            description = "A topic or a pattern. `+` matches one level, and `#` (`%23`) all remaining levels"),
         ("Last-Event-ID" = Option<String>, Header, nullable = false,
-            description = "Continues after the event with this id"),
+            description = "Resumes after the event with this id"),
         StreamQuery),
     responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
 pub(crate) async fn subscribe(
@@ -125,9 +129,9 @@ pub(crate) async fn subscribe(
     Path(name): Path<String>,
     Query(params): Query<StreamQuery>,
 ) -> Result<Response, Problem> {
-    let patterns = [pattern(&name)?];
+    let patterns = [parse_pattern(&name)?];
     store.authorize_read(&patterns)?;
-    let positions = store.positions(start(&params, &headers, store.now_us())?).await?;
+    let positions = store.positions(parse_start(&params, &headers, store.now_us())?).await?;
     let mut session = Box::new(SseSession {
         watch: store.watch(patterns[0].clone()),
         waiter: SseWaiter::new(store, &patterns, &positions, KEEPALIVE_INTERVAL),
@@ -144,12 +148,12 @@ pub(crate) async fn subscribe(
     });
     // `x-accel-buffering` tells nginx not to buffer the response. The connection is not reused, because it now has the
     // time limit of a stream.
-    let head = [
+    let response_headers = [
         ("content-type", "text/event-stream"),
         ("x-accel-buffering", "no"),
         ("connection", "close"),
     ];
-    Ok((head, Body::from_stream(chunks)).into_response())
+    Ok((response_headers, Body::from_stream(chunks)).into_response())
 }
 
 struct SseSession {
@@ -208,7 +212,7 @@ impl SseSession {
                 for gap in &pushed.gaps {
                     events.push_status("gap", &json!({ "error": gap.text }));
                 }
-                self.has_more = pushed.more;
+                self.has_more = pushed.has_more;
             }
             // The principal's credential was revoked. The next call of `SseWaiter::wait` notices that, ends the stream,
             // and writes an audit log entry.

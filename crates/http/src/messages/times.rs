@@ -1,13 +1,13 @@
-//! Reads the durations and the times in requests. Each can be a text or, in JSON, a number.
+//! Parses the durations and timestamps in requests. Each can be a string or, in JSON, a number.
 
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-/// The maximum length of the text of a duration, in bytes. Some longer texts make `humantime` overflow and panic.
+/// The maximum length of a duration string, in bytes. Some longer strings make `humantime` overflow and panic.
 const DURATION_BYTES_MAX: usize = 20;
 
 #[derive(Deserialize, ToSchema)]
-#[serde(untagged, expecting = "a duration or a time must be a number or a text")]
+#[serde(untagged, expecting = "a duration or a time must be a number or a string")]
 pub(super) enum NumberOrText {
     Number(f64),
     Text(String),
@@ -45,12 +45,12 @@ impl TryFrom<NumberOrText> for DurationMillis {
 
     fn try_from(input: NumberOrText) -> Result<Self, Self::Error> {
         let text = input.into_text();
-        let span = match text.parse::<f64>() {
+        let duration = match text.parse::<f64>() {
             Ok(seconds) => (seconds.is_finite() && seconds >= 0.0)
                 .then(|| Self((seconds * 1000.0).round() as u64)),
             Err(_) => Self::parse_with_unit(&text),
         };
-        span.ok_or("write a duration as in 20s, 500ms or 2h, or as a number of seconds")
+        duration.ok_or("write a duration as in 20s, 500ms or 2h, or as a number of seconds")
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) enum StartTime {
 
 impl StartTime {
     /// Returns the time in microseconds since the Unix epoch.
-    pub(super) const fn us(self, now_us: u64) -> u64 {
+    pub(super) const fn unix_us(self, now_us: u64) -> u64 {
         match self {
             Self::At(ms) => ms.saturating_mul(1000),
             Self::Ago(DurationMillis(ms)) => now_us.saturating_sub(ms.saturating_mul(1000)),
@@ -79,9 +79,9 @@ impl TryFrom<NumberOrText> for StartTime {
     fn try_from(input: NumberOrText) -> Result<Self, Self::Error> {
         let text = input.into_text();
         let date = || text.parse::<jiff::Timestamp>().ok();
-        let at_ms = (text == "start").then_some(0).or_else(|| text.parse().ok());
-        let at_ms = at_ms.or_else(|| Some(date()?.as_millisecond().try_into().unwrap_or(0)));
-        at_ms.map(Self::At).or_else(|| DurationMillis::parse_with_unit(&text).map(Self::Ago)).ok_or(
+        let unix_ms = (text == "start").then_some(0).or_else(|| text.parse().ok());
+        let unix_ms = unix_ms.or_else(|| Some(date()?.as_millisecond().try_into().unwrap_or(0)));
+        unix_ms.map(Self::At).or_else(|| DurationMillis::parse_with_unit(&text).map(Self::Ago)).ok_or(
             "write a time as start, as in 2h for two hours ago, as in 2026-12-24T18:00:00Z, or as Unix milliseconds",
         )
     }
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_bare_time_is_unix_milliseconds() {
-        let us = |input| from_value::<StartTime>(input).expect("a time").us(5_000_000);
+        let us = |input| from_value::<StartTime>(input).expect("a time").unix_us(5_000_000);
         assert_eq!([us(json!(7)), us(json!("7")), us(json!("start"))], [7000, 7000, 0]);
         assert_eq!([us(json!("2s")), us(json!("1970-01-01T00:00:01Z"))], [3_000_000, 1_000_000]);
     }

@@ -31,7 +31,7 @@ pub(crate) struct TopicPath {
 }
 
 /// Checks the name of a topic that a client wants to create, delete or publish to.
-fn topic(name: &str) -> Result<Topic, Problem> {
+fn parse_topic(name: &str) -> Result<Topic, Problem> {
     if name.starts_with('$') {
         return Err(Problem::bad_request(
             "topics that begin with '$' are the broker's own: for a queue, use /messages/messages/queue/NAME",
@@ -40,7 +40,7 @@ fn topic(name: &str) -> Result<Topic, Problem> {
     Topic::new(name).map_err(Problem::bad_request)
 }
 
-pub(super) fn pattern(text: &str) -> Result<Pattern, Problem> {
+pub(super) fn parse_pattern(text: &str) -> Result<Pattern, Problem> {
     Pattern::new(text).map_err(Problem::bad_request)
 }
 
@@ -48,7 +48,7 @@ pub(super) fn pattern(text: &str) -> Result<Pattern, Problem> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct TopicsQuery {
-    /// A pattern. `+` stands for one level, and `#` for all further levels.
+    /// A pattern. `+` matches one level, and `#` all remaining levels.
     #[param(default = "#")]
     r#match: Option<String>,
 }
@@ -78,9 +78,10 @@ pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(params): Query<TopicsQuery>,
 ) -> Result<Json<Topics>, Problem> {
-    let all = store.listed_topics(&pattern(params.r#match.as_deref().unwrap_or("#"))?).await?;
-    let omitted = all.len().saturating_sub(LISTED_MAX);
-    let topics = all.into_iter().map(|(name, records)| ListedTopic { name, records });
+    let listed =
+        store.listed_topics(&parse_pattern(params.r#match.as_deref().unwrap_or("#"))?).await?;
+    let omitted = listed.len().saturating_sub(LISTED_MAX);
+    let topics = listed.into_iter().map(|(name, records)| ListedTopic { name, records });
     Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), omitted, legacy_omitted: omitted }))
 }
 
@@ -96,13 +97,13 @@ struct NewTopic {
 /// The first record also creates its topic.
 #[utoipa::path(post, path = "/messages/topics", request_body = NewTopic,
     responses((status = 201, description = "The new topic", body = ListedTopic),
-        (status = 409, description = "The topic exists, or the cluster cannot remember another one")))]
+        (status = 409, description = "The topic exists, or the cluster has reached its limit of created topics")))]
 pub(crate) async fn create(
     AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,
 ) -> Result<(StatusCode, Json<ListedTopic>), Problem> {
     let NewTopic { name } = parse_object(&body)?;
-    if !store.create_topic(&topic(&name)?).await? {
+    if !store.create_topic(&parse_topic(&name)?).await? {
         let text = format!("the topic '{name}' exists already");
         return Err(Problem::new(StatusCode::CONFLICT, text));
     }
@@ -114,12 +115,12 @@ pub(crate) async fn create(
 /// The records are not erased. The line protocol, `/api` and backups have them until retention removes them.
 #[utoipa::path(delete, path = "/messages/topics/{name}", params(TopicPath),
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The cluster cannot remember another deleted topic")))]
+        (status = 409, description = "The cluster has reached its limit of deleted topics")))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    if !store.delete_topic(&topic(&name)?).await? {
+    if !store.delete_topic(&parse_topic(&name)?).await? {
         return Err(Problem::new(StatusCode::NOT_FOUND, format!("there is no topic '{name}'")));
     }
     Ok(DoneResponse::json(format!(
@@ -130,7 +131,7 @@ pub(crate) async fn delete(
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewRecord {
-    /// A text, or any other JSON, which is then stored as it was sent.
+    /// A string, or any other JSON, which is then stored as it was sent.
     #[schema(value_type = Value, example = "order 17")]
     data: Box<RawValue>,
     /// Records with the same key keep their order. The default is the name of the topic.
@@ -154,7 +155,7 @@ impl NewRecord {
     fn into_content(self, topic: &Topic) -> Result<MessageContent, Problem> {
         if self.headers.len() > HEADERS_MAX {
             return Err(Problem::bad_request(format!(
-                "a record has at most {HEADERS_MAX} headers"
+                "a record must have at most {HEADERS_MAX} headers"
             )));
         }
         let has_key = self.key.is_some();
@@ -187,7 +188,7 @@ pub(crate) async fn publish(
     Path(TopicPath { name }): Path<TopicPath>,
     body: Bytes,
 ) -> Result<Json<PublishResponse>, Problem> {
-    let topic = topic(&name)?;
+    let topic = parse_topic(&name)?;
     store.authorize_write(&name)?;
     let contents = one_or_many(&body, |record: NewRecord| record.into_content(&topic))?;
     let records = contents.iter().map(|MessageContent { key, payload, attributes }| Record {

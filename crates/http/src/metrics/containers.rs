@@ -1,10 +1,10 @@
 //! Collects the newest values of containers.
 //!
-//! The names and the labels of the metrics are defined in the module `container_metrics`.
+//! The names and the labels of the metrics are defined in `container_metrics`.
 //!
 //! A container is left out if it was removed, or if a user has hidden its host (`POST /api/forget`). A
-//! value is left out if its newest sample is older than a minute and also older than three measuring
-//! intervals of its source.
+//! value is left out if its newest sample is older than a minute and also older than three sampling intervals of its
+//! source.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +20,10 @@ use crate::container_metrics::{
     readable_pattern,
 };
 
-/// A value is outdated when its newest sample is older than `STALE_US` microseconds, and also older than
-/// `INTERVALS_MISSED` measuring intervals of its source.
+/// A value is stale when its newest sample is older than `STALE_US` microseconds, and also older than
+/// `STALE_INTERVALS` sampling intervals of its source.
 const STALE_US: u64 = 60 * 1_000_000;
-const INTERVALS_MISSED: u64 = 3;
+const STALE_INTERVALS: u64 = 3;
 
 /// Samples older than this many microseconds are not read. So a metric is shown only if it was measured within this
 /// time.
@@ -33,7 +33,7 @@ const MAX_AGE_US: u64 = 3600 * 1_000_000;
 const PAYLOADS_BYTES_MAX: usize = 64 << 20;
 
 /// The topics of the containers' samples.
-pub(super) const SAMPLES: &str = "metrics/docker/+/+/+";
+pub(super) const SAMPLES_PATTERN: &str = "metrics/docker/+/+/+";
 
 /// The newest records of one container. The key is the kind of record, such as `cpu` or `info`. The value is the time
 /// at which the record was received, and its payload.
@@ -42,8 +42,8 @@ type LatestRecords = BTreeMap<String, (u64, Vec<u8>)>;
 /// Adds the newest metrics of the containers that the principal may read.
 pub(super) fn collect(
     store: &StoreHandle,
-    names: MetricNames,
-    all: &mut Snapshot,
+    scheme: MetricNames,
+    snapshot: &mut Snapshot,
 ) -> Result<(), StoreError> {
     let now_us = store.now_us();
     let acl = store.principal().acl()?;
@@ -55,24 +55,24 @@ pub(super) fn collect(
     };
     // A topic exists as long as the log holds any of its records. So `find` also returns topics of containers that were
     // removed days ago. Topics whose newest record is older than `MAX_AGE_US` are therefore skipped.
-    let mut selected = find(SAMPLES)?;
+    let mut selected = find(SAMPLES_PATTERN)?;
     selected.retain(|sample| sample.time_us + MAX_AGE_US > now_us);
-    let name_of = |topic: &str| container_of(topic).map(|(name, _)| name);
-    let active: BTreeSet<_> = selected.iter().filter_map(|sample| name_of(&sample.topic)).collect();
+    let key_of = |topic: &str| container_of(topic).map(|(key, _)| key);
+    let active: BTreeSet<_> = selected.iter().filter_map(|sample| key_of(&sample.topic)).collect();
     let mut infos = find("info/docker/+/+")?;
-    infos.retain(|info| name_of(&info.topic).is_some_and(|name| active.contains(&name)));
+    infos.retain(|info| key_of(&info.topic).is_some_and(|key| active.contains(&key)));
     selected.append(&mut infos);
     selected.append(&mut find("info/docker/+")?);
     let mut containers: BTreeMap<ContainerKey, LatestRecords> = BTreeMap::new();
     let mut forgotten: BTreeMap<String, u64> = BTreeMap::new();
     let mut bytes = 0;
     let mut visit = |_, _, record: &Record<'_>| {
-        if let Some((name, source)) = container_of(record.topic) {
+        if let Some((key, source)) = container_of(record.topic) {
             let is_selected = source == INFO || !is_stale(record, now_us);
             bytes += if is_selected { record.payload.len() } else { 0 };
             if is_selected && bytes <= PAYLOADS_BYTES_MAX {
                 let newest = (record.time_us, record.payload.to_vec());
-                containers.entry(name).or_default().insert(source.to_owned(), newest);
+                containers.entry(key).or_default().insert(source.to_owned(), newest);
             }
         } else if let Some(producer) = record.topic.strip_prefix("info/docker/")
             && number(record.payload, "value") == Some(0.0)
@@ -87,11 +87,11 @@ pub(super) fn collect(
             PAYLOADS_BYTES_MAX >> 20
         )));
     }
-    for (name, container) in &containers {
+    for (key, container) in &containers {
         let samples = container.iter().filter(|(source, _)| *source != INFO);
-        let seen_us = samples.map(|(_, (time_us, _))| time_us).max();
-        if seen_us > forgotten.get(&name.0) {
-            expose(name, container, names, all);
+        let last_sample_us = samples.map(|(_, (time_us, _))| time_us).max();
+        if last_sample_us > forgotten.get(&key.0) {
+            add_container(key, container, scheme, snapshot);
         }
     }
     Ok(())
@@ -100,23 +100,28 @@ pub(super) fn collect(
 /// Returns whether the next sample after this one is overdue.
 fn is_stale(record: &Record<'_>, now_us: u64) -> bool {
     let interval_us = (number(record.payload, "interval_ms").unwrap_or_default() * 1000.0) as u64;
-    let timeout_us = STALE_US.max(interval_us.saturating_mul(INTERVALS_MISSED));
+    let timeout_us = STALE_US.max(interval_us.saturating_mul(STALE_INTERVALS));
     record.time_us.saturating_add(timeout_us) <= now_us
 }
 
 /// Adds the values of a container, unless it was removed.
-fn expose(name: &ContainerKey, container: &LatestRecords, scheme: MetricNames, all: &mut Snapshot) {
+fn add_container(
+    key: &ContainerKey,
+    container: &LatestRecords,
+    scheme: MetricNames,
+    snapshot: &mut Snapshot,
+) {
     let info = container.get(INFO).map(|(_, payload)| parse_payload(payload, &mut 0));
     let info: &Value = &info.unwrap_or_default();
     if info["value"] == 0 {
         return;
     }
-    let labels = Labels::new(labels(scheme, name, info));
+    let labels = Labels::new(labels(scheme, key, info));
     for metric in
         CONTAINER_METRICS.iter().filter(|metric| metric.scheme.is_none_or(|own| own == scheme))
     {
         let Some((time_us, payload)) = container.get(metric.source) else { continue };
         let record = ContainerRecord { payload, time_us: *time_us, info };
-        all.add((metric.name, metric.help), &labels.with(metric.label), metric.value(&record));
+        snapshot.add((metric.name, metric.help), &labels.with(metric.label), metric.value(&record));
     }
 }

@@ -1,6 +1,6 @@
 //! Collects the metrics of jobs, their server and its workers.
 //!
-//! A job's numbers come from its newest status record. The other numbers come from the server's newest lease, unless
+//! A job's metrics come from its newest status record. The others come from the server's newest lease, unless
 //! the lease has expired. The label of a job is `job_name`, because Prometheus uses `job` for the scraped target.
 
 use std::collections::BTreeMap;
@@ -51,13 +51,13 @@ pub(super) fn can_read_any(acl: &Acl) -> bool {
 }
 
 /// Adds the metrics of the jobs whose status the principal may read, and of the job server if it may read the lease.
-pub(super) fn collect(store: &StoreHandle, all: &mut Snapshot) -> Result<(), StoreError> {
+pub(super) fn collect(store: &StoreHandle, snapshot: &mut Snapshot) -> Result<(), StoreError> {
     let acl = store.principal().acl()?;
     let mut has_jobs = false;
     if let Some(pattern) = readable_pattern(&acl, &format!("{STATUS}/+")) {
-        let found = store.latest(&[pattern])?;
-        has_jobs = !found.is_empty();
-        store.read_latest(&found, &mut |_, _, record: &Record<'_>| add_job(all, record))?;
+        let statuses = store.latest(&[pattern])?;
+        has_jobs = !statuses.is_empty();
+        store.read_latest(&statuses, &mut |_, _, record: &Record<'_>| add_job(snapshot, record))?;
     }
     if let Some(pattern) = readable_pattern(&acl, SERVER) {
         let mut lease = None;
@@ -66,48 +66,48 @@ pub(super) fn collect(store: &StoreHandle, all: &mut Snapshot) -> Result<(), Sto
         })?;
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
-            add_server(all, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));
+            add_server(snapshot, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));
         }
     }
     Ok(())
 }
 
-fn add_job(all: &mut Snapshot, record: &Record<'_>) {
+fn add_job(snapshot: &mut Snapshot, record: &Record<'_>) {
     let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
     // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
     let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
     let labels = Labels::new([("job_name", name)]);
     for state in JobState::ALL {
         let value = f64::from(u8::from(state == status.state));
-        all.add(STATE, &labels.with(("state", state.as_str())), Some(value));
+        snapshot.add(STATE, &labels.with(("state", state.as_str())), Some(value));
     }
     // The counts are added as floats, because huge counts in a record could overflow an integer sum.
     let sum = |count: fn(&StageProgress) -> u64| {
         status.stages.iter().fold(0.0, |sum, it| sum + count(it) as f64)
     };
-    all.add(TASKS, &labels, Some(sum(|stage| stage.tasks)));
-    all.add(FINISHED, &labels, Some(sum(|stage| stage.done)));
+    snapshot.add(TASKS, &labels, Some(sum(|stage| stage.tasks)));
+    snapshot.add(FINISHED, &labels, Some(sum(|stage| stage.done)));
     let JobStatus { runs, rows, retries, dead, .. } = status;
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
-        all.add(family, &labels, Some(count as f64));
+        snapshot.add(family, &labels, Some(count as f64));
     }
     for family in [RESULT_TIMESTAMP, LEGACY_RESULT_TIMESTAMP] {
-        all.add(family, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
+        snapshot.add(family, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
     }
 }
 
-fn add_server(all: &mut Snapshot, lease: Option<Lease>) {
-    all.add(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
+fn add_server(snapshot: &mut Snapshot, lease: Option<Lease>) {
+    snapshot.add(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
     let Some(lease) = lease else { return };
-    all.add(QUERIES, &Labels::default(), Some(lease.queries as f64));
+    snapshot.add(QUERIES, &Labels::default(), Some(lease.queries as f64));
     // A series must not appear twice, so only the last worker is reported if several have the same name.
     let workers: BTreeMap<_, _> = lease.workers.iter().map(|it| (&it.name, it)).collect();
     for (name, worker) in workers {
         let labels = Labels::new([("worker", name)]);
-        all.add(SCORE, &labels, Some(f64::from(worker.score) / 100.0));
-        all.add(SLOTS, &labels, Some(worker.slots.into()));
-        all.add(BUSY, &labels, Some(worker.busy.into()));
-        all.add(DONE, &labels, Some(worker.done as f64));
-        all.add(FAILED, &labels, Some(worker.failed as f64));
+        snapshot.add(SCORE, &labels, Some(f64::from(worker.score) / 100.0));
+        snapshot.add(SLOTS, &labels, Some(worker.slots.into()));
+        snapshot.add(BUSY, &labels, Some(worker.busy.into()));
+        snapshot.add(DONE, &labels, Some(worker.done as f64));
+        snapshot.add(FAILED, &labels, Some(worker.failed as f64));
     }
 }

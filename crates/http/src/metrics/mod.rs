@@ -7,7 +7,7 @@
 //! The broker's own metrics describe all topics, so they need the permission `read #`. A principal with a narrower
 //! permission gets only the containers, queues, jobs and workers that it may see.
 //!
-//! The response is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes
+//! The response is Prometheus text, version 0.0.4, which all scrapers can read. prometheus-client writes
 //! the newer format, OpenMetrics, and `to_text` converts it to the older one.
 
 mod containers;
@@ -51,15 +51,15 @@ struct PartitionLabel {
     partition: u32,
 }
 
-type Gauges = Family<PartitionLabel, Gauge<i64, AtomicI64>>;
+type PartitionGauges = Family<PartitionLabel, Gauge<i64, AtomicI64>>;
 
 /// The state that all scrapes share.
 pub(super) struct MetricsState {
     names: MetricNames,
     registry: Registry,
-    offsets: Gauges,
-    starts: Gauges,
-    bytes: Gauges,
+    end_offsets: PartitionGauges,
+    start_offsets: PartitionGauges,
+    bytes: PartitionGauges,
     read_permits: Arc<Semaphore>,
 }
 
@@ -67,26 +67,27 @@ impl MetricsState {
     pub(super) fn new(stats: &Stats, names: MetricNames) -> Self {
         let mut registry = Registry::with_prefix("aklight");
         stats.register(&mut registry);
-        let (offsets, starts, bytes) = (Gauges::default(), Gauges::default(), Gauges::default());
+        let (end_offsets, start_offsets, bytes) =
+            (PartitionGauges::default(), PartitionGauges::default(), PartitionGauges::default());
         let help = "The next offset that readers will see";
-        registry.register("partition_end_offset", help, offsets.clone());
+        registry.register("partition_end_offset", help, end_offsets.clone());
         let help = "The first offset that is kept";
-        registry.register("partition_start_offset", help, starts.clone());
+        registry.register("partition_start_offset", help, start_offsets.clone());
         let help = "Size of the partition's log on disk";
         registry.register_with_unit("partition_size", help, Unit::Bytes, bytes.clone());
         let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "The broker's version", build);
         let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
-        Self { names, registry, offsets, starts, bytes, read_permits }
+        Self { names, registry, end_offsets, start_offsets, bytes, read_permits }
     }
 
     fn update_partition_gauges(&self, store: &StoreHandle) {
-        let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         for partition in store.partitions() {
             let label = PartitionLabel { partition: partition.id.0 };
-            self.offsets.get_or_create(&label).set(number(partition.end.0));
-            self.starts.get_or_create(&label).set(number(partition.start.0));
-            self.bytes.get_or_create(&label).set(number(partition.bytes));
+            self.end_offsets.get_or_create(&label).set(to_i64(partition.end.0));
+            self.start_offsets.get_or_create(&label).set(to_i64(partition.start.0));
+            self.bytes.get_or_create(&label).set(to_i64(partition.bytes));
         }
     }
 }
@@ -104,7 +105,7 @@ pub(super) async fn handler(
 ) -> Result<Response, Problem> {
     let metrics = &state.metrics;
     let acl = store.principal().authorize("GET /metrics", "read metrics/docker/#", |acl| {
-        readable_pattern(acl, containers::SAMPLES).is_some()
+        readable_pattern(acl, containers::SAMPLES_PATTERN).is_some()
             || queues::can_read_any(acl)
             || jobs::can_read_any(acl)
     })?;
@@ -113,7 +114,7 @@ pub(super) async fn handler(
         metrics.update_partition_gauges(&store);
         broker_metrics = to_text(&metrics.registry)?;
     }
-    let kind = [(header::CONTENT_TYPE, TEXT_FORMAT)];
+    let content_type = [(header::CONTENT_TYPE, TEXT_FORMAT)];
     let names = metrics.names;
     let queues = store.queues().await?;
     let permit = metrics.read_permits.clone().acquire_owned().await;
@@ -127,15 +128,16 @@ pub(super) async fn handler(
         registry.register_collector(Box::new(snapshot));
         to_text(&registry)
     });
-    let others = task.await.map_err(|_| Problem::shutting_down())??;
-    let body = state.api.response_budget.track((broker_metrics + &others).into(), conn.permit());
-    Ok((kind, body).into_response())
+    let log_metrics = task.await.map_err(|_| Problem::shutting_down())??;
+    let body =
+        state.api.response_budget.track((broker_metrics + &log_metrics).into(), conn.permit());
+    Ok((content_type, body).into_response())
 }
 
-/// Encodes a registry as OpenMetrics, and converts that to the older Prometheus format. The lines with values are the
-/// same in both formats. The lines that describe a metric differ:
+/// Encodes a registry as OpenMetrics, and converts that to the older Prometheus format. The sample lines are the
+/// same in both formats. The metadata lines differ:
 ///
-/// * OpenMetrics names a counter `x` in its description and `x_total` in its value lines. The older format
+/// * OpenMetrics names a counter `x` in its metadata and `x_total` in its samples. The older format
 ///   uses `x_total` in both.
 /// * The older format has no type `info`. Such a metric becomes a gauge with the name `x_info`.
 /// * The older format has no `# UNIT` lines. They are omitted.
@@ -172,14 +174,14 @@ mod tests {
 
     #[test]
     fn families_are_grouped_and_labels_are_escaped() {
-        let (mut all, mut registry) = (Snapshot::default(), Registry::default());
+        let (mut snapshot, mut registry) = (Snapshot::default(), Registry::default());
         let (a, b) = (("a", "A."), ("b_total", "B."));
-        let odd = Labels::new([("name", "we\\b\n\"1\""), ("none", "")]);
-        all.add(a, &odd, Some(1.5));
-        all.add(b, &Labels::new([("x", "y")]).with(("z", "w")), Some(2.0));
-        all.add(a, &Labels::new([("name", "2")]), Some(3.0));
-        all.add(b, &odd, None);
-        registry.register_collector(Box::new(all));
+        let special = Labels::new([("name", "we\\b\n\"1\""), ("none", "")]);
+        snapshot.add(a, &special, Some(1.5));
+        snapshot.add(b, &Labels::new([("x", "y")]).with(("z", "w")), Some(2.0));
+        snapshot.add(a, &Labels::new([("name", "2")]), Some(3.0));
+        snapshot.add(b, &special, None);
+        registry.register_collector(Box::new(snapshot));
         assert_eq!(
             to_text(&registry).expect("encodes"),
             "# HELP a A.\n# TYPE a gauge\na{name=\"we\\\\b\\n\\\"1\\\"\"} 1.5\na{name=\"2\"} 3\n# HELP b_total B.\n# TYPE b_total counter\nb_total{x=\"y\",z=\"w\"} 2\n"
@@ -187,16 +189,16 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_their_values() {
+    fn family_names_match_their_sample_names() {
         let metrics = MetricsState::new(&Stats::default(), MetricNames::default());
         metrics.bytes.get_or_create(&PartitionLabel { partition: 0 }).set(7);
         let text = to_text(&metrics.registry).expect("encodes");
-        for expect in [
+        for expected in [
             "# HELP aklight_records_stored_total Records acknowledged to producers.\n# TYPE aklight_records_stored_total counter\naklight_records_stored_total 0\n",
             "# TYPE aklight_partition_size_bytes gauge\naklight_partition_size_bytes{partition=\"0\"} 7\n",
             "# TYPE aklight_build_info gauge\naklight_build_info{version=",
         ] {
-            assert!(text.contains(expect), "{expect}\n{text}");
+            assert!(text.contains(expected), "{expected}\n{text}");
         }
         assert!(!text.contains("# EOF") && !text.contains("# UNIT"), "{text}");
     }

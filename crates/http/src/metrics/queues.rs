@@ -1,7 +1,7 @@
 //! Collects the metrics of queues and their workers.
 //!
-//! The numbers of a queue come from its leader, so all brokers report the same values. The numbers of a worker come
-//! from its newest report. A worker is left out if it has ended or has not reported lately.
+//! A queue's metrics come from its leader, so all brokers report the same values. A worker's metrics come
+//! from its newest report. A worker is left out if it has exited or its report has expired.
 
 use aklight_auth::{Acl, Permission};
 use aklight_common::queue::{QueueCounts, QueueView};
@@ -42,43 +42,44 @@ pub(super) fn can_read_any(acl: &Acl) -> bool {
 pub(super) fn collect(
     store: &StoreHandle,
     queues: &[QueueView],
-    all: &mut Snapshot,
+    snapshot: &mut Snapshot,
 ) -> Result<(), StoreError> {
     let now_ms = store.now_us() / 1000;
-    queues.iter().for_each(|queue| add_queue(all, queue, now_ms));
+    queues.iter().for_each(|queue| add_queue(snapshot, queue, now_ms));
     if let Some(pattern) = readable_pattern(&store.principal().acl()?, REPORTS_PATTERN) {
         let mut reports = store.latest(&[pattern])?;
         reports.retain(|newest| newest.time_us / 1000 + REPORT_TTL_MS > now_ms);
-        store.read_latest(&reports, &mut |_, _, record: &Record<'_>| add_worker(all, record))?;
+        store
+            .read_latest(&reports, &mut |_, _, record: &Record<'_>| add_worker(snapshot, record))?;
     }
     Ok(())
 }
 
-fn add_queue(all: &mut Snapshot, queue: &QueueView, now_ms: u64) {
+fn add_queue(snapshot: &mut Snapshot, queue: &QueueView, now_ms: u64) {
     let labels = Labels::new([("queue", queue.name.as_str())]);
     let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = queue.counts;
     let states =
         [("waiting", waiting), ("delayed", delayed), ("in_flight", in_flight), ("moving", moving)];
     for (state, count) in states {
-        all.add(MESSAGES, &labels.with(("state", state)), Some(count as f64));
+        snapshot.add(MESSAGES, &labels.with(("state", state)), Some(count as f64));
     }
     for (family, count) in [(SENT, sent), (DONE, done), (SIZE, queue.bytes)] {
-        all.add(family, &labels, Some(count as f64));
+        snapshot.add(family, &labels, Some(count as f64));
     }
     let age_ms = queue.oldest_ms.map_or(0, |ms| now_ms.saturating_sub(ms));
-    all.add(OLDEST, &labels, Some(age_ms as f64 / 1000.0));
+    snapshot.add(OLDEST, &labels, Some(age_ms as f64 / 1000.0));
 }
 
-fn add_worker(all: &mut Snapshot, record: &Record<'_>) {
+fn add_worker(snapshot: &mut Snapshot, record: &Record<'_>) {
     let report = serde_json::from_slice::<WorkerReport>(record.payload).ok().filter(|it| !it.ended);
     let Some((report, (queue, worker))) = report.zip(parse_topic(record.topic)) else { return };
     let labels = Labels::new([("queue", queue), ("worker", worker)]);
     for state in BreakerState::ALL {
         let value = f64::from(u8::from(state == report.breaker));
-        all.add(BREAKER, &labels.with(("state", state.as_str())), Some(value));
+        snapshot.add(BREAKER, &labels.with(("state", state.as_str())), Some(value));
     }
-    all.add(JOBS, &labels, Some(report.jobs.into()));
-    all.add(RUNNING, &labels, Some(report.running.into()));
-    all.add(SUCCEEDED, &labels, Some(report.done as f64));
-    all.add(FAILED, &labels, Some(report.failed as f64));
+    snapshot.add(JOBS, &labels, Some(report.jobs.into()));
+    snapshot.add(RUNNING, &labels, Some(report.running.into()));
+    snapshot.add(SUCCEEDED, &labels, Some(report.done as f64));
+    snapshot.add(FAILED, &labels, Some(report.failed as f64));
 }

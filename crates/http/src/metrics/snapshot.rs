@@ -13,22 +13,22 @@ use prometheus_client::metrics::gauge::ConstGauge;
 /// The name and the help text of a metric family. It is a counter if the name ends in `_total`, and otherwise a gauge.
 pub(super) type Family = (&'static str, &'static str);
 
-/// The labels of a series. All series of a container, queue or job share its labels, and may add one of their own.
+/// The labels of a series. All series of a container, queue or job share its labels, and may add one extra label.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Labels {
     shared: Arc<[(&'static str, String)]>,
-    own: Option<(&'static str, &'static str)>,
+    extra: Option<(&'static str, &'static str)>,
 }
 
 impl Labels {
     /// Omits the labels whose value is empty.
     pub(super) fn new(labels: impl IntoIterator<Item = (&'static str, impl Into<String>)>) -> Self {
         let labels = labels.into_iter().map(|(name, value)| (name, value.into()));
-        Self { shared: labels.filter(|(_, value)| !value.is_empty()).collect(), own: None }
+        Self { shared: labels.filter(|(_, value)| !value.is_empty()).collect(), extra: None }
     }
 
-    pub(super) fn with(&self, own: impl Into<Option<(&'static str, &'static str)>>) -> Self {
-        Self { shared: self.shared.clone(), own: own.into() }
+    pub(super) fn with(&self, extra: impl Into<Option<(&'static str, &'static str)>>) -> Self {
+        Self { shared: self.shared.clone(), extra: extra.into() }
     }
 }
 
@@ -54,8 +54,8 @@ impl Collector for Snapshot {
             let kind = counter.map_or(MetricType::Gauge, |_| MetricType::Counter);
             let mut family =
                 encoder.encode_descriptor(counter.unwrap_or(name), help, None, kind)?;
-            for (Labels { shared, own }, value) in series {
-                let labels = (&shared[..], own.as_slice());
+            for (Labels { shared, extra }, value) in series {
+                let labels = (&shared[..], extra.as_slice());
                 let encoder = family.encode_family(&labels)?;
                 // As a float, a whole number would be written with `.0`.
                 let integer = Some(*value as u64).filter(|integer| *integer as f64 == *value);

@@ -25,7 +25,7 @@ use crate::container_metrics::{
     CONTAINER_METRICS, ContainerMetric, ContainerRecord, INFO, ValueSource, container_of,
     readable_pattern,
 };
-use crate::ingest::BackfillMarker;
+use crate::ingest::OutOfOrderRange;
 
 const CUSTOM_METRIC: &str = "aklight_value";
 pub(super) const ALERTS: &str = "ALERTS";
@@ -72,7 +72,7 @@ pub(super) struct MatchedSeries {
     /// When the newest record was received.
     pub(super) received_ms: i64,
     pub(super) interval_ms: i64,
-    pub(super) backfill: Option<BackfillMarker>,
+    pub(super) backfill: Option<OutOfOrderRange>,
 }
 
 /// How a record becomes a sample.
@@ -88,7 +88,7 @@ pub(super) enum SampleSource {
     Alert(&'static str),
 }
 
-pub(super) struct Catalog<'a> {
+pub(super) struct SeriesCatalog<'a> {
     store: &'a StoreHandle,
     filter: SeriesFilter<'a>,
     matched: Vec<MatchedSeries>,
@@ -156,7 +156,7 @@ impl MatchedSeries {
     }
 }
 
-impl<'a> Catalog<'a> {
+impl<'a> SeriesCatalog<'a> {
     pub(super) fn find(
         store: &'a StoreHandle,
         filter: SeriesFilter<'a>,
@@ -221,7 +221,7 @@ impl<'a> Catalog<'a> {
         let SeriesDescription { metric, r#type: kind, unit, mut labels } = description;
         let (newest, received_ms) =
             (sample_source.sample(record), (record.time_us / 1000).cast_signed());
-        let backfill = BackfillMarker::from_payload(record.payload);
+        let backfill = OutOfOrderRange::from_payload(record.payload);
         let last_ms = newest.map_or(received_ms, |newest| newest.ms.max(received_ms));
         let last_ms = backfill.map_or(last_ms, |marker| marker.max_ms.max(last_ms));
         if last_ms < self.filter.from_ms && !matches!(sample_source, SampleSource::Alert(_)) {

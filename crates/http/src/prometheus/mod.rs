@@ -4,7 +4,7 @@
 //! ```text
 //! query ─▶ aklight_promql ─▶ catalog (which topics, with which labels) ─▶ samples (which records of the log)
 //! labels ───────────────────▶ catalog
-//! alerts ─▶ the newest records of alerts and consumers
+//! rules ─▶ the newest records of alerts and consumers
 //! ```
 //!
 //! Nothing is kept in memory between requests. Labels are looked up in the newest record of each topic. A principal
@@ -17,9 +17,9 @@ macro_rules! endpoint {
         $(#[$doc])*
         #[utoipa::path(get, path = $path,
             params($fields $(, ($name = String, Path, description = "The name of a label", example = "job"))?),
-            responses((status = 200, description = "The result", body = super::Success),
-                (status = 400, description = "The request is not valid", body = super::Failure),
-                (status = 422, description = "The query cannot be computed", body = super::Failure)))]
+            responses((status = 200, description = "The result", body = super::SuccessResponse),
+                (status = 400, description = "The request is not valid", body = super::ErrorResponse),
+                (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse)))]
         pub(crate) async fn $get(request: super::PrometheusRequest) -> axum::response::Response {
             request.respond($data).await
         }
@@ -28,20 +28,20 @@ macro_rules! endpoint {
         #[utoipa::path(post, path = $path,
             params($(($name = String, Path, description = "The name of a label", example = "job"))?),
             request_body(content = inline($fields), content_type = "application/x-www-form-urlencoded"),
-            responses((status = 200, description = "The result", body = super::Success),
-                (status = 400, description = "The request is not valid", body = super::Failure),
-                (status = 422, description = "The query cannot be computed", body = super::Failure)))]
+            responses((status = 200, description = "The result", body = super::SuccessResponse),
+                (status = 400, description = "The request is not valid", body = super::ErrorResponse),
+                (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse)))]
         pub(crate) async fn $post(request: super::PrometheusRequest) -> axum::response::Response {
             request.respond($data).await
         }
     };
 }
 
-pub(super) mod alerts;
 mod catalog;
 pub(super) mod labels;
 mod params;
 pub(super) mod query;
+pub(super) mod rules;
 mod samples;
 
 use std::io::{self, Write};
@@ -62,9 +62,9 @@ use super::api::ReadContext;
 use super::problem::Problem;
 use super::{SharedState, body};
 
-/// The maximum time of a request in seconds. It equals Grafana's default timeout. A limit is needed because only a few
+/// The query timeout. It equals Grafana's default timeout. A limit is needed because only a few
 /// requests may read the log at a time.
-const SECONDS_MAX: u64 = 30;
+const TIMEOUT_SECONDS: u64 = 30;
 
 /// The maximum size of a response in bytes. It is enough for 100,000 series with ten labels each, or for 2.5 million
 /// points.
@@ -73,26 +73,26 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum length of an error text in characters. An error may quote labels, which a query can make very long.
 const ERROR_CHARS_MAX: usize = 4096;
 
-/// Ends a request when its time is over, or its client has left.
+/// Aborts a request when it times out or its client disconnects.
 #[derive(Clone, Copy)]
 struct Deadline<'a> {
     store: &'a StoreHandle,
-    at_us: u64,
+    expires_us: u64,
     cancelled: &'a CancellationToken,
 }
 
 impl<'a> Deadline<'a> {
     fn new(store: &'a StoreHandle, cancelled: &'a CancellationToken) -> Self {
-        Self { store, at_us: store.now_us() + SECONDS_MAX * 1_000_000, cancelled }
+        Self { store, expires_us: store.now_us() + TIMEOUT_SECONDS * 1_000_000, cancelled }
     }
 
     fn check(self) -> Result<(), Error> {
         if self.cancelled.is_cancelled() {
             return Err(Error::Failed("the client has closed the connection".to_owned()));
         }
-        if self.store.now_us() > self.at_us {
+        if self.store.now_us() > self.expires_us {
             let text = format!(
-                "the query takes over {SECONDS_MAX} s: select fewer series, or a shorter time"
+                "the query takes over {TIMEOUT_SECONDS} s: select fewer series, or a shorter time"
             );
             return Err(Error::Failed(text));
         }
@@ -103,12 +103,13 @@ impl<'a> Deadline<'a> {
 /// A response of the Prometheus API.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "it describes JSON that is written by hand")]
-struct Success {
+#[schema(as = Success)]
+struct SuccessResponse {
     /// Always `success`.
     status: String,
     /// As in Prometheus.
     data: Value,
-    /// Notes, such as that only some samples were read.
+    /// Info annotations, such as that the data was downsampled.
     #[schema(nullable = false)]
     infos: Option<Vec<String>>,
 }
@@ -116,7 +117,8 @@ struct Success {
 /// An error of the Prometheus API.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
-struct Failure {
+#[schema(as = Failure)]
+struct ErrorResponse {
     /// Always `error`.
     status: String,
     /// `bad_data` or `execution`.
@@ -135,12 +137,12 @@ impl FromRequest<SharedState> for PrometheusRequest {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &SharedState) -> Result<Self, Problem> {
-        let (mut head, mut content) = request.into_parts();
-        let context = ReadContext::from_request_parts(&mut head, state).await?;
-        let path = RawPathParams::from_request_parts(&mut head, state).await;
+        let (mut parts, mut body) = request.into_parts();
+        let context = ReadContext::from_request_parts(&mut parts, state).await?;
+        let path = RawPathParams::from_request_parts(&mut parts, state).await;
         let path = path.map_err(|error| Problem::bad_request(error.body_text()))?;
-        let form = body::read_up_to(&mut content, body::QUERY_BYTES_MAX).await?;
-        let texts = [&form[..], head.uri.query().unwrap_or_default().as_bytes()];
+        let form = body::read_up_to(&mut body, body::QUERY_BYTES_MAX).await?;
+        let texts = [&form[..], parts.uri.query().unwrap_or_default().as_bytes()];
         let decoded = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
         let pairs =
             path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(decoded);
@@ -157,9 +159,9 @@ impl PrometheusRequest {
         let Self { context, params } = self;
         let read = context.read(move |store, cancelled| {
             let mut out = br#"{"status":"success","data":"#.to_vec();
-            data(Deadline::new(store, cancelled), &params, &mut out).map_err(problem)?;
+            data(Deadline::new(store, cancelled), &params, &mut out).map_err(to_problem)?;
             if is_too_large(&out) {
-                return Err(problem(Error::Failed(format!(
+                return Err(to_problem(Error::Failed(format!(
                     "the response has over {} MiB: select fewer series, or use a longer step",
                     RESPONSE_BYTES_MAX >> 20
                 ))));
@@ -174,12 +176,12 @@ impl PrometheusRequest {
                 _ => return problem.into_response(),
             };
             let (status, error) = ("error".to_owned(), problem.text.clone());
-            problem.with_body(Json(Failure { status, error_type: kind.to_owned(), error }))
+            problem.with_body(Json(ErrorResponse { status, error_type: kind.to_owned(), error }))
         })
     }
 }
 
-fn problem(error: Error) -> Problem {
+fn to_problem(error: Error) -> Problem {
     match error {
         Error::Invalid(text) => Problem::bad_request(text),
         Error::Failed(text) => {

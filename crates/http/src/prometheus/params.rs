@@ -10,56 +10,56 @@ const SELECTORS_MAX: usize = 16;
 pub(super) struct QueryParams(pub(super) Vec<(String, String)>);
 
 impl QueryParams {
-    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let matching = self.0.iter().filter(move |(key, value)| key == name && !value.is_empty());
         matching.map(|(_, value)| value.as_str())
     }
 
-    fn read<T>(
+    fn parse_param<T>(
         &self,
         name: &str,
         expected: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Option<T>, Error> {
         let invalid = || Error::Invalid(format!("the parameter {name} must be {expected}"));
-        self.all(name).next().map(|text| parse(text).ok_or_else(invalid)).transpose()
+        self.get_all(name).next().map(|text| parse(text).ok_or_else(invalid)).transpose()
     }
 
     pub(super) fn query(&self) -> Result<Query, Error> {
-        Query::parse(required("query", self.all("query").next())?)
+        Query::parse(required("query", self.get_all("query").next())?)
     }
 
     /// Returns a time in Unix milliseconds.
     pub(super) fn time(&self, name: &str) -> Result<Option<i64>, Error> {
-        self.read(name, "Unix seconds or a time as in 2026-01-31T12:00:00Z", |text| {
-            seconds(text).or_else(|| text.parse().ok().map(jiff::Timestamp::as_millisecond))
+        self.parse_param(name, "Unix seconds or a time as in 2026-01-31T12:00:00Z", |text| {
+            parse_seconds(text).or_else(|| text.parse().ok().map(jiff::Timestamp::as_millisecond))
         })
     }
 
     /// Returns `step` in milliseconds.
     pub(super) fn step(&self) -> Result<Option<i64>, Error> {
-        self.read("step", "seconds or a duration as in 5m", |text| {
-            seconds(text).or_else(|| duration_ms(text))
+        self.parse_param("step", "seconds or a duration as in 5m", |text| {
+            parse_seconds(text).or_else(|| duration_ms(text))
         })
     }
 
     /// Returns `limit`. Zero and negative numbers stand for no limit.
     pub(super) fn limit(&self) -> Result<usize, Error> {
-        let limit = self.read("limit", "a whole number", |text| text.parse::<i64>().ok())?;
+        let limit = self.parse_param("limit", "a whole number", |text| text.parse::<i64>().ok())?;
         let limit = limit.and_then(|limit| usize::try_from(limit).ok());
         Ok(limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX))
     }
 
     /// Returns the matchers of each `match[]`.
     pub(super) fn selectors(&self) -> Result<Vec<Vec<Matcher>>, Error> {
-        if self.all("match[]").count() > SELECTORS_MAX {
+        if self.get_all("match[]").count() > SELECTORS_MAX {
             return Err(Error::Invalid(format!(
-                "a request has at most {SELECTORS_MAX} times match[]"
+                "a request must have at most {SELECTORS_MAX} match[] parameters"
             )));
         }
         let invalid =
             || Error::Invalid("match[] must be a selector, as in up{job=\"web\"}".to_owned());
-        self.all("match[]")
+        self.get_all("match[]")
             .map(|text| Query::parse(text)?.into_matchers().ok_or_else(invalid))
             .collect()
     }
@@ -70,13 +70,13 @@ pub(super) fn required<T>(name: &str, value: Option<T>) -> Result<T, Error> {
 }
 
 /// Parses seconds into milliseconds.
-fn seconds(text: &str) -> Option<i64> {
+fn parse_seconds(text: &str) -> Option<i64> {
     let seconds: f64 = text.parse().ok()?;
     seconds.is_finite().then(|| (seconds * 1000.0).round() as i64)
 }
 
 /// Defines a struct that only documents request parameters for OpenAPI. `QueryParams` does the actual parsing.
-macro_rules! described {
+macro_rules! openapi_params {
     ($name:ident { $($fields:tt)* }) => {
         #[derive(IntoParams, ToSchema)]
         #[into_params(parameter_in = Query)]
@@ -85,7 +85,7 @@ macro_rules! described {
     };
 }
 
-described!(InstantParams {
+openapi_params!(InstantParams {
     /// PromQL.
     #[param(example = "up")]
     #[schema(example = "up")]
@@ -94,7 +94,7 @@ described!(InstantParams {
     time: Option<String>,
 });
 
-described!(RangeParams {
+openapi_params!(RangeParams {
     /// PromQL.
     #[param(example = "up")]
     #[schema(example = "up")]
@@ -113,7 +113,7 @@ described!(RangeParams {
     step: String,
 });
 
-described!(SeriesParams {
+openapi_params!(SeriesParams {
     /// Only the series that match one of these selectors.
     #[param(rename = "match[]", example = json!(["up"]))]
     #[schema(rename = "match[]", example = json!(["up"]))]
@@ -124,14 +124,14 @@ described!(SeriesParams {
     limit: Option<i64>,
 });
 
-described!(MetadataParams {
+openapi_params!(MetadataParams {
     /// Only this metric.
     metric: Option<String>,
     /// The maximum number of metrics.
     limit: Option<i64>,
 });
 
-described!(RulesParams {
+openapi_params!(RulesParams {
     /// `alert` or `record`. AKLight has no recording rules.
     r#type: Option<String>,
 });

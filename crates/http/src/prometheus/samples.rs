@@ -17,7 +17,7 @@ use aklight_promql::{Error, Querier, Sample, SelectHints, SelectRequest, Series,
 use aklight_store::TimeRangeReader;
 use foldhash::fast::RandomState;
 
-use super::catalog::{Catalog, MatchedSeries, SKEW_MS_MAX, SampleSource, SeriesFilter};
+use super::catalog::{MatchedSeries, SKEW_MS_MAX, SampleSource, SeriesCatalog, SeriesFilter};
 use super::{Deadline, store_error};
 
 /// All samples of a selector are read if they are within these two limits: per series, and in total. The first limit is
@@ -82,7 +82,7 @@ impl Querier for LogQuerier<'_> {
     fn select(&mut self, selection: &SelectRequest<'_>) -> Result<Vec<Series>, Error> {
         let (SelectRequest { matchers, from_ms, .. }, deadline) = (*selection, self.deadline);
         let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for found in Catalog::find(
+        for found in SeriesCatalog::find(
             deadline.store,
             SeriesFilter { matchers, from_ms, is_one_per_name: false, deadline },
         )? {

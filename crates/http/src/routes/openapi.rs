@@ -1,7 +1,7 @@
 //! `GET /openapi.json`: describes all routes in OpenAPI 3.1.
 //!
 //! The description of a route has two sources. The `#[utoipa::path]` of its handler gives the summary, the parameters,
-//! the body and the handler's own responses. Its row in the table of routes gives the parts that many routes share: the
+//! the body and the handler's own responses. Its row in the route table gives the parts that many routes share: the
 //! credentials, the permission, and the common errors.
 //!
 //! The document is built for the first request, so a broker that never serves it spends no time or memory on it.
@@ -41,22 +41,22 @@ const SECTIONS: [(&str, &[&str]); 5] = [
 ];
 const OTHER_SECTION: &str = "SQS and web UI";
 
-/// Returns this description.
+/// Returns the OpenAPI document.
 #[utoipa::path(get, path = "/openapi.json",
     responses((status = 200, description = "An OpenAPI document", body = Object)))]
 pub(super) async fn handler() -> impl IntoResponse {
-    static DOCUMENT: LazyLock<String> = LazyLock::new(|| document().to_string());
+    static DOCUMENT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
     ([(CONTENT_TYPE, "application/json")], DOCUMENT.as_str())
 }
 
-fn document() -> Value {
+fn build_document() -> Value {
     let (mut paths, mut schemas) = (json!({}), json!({ "Problem": ProblemDetails::schema() }));
     for route in routes() {
         let (method, path) = (route.method.to_lowercase(), route.path.replace("{*", "{"));
         let mut route_doc = json!((route.describe)());
         let mut operation = route_doc["paths"][&path][&method].take();
         debug_assert!(operation.is_object(), "the handler of {method} {path} names another route");
-        complete(&mut operation, &route);
+        complete_operation(&mut operation, &route);
         paths[path][method] = operation;
         for (name, schema) in route_doc["components"]["schemas"].as_object().into_iter().flatten() {
             let existing = &mut schemas[name];
@@ -81,13 +81,13 @@ fn document() -> Value {
     })
 }
 
-/// Completes a handler's description with the details from its row in the table of routes.
-fn complete(operation: &mut Value, route: &Route) {
+/// Completes a handler's description with the details from its row in the route table.
+fn complete_operation(operation: &mut Value, route: &Route) {
     let words = route.path.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     let id = words.fold(route.method.to_lowercase(), |id, word| id + "_" + word);
     operation["operationId"] = id.into();
-    let level = route.path.split('/').nth(1).unwrap_or_default();
-    let section = SECTIONS.iter().find(|(_, levels)| levels.contains(&level));
+    let segment = route.path.split('/').nth(1).unwrap_or_default();
+    let section = SECTIONS.iter().find(|(_, segments)| segments.contains(&segment));
     operation["tags"] = json!([section.map_or(OTHER_SECTION, |(heading, _)| heading)]);
     // A summary is plain text, but a doc comment is Markdown.
     operation["summary"] = operation["summary"].as_str().map(|text| text.replace('`', "")).into();
@@ -95,10 +95,10 @@ fn complete(operation: &mut Value, route: &Route) {
         operation["security"] = json!([]);
     }
     let problem = json!({ "schema": { "$ref": "#/components/schemas/Problem" } });
-    for (status, meaning) in common_errors(operation, route) {
+    for (status, description) in common_errors(operation, route) {
         let response = &mut operation["responses"][status];
         if response.is_null() {
-            response["description"] = meaning.into();
+            response["description"] = description.into();
         }
         response["content"][problem::PROBLEM_JSON] = problem.clone();
     }
@@ -109,47 +109,47 @@ fn complete(operation: &mut Value, route: &Route) {
     }
 }
 
-/// Returns the status and the meaning of each error that a route can return independently of its handler.
+/// Returns the status and the description of each error that a route can return independently of its handler.
 fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)> {
-    let needs =
+    let requires =
         |names: String| format!("The request is not allowed. It needs the permission {names}");
     let forbidden = match route.policy {
         RoutePolicy::Public => None,
         RoutePolicy::Login | RoutePolicy::Authenticated => {
             Some("The request is not allowed".to_owned())
         }
-        RoutePolicy::AnyTopic(permission) => Some(needs(format!("`{permission} PATTERN`"))),
+        RoutePolicy::AnyTopic(permission) => Some(requires(format!("`{permission} PATTERN`"))),
         RoutePolicy::AnyPermission(permissions) => {
             let names: Vec<_> = permissions.iter().map(|it| format!("`{it} PATTERN`")).collect();
-            Some(needs(names.join(" or ")))
+            Some(requires(names.join(" or ")))
         }
         RoutePolicy::AllTopics(permission, topics) => {
-            Some(needs(format!("`{permission} {topics}`")))
+            Some(requires(format!("`{permission} {topics}`")))
         }
     };
-    let (is_checked, has_name) = (forbidden.is_some(), route.path.contains('{'));
+    let (is_protected, has_path_param) = (forbidden.is_some(), route.path.contains('{'));
     // The routes for topics and queues read JSON whatever the body's type is.
     let takes_json = operation["requestBody"]["content"]["application/json"].is_object()
         && !route.path.starts_with("/messages/");
     let errors = [
-        ("400", is_checked || has_name, "The request is not valid"),
-        ("401", is_checked, "The credential is missing or not valid"),
-        ("404", has_name, "Not found"),
+        ("400", is_protected || has_path_param, "The request is not valid"),
+        ("401", is_protected, "The credential is missing or not valid"),
+        ("404", has_path_param, "Not found"),
         ("415", takes_json, "The body is not declared as `application/json`"),
         (
             "429",
-            is_checked,
+            is_protected,
             "A rate or connection limit was reached. Retry after the time in `Retry-After`",
         ),
-        ("500", is_checked, "Internal error or corrupt data"),
-        ("503", is_checked, "The request cannot be served now: try again"),
+        ("500", is_protected, "Internal error or corrupt data"),
+        ("503", is_protected, "The request cannot be served now: try again"),
     ];
     let errors = errors.into_iter().filter(|(_, can_occur, _)| *can_occur);
-    let errors = errors.map(|(status, _, meaning)| (status, meaning.to_owned()));
-    errors.chain(forbidden.map(|meaning| ("403", meaning))).collect()
+    let errors = errors.map(|(status, _, description)| (status, description.to_owned()));
+    errors.chain(forbidden.map(|description| ("403", description))).collect()
 }
 
-/// Describes for OpenAPI the kinds of credentials that the module `credential` reads. A route that needs a credential
+/// Describes for OpenAPI the kinds of credentials that `credential` parses. A route that needs a credential
 /// accepts any of them.
 fn security_schemes() -> Value {
     json!({

@@ -1,4 +1,4 @@
-//! The attributes of a message: their rules, their MD5, and the record headers that store them.
+//! Message attributes: their validation, their MD5 digest, and the record headers that store them.
 //!
 //! An attribute is stored as a header with the same name and value, so clients of other protocols see it. By default, a
 //! header is read as an attribute of the type `String`, or `Binary` if it is not UTF-8. Other types are listed in one
@@ -20,14 +20,14 @@ use super::error::SqsError;
 
 /// The header that stores the `MessageGroupId` of a message in a standard queue. The record's key is not used for this,
 /// because messages with the same key are delivered in order.
-pub(super) const GROUP: &str = "sqs:group";
+pub(super) const GROUP_HEADER: &str = "sqs:group";
 /// The header with the system attribute [`TRACE_NAME`].
-pub(super) const TRACE: &str = "sqs:trace";
+pub(super) const TRACE_HEADER: &str = "sqs:trace";
 /// The only system attribute that a sender can set.
 pub(super) const TRACE_NAME: &str = "AWSTraceHeader";
 
-const TYPES: &str = "sqs:types";
-const OWN_PREFIX: &str = "sqs:";
+const TYPES_HEADER: &str = "sqs:types";
+const RESERVED_PREFIX: &str = "sqs:";
 const STRING: &str = "String";
 const BINARY: &str = "Binary";
 
@@ -62,15 +62,15 @@ impl<'a> Attributes<'a> {
     ) -> Result<Self, SqsError> {
         if input.len() > ATTRIBUTES_MAX {
             return Err(SqsError::invalid(format!(
-                "A message has at most {ATTRIBUTES_MAX} attributes."
+                "A message must have at most {ATTRIBUTES_MAX} attributes."
             )));
         }
-        let mut all = BTreeMap::new();
+        let mut attributes = BTreeMap::new();
         for (name, input) in input {
             check_name(name)?;
-            all.insert(name.as_str(), input.check(name)?);
+            attributes.insert(name.as_str(), input.check(name)?);
         }
-        Ok(Self(all))
+        Ok(Self(attributes))
     }
 
     /// Returns the attributes that these headers store, if their names pass `is_selected`. If a name occurs twice, the
@@ -79,10 +79,11 @@ impl<'a> Attributes<'a> {
         record_attributes: RecordAttributes<'a>,
         is_selected: impl Fn(&str) -> bool,
     ) -> Self {
-        let types = record_attributes.headers().find(|(name, _)| *name == TYPES);
+        let types = record_attributes.headers().find(|(name, _)| *name == TYPES_HEADER);
         let types = types.and_then(|(_, json)| serde_json::from_slice(json).ok());
         let types: BTreeMap<String, String> = types.unwrap_or_default();
-        let is_attribute = |name: &str| !name.starts_with('$') && !name.starts_with(OWN_PREFIX);
+        let is_attribute =
+            |name: &str| !name.starts_with('$') && !name.starts_with(RESERVED_PREFIX);
         let headers =
             record_attributes.headers().filter(|(name, _)| is_attribute(name) && is_selected(name));
         let attributes = headers.map(|(name, value)| {
@@ -106,7 +107,8 @@ impl<'a> Attributes<'a> {
             }
         }
         if !types.is_empty() {
-            record_attributes.push(TYPES, serde_json::Value::Object(types).to_string().as_bytes());
+            record_attributes
+                .push(TYPES_HEADER, serde_json::Value::Object(types).to_string().as_bytes());
         }
     }
 
@@ -223,7 +225,9 @@ fn check_name(name: &str) -> Result<(), SqsError> {
     let rule = if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
         "Attribute name can contain A-Z, a-z, 0-9, underscore (_), hyphen (-), and period (.) characters.".to_owned()
     } else if name.len() > HEADER_NAME_BYTES_MAX || name.split('.').any(str::is_empty) {
-        format!("It has 1 to {HEADER_NAME_BYTES_MAX} characters, and a period only between others.")
+        format!(
+            "It must have 1 to {HEADER_NAME_BYTES_MAX} characters, and a period only between others."
+        )
     } else if is_reserved {
         "It must not begin with 'AWS.' or 'Amazon.'.".to_owned()
     } else {
@@ -237,7 +241,7 @@ pub(super) fn is_allowed_text(text: &str) -> bool {
     text.chars().all(|char| matches!(char, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..))
 }
 
-/// An MD5. In JSON it is hexadecimal.
+/// An MD5 digest, serialized as hexadecimal.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Md5Digest([u8; 16]);
 
@@ -296,7 +300,7 @@ mod tests {
         record_attributes.push("$delay", b"5");
         record_attributes.push("text", b"a");
         record_attributes.push("bytes", b"\xff");
-        record_attributes.push(TYPES, br#"{"bytes": "Number"}"#);
+        record_attributes.push(TYPES_HEADER, br#"{"bytes": "Number"}"#);
         let expected = json!({
             "text": {"DataType": "String", "StringValue": "a"},
             "bytes": {"DataType": "Binary", "BinaryValue": "/w=="},

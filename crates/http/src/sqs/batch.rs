@@ -16,15 +16,17 @@ pub(super) const ENTRIES_MAX: u32 = 10;
 #[serde(rename_all = "PascalCase", bound = "T: Deserialize<'de>")]
 pub(super) struct BatchRequest<T> {
     pub(super) queue_url: String,
-    #[serde(default = "Vec::new", deserialize_with = "entries")]
+    #[serde(default = "Vec::new", deserialize_with = "deserialize_entries")]
     pub(super) entries: Vec<T>,
 }
 
 /// Parsing fails if a batch has more entries than this. The limit bounds memory: an empty entry takes only three bytes
 /// in a request, but far more once it is parsed.
-const PARSED_MAX: usize = 1000;
+const PARSED_ENTRIES_MAX: usize = 1000;
 
-fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+fn deserialize_entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
     struct EntriesVisitor<T>(Vec<T>);
 
     impl<'de, T: Deserialize<'de>> Visitor<'de> for EntriesVisitor<T> {
@@ -34,10 +36,10 @@ fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Ve
             write!(f, "a list of at most {ENTRIES_MAX} entries")
         }
 
-        fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Vec<T>, A::Error> {
-            while let Some(entry) = list.next_element()? {
-                if self.0.len() == PARSED_MAX {
-                    return Err(A::Error::invalid_length(PARSED_MAX, &self));
+        fn visit_seq<A: SeqAccess<'de>>(mut self, mut seq: A) -> Result<Vec<T>, A::Error> {
+            while let Some(entry) = seq.next_element()? {
+                if self.0.len() == PARSED_ENTRIES_MAX {
+                    return Err(A::Error::invalid_length(PARSED_ENTRIES_MAX, &self));
                 }
                 self.0.push(entry);
             }
@@ -45,7 +47,7 @@ fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Ve
         }
     }
 
-    from.deserialize_seq(EntriesVisitor(Vec::new()))
+    deserializer.deserialize_seq(EntriesVisitor(Vec::new()))
 }
 
 impl<T> BatchRequest<T> {

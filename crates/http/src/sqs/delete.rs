@@ -36,9 +36,9 @@ struct SuccessEntry<'a> {
 
 impl ReceiptEntry<'_> {
     /// Returns the queue and the receipt of a request that is not a batch.
-    async fn single(&self, call: &SqsRequest<'_>) -> Result<(QueueHandle, Receipt), SqsError> {
+    async fn resolve(&self, request: &SqsRequest<'_>) -> Result<(QueueHandle, Receipt), SqsError> {
         let url = self.queue_url.as_deref().ok_or_else(|| SqsError::missing("QueueUrl"))?;
-        let (queue, _) = call.existing_queue(url).await?;
+        let (queue, _) = request.existing_queue(url).await?;
         let receipt = names::parse_receipt_handle(queue.name(), &self.receipt_handle);
         let text = "The input receipt handle is invalid.";
         let invalid = || SqsError::new(SqsErrorCode::ReceiptHandleIsInvalid, text);
@@ -62,40 +62,40 @@ impl ReceiptEntry<'_> {
     }
 }
 
-/// Handles `DeleteMessage`, which removes a received message from its queue.
-pub(super) async fn delete(call: &SqsRequest<'_>) -> SqsResult {
-    let entry: ReceiptEntry<'_> = call.read()?;
-    let (queue, receipt) = entry.single(call).await?;
+pub(super) async fn delete(request: &SqsRequest<'_>) -> SqsResult {
+    let entry: ReceiptEntry<'_> = request.read()?;
+    let (queue, receipt) = entry.resolve(request).await?;
     if queue.ack(&[receipt]).await? == [true] { empty_response() } else { Err(not_deleted()) }
 }
 
-/// Handles `DeleteMessageBatch`, which removes several received messages from their queue.
-pub(super) async fn delete_batch(call: &SqsRequest<'_>) -> SqsResult {
-    let batch: BatchRequest<ReceiptEntry<'_>> = call.read()?;
+pub(super) async fn delete_batch(request: &SqsRequest<'_>) -> SqsResult {
+    let batch: BatchRequest<ReceiptEntry<'_>> = request.read()?;
     batch.check("DeleteMessageBatch", |entry| &entry.id)?;
-    let (queue, _) = call.existing_queue(&batch.queue_url).await?;
+    let (queue, _) = request.existing_queue(&batch.queue_url).await?;
     let mut results = BatchResults::new();
-    for (ids, receipts) in group(&batch.entries, &queue, &mut results, |_| Ok(())).into_values() {
+    for (ids, receipts) in
+        group_entries(&batch.entries, &queue, &mut results, |_| Ok(())).into_values()
+    {
         record_results(&mut results, ids, queue.ack(&receipts).await?, not_deleted);
     }
     json_response(&results)
 }
 
-/// Handles `ChangeMessageVisibility`, which sets how long a received message stays hidden from other workers.
-pub(super) async fn change_visibility(call: &SqsRequest<'_>) -> SqsResult {
-    let entry: ReceiptEntry<'_> = call.read()?;
-    let (queue, receipt) = entry.single(call).await?;
+/// Handles `ChangeMessageVisibility`, which sets the visibility timeout of an in-flight message.
+pub(super) async fn change_visibility(request: &SqsRequest<'_>) -> SqsResult {
+    let entry: ReceiptEntry<'_> = request.read()?;
+    let (queue, receipt) = entry.resolve(request).await?;
     let changed = queue.set_visibility_timeout_any_attempt(&[receipt], entry.timeout_ms()?).await?;
     if changed == [true] { empty_response() } else { Err(not_in_flight()) }
 }
 
 /// Handles `ChangeMessageVisibilityBatch`. Entries with the same timeout share a request to the store.
-pub(super) async fn change_visibility_batch(call: &SqsRequest<'_>) -> SqsResult {
-    let batch: BatchRequest<ReceiptEntry<'_>> = call.read()?;
+pub(super) async fn change_visibility_batch(request: &SqsRequest<'_>) -> SqsResult {
+    let batch: BatchRequest<ReceiptEntry<'_>> = request.read()?;
     batch.check("ChangeMessageVisibilityBatch", |entry| &entry.id)?;
-    let (queue, _) = call.existing_queue(&batch.queue_url).await?;
+    let (queue, _) = request.existing_queue(&batch.queue_url).await?;
     let mut results = BatchResults::new();
-    let groups = group(&batch.entries, &queue, &mut results, ReceiptEntry::timeout_ms);
+    let groups = group_entries(&batch.entries, &queue, &mut results, ReceiptEntry::timeout_ms);
     for (timeout_ms, (ids, receipts)) in groups {
         let changed = queue.set_visibility_timeout_any_attempt(&receipts, timeout_ms).await?;
         record_results(&mut results, ids, changed, not_in_flight);
@@ -104,7 +104,7 @@ pub(super) async fn change_visibility_batch(call: &SqsRequest<'_>) -> SqsResult 
 }
 
 /// Returns the ids and the receipts of the valid entries, grouped by `key`. Adds the other entries to the results.
-fn group<'a, 'e, K: Ord>(
+fn group_entries<'a, 'e, K: Ord>(
     entries: &'a [ReceiptEntry<'e>],
     queue: &QueueHandle,
     results: &mut BatchResults<'a, SuccessEntry<'a>>,

@@ -8,7 +8,7 @@
 //! | send | `send`, with the attributes of messages in `attributes` |
 //! | receive | `receive` |
 //! | delete, change the visibility timeout | `delete` |
-//! | move tasks | `moves` |
+//! | move tasks | `move_tasks` |
 //!
 //! The SQS-specific settings of a queue are stored in the queue's labels. So any broker can serve any request.
 
@@ -16,7 +16,7 @@ mod attributes;
 mod batch;
 mod delete;
 mod error;
-mod moves;
+mod move_tasks;
 mod names;
 mod queues;
 mod receive;
@@ -79,10 +79,10 @@ pub(super) async fn handler(
     State(state): State<SharedState>,
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
     authenticated: Result<AuthenticatedStore, Problem>,
-    request: Request,
+    http_request: Request,
 ) -> Response {
-    let (head, body) = request.into_parts();
-    let Some(target) = head.headers.get(TARGET) else {
+    let (parts, body) = http_request.into_parts();
+    let Some(target) = parts.headers.get(TARGET) else {
         let content_type = [(header::CONTENT_TYPE, "text/xml")];
         return (StatusCode::BAD_REQUEST, content_type, QUERY_PROTOCOL_ERROR).into_response();
     };
@@ -90,36 +90,36 @@ pub(super) async fn handler(
         let AuthenticatedStore(store) = authenticated?;
         // `auth_layer` has read the body, so this neither waits nor copies.
         let body = axum::body::to_bytes(body, MESSAGES_BYTES_MAX).await;
-        let call = SqsRequest {
+        let request = SqsRequest {
             store,
-            headers: &head.headers,
+            headers: &parts.headers,
             body: &body.map_err(|error| SqsError::invalid(error.to_string()))?,
             conn: &conn,
             response_budget: &state.response_budget,
             public_url: state.config.public_url.as_deref(),
         };
-        if target == "AmazonSQS.ReceiveMessage" && call.body.len() as u64 > SHORT_BODY_BYTES {
+        if target == "AmazonSQS.ReceiveMessage" && request.body.len() as u64 > SHORT_BODY_BYTES {
             // This request may wait for a long time, so it must not hold one of the few permits for long bodies.
             return Err(SqsError::invalid(format!(
-                "ReceiveMessage has at most {SHORT_BODY_BYTES} bytes."
+                "A ReceiveMessage request must have at most {SHORT_BODY_BYTES} bytes."
             )));
         }
-        if call.body.len() as u64 <= SHORT_BODY_BYTES {
+        if request.body.len() as u64 <= SHORT_BODY_BYTES {
             // A short body may hold a permit for long bodies too, if its length was not declared. That permit is
             // released here.
             conn.release_body();
         }
-        dispatch(&state.sqs, target.to_str().unwrap_or_default(), &call).await
+        dispatch(&state.sqs, target.to_str().unwrap_or_default(), &request).await
     };
     let mut response = response.await.map_or_else(SqsError::into_response, |json| {
         ([(header::CONTENT_TYPE, error::JSON)], json).into_response()
     });
-    let number = state.sqs.requests.fetch_add(1, Ordering::Relaxed);
-    response.headers_mut().insert(REQUEST_ID, HeaderValue::from(number));
+    let request_id = state.sqs.requests.fetch_add(1, Ordering::Relaxed);
+    response.headers_mut().insert(REQUEST_ID, HeaderValue::from(request_id));
     response
 }
 
-/// Returns the response to a request that was not admitted, in the form that its client understands.
+/// Returns the response to a rejected request: an SQS error for SQS clients, and otherwise a `Problem`.
 pub(super) fn error_response(headers: &HeaderMap, problem: Problem) -> Response {
     if headers.contains_key(TARGET) {
         SqsError::from(problem).into_response()
@@ -128,41 +128,45 @@ pub(super) fn error_response(headers: &HeaderMap, problem: Problem) -> Response 
     }
 }
 
-async fn dispatch(sqs: &SqsState, target: &str, call: &SqsRequest<'_>) -> request::SqsResult {
+async fn dispatch(sqs: &SqsState, target: &str, request: &SqsRequest<'_>) -> request::SqsResult {
     let action = target.strip_prefix("AmazonSQS.").unwrap_or_default();
-    if call.body.len() > PARAMETERS_BYTES_MAX && !action.starts_with("SendMessage") {
+    if request.body.len() > PARAMETERS_BYTES_MAX && !action.starts_with("SendMessage") {
         return Err(SqsError::invalid(format!(
-            "A request without messages has at most {PARAMETERS_BYTES_MAX} bytes."
+            "A request without messages must have at most {PARAMETERS_BYTES_MAX} bytes."
         )));
     }
     match action {
-        "SendMessage" => send::single(call).await,
-        "SendMessageBatch" => send::batch(call).await,
-        "ReceiveMessage" => receive::handler(call).await,
-        "DeleteMessage" => delete::delete(call).await,
-        "DeleteMessageBatch" => delete::delete_batch(call).await,
-        "ChangeMessageVisibility" => delete::change_visibility(call).await,
-        "ChangeMessageVisibilityBatch" => delete::change_visibility_batch(call).await,
+        "SendMessage" => send::send(request).await,
+        "SendMessageBatch" => send::send_batch(request).await,
+        "ReceiveMessage" => receive::handler(request).await,
+        "DeleteMessage" => delete::delete(request).await,
+        "DeleteMessageBatch" => delete::delete_batch(request).await,
+        "ChangeMessageVisibility" => delete::change_visibility(request).await,
+        "ChangeMessageVisibilityBatch" => delete::change_visibility_batch(request).await,
         // The future of the rare actions is boxed, so that it does not enlarge the future of every request.
-        _ => Box::pin(dispatch_admin(sqs, action, call)).await,
+        _ => Box::pin(dispatch_admin(sqs, action, request)).await,
     }
 }
 
-async fn dispatch_admin(sqs: &SqsState, action: &str, call: &SqsRequest<'_>) -> request::SqsResult {
+async fn dispatch_admin(
+    sqs: &SqsState,
+    action: &str,
+    request: &SqsRequest<'_>,
+) -> request::SqsResult {
     match action {
-        "CreateQueue" => queues::create(call).await,
-        "DeleteQueue" => queues::delete(call, &sqs.purges).await,
-        "PurgeQueue" => queues::purge(call, &sqs.purges).await,
-        "GetQueueUrl" => queues::find(call).await,
-        "ListQueues" => queues::list(call).await,
-        "ListDeadLetterSourceQueues" => queues::list_sources(call).await,
-        "GetQueueAttributes" => queues::describe(call).await,
-        "SetQueueAttributes" => queues::change(call).await,
-        "TagQueue" => queues::tag(call).await,
-        "UntagQueue" => queues::untag(call).await,
-        "ListQueueTags" => queues::list_tags(call).await,
-        "StartMessageMoveTask" => moves::start(call).await,
-        "ListMessageMoveTasks" => moves::list(call).await,
+        "CreateQueue" => queues::create(request).await,
+        "DeleteQueue" => queues::delete(request, &sqs.purges).await,
+        "PurgeQueue" => queues::purge(request, &sqs.purges).await,
+        "GetQueueUrl" => queues::get_url(request).await,
+        "ListQueues" => queues::list(request).await,
+        "ListDeadLetterSourceQueues" => queues::list_sources(request).await,
+        "GetQueueAttributes" => queues::get_attributes(request).await,
+        "SetQueueAttributes" => queues::set_attributes(request).await,
+        "TagQueue" => queues::tag(request).await,
+        "UntagQueue" => queues::untag(request).await,
+        "ListQueueTags" => queues::list_tags(request).await,
+        "StartMessageMoveTask" => move_tasks::start(request).await,
+        "ListMessageMoveTasks" => move_tasks::list(request).await,
         "CancelMessageMoveTask" => Err(SqsError::new(
             SqsErrorCode::UnsupportedOperation,
             "A move task moves all of its messages at once, and cannot be cancelled.",

@@ -1,6 +1,6 @@
-//! The names that SQS has for queues, messages and receipts.
+//! The SQS identifiers of queues, messages and receipts.
 //!
-//! | thing | example |
+//! | identifier | example |
 //! |---|---|
 //! | a queue's URL | `http://localhost:7070/123456789012/jobs` |
 //! | its ARN | `arn:aws:sqs:us-east-1:123456789012:jobs` |
@@ -19,10 +19,10 @@ use super::error::SqsError;
 /// The account in every URL and ARN. The documentation of AWS uses this number in its examples.
 pub(super) const ACCOUNT: &str = "123456789012";
 
-const FIFO: &str = ".fifo";
+const FIFO_SUFFIX: &str = ".fifo";
 
 pub(super) fn is_fifo(name: &QueueName) -> bool {
-    name.as_str().ends_with(FIFO)
+    name.as_str().ends_with(FIFO_SUFFIX)
 }
 
 /// Whether a text has only letters, digits, `-` and `_`, and has a length that is valid for a queue's name.
@@ -31,10 +31,10 @@ pub(super) fn is_identifier(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
-/// Checks the name for a new queue. SQS allows a dot only in the ending `.fifo`.
+/// Checks the name for a new queue. SQS allows a dot only in the suffix `.fifo`.
 pub(super) fn for_new_queue(name: &str) -> Result<QueueName, SqsError> {
     let checked =
-        name.parse().ok().filter(|_| is_identifier(name.strip_suffix(FIFO).unwrap_or(name)));
+        name.parse().ok().filter(|_| is_identifier(name.strip_suffix(FIFO_SUFFIX).unwrap_or(name)));
     checked.ok_or_else(|| {
         SqsError::invalid(
             "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
@@ -83,7 +83,7 @@ pub(super) fn parse_receipt_handle(queue: &QueueName, handle: &str) -> Option<Re
     receipt.parse::<Receipt>().ok().filter(|receipt| receipt.count == 1)
 }
 
-/// Returns the sequence number of a message. All have the same length, so they can be compared as texts too.
+/// Returns the sequence number of a message. All have the same length, so they can be compared as strings too.
 pub(super) fn sequence_number(id: u64) -> String {
     format!("{id:020}")
 }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_queue_has_a_dot_only_in_the_ending_fifo() {
+    fn a_new_queue_name_allows_a_dot_only_in_the_fifo_suffix() {
         assert!(for_new_queue("a-b_c.fifo").is_ok() && for_new_queue(&"x".repeat(80)).is_ok());
         for invalid in ["", ".fifo", "a.b", "a.dead", "a/b", &format!("{}.fifo", "x".repeat(76))] {
             assert!(for_new_queue(invalid).is_err(), "{invalid}");

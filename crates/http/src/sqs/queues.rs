@@ -18,7 +18,7 @@ use super::settings::{self, StringMap};
 /// The maximum number of queues in one response. Amazon SQS has the same limit.
 const PAGE_MAX: u32 = 1000;
 
-/// How long a second purge of a queue is rejected, as in Amazon SQS. A request that an SDK repeats therefore does not
+/// How long a second purge of a queue is rejected, as in Amazon SQS. A request that an SDK retries therefore does not
 /// delete the messages that were sent in between.
 const PURGE_SECONDS: u64 = 60;
 
@@ -28,9 +28,9 @@ pub(super) struct RecentPurges(Mutex<HashMap<QueueName, u64>>);
 
 impl RecentPurges {
     fn is_recent(&self, name: &QueueName, now_us: u64) -> bool {
-        let mut all = self.0.lock();
-        all.retain(|_, at_us| at_us.abs_diff(now_us) < PURGE_SECONDS * 1_000_000);
-        all.contains_key(name)
+        let mut purges = self.0.lock();
+        purges.retain(|_, purged_us| purged_us.abs_diff(now_us) < PURGE_SECONDS * 1_000_000);
+        purges.contains_key(name)
     }
 }
 
@@ -45,16 +45,18 @@ struct CreateQueueRequest {
 }
 
 /// Handles `CreateQueue`. If the queue exists already, the request succeeds only if its attributes match the queue's.
-pub(super) async fn create(call: &SqsRequest<'_>) -> SqsResult {
-    let CreateQueueRequest { queue_name, attributes, tags } = call.read()?;
-    let queue = call.store.queue(names::for_new_queue(&queue_name)?);
+pub(super) async fn create(request: &SqsRequest<'_>) -> SqsResult {
+    let CreateQueueRequest { queue_name, attributes, tags } = request.read()?;
+    let queue = request.store.queue(names::for_new_queue(&queue_name)?);
     let name = queue.name();
-    if attributes.get("FifoQueue").is_some_and(|is| settings::is_true(is)) != names::is_fifo(name) {
+    if attributes.get("FifoQueue").is_some_and(|value| settings::is_true(value))
+        != names::is_fifo(name)
+    {
         return Err(SqsError::invalid(
             "A FIFO queue needs both a name that ends with .fifo and the attribute FifoQueue=true.",
         ));
     }
-    let mut new = validated_settings(call, name, &attributes).await?;
+    let mut new = validated_settings(request, name, &attributes).await?;
     apply_tags(name, &tags, &mut new)?;
     if !queue.create(new).await? {
         let mut view = queue.view().await?.ok_or_else(|| {
@@ -64,26 +66,27 @@ pub(super) async fn create(call: &SqsRequest<'_>) -> SqsResult {
         let current = settings::describe(&view, str::to_owned);
         settings::apply(name, &attributes, &mut view.settings)?;
         let requested = settings::describe(&view, str::to_owned);
-        if let Some(other) = attributes.keys().find(|key| current.get(*key) != requested.get(*key))
+        if let Some(differing) =
+            attributes.keys().find(|key| current.get(*key) != requested.get(*key))
         {
             let text =
-                format!("The queue exists, and has another value for the attribute {other}.");
+                format!("The queue exists, and has another value for the attribute {differing}.");
             return Err(SqsError::new(SqsErrorCode::QueueNameExists, text));
         }
     }
-    json_response(&json!({"QueueUrl": call.url(name)}))
+    json_response(&json!({"QueueUrl": request.url(name)}))
 }
 
 /// Returns the settings of a new queue with these attributes. A dead-letter queue that they name must exist.
 async fn validated_settings(
-    call: &SqsRequest<'_>,
+    request: &SqsRequest<'_>,
     name: &QueueName,
     attributes: &StringMap,
 ) -> Result<QueueSettings, SqsError> {
     let mut new = settings::initial();
     settings::apply(name, attributes, &mut new)?;
     if let Some(dead) = &new.dead_letter_queue
-        && call.store.queue(dead.clone()).settings().await?.is_none()
+        && request.store.queue(dead.clone()).settings().await?.is_none()
     {
         return Err(SqsError::invalid(format!(
             "The dead-letter queue {dead} does not exist. Create it."
@@ -99,11 +102,10 @@ struct SetAttributesRequest {
     attributes: StringMap,
 }
 
-/// Handles `SetQueueAttributes`, which changes a queue's settings.
-pub(super) async fn change(call: &SqsRequest<'_>) -> SqsResult {
-    let SetAttributesRequest { queue_url, attributes } = call.read()?;
-    let (queue, _) = call.existing_queue(&queue_url).await?;
-    validated_settings(call, queue.name(), &attributes).await?;
+pub(super) async fn set_attributes(request: &SqsRequest<'_>) -> SqsResult {
+    let SetAttributesRequest { queue_url, attributes } = request.read()?;
+    let (queue, _) = request.existing_queue(&queue_url).await?;
+    validated_settings(request, queue.name(), &attributes).await?;
     let change = |settings: &mut QueueSettings| {
         let applied = settings::apply(queue.name(), &attributes, settings);
         applied.map_err(|error| StoreError::Invalid(error.text))
@@ -120,17 +122,26 @@ struct GetAttributesRequest {
     attribute_names: Vec<String>,
 }
 
-/// Handles `GetQueueAttributes`, which returns a queue's settings and its numbers of messages.
-pub(super) async fn describe(call: &SqsRequest<'_>) -> SqsResult {
-    let GetAttributesRequest { queue_url, attribute_names: requested } = call.read()?;
-    let mut all = settings::describe(&call.view(&queue_url).await?, |name| call.arn(name));
-    let is_known =
-        |name: &str| name == "All" || all.contains_key(name) || settings::OPTIONAL.contains(&name);
+pub(super) async fn get_attributes(request: &SqsRequest<'_>) -> SqsResult {
+    let GetAttributesRequest { queue_url, attribute_names: requested } = request.read()?;
+    let mut attributes =
+        settings::describe(&request.view(&queue_url).await?, |name| request.arn(name));
+    let is_known = |name: &str| {
+        name == "All"
+            || attributes.contains_key(name)
+            || settings::OPTIONAL_ATTRIBUTES.contains(&name)
+    };
     if let Some(unknown) = requested.iter().find(|name| !is_known(name)) {
-        return Err(settings::unknown(unknown));
+        return Err(settings::unknown_attribute(unknown));
     }
-    all.retain(|name, _| requested.iter().any(|requested| requested == "All" || requested == name));
-    if all.is_empty() { empty_response() } else { json_response(&json!({ "Attributes": all })) }
+    attributes.retain(|name, _| {
+        requested.iter().any(|requested| requested == "All" || requested == name)
+    });
+    if attributes.is_empty() {
+        empty_response()
+    } else {
+        json_response(&json!({ "Attributes": attributes }))
+    }
 }
 
 #[derive(Deserialize)]
@@ -141,27 +152,24 @@ struct GetQueueUrlRequest {
     owner: Option<String>,
 }
 
-/// Handles `GetQueueUrl`, which looks up a queue by its name.
-pub(super) async fn find(call: &SqsRequest<'_>) -> SqsResult {
-    let GetQueueUrlRequest { name, owner } = call.read()?;
+pub(super) async fn get_url(request: &SqsRequest<'_>) -> SqsResult {
+    let GetQueueUrlRequest { name, owner } = request.read()?;
     if owner.is_some_and(|owner| owner != names::ACCOUNT) {
         return Err(SqsError::policies_unsupported());
     }
-    json_response(&json!({"QueueUrl": call.url(&call.view(&name).await?.name)}))
+    json_response(&json!({"QueueUrl": request.url(&request.view(&name).await?.name)}))
 }
 
-/// Handles `DeleteQueue`, which deletes a queue with all its messages.
-pub(super) async fn delete(call: &SqsRequest<'_>, purges: &RecentPurges) -> SqsResult {
-    let queue = call.queue(&call.read::<QueueParams>()?.queue_url)?;
+pub(super) async fn delete(request: &SqsRequest<'_>, purges: &RecentPurges) -> SqsResult {
+    let queue = request.queue(&request.read::<QueueParams>()?.queue_url)?;
     queue.delete().await?;
     purges.0.lock().remove(queue.name());
     empty_response()
 }
 
-/// Handles `PurgeQueue`, which deletes all messages of a queue.
-pub(super) async fn purge(call: &SqsRequest<'_>, purges: &RecentPurges) -> SqsResult {
-    let (queue, _) = call.existing_queue(&call.read::<QueueParams>()?.queue_url).await?;
-    let (name, now_us) = (queue.name(), call.store.now_us());
+pub(super) async fn purge(request: &SqsRequest<'_>, purges: &RecentPurges) -> SqsResult {
+    let (queue, _) = request.existing_queue(&request.read::<QueueParams>()?.queue_url).await?;
+    let (name, now_us) = (queue.name(), request.store.now_us());
     if purges.is_recent(name, now_us) {
         let text = format!(
             "Only one PurgeQueue operation on {name} is allowed every {PURGE_SECONDS} seconds."
@@ -184,45 +192,44 @@ struct ListQueuesRequest {
     next_token: String,
 }
 
-/// Handles `ListQueues`, which returns one page of the URLs of the queues.
-pub(super) async fn list(call: &SqsRequest<'_>) -> SqsResult {
-    let (urls, next) = page(call, |_| true).await?;
-    // Amazon SQS leaves an empty list out.
-    if urls.is_empty() {
-        empty_response()
-    } else {
-        reply_with_token(json!({"QueueUrls": urls}), next)
-    }
+pub(super) async fn list(request: &SqsRequest<'_>) -> SqsResult {
+    let (urls, next) = list_page(request, |_| true).await?;
+    // Amazon SQS omits an empty list.
+    if urls.is_empty() { empty_response() } else { page_response(json!({"QueueUrls": urls}), next) }
 }
 
 /// Handles `ListDeadLetterSourceQueues`, which lists the queues that send their dead letters to a given queue.
-pub(super) async fn list_sources(call: &SqsRequest<'_>) -> SqsResult {
-    let (dead, _) = call.existing_queue(&call.read::<QueueParams>()?.queue_url).await?;
+pub(super) async fn list_sources(request: &SqsRequest<'_>) -> SqsResult {
+    let (dead, _) = request.existing_queue(&request.read::<QueueParams>()?.queue_url).await?;
     let is_source = |view: &QueueView| {
         view.settings.dead_letter_queue_for(&view.name).as_ref() == Some(dead.name())
     };
-    let (urls, next) = page(call, is_source).await?;
-    reply_with_token(json!({"queueUrls": urls}), next)
+    let (urls, next) = list_page(request, is_source).await?;
+    page_response(json!({"queueUrls": urls}), next)
 }
 
 /// Returns one page of the URLs of the matching queues, and the token for the next page.
-async fn page(
-    call: &SqsRequest<'_>,
+async fn list_page(
+    request: &SqsRequest<'_>,
     include: impl Fn(&QueueView) -> bool,
 ) -> Result<(Vec<String>, Option<QueueName>), SqsError> {
-    let ListQueuesRequest { queue_name_prefix: prefix, max_results, next_token } = call.read()?;
+    let ListQueuesRequest { queue_name_prefix: prefix, max_results, next_token } =
+        request.read()?;
     let max = check_range("MaxResults", max_results.unwrap_or(PAGE_MAX.into()), 1..=PAGE_MAX)?;
-    let mut all = call.store.queues().await?;
-    all.retain(|view| {
+    let mut views = request.store.queues().await?;
+    views.retain(|view| {
         let name = view.name.as_str();
         name.starts_with(&prefix) && name > next_token.as_str() && include(view)
     });
-    let (page, rest) = all.split_at(all.len().min(max as usize));
+    let (page, rest) = views.split_at(views.len().min(max as usize));
     let last = page.last().filter(|_| max_results.is_some() && !rest.is_empty());
-    Ok((page.iter().map(|view| call.url(&view.name)).collect(), last.map(|view| view.name.clone())))
+    Ok((
+        page.iter().map(|view| request.url(&view.name)).collect(),
+        last.map(|view| view.name.clone()),
+    ))
 }
 
-fn reply_with_token(mut response: Value, next: Option<QueueName>) -> SqsResult {
+fn page_response(mut response: Value, next: Option<QueueName>) -> SqsResult {
     if let Some(next) = next {
         response["NextToken"] = next.as_str().into();
     }
@@ -247,10 +254,9 @@ struct TagRequest {
     tag_keys: Vec<String>,
 }
 
-/// Handles `TagQueue`, which adds tags to a queue or replaces their values.
-pub(super) async fn tag(call: &SqsRequest<'_>) -> SqsResult {
-    let TagRequest { queue_url, tags, .. } = call.read()?;
-    let queue = call.queue(&queue_url)?;
+pub(super) async fn tag(request: &SqsRequest<'_>) -> SqsResult {
+    let TagRequest { queue_url, tags, .. } = request.read()?;
+    let queue = request.queue(&queue_url)?;
     if tags.is_empty() {
         return Err(SqsError::missing("Tags"));
     }
@@ -258,10 +264,9 @@ pub(super) async fn tag(call: &SqsRequest<'_>) -> SqsResult {
     empty_response()
 }
 
-/// Handles `UntagQueue`, which removes tags from a queue.
-pub(super) async fn untag(call: &SqsRequest<'_>) -> SqsResult {
-    let TagRequest { queue_url, tag_keys, .. } = call.read()?;
-    let queue = call.queue(&queue_url)?;
+pub(super) async fn untag(request: &SqsRequest<'_>) -> SqsResult {
+    let TagRequest { queue_url, tag_keys, .. } = request.read()?;
+    let queue = request.queue(&queue_url)?;
     if tag_keys.is_empty() {
         return Err(invalid_key().into());
     }
@@ -275,9 +280,8 @@ pub(super) async fn untag(call: &SqsRequest<'_>) -> SqsResult {
     empty_response()
 }
 
-/// Handles `ListQueueTags`, which returns all tags of a queue.
-pub(super) async fn list_tags(call: &SqsRequest<'_>) -> SqsResult {
-    let view = call.view(&call.read::<QueueParams>()?.queue_url).await?;
+pub(super) async fn list_tags(request: &SqsRequest<'_>) -> SqsResult {
+    let view = request.view(&request.read::<QueueParams>()?.queue_url).await?;
     let tags: StringMap =
         tags_of(&view.settings).map(|(key, value)| (key.into(), value.into())).collect();
     if tags.is_empty() { empty_response() } else { json_response(&json!({ "Tags": tags })) }
@@ -294,7 +298,8 @@ fn apply_tags(
             return Err(invalid_key());
         }
         if value.chars().count() > VALUE_CHARS_MAX {
-            let text = format!("The value of a tag has at most {VALUE_CHARS_MAX} characters.");
+            let text =
+                format!("The value of a tag must have at most {VALUE_CHARS_MAX} characters.");
             return Err(StoreError::Invalid(text));
         }
         to.labels.insert(format!("{TAG_PREFIX}{key}"), value.clone());

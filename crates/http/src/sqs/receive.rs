@@ -62,17 +62,16 @@ struct Message<'a> {
     message_attributes: Attributes<'a>,
 }
 
-pub(super) async fn handler(call: &SqsRequest<'_>) -> SqsResult {
-    let mut request: ReceiveMessageRequest<'_> = call.read()?;
-    request.attribute_names.append(&mut request.message_system_attribute_names);
-    if request.attribute_names.len() + request.message_attribute_names.len() > NAMES_MAX {
+pub(super) async fn handler(request: &SqsRequest<'_>) -> SqsResult {
+    let mut params: ReceiveMessageRequest<'_> = request.read()?;
+    params.attribute_names.append(&mut params.message_system_attribute_names);
+    if params.attribute_names.len() + params.message_attribute_names.len() > NAMES_MAX {
         return Err(SqsError::invalid(format!("Name at most {NAMES_MAX} attributes, or All.")));
     }
-    let (queue, settings) = call.existing_queue(&request.queue_url).await?;
-    let max = request.max_number_of_messages.unwrap_or(1);
-    let wait =
-        request.wait_time_seconds.unwrap_or_else(|| settings::wait_seconds(&settings).into());
-    let timeout = request
+    let (queue, settings) = request.existing_queue(&params.queue_url).await?;
+    let max = params.max_number_of_messages.unwrap_or(1);
+    let wait = params.wait_time_seconds.unwrap_or_else(|| settings::wait_seconds(&settings).into());
+    let timeout = params
         .visibility_timeout
         .map(|timeout| check_range("VisibilityTimeout", timeout, VISIBILITY_TIMEOUT_SECONDS));
     let receive_request = ReceiveRequest {
@@ -82,26 +81,28 @@ pub(super) async fn handler(call: &SqsRequest<'_>) -> SqsResult {
         whole_groups: names::is_fifo(queue.name()),
     };
     let (deliveries, budget_permit) =
-        call.response_budget.receive(&queue, receive_request, call.conn.permit()).await?;
+        request.response_budget.receive(&queue, receive_request, request.conn.permit()).await?;
     if deliveries.is_empty() {
         return empty_response();
     }
-    let messages =
-        deliveries.iter().map(|delivery| request.message(call, queue.name(), &delivery)).collect();
+    let messages = deliveries
+        .iter()
+        .map(|delivery| params.to_message(request, queue.name(), &delivery))
+        .collect();
     Ok(budget_permit.attach(json_response(&ReceiveMessageResponse { messages })?))
 }
 
 impl ReceiveMessageRequest<'_> {
-    fn message<'a>(
+    fn to_message<'a>(
         &self,
-        call: &SqsRequest<'_>,
+        request: &SqsRequest<'_>,
         queue: &'a QueueName,
         delivery: &DeliveredMessage<'a>,
     ) -> Message<'a> {
         let mut user_attributes = match self.message_attribute_names.as_slice() {
             [] => Attributes::default(),
-            all => Attributes::read(delivery.attributes, |name| {
-                all.iter().any(|one| selects(one, name))
+            selectors => Attributes::read(delivery.attributes, |name| {
+                selectors.iter().any(|selector| selector_matches(selector, name))
             }),
         };
         let body = std::str::from_utf8(delivery.payload).map(Cow::from).unwrap_or_else(|_| {
@@ -110,8 +111,10 @@ impl ReceiveMessageRequest<'_> {
         });
         let mut system = BTreeMap::new();
         if !self.attribute_names.is_empty() {
-            system = system_attributes(call, queue, delivery);
-            system.retain(|name, _| self.attribute_names.iter().any(|one| selects(one, name)));
+            system = system_attributes(request, queue, delivery);
+            system.retain(|name, _| {
+                self.attribute_names.iter().any(|selector| selector_matches(selector, name))
+            });
         }
         Message {
             message_id: MessageId(queue, delivery.receipt.id),
@@ -126,41 +129,44 @@ impl ReceiveMessageRequest<'_> {
 }
 
 /// Whether a selector matches an attribute. A selector is `All`, a name, or a prefix followed by `.*`.
-fn selects(selector: &str, name: &str) -> bool {
+fn selector_matches(selector: &str, name: &str) -> bool {
     selector == name
         || matches!(selector, "All" | "*")
         || selector.strip_suffix(".*").is_some_and(|prefix| name.starts_with(prefix))
 }
 
 fn system_attributes<'a>(
-    call: &SqsRequest<'_>,
+    request: &SqsRequest<'_>,
     queue: &QueueName,
     delivery: &DeliveredMessage<'a>,
 ) -> BTreeMap<&'static str, Cow<'a, str>> {
-    let mut all = BTreeMap::new();
-    all.insert("ApproximateFirstReceiveTimestamp", delivery.first_received_ms.to_string().into());
-    all.insert("ApproximateReceiveCount", delivery.receipt.attempt.to_string().into());
-    all.insert("SenderId", names::ACCOUNT.into());
-    all.insert("SentTimestamp", delivery.sent_ms.to_string().into());
+    let mut values = BTreeMap::new();
+    values
+        .insert("ApproximateFirstReceiveTimestamp", delivery.first_received_ms.to_string().into());
+    values.insert("ApproximateReceiveCount", delivery.receipt.attempt.to_string().into());
+    values.insert("SenderId", names::ACCOUNT.into());
+    values.insert("SentTimestamp", delivery.sent_ms.to_string().into());
     if names::is_fifo(queue) {
-        all.insert("SequenceNumber", names::sequence_number(delivery.receipt.id).into());
+        values.insert("SequenceNumber", names::sequence_number(delivery.receipt.id).into());
     }
     let text = String::from_utf8_lossy;
     if !delivery.group.is_empty() {
-        all.insert("MessageGroupId", text(delivery.group));
+        values.insert("MessageGroupId", text(delivery.group));
     }
     for (name, value) in delivery.attributes.headers() {
         match name {
-            attributes::GROUP => all.insert("MessageGroupId", text(value)),
-            attributes::TRACE => all.insert(TRACE_NAME, text(value)),
-            header::FROM => all.insert("DeadLetterQueueSourceArn", call.arn(&text(value)).into()),
+            attributes::GROUP_HEADER => values.insert("MessageGroupId", text(value)),
+            attributes::TRACE_HEADER => values.insert(TRACE_NAME, text(value)),
+            header::FROM => {
+                values.insert("DeadLetterQueueSourceArn", request.arn(&text(value)).into())
+            }
             header::DEDUP => {
                 let in_group =
                     value.strip_prefix(delivery.group).and_then(|id| id.strip_prefix(b" "));
-                all.insert("MessageDeduplicationId", text(in_group.unwrap_or(value)))
+                values.insert("MessageDeduplicationId", text(in_group.unwrap_or(value)))
             }
             _ => None,
         };
     }
-    all
+    values
 }

@@ -54,7 +54,7 @@ impl<'a> SqsRequest<'a> {
         Ok(self.store.queue(names::parse_queue_url(url).ok_or_else(SqsError::no_queue)?))
     }
 
-    /// Returns the queue of a URL, with its settings as this broker knows them.
+    /// Returns the queue of a URL, with its settings from this broker's replica.
     pub(super) async fn existing_queue(
         &self,
         url: &str,
@@ -74,7 +74,7 @@ impl<'a> SqsRequest<'a> {
         self.existing_queue(url).await
     }
 
-    /// Returns the queue of a URL as its leader knows it.
+    /// Returns the leader's view of the queue of a URL.
     pub(super) async fn view(&self, url: &str) -> Result<QueueView, SqsError> {
         self.queue(url)?.view().await?.ok_or_else(SqsError::no_queue)
     }
@@ -92,7 +92,7 @@ impl<'a> SqsRequest<'a> {
     /// request.
     pub(super) fn arn(&self, name: &str) -> String {
         let scope = header_text(self.headers, header::AUTHORIZATION)
-            .and_then(|all| all.split_once("Credential="));
+            .and_then(|value| value.split_once("Credential="));
         let region = scope.and_then(|(_, scope)| scope.split('/').nth(2));
         format!("arn:aws:sqs:{}:{ACCOUNT}:{name}", region.unwrap_or(REGION_DEFAULT))
     }

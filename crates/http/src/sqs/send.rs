@@ -72,23 +72,21 @@ struct SendResult<'a> {
     sequence_number: Option<String>,
 }
 
-/// Handles `SendMessage`, which adds one message to a queue.
-pub(super) async fn single(call: &SqsRequest<'_>) -> SqsResult {
-    let entry: SendEntry<'_> = call.read()?;
+pub(super) async fn send(request: &SqsRequest<'_>) -> SqsResult {
+    let entry: SendEntry<'_> = request.read()?;
     if entry.queue_url.is_empty() {
         return Err(SqsError::missing("QueueUrl"));
     }
-    let (queue, settings) = call.writable_queue(&entry.queue_url).await?;
+    let (queue, settings) = request.writable_queue(&entry.queue_url).await?;
     entry.check_fifo_params(queue.name(), &settings)?;
     let validated = entry.prepare(queue.name(), &settings, &mut 0)?;
-    json_response(&store(&queue, &[validated]).await?.next())
+    json_response(&enqueue(&queue, &[validated]).await?.next())
 }
 
-/// Handles `SendMessageBatch`, which adds several messages to a queue and reports a result for each.
-pub(super) async fn batch(call: &SqsRequest<'_>) -> SqsResult {
-    let batch: BatchRequest<SendEntry<'_>> = call.read()?;
+pub(super) async fn send_batch(request: &SqsRequest<'_>) -> SqsResult {
+    let batch: BatchRequest<SendEntry<'_>> = request.read()?;
     batch.check("SendMessageBatch", |entry| &entry.id)?;
-    let (queue, settings) = call.writable_queue(&batch.queue_url).await?;
+    let (queue, settings) = request.writable_queue(&batch.queue_url).await?;
     let (mut results, mut bytes) = (BatchResults::new(), 0);
     let mut valid = Vec::with_capacity(batch.entries.len());
     for entry in &batch.entries {
@@ -105,18 +103,18 @@ pub(super) async fn batch(call: &SqsRequest<'_>) -> SqsResult {
         return Err(SqsError::new(SqsErrorCode::BatchRequestTooLong, text));
     }
     if !valid.is_empty() {
-        store(&queue, &valid).await?.for_each(|sent| results.succeed(sent));
+        enqueue(&queue, &valid).await?.for_each(|sent| results.succeed(sent));
     }
     json_response(&results)
 }
 
-async fn store<'a>(
+async fn enqueue<'a>(
     queue: &'a QueueHandle,
-    all: &'a [ValidatedMessage<'a>],
+    batch: &'a [ValidatedMessage<'a>],
 ) -> Result<impl Iterator<Item = SendResult<'a>>, SqsError> {
-    let messages: Vec<_> = all.iter().map(ValidatedMessage::message).collect();
+    let messages: Vec<_> = batch.iter().map(ValidatedMessage::message).collect();
     let (ids, name) = (queue.send(&messages).await?, queue.name());
-    Ok(all.iter().zip(ids).map(move |(validated, id)| SendResult {
+    Ok(batch.iter().zip(ids).map(move |(validated, id)| SendResult {
         id: &validated.entry.id,
         message_id: MessageId(name, id),
         body_md5: Md5Digest::compute(validated.entry.message_body.as_bytes()),
@@ -172,7 +170,7 @@ impl SendEntry<'_> {
         self.write_delay(is_fifo, &mut record_attributes)?;
         let group = checked_id("MessageGroupId", self.message_group_id.as_deref())?;
         if let Some(group) = group.filter(|_| !is_fifo) {
-            record_attributes.push(attributes::GROUP, group.as_bytes());
+            record_attributes.push(attributes::GROUP_HEADER, group.as_bytes());
         }
         let group = group.filter(|_| is_fifo).unwrap_or_default();
         self.write_deduplication_id(group, settings, &mut record_attributes)?;
@@ -210,7 +208,7 @@ impl SendEntry<'_> {
         match (self.message_system_attributes.len(), system.text(TRACE_NAME)) {
             (0, _) => {}
             (1, Some(trace)) if trace.len() <= TRACE_BYTES_MAX => {
-                record_attributes.push(attributes::TRACE, trace)
+                record_attributes.push(attributes::TRACE_HEADER, trace)
             }
             _ => {
                 return Err(SqsError::invalid(format!(
@@ -271,7 +269,7 @@ fn checked_id<'a>(parameter: &str, id: Option<&'a str>) -> Result<Option<&'a str
         return Ok(id);
     }
     Err(SqsError::invalid(format!(
-        "{parameter} has 1 to {ID_BYTES_MAX} letters, digits and punctuation marks."
+        "{parameter} must have 1 to {ID_BYTES_MAX} letters, digits and punctuation marks."
     )))
 }
 
@@ -289,7 +287,7 @@ mod tests {
     use super::*;
 
     /// Returns the key and the headers of the record for a message.
-    fn record(queue: &str, attribute: Option<(&str, &str)>, json: &str) -> (String, Vec<String>) {
+    fn encode(queue: &str, attribute: Option<(&str, &str)>, json: &str) -> (String, Vec<String>) {
         let (queue, mut settings) = (queue.parse().expect("a name"), settings::initial());
         let explicit =
             attribute.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
@@ -304,20 +302,20 @@ mod tests {
     #[test]
     fn a_group_orders_messages_only_in_a_fifo_queue() {
         let message = r#"{"MessageBody": "a", "MessageGroupId": "g"}"#;
-        assert_eq!(record("jobs", None, message), (String::new(), vec!["sqs:group=g".into()]));
-        assert_eq!(record("jobs.fifo", None, message), ("g".into(), vec![]));
+        assert_eq!(encode("jobs", None, message), (String::new(), vec!["sqs:group=g".into()]));
+        assert_eq!(encode("jobs.fifo", None, message), ("g".into(), vec![]));
     }
 
     #[test]
     fn the_deduplication_id_follows_the_attributes_of_the_queue() {
         let by_content = Some(("ContentBasedDeduplication", "true"));
         assert_eq!(
-            record("jobs.fifo", by_content, r#"{"MessageBody": "abc", "MessageGroupId": "g"}"#).1,
+            encode("jobs.fifo", by_content, r#"{"MessageBody": "abc", "MessageGroupId": "g"}"#).1,
             ["$dedup=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"]
         );
         let named = r#"{"MessageBody": "a", "MessageGroupId": "g", "MessageDeduplicationId": "1"}"#;
-        assert_eq!(record("jobs.fifo", by_content, named).1, ["$dedup=1"]);
+        assert_eq!(encode("jobs.fifo", by_content, named).1, ["$dedup=1"]);
         let by_group = Some(("DeduplicationScope", "messageGroup"));
-        assert_eq!(record("jobs.fifo", by_group, named).1, ["$dedup=g 1"]);
+        assert_eq!(encode("jobs.fifo", by_group, named).1, ["$dedup=g 1"]);
     }
 }

@@ -35,7 +35,7 @@ const RETENTION_SECONDS: RangeInclusive<u32> = 1..=14 * 86_400;
 const LABEL_PREFIX: &str = "sqs:";
 
 /// The attributes that a queue has only if they were set, or only if it is a FIFO queue.
-pub(super) const OPTIONAL: [&str; 9] = [
+pub(super) const OPTIONAL_ATTRIBUTES: [&str; 9] = [
     "ContentBasedDeduplication",
     "DeduplicationScope",
     "FifoQueue",
@@ -47,7 +47,7 @@ pub(super) const OPTIONAL: [&str; 9] = [
     "RedrivePolicy",
 ];
 
-/// Names and values, as SQS has them for attributes and tags.
+/// A map of attributes or tags.
 pub(super) type StringMap = BTreeMap<String, String>;
 
 /// Returns the settings of a queue that is created without attributes.
@@ -56,12 +56,12 @@ pub(super) fn initial() -> QueueSettings {
 }
 
 pub(super) fn message_bytes_max(settings: &QueueSettings) -> u32 {
-    number(settings, "sqs:MaximumMessageSize").unwrap_or(MESSAGE_BYTES_MAX)
+    parse_label(settings, "sqs:MaximumMessageSize").unwrap_or(MESSAGE_BYTES_MAX)
 }
 
 /// Returns how long `ReceiveMessage` waits for a message if the request does not set `WaitTimeSeconds`.
 pub(super) fn wait_seconds(settings: &QueueSettings) -> u32 {
-    number(settings, "sqs:ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(*WAIT_SECONDS.end())
+    parse_label(settings, "sqs:ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(*WAIT_SECONDS.end())
 }
 
 pub(super) fn deduplicates_by_content(settings: &QueueSettings) -> bool {
@@ -72,7 +72,7 @@ pub(super) fn deduplicates_by_group(settings: &QueueSettings) -> bool {
     settings.labels.get("sqs:DeduplicationScope").is_some_and(|value| value == "messageGroup")
 }
 
-fn number(settings: &QueueSettings, label: &str) -> Option<u32> {
+fn parse_label(settings: &QueueSettings, label: &str) -> Option<u32> {
     settings.labels.get(label)?.parse().ok()
 }
 
@@ -93,13 +93,13 @@ fn apply_one(
     queue: &QueueName,
     name: &str,
     value: &str,
-    to: &mut QueueSettings,
+    settings: &mut QueueSettings,
 ) -> Result<(), SqsError> {
     let invalid = |allowed: &str| {
         let text = format!("Invalid value for the parameter {name}. It must be {allowed}.");
         SqsError::new(SqsErrorCode::InvalidAttributeValue, text)
     };
-    let number = |range: RangeInclusive<u32>| {
+    let in_range = |range: RangeInclusive<u32>| {
         let number = value.parse().ok().filter(|number| range.contains(number));
         number.ok_or_else(|| invalid(&format!("from {} to {}", range.start(), range.end())))
     };
@@ -107,47 +107,53 @@ fn apply_one(
         let found = allowed.into_iter().find(|allowed| allowed.eq_ignore_ascii_case(value));
         found.map(str::to_owned).ok_or_else(|| invalid(&allowed.join(" or ")))
     };
-    let mut label = |value: String| {
+    let mut set_label = |value: String| {
         match value.as_str() {
-            "" => to.labels.remove(&format!("{LABEL_PREFIX}{name}")),
-            _ => to.labels.insert(format!("{LABEL_PREFIX}{name}"), value),
+            "" => settings.labels.remove(&format!("{LABEL_PREFIX}{name}")),
+            _ => settings.labels.insert(format!("{LABEL_PREFIX}{name}"), value),
         };
     };
     let is_fifo = names::is_fifo(queue);
     match name {
         "VisibilityTimeout" => {
-            to.visibility_timeout_ms = number(VISIBILITY_TIMEOUT_SECONDS)? * 1000
+            settings.visibility_timeout_ms = in_range(VISIBILITY_TIMEOUT_SECONDS)? * 1000
         }
-        "DelaySeconds" => to.delay_ms = number(DELAY_SECONDS)? * 1000,
-        "MessageRetentionPeriod" => to.ttl_ms = Some(u64::from(number(RETENTION_SECONDS)?) * 1000),
+        "DelaySeconds" => settings.delay_ms = in_range(DELAY_SECONDS)? * 1000,
+        "MessageRetentionPeriod" => {
+            settings.ttl_ms = Some(u64::from(in_range(RETENTION_SECONDS)?) * 1000)
+        }
         "RedrivePolicy" => {
-            (to.dead_letter_queue, to.max_attempts) = redrive_policy(queue, value)?.unzip()
+            (settings.dead_letter_queue, settings.max_attempts) =
+                parse_redrive_policy(queue, value)?.unzip()
         }
-        "MaximumMessageSize" => label(number(MESSAGE_BYTES)?.to_string()),
-        "ReceiveMessageWaitTimeSeconds" => label(number(WAIT_SECONDS)?.to_string()),
-        "KmsDataKeyReusePeriodSeconds" => label(number(KEY_REUSE_SECONDS)?.to_string()),
-        "KmsMasterKeyId" => label(value.to_owned()),
-        "SqsManagedSseEnabled" => label(one_of(["true", "false"])?),
-        "ContentBasedDeduplication" if is_fifo => label(one_of(["true", "false"])?),
-        "DeduplicationScope" if is_fifo => label(one_of(["queue", "messageGroup"])?),
-        "FifoThroughputLimit" if is_fifo => label(one_of(["perQueue", "perMessageGroupId"])?),
+        "MaximumMessageSize" => set_label(in_range(MESSAGE_BYTES)?.to_string()),
+        "ReceiveMessageWaitTimeSeconds" => set_label(in_range(WAIT_SECONDS)?.to_string()),
+        "KmsDataKeyReusePeriodSeconds" => set_label(in_range(KEY_REUSE_SECONDS)?.to_string()),
+        "KmsMasterKeyId" => set_label(value.to_owned()),
+        "SqsManagedSseEnabled" => set_label(one_of(["true", "false"])?),
+        "ContentBasedDeduplication" if is_fifo => set_label(one_of(["true", "false"])?),
+        "DeduplicationScope" if is_fifo => set_label(one_of(["queue", "messageGroup"])?),
+        "FifoThroughputLimit" if is_fifo => set_label(one_of(["perQueue", "perMessageGroupId"])?),
         "FifoQueue" if is_true(value) == is_fifo => {}
         "FifoQueue" => return Err(invalid("true if the name ends with .fifo, and only then")),
         // A policy is rejected unless it is empty. The broker does not enforce policies, so a stored one would only
         // seem to protect the queue.
         "Policy" | "RedriveAllowPolicy" if value.is_empty() => {}
         "Policy" | "RedriveAllowPolicy" => return Err(SqsError::policies_unsupported()),
-        _ => return Err(unknown(name)),
+        _ => return Err(unknown_attribute(name)),
     }
     Ok(())
 }
 
-pub(super) fn unknown(attribute: &str) -> SqsError {
+pub(super) fn unknown_attribute(attribute: &str) -> SqsError {
     SqsError::new(SqsErrorCode::InvalidAttributeName, format!("Unknown Attribute {attribute}."))
 }
 
 /// Returns the dead-letter queue and the number of attempts, or `None` if the policy is empty.
-fn redrive_policy(queue: &QueueName, text: &str) -> Result<Option<(QueueName, u32)>, SqsError> {
+fn parse_redrive_policy(
+    queue: &QueueName,
+    text: &str,
+) -> Result<Option<(QueueName, u32)>, SqsError> {
     let invalid = |reason: &str| SqsError::invalid_value("RedrivePolicy", text, reason);
     let policy: Value = serde_json::from_str(text).unwrap_or_default();
     if text.is_empty() || policy == json!({}) {
@@ -182,9 +188,9 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> String
         ("MaximumMessageSize", MESSAGE_BYTES_MAX.into()),
         ("ReceiveMessageWaitTimeSeconds", 0),
     ];
-    let mut all =
+    let mut attributes =
         StringMap::from(numbers.map(|(name, value)| (name.to_owned(), value.to_string())));
-    let mut set = |name: &str, value: &str| all.insert(name.to_owned(), value.to_owned());
+    let mut set = |name: &str, value: &str| attributes.insert(name.to_owned(), value.to_owned());
     set("QueueArn", &arn(name.as_str()));
     set("SqsManagedSseEnabled", "false");
     if names::is_fifo(name) {
@@ -206,7 +212,7 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> String
             set(name, value);
         }
     }
-    all
+    attributes
 }
 
 #[cfg(test)]
@@ -235,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_labels_that_are_written_are_those_that_are_read() {
+    fn attributes_round_trip_through_labels() {
         let set = |name, value| applied("jobs.fifo", name, value).expect("valid");
         assert_eq!(message_bytes_max(&set("MaximumMessageSize", "2000")), 2000);
         assert_eq!(wait_seconds(&set("ReceiveMessageWaitTimeSeconds", "7")), 7);

@@ -19,7 +19,7 @@ use datafusion::physical_plan::projection::ProjectionExprs;
 use futures::{StreamExt, TryStreamExt};
 use object_store::ObjectStore;
 
-use super::value::{exact, mismatch};
+use super::value::{to_lossless, type_mismatch};
 
 pub struct CsvOpener {
     /// Reads the selected columns as text.
@@ -126,7 +126,8 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
     let lacks_exponents = || lacks(b'e') && lacks(b'E');
     let cast = |texts: &StringArray| {
         let strict = CastOptions { safe: false, ..CastOptions::default() };
-        cast_with_options(texts, column.data_type(), &strict).map_err(|it| mismatch(column, it))
+        cast_with_options(texts, column.data_type(), &strict)
+            .map_err(|it| type_mismatch(column, it))
     };
     match *column.data_type() {
         DataType::Utf8 | DataType::Utf8View => cast(texts),
@@ -139,16 +140,17 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
                 let fits = is_plain
                     && text.len() > digits
                     && text.as_bytes()[text.len() - digits - 1] == b'.';
-                let text = if fits { text.into() } else { exact(text, column)? };
+                let text = if fits { text.into() } else { to_lossless(text, column)? };
                 parse_decimal::<Decimal128Type>(&text, precision, scale)
-                    .map_err(|it| mismatch(column, it))
+                    .map_err(|it| type_mismatch(column, it))
             };
             let numbers = texts.iter().map(|text| text.map(parse).transpose());
             let numbers = numbers.collect::<Result<Decimal128Array>>()?;
             Ok(Arc::new(numbers.with_precision_and_scale(precision, scale)?))
         }
         _ => {
-            let values = texts.iter().map(|text| text.map(|text| exact(text, column)).transpose());
+            let values =
+                texts.iter().map(|text| text.map(|text| to_lossless(text, column)).transpose());
             cast(&values.collect::<Result<StringArray>>()?)
         }
     }

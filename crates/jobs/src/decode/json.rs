@@ -21,7 +21,7 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::value::{check_time_unit, exact};
+use super::value::{check_time_unit, to_lossless};
 
 /// The fields of an object, with their values as JSON text.
 type JsonObject<'a> = BTreeMap<String, &'a RawValue>;
@@ -80,7 +80,7 @@ impl JsonReader {
         Ok(Self { opener, decoder, input: Vec::new(), incomplete_bytes: 0 })
     }
 
-    /// Takes the next bytes, or `None` at the end of the file. Returns the batches that are complete.
+    /// Consumes the next chunk, or `None` at the end of the file. Returns the batches that are complete.
     fn read(&mut self, chunk: Option<Bytes>) -> Result<Vec<RecordBatch>> {
         let (mut batches, mut rows) = (Vec::new(), Vec::new());
         self.input.extend_from_slice(chunk.as_deref().unwrap_or_default());
@@ -114,7 +114,7 @@ impl JsonReader {
         self.incomplete_bytes = self.input.len();
         let mut rows = rows.as_slice();
         loop {
-            // The decoder leaves bytes over when its batch is full.
+            // The decoder stops consuming input when its batch is full.
             rows = &rows[self.decoder.decode(rows)?..];
             if !rows.is_empty() || chunk.is_none() {
                 batches.extend(self.decoder.flush()?);
@@ -137,19 +137,19 @@ fn invalid(error: serde_json::Error) -> DataFusionError {
     exec_datafusion_err!("a row is not a valid JSON object: {error}")
 }
 
-/// Writes the fields of an object that belong to the `selected` columns. `all` holds every column.
+/// Writes the fields of an object that belong to the `selected` columns. `all_columns` includes the unselected ones.
 fn write_object(
     out: &mut Vec<u8>,
     object: &JsonObject<'_>,
     selected: &Fields,
-    all: &Fields,
+    all_columns: &Fields,
 ) -> Result<()> {
     out.push(b'{');
     for (index, column) in selected.iter().enumerate() {
         out.extend((index > 0).then_some(b','));
         write_string(out, column.name())?;
         out.push(b':');
-        let json = field_of(object, column.name(), all)?.map_or("null", RawValue::get);
+        let json = field_of(object, column.name(), all_columns)?.map_or("null", RawValue::get);
         write_value(out, json, column)?;
     }
     out.push(b'}');
@@ -159,14 +159,14 @@ fn write_object(
 fn field_of<'a>(
     object: &JsonObject<'a>,
     column: &str,
-    all: &Fields,
+    all_columns: &Fields,
 ) -> Result<Option<&'a RawValue>> {
     if let Some(value) = object.get(column) {
         return Ok(Some(value));
     }
     let mut fields = object
         .iter()
-        .filter(|(name, _)| name.eq_ignore_ascii_case(column) && all.find(name).is_none());
+        .filter(|(name, _)| name.eq_ignore_ascii_case(column) && all_columns.find(name).is_none());
     match (fields.next(), fields.next()) {
         (Some((one, _)), Some((other, _))) => exec_err!(
             "both fields {one} and {other} match the column {column}: declare the columns in double quotes, with \
@@ -197,14 +197,14 @@ fn write_value(out: &mut Vec<u8>, json: &str, column: &Field) -> Result<()> {
         }
         (b'"', _) => {
             let text: String = serde_json::from_str(json).map_err(invalid)?;
-            write_string(out, &exact(&text, column)?)?;
+            write_string(out, &to_lossless(&text, column)?)?;
         }
         // A number in a column of dates or times counts whole units.
         (b'-' | b'0'..=b'9', kind) if kind.is_temporal() => {
             check_time_unit(json, column)?;
             write_value(out, json, &Field::new(column.name(), DataType::Int64, true))?;
         }
-        (b'-' | b'0'..=b'9', _) => out.extend_from_slice(exact(json, column)?.as_bytes()),
+        (b'-' | b'0'..=b'9', _) => out.extend_from_slice(to_lossless(json, column)?.as_bytes()),
         _ => out.extend_from_slice(json.as_bytes()),
     }
     Ok(())

@@ -37,7 +37,8 @@ pub fn with_exact_scans(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn Executio
         let Some(mut config) = config.filter(|config| needs_exact_reader(config)).cloned() else {
             return Ok(Transformed::no(node));
         };
-        config.file_source = Arc::new(ExactSource { inner: config.file_source, batch_rows: 1 });
+        config.file_source =
+            Arc::new(CustomDecoderSource { inner: config.file_source, batch_rows: 1 });
         Ok(Transformed::yes(DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>))
     };
     Ok(plan.transform_up(replace)?.data)
@@ -60,13 +61,13 @@ fn reads_log(config: &FileScanConfig) -> bool {
 }
 
 /// A `CsvSource` or `JsonSource` whose files are decoded by this module.
-struct ExactSource {
+struct CustomDecoderSource {
     inner: Arc<dyn FileSource>,
     /// The number of rows in a batch. DataFusion sets it before it opens a file.
     batch_rows: usize,
 }
 
-impl FileSource for ExactSource {
+impl FileSource for CustomDecoderSource {
     fn create_file_opener(
         &self,
         store: Arc<dyn ObjectStore>,

@@ -14,16 +14,16 @@ const EXPONENT_MAX: usize = 200;
 /// The number of characters of a value that an error shows.
 const EXCERPT_CHARS_MAX: usize = 100;
 
-/// Returns the text in a form that Arrow parses without loss. Returns an error if the column would hold another value.
+/// Returns the text in a form that Arrow parses without loss. Returns an error if the conversion would be lossy.
 ///
-/// Text that is no value of the type at all may be returned unchanged, because Arrow rejects it.
-pub fn exact<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
+/// Text that is invalid for the type may be returned unchanged, because Arrow rejects it.
+pub fn to_lossless<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
     use DataType::{
         Date32, Decimal32, Decimal64, Decimal128, Decimal256, Float32, Float64, Int64, Time32,
         Time64, Timestamp,
     };
     let unchanged = |fits: bool| fits.then_some(Cow::Borrowed(text));
-    let exact = match column.data_type() {
+    let lossless = match column.data_type() {
         // Arrow would round a number just below the range to the smallest one.
         Int64 => fixed_point(text.trim_ascii(), 0).filter(|digits| digits.parse::<i64>().is_ok()),
         kind if kind.is_integer() => fixed_point(text.trim_ascii(), 0),
@@ -48,9 +48,9 @@ pub fn exact<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
         }
         _ => unchanged(true),
     };
-    exact.ok_or_else(|| {
+    lossless.ok_or_else(|| {
         let excerpt: String = text.chars().take(EXCERPT_CHARS_MAX).collect();
-        mismatch(column, format!("it cannot hold the value {excerpt}"))
+        type_mismatch(column, format!("it cannot hold the value {excerpt}"))
     })
 }
 
@@ -59,13 +59,13 @@ pub fn exact<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
 pub fn check_time_unit(number: &str, column: &Field) -> Result<()> {
     // The timestamps are those from Unix seconds of 1973 to the next coarser unit in the year 2286. The date is the
     // first day of the year 10000.
-    let (suspicious, unit) = match column.data_type() {
+    let (wrong_unit_range, unit) = match column.data_type() {
         DataType::Timestamp(TimeUnit::Nanosecond, _) => (1e8..1e16, "nanoseconds"),
         DataType::Timestamp(TimeUnit::Microsecond, _) => (1e8..1e13, "microseconds"),
         DataType::Date32 => (2_932_897.0..f64::INFINITY, "days"),
         _ => return Ok(()),
     };
-    if number.parse().is_ok_and(|number: f64| suspicious.contains(&number)) {
+    if number.parse().is_ok_and(|number: f64| wrong_unit_range.contains(&number)) {
         return Err(exec_datafusion_err!(
             "the column {} reads a number as {unit} since 1970, but {number} has another unit. Declare the column as \
              TIMESTAMP(0) for Unix seconds, as TIMESTAMP(3) for milliseconds, or as BIGINT",
@@ -76,7 +76,7 @@ pub fn check_time_unit(number: &str, column: &Field) -> Result<()> {
 }
 
 /// Returns the error for a value that does not fit its column.
-pub fn mismatch(column: &Field, reason: impl Display) -> DataFusionError {
+pub fn type_mismatch(column: &Field, reason: impl Display) -> DataFusionError {
     exec_datafusion_err!(
         "the column {} has the type {}: {reason}. Declare the column with a type that fits, such as DOUBLE, \
          DECIMAL(38, 9) or VARCHAR, in CREATE OR REPLACE EXTERNAL TABLE",
@@ -90,9 +90,9 @@ fn fixed_point(text: &str, scale: usize) -> Option<Cow<'_, str>> {
     if text.bytes().any(|byte| matches!(byte, b'e' | b'E')) {
         return Some(fixed_point(&without_exponent(text)?, scale)?.into_owned().into());
     }
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     let fits = fraction.bytes().skip(scale).all(|digit| digit == b'0');
-    fits.then_some(if scale == 0 { whole } else { text }.into())
+    fits.then_some(if scale == 0 { integer } else { text }.into())
 }
 
 /// Converts a number such as `-1.25e1` to `-12.5`. The result may have leading or trailing zeros.
@@ -100,16 +100,16 @@ fn without_exponent(text: &str) -> Option<String> {
     let (mantissa, exponent) = text.split_once(['e', 'E'])?;
     let exponent: isize = exponent.parse().ok()?;
     let (sign, mantissa) = mantissa.split_at(usize::from(mantissa.starts_with(['-', '+'])));
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let digits = [whole, fraction].concat();
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [integer, fraction].concat();
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     (is_number && exponent.unsigned_abs() <= EXPONENT_MAX).then_some(())?;
     let zeros = "0".repeat(exponent.unsigned_abs());
     let padded = format!("{zeros}{digits}{zeros}");
-    let (whole, fraction) =
-        padded.split_at((zeros.len() + whole.len()).checked_add_signed(exponent)?);
-    let whole = whole.trim_start_matches('0');
-    Some(format!("{sign}{}.{fraction}", if whole.is_empty() { "0" } else { whole }))
+    let (integer, fraction) =
+        padded.split_at((zeros.len() + integer.len()).checked_add_signed(exponent)?);
+    let integer = integer.trim_start_matches('0');
+    Some(format!("{sign}{}.{fraction}", if integer.is_empty() { "0" } else { integer }))
 }
 
 /// Whether a floating-point type can hold a number. A fraction such as 0.1 is rounded to the nearest value, as in every
@@ -176,7 +176,7 @@ mod tests {
             ("Timestamp(s)", "2024-05-01 10:00:00.5", None),
         ] {
             let column = Field::new("c", kind.parse().expect("a type"), true);
-            assert_eq!(exact(text, &column).ok().as_deref(), expected, "{text} as {kind}");
+            assert_eq!(to_lossless(text, &column).ok().as_deref(), expected, "{text} as {kind}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the table that a name stands for, and stores the definitions of tables in the log.
+//! Resolves table names, and stores the definitions of tables in the log.
 //!
 //! The newest record of `jobs/tables/NAME` is a [`TableDefinition`]. The record is empty if the table was dropped.
 //! Brokers write the record again before retention would delete it. Nothing is cached, so a change is seen by the next
@@ -48,13 +48,13 @@ struct TableDefinition {
 impl TableDefinition {
     fn schema(&self) -> Result<Schema> {
         let field = |(name, kind): &(String, String)| {
-            // The parser of types is recursive, and another account may have written the definition.
-            let step = |depth: &mut usize, c| {
+            // The type parser is recursive, and another account may have written the definition.
+            let track_depth = |depth: &mut usize, c| {
                 *depth = (*depth + usize::from(c == '(')).saturating_sub((c == ')').into());
                 Some(*depth)
             };
             let is_shallow =
-                kind.chars().scan(0, step).all(|it| it <= super::limits::NESTED_TYPES_MAX);
+                kind.chars().scan(0, track_depth).all(|it| it <= super::limits::NESTED_TYPES_MAX);
             anyhow::ensure!(is_shallow, "the type of the column {name} is nested too deeply");
             Ok(Field::new(name, kind.parse::<DataType>()?, true))
         };
@@ -67,7 +67,7 @@ impl TableDefinition {
     }
 }
 
-/// Parses `topics` as a topic pattern. A final slash stands for the topic and all topics below it.
+/// Parses `topics` as a topic pattern. A trailing slash matches the topic and all topics below it.
 pub fn pattern_of(topics: &str) -> Result<Pattern> {
     let is_prefix = topics.is_empty() || topics.ends_with('/');
     Ok(Pattern::new(&format!("{topics}{}", if is_prefix { "#" } else { "" }))?)
@@ -83,7 +83,7 @@ fn columns_of(schema: &Schema) -> Vec<(String, String)> {
 }
 
 impl Session {
-    /// Returns the table that a name stands for: a built-in table, files, or a table that was defined.
+    /// Resolves a table name to a built-in table, files, or a table that was defined.
     pub(super) async fn table(&self, name: &str) -> Result<Arc<dyn TableProvider>> {
         if let Some(table) = builtin::table(name, &self.snapshot).await? {
             return Ok(Arc::new(table));
@@ -101,7 +101,7 @@ impl Session {
                 })?;
                 match definition.pattern() {
                     Some(pattern) if definition.is_inferred => {
-                        self.widen(&mut definition.columns, pattern?).await?;
+                        self.widen_integers(&mut definition.columns, pattern?).await?;
                     }
                     Some(_) => {}
                     None => self.engine.files.check_allowed(&self.dir, &definition.location)?,
@@ -114,12 +114,16 @@ impl Session {
 
     /// Changes inferred integer columns to floating point if fractions have arrived since the table was created.
     /// JavaScript writes 10.0 as 10, so the first records of a column of prices may all look like integers.
-    async fn widen(&self, columns: &mut [(String, String)], pattern: Pattern) -> Result<()> {
+    async fn widen_integers(
+        &self,
+        columns: &mut [(String, String)],
+        pattern: Pattern,
+    ) -> Result<()> {
         let (integer, float) = (DataType::Int64.to_string(), DataType::Float64.to_string());
         if columns.iter().all(|(_, kind)| *kind != integer) {
             return Ok(());
         }
-        let objects = self.sample(pattern).await?;
+        let objects = self.sample_objects(pattern).await?;
         for (name, kind) in columns.iter_mut().filter(|(_, kind)| *kind == integer) {
             let mut numbers = objects.iter().filter_map(|object| object[name.as_str()].as_f64());
             if numbers.any(|number| number.fract() != 0.0) {
@@ -131,8 +135,8 @@ impl Session {
 
     async fn definition(&self, name: &str) -> Result<Option<TableDefinition>> {
         let Ok(name) = check_name(name) else { return Ok(None) };
-        let newest = self.engine.journal.latest(&format!("{TABLES}/{name}")).await?;
-        Ok(newest.into_iter().next().map(|(_, definition)| definition))
+        let latest = self.engine.journal.latest(&format!("{TABLES}/{name}")).await?;
+        Ok(latest.into_iter().next().map(|(_, definition)| definition))
     }
 
     async fn provider(&self, definition: &TableDefinition) -> Result<Arc<dyn TableProvider>> {
@@ -172,14 +176,16 @@ impl Session {
         Ok(Arc::new(TopicTable { patterns, encoding, schema, snapshot, only_new: false }))
     }
 
-    /// Executes `CREATE EXTERNAL TABLE`. The same definition may be given again, because a job may be repeated.
+    /// Executes `CREATE EXTERNAL TABLE`. It is idempotent, because a job may be retried.
     pub(super) async fn create_table(&self, command: &CreateExternalTable) -> Result<()> {
         let name = command.name.to_string();
         check_name(&name).map_err(|rule| anyhow!(rule))?;
         let is_taken =
             ["new", "last"].contains(&&*name) || builtin::names().any(|(it, _)| it == name);
         ensure!(!is_taken, "the name {name} is reserved");
-        let [location] = &command.locations[..] else { bail!("a table has one location") };
+        let [location] = &command.locations[..] else {
+            bail!("a table must have exactly one location")
+        };
         let is_secret = |key: &&String| !key.starts_with("format.");
         if let Some(key) = command.options.keys().find(is_secret) {
             bail!(
@@ -200,7 +206,7 @@ impl Session {
                 definition.format == "JSON",
                 "name the columns, as in: {name} (id INT, text VARCHAR)"
             );
-            definition.columns = self.derive_columns(pattern?).await?;
+            definition.columns = self.infer_columns(pattern?).await?;
             definition.is_inferred = true;
         }
         self.provider(&definition).await?;
@@ -231,7 +237,7 @@ impl Session {
     }
 
     /// Returns the JSON objects among the first records of each partition.
-    async fn sample(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
+    async fn sample_objects(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
         let mut objects = Vec::new();
         for (id, offsets) in (0..).zip(self.snapshot.offsets(false).await?) {
             let (offset, partition) = (Offset(offsets.start), Some(PartitionId(id)));
@@ -244,8 +250,8 @@ impl Session {
         Ok(objects)
     }
 
-    async fn derive_columns(&self, pattern: Pattern) -> Result<Vec<(String, String)>> {
-        let objects = self.sample(pattern.clone()).await?;
+    async fn infer_columns(&self, pattern: Pattern) -> Result<Vec<(String, String)>> {
+        let objects = self.sample_objects(pattern.clone()).await?;
         ensure!(!objects.is_empty(), "{pattern} has no JSON objects yet: name the columns");
         Ok(columns_of(&infer_json_schema_from_iterator(objects.into_iter().map(Ok))?))
     }
@@ -272,10 +278,10 @@ impl Session {
                 rows.push([name.into(), format, location]);
             }
         }
-        let column = |at: usize| -> ArrayRef {
-            Arc::new(StringArray::from_iter_values(rows.iter().map(|row| &row[at])))
+        let column = |index: usize| -> ArrayRef {
+            Arc::new(StringArray::from_iter_values(rows.iter().map(|row| &row[index])))
         };
         let names = ["name", "format", "location"].into_iter().enumerate();
-        Ok(RecordBatch::try_from_iter(names.map(|(at, name)| (name, column(at))))?)
+        Ok(RecordBatch::try_from_iter(names.map(|(index, name)| (name, column(index))))?)
     }
 }

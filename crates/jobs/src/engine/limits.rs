@@ -14,8 +14,8 @@ use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
 
-/// The maximum number of operators and keywords in a text. It bounds the depth of the syntax tree, which is dropped
-/// recursively even if it is rejected. Values are not counted, so a list after `IN` may be long.
+/// The maximum number of operators and keywords in the SQL text. It bounds the depth of the syntax tree, which is
+/// dropped recursively even if it is rejected. Values are not counted, so a list after `IN` may be long.
 const OPERATORS_MAX: usize = 20_000;
 
 /// The maximum depth of an expression. An unoptimized build overflows its stack at a few thousand.
@@ -24,16 +24,16 @@ const DEPTH_MAX: usize = 500;
 /// The maximum number of tables, subqueries and set operations in a statement. Each can add levels to the plan.
 const RELATIONS_MAX: usize = 250;
 
-/// The same after each use of a common table expression is replaced by its definition, as the planner does. Forty that
+/// The same limit after common table expressions are inlined, as the planner does. Forty CTEs that
 /// each use the previous one twice would otherwise make a plan of 2^40 nodes.
 const EXPANDED_RELATIONS_MAX: usize = 5_000;
 
-/// The maximum number of nested types in a text, as in `INT[][]`, `ARRAY<…>` and the type name of `arrow_cast`.
+/// The maximum number of nested types in the SQL text, as in `INT[][]`, `ARRAY<…>` and the type name of `arrow_cast`.
 pub const NESTED_TYPES_MAX: usize = 100;
 
-/// Checks a text before it is parsed.
+/// Checks SQL text before it is parsed.
 pub fn check_text(sql: &str) -> Result<()> {
-    // The parser reports a text that cannot be split into tokens.
+    // The parser reports tokenizer errors.
     let tokens = Tokenizer::new(&GenericDialect, sql).tokenize().unwrap_or_default();
     let is_operator = |token: &&Token| match token {
         Token::Word(word) => word.keyword != Keyword::NoKeyword,
@@ -46,14 +46,14 @@ pub fn check_text(sql: &str) -> Result<()> {
         "the query is too complex: it has over {OPERATORS_MAX} operators and keywords"
     );
     ensure!(
-        nested_types(&tokens) <= NESTED_TYPES_MAX,
+        count_nested_types(&tokens) <= NESTED_TYPES_MAX,
         "the query is too complex: it has over {NESTED_TYPES_MAX} nested types"
     );
     Ok(())
 }
 
-/// Returns an upper bound for the depth of the types that a text names.
-fn nested_types(tokens: &[Token]) -> usize {
+/// Returns an upper bound for the depth of the types that the SQL text names.
+fn count_nested_types(tokens: &[Token]) -> usize {
     let tokens: Vec<_> = tokens.iter().filter(|it| !matches!(it, Token::Whitespace(_))).collect();
     // Functions such as `arrow_cast` parse a type from a string.
     let parses_strings = tokens.iter().any(

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use aklight_client::ConnectionPool;
-use aklight_client::journal::Journal;
+use aklight_client::journal::JobJournal;
 use anyhow::{Result, ensure};
 use ballista_core::extension::SessionConfigExt;
 use ballista_core::optimizer::ballista_default_optimizer_rules;
@@ -45,7 +45,7 @@ use crate::workers::Scheduler;
 /// The state that all runs of a process share.
 #[derive(Clone)]
 pub struct Engine {
-    pub journal: Journal,
+    pub journal: JobJournal,
     pub files: FileAccess,
     pub programs: ProgramDir,
     /// Runs plans on workers. It is `None` if this process accepts no workers.
@@ -77,8 +77,8 @@ pub struct Query<'a> {
 
 /// Where a plan runs.
 #[derive(Debug, Clone, Copy)]
-pub enum Placement {
-    /// In this process, on all processors.
+pub enum ExecutionTarget {
+    /// In this process, on all CPUs.
     Local,
     /// In this process, as one task.
     Serial,
@@ -99,34 +99,38 @@ impl Engine {
         system.refresh_memory();
         let bytes = system.cgroup_limits().map_or(system.total_memory(), |it| it.total_memory);
         let memory = Arc::new(GreedyMemoryPool::new(bytes as usize / 2));
-        Self { journal: Journal { pool }, files, programs, scheduler: None, memory }
+        Self { journal: JobJournal { pool }, files, programs, scheduler: None, memory }
     }
 
     /// Chooses where a plan runs: on the workers if any are connected, and otherwise in this process.
-    pub async fn choose_placement(&self) -> Placement {
+    pub async fn choose_target(&self) -> ExecutionTarget {
         match &self.scheduler {
-            Some(scheduler) => scheduler.slots().await.map_or(Placement::Local, Placement::Workers),
-            None => Placement::Local,
+            Some(scheduler) => {
+                scheduler.slots().await.map_or(ExecutionTarget::Local, ExecutionTarget::Workers)
+            }
+            None => ExecutionTarget::Local,
         }
     }
 
     /// Creates the session of a run. Each session has its own runtime, because a runtime caches file listings.
-    pub fn session(&self, input: &RunInput<'_>, placement: Placement) -> Result<Session> {
+    pub fn session(&self, input: &RunInput<'_>, target: ExecutionTarget) -> Result<Session> {
         let pool = &self.journal.pool;
         let runtime =
             runtime(pool.clone(), input.progress.clone()).with_memory_pool(self.memory.clone());
         let state = SessionStateBuilder::new()
             .with_default_features()
             .with_runtime_env(runtime.build_arc()?);
-        let state = match placement {
-            Placement::Local => state,
-            Placement::Serial => state.with_config(SessionConfig::new().with_target_partitions(1)),
-            Placement::Workers(slots) => state
+        let state = match target {
+            ExecutionTarget::Local => state,
+            ExecutionTarget::Serial => {
+                state.with_config(SessionConfig::new().with_target_partitions(1))
+            }
+            ExecutionTarget::Workers(slots) => state
                 .with_config(Scheduler::settings(SessionConfig::new_with_ballista(), slots))
                 .with_optimizer_rules(ballista_default_optimizer_rules()),
         };
         let context = SessionContext::new_with_state(state.build());
-        context.register_udf(now(input.now_ms));
+        context.register_udf(now_udf(input.now_ms));
         for catalog in context.catalog_names().iter().filter_map(|name| context.catalog(name)) {
             catalog.register_schema(builtin::METRICS, Arc::new(MemorySchemaProvider::new()))?;
         }
@@ -143,25 +147,26 @@ impl Engine {
     ) -> Result<SendableRecordBatchStream> {
         let (preceding, statement) = session::parse(query.sql)?;
         ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
-        // Workers are not used after a COPY. A worker failure repeats all statements, and a COPY cannot be repeated.
+        // Workers are not used after a COPY. A worker failure retries all statements, and a COPY is not idempotent.
         let has_copied = preceding.iter().any(|it| matches!(it, Statement::CopyTo(_)));
         for statement in preceding {
-            collect(self.run(input, query, statement, Placement::Local).await?).await?;
+            collect(self.run(input, query, statement, ExecutionTarget::Local).await?).await?;
         }
         // A job that builds on its previous result (`last`) has little to do in each run. Workers would only delay it.
         let is_distributable = query.last.is_none()
-            && self.session(input, Placement::Local)?.is_distributable(&statement);
-        let placement = if is_distributable && !has_copied {
-            self.choose_placement().await
+            && self.session(input, ExecutionTarget::Local)?.is_distributable(&statement);
+        let target = if is_distributable && !has_copied {
+            self.choose_target().await
         } else {
-            Placement::Local
+            ExecutionTarget::Local
         };
-        let rows = self.run(input, query, statement.clone(), placement).await?;
+        let rows = self.run(input, query, statement.clone(), target).await?;
         if !query.verify {
             return Ok(rows);
         }
         let (schema, first) = (rows.schema(), collect(rows).await?);
-        let second = collect(self.run(input, query, statement, Placement::Serial).await?).await?;
+        let second =
+            collect(self.run(input, query, statement, ExecutionTarget::Serial).await?).await?;
         verify::compare(&first, &second)?;
         Ok(Box::pin(MemoryStream::try_new(first, schema, None)?))
     }
@@ -171,9 +176,9 @@ impl Engine {
         input: &RunInput<'_>,
         query: &Query<'_>,
         statement: Statement,
-        placement: Placement,
+        target: ExecutionTarget,
     ) -> Result<SendableRecordBatchStream> {
-        let session = self.session(input, placement)?;
+        let session = self.session(input, target)?;
         if let Some(from) = query.from {
             session.define_new(from).await?;
         }
@@ -183,17 +188,17 @@ impl Engine {
                 .register_table("last", Arc::new(MemTable::try_new(schema, vec![rows])?))?;
         }
         let plan = session.plan(statement).await?;
-        self.execute(&session, SubmitPlan::Logical(plan), placement).await
+        self.execute(&session, SubmitPlan::Logical(plan), target).await
     }
 
-    /// Runs a plan in this process or on workers. `session` must have been created for the same placement.
+    /// Runs a plan in this process or on workers. `session` must have been created for the same target.
     pub async fn execute(
         &self,
         session: &Session,
         plan: SubmitPlan,
-        placement: Placement,
+        target: ExecutionTarget,
     ) -> Result<SendableRecordBatchStream> {
-        if let (Placement::Workers(_), Some(scheduler)) = (placement, &self.scheduler) {
+        if let (ExecutionTarget::Workers(_), Some(scheduler)) = (target, &self.scheduler) {
             return scheduler.run(&session.context, plan, &session.snapshot.progress).await;
         }
         let plan = match plan {
@@ -207,13 +212,14 @@ impl Engine {
 }
 
 /// Creates the SQL function `now()`. It always returns the time `ms`, so that a run has the same input when it is
-/// repeated or verified.
-fn now(ms: u64) -> ScalarUDF {
+/// retried or verified.
+fn now_udf(ms: u64) -> ScalarUDF {
     let zone: Option<Arc<str>> = Some("+00:00".into());
     let kind = DataType::Timestamp(TimeUnit::Nanosecond, zone.clone());
     let now =
         ScalarValue::TimestampNanosecond(i64::try_from(ms.saturating_mul(1_000_000)).ok(), zone);
-    let body = Arc::new(move |_: &[ColumnarValue]| Ok(ColumnarValue::Scalar(now.clone())));
-    create_udf("now", Vec::new(), kind, Volatility::Immutable, body)
+    let implementation =
+        Arc::new(move |_: &[ColumnarValue]| Ok(ColumnarValue::Scalar(now.clone())));
+    create_udf("now", Vec::new(), kind, Volatility::Immutable, implementation)
         .with_aliases(["current_timestamp"])
 }

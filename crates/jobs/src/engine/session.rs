@@ -28,7 +28,7 @@ pub struct Session {
     pub(super) dir: PathBuf,
 }
 
-/// Parses SQL. Returns all statements but the last, and the last one. A text without a statement is an error.
+/// Parses SQL. Returns all statements but the last, and the last one. Empty input is an error.
 pub fn parse(sql: &str) -> Result<(Vec<Statement>, Statement)> {
     limits::check_text(sql)?;
     let mut statements = Vec::from(DFParser::parse_sql(sql)?);
@@ -63,10 +63,11 @@ impl Session {
             self.check_is_empty(&copy.target).await?;
         }
         for name in names {
-            if !self.is_function(&name) && !self.context.table_exist(name.clone()).unwrap_or(false)
+            if !self.is_table_function(&name)
+                && !self.context.table_exist(name.clone()).unwrap_or(false)
             {
-                let full = name.to_vec().join(".");
-                self.context.register_table(name, self.table(&full).await?)?;
+                let qualified = name.to_vec().join(".");
+                self.context.register_table(name, self.table(&qualified).await?)?;
             }
         }
         let plan = self.context.state().statement_to_plan(statement).await?;
@@ -91,7 +92,7 @@ impl Session {
     /// Rejects unsupported statements, and resolves the target of a COPY. Returns whether the statement creates or
     /// drops a table.
     fn prepare(&self, statement: &mut Statement) -> Result<bool> {
-        const KINDS: &str = "the statements are SELECT, COPY, CREATE EXTERNAL TABLE, DROP TABLE, \
+        const UNSUPPORTED_STATEMENT: &str = "the supported statements are SELECT, COPY, CREATE EXTERNAL TABLE, DROP TABLE, \
                              SHOW TABLES, DESCRIBE and EXPLAIN";
         match statement {
             Statement::CopyTo(copy) => copy.target = self.locate(&copy.target)?,
@@ -106,9 +107,9 @@ impl Session {
                 ast::Statement::Query(_)
                 | ast::Statement::ShowTables { .. }
                 | ast::Statement::ExplainTable { .. } => {}
-                _ => bail!(KINDS),
+                _ => bail!(UNSUPPORTED_STATEMENT),
             },
-            Statement::Reset(_) => bail!(KINDS),
+            Statement::Reset(_) => bail!(UNSUPPORTED_STATEMENT),
         }
         Ok(false)
     }
@@ -128,14 +129,17 @@ impl Session {
         Ok(())
     }
 
-    fn is_function(&self, name: &TableReference) -> bool {
+    fn is_table_function(&self, name: &TableReference) -> bool {
         self.context.table_function(name.table()).is_ok()
     }
 
-    /// Whether workers can run a statement. They cannot divide the rows of a function such as `generate_series`.
+    /// Whether workers can run a statement. They cannot partition the rows of a table function such as
+    /// `generate_series`.
     pub fn is_distributable(&self, statement: &Statement) -> bool {
         let names = self.context.state().resolve_table_references(statement).unwrap_or_default();
-        is_query(statement) && !names.is_empty() && !names.iter().any(|name| self.is_function(name))
+        is_query(statement)
+            && !names.is_empty()
+            && !names.iter().any(|name| self.is_table_function(name))
     }
 
     /// Defines the table `new`. It holds the records that were added to the table `from` since the previous run.

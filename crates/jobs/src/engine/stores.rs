@@ -32,7 +32,7 @@ impl ObjectStoreRegistry for StoreRegistry {
         match (url.scheme(), url.host_str()) {
             ("aklight", _) => Ok(self.0.clone()),
             ("file", _) => Ok(Arc::new(LocalFileSystem::new())),
-            ("s3", Some(name)) => Ok(bucket(name)?),
+            ("s3", Some(name)) => Ok(bucket_client(name)?),
             _ => {
                 exec_err!("{url} is not a path, and does not begin with s3://BUCKET or aklight:///")
             }
@@ -40,9 +40,9 @@ impl ObjectStoreRegistry for StoreRegistry {
     }
 }
 
-/// Returns the client of a bucket. Its settings are the usual variables, such as AWS_ACCESS_KEY_ID and
-/// AWS_ENDPOINT_URL.
-fn bucket(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
+/// Returns the client of a bucket. It is configured by the standard environment variables, such as AWS_ACCESS_KEY_ID
+/// and AWS_ENDPOINT_URL.
+fn bucket_client(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
     let mut buckets = BUCKETS.lock();
     if let Some(cached) = buckets.get(name) {
         return Ok(cached.clone());
@@ -70,8 +70,8 @@ impl FileAccess {
     /// process that works for a user reads it only within `dir`, or within a path that the user has named.
     pub fn check_allowed(&self, dir: &Path, location: &str) -> Result<()> {
         let Self::All(allowed) = self else { return Ok(()) };
-        let path = resolved(&dir.join(location.strip_prefix("file://").unwrap_or(location)));
-        let dir = resolved(dir);
+        let path = resolve_path(&dir.join(location.strip_prefix("file://").unwrap_or(location)));
+        let dir = resolve_path(dir);
         let is_allowed = dir.parent().is_some() && path.starts_with(&dir)
             || allowed.lock().iter().any(|allowed| path.starts_with(allowed));
         ensure!(
@@ -90,7 +90,7 @@ impl FileAccess {
         }
         let path = location.strip_prefix("file://").unwrap_or(location);
         ensure!(!path.contains("://"), "{location} is not a path, and does not begin with s3://");
-        let path = resolved(&dir.join(path));
+        let path = resolve_path(&dir.join(path));
         match self {
             Self::Within(root) if !path.starts_with(root) => bail!(
                 "{} is outside the directory of the jobs server (--files {}): use `aklight sql --local`, or s3://",
@@ -109,21 +109,21 @@ impl FileAccess {
             Self::Within(_) => {}
         }
         let path = path.to_str().context("a path must be UTF-8")?;
-        // A final slash is kept, because it signals to DataFusion that the path is a directory.
+        // A trailing slash is kept, because it signals to DataFusion that the path is a directory.
         let slash = if location.ends_with('/') { "/" } else { "" };
         Ok(format!("{}{slash}", path.trim_end_matches('/')))
     }
 }
 
-/// Returns a path without `..` and without symbolic links. Its last parts need not exist.
-fn resolved(path: &Path) -> PathBuf {
-    path.components().fold(PathBuf::from("/"), |mut so_far, part| {
+/// Returns a path without `..` and without symbolic links. Its last components need not exist.
+fn resolve_path(path: &Path) -> PathBuf {
+    path.components().fold(PathBuf::from("/"), |mut resolved, part| {
         match part {
-            Component::ParentDir => drop(so_far.pop()),
-            Component::Normal(name) => so_far.push(name),
+            Component::ParentDir => drop(resolved.pop()),
+            Component::Normal(name) => resolved.push(name),
             _ => {}
         }
-        so_far.canonicalize().unwrap_or(so_far)
+        resolved.canonicalize().unwrap_or(resolved)
     })
 }
 

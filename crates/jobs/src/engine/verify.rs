@@ -17,10 +17,14 @@ type Row = (Vec<String>, Vec<f64>);
 
 /// Compares two results. If they differ, returns an error that shows one difference.
 pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
-    const HINT: &str = "this is expected only of a query that leaves a choice, such as LIMIT without a full ORDER BY";
+    const HINT: &str =
+        "this is expected only of a nondeterministic query, such as LIMIT without a full ORDER BY";
     let (first, second) = (sorted_rows(first)?, sorted_rows(second)?);
-    let (count, again) = (first.len(), second.len());
-    ensure!(count == again, "not verified: {count} rows at first, {again} in one process; {HINT}");
+    let (first_count, second_count) = (first.len(), second.len());
+    ensure!(
+        first_count == second_count,
+        "not verified: {first_count} rows at first, {second_count} in one process; {HINT}"
+    );
     for (one, other) in first.iter().zip(&second) {
         let is_near = |(a, b): (&f64, &f64)| {
             a.total_cmp(b).is_eq() || (a - b).abs() <= TOLERANCE * a.abs().max(b.abs())
@@ -32,7 +36,7 @@ pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
 }
 
 fn sorted_rows(batches: &[RecordBatch]) -> Result<Vec<Row>> {
-    let (mut all, options) = (Vec::new(), FormatOptions::new().with_null("NULL"));
+    let (mut sorted, options) = (Vec::new(), FormatOptions::new().with_null("NULL"));
     for batch in batches {
         let mut rows = vec![Row::default(); batch.num_rows()];
         for column in batch.columns() {
@@ -43,18 +47,18 @@ fn sorted_rows(batches: &[RecordBatch]) -> Result<Vec<Row>> {
                 }
             } else {
                 let values = ArrayFormatter::try_new(column, &options)?;
-                for (at, row) in rows.iter_mut().enumerate() {
-                    row.0.push(values.value(at).try_to_string()?);
+                for (index, row) in rows.iter_mut().enumerate() {
+                    row.0.push(values.value(index).try_to_string()?);
                 }
             }
         }
-        all.extend(rows);
+        sorted.extend(rows);
     }
-    all.sort_by(|a, b| {
+    sorted.sort_by(|a, b| {
         let numbers = a.1.iter().zip(&b.1).map(|(a, b)| a.total_cmp(b));
         numbers.fold(a.0.cmp(&b.0), std::cmp::Ordering::then)
     });
-    Ok(all)
+    Ok(sorted)
 }
 
 #[cfg(test)]
@@ -72,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_order_and_the_last_digits_may_differ() {
+    fn only_row_order_and_float_rounding_may_differ() {
         let first = result(&[("a", 0.1 + 0.2), ("b", 2.0)]);
         assert!(compare(&first, &result(&[("b", 2.0), ("a", 0.3)])).is_ok());
         assert!(compare(&first, &result(&[("b", 2.001), ("a", 0.3)])).is_err());

@@ -69,7 +69,7 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
         if newest.is_empty() {
             return Ok(None);
         }
-        (vec![pattern], newest.iter().flat_map(|record| columns_in(&record.payload)).collect())
+        (vec![pattern], newest.iter().flat_map(|record| infer_columns(&record.payload)).collect())
     } else {
         return Ok(None);
     };
@@ -91,12 +91,12 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
 /// Returns the fields of a metric's samples. [`Metric::descriptor`] lists only the fields that alert rules can compare,
 /// so the others are added here.
 fn fields_of(metric: Metric) -> impl Iterator<Item = &'static str> {
-    let more = match metric {
+    let extra_fields = match metric {
         Metric::State => "state health exit_code oom_killed failed",
         Metric::Cost => "bytes containers dropped refused engine_error engine_lost",
         _ => "",
     };
-    metric.descriptor().fields.iter().copied().chain(more.split_whitespace())
+    metric.descriptor().fields.iter().copied().chain(extra_fields.split_whitespace())
 }
 
 fn column(name: &str) -> Field {
@@ -111,8 +111,8 @@ fn column(name: &str) -> Field {
     Field::new(name, kind, true)
 }
 
-/// Returns a column for each number, text or boolean in a user's sample, and for each label of a time series.
-fn columns_in(payload: &[u8]) -> impl Iterator<Item = Field> {
+/// Returns a column for each number, string or boolean in a user's sample, and for each label of a time series.
+fn infer_columns(payload: &[u8]) -> impl Iterator<Item = Field> {
     let fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
     let SeriesDescription { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
     let labels = labels.into_iter().map(|(name, value)| (label_column(name), Value::from(value)));

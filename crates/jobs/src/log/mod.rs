@@ -1,4 +1,4 @@
-//! Shows the log to the SQL engine as a directory of immutable files.
+//! Exposes the log to the SQL engine as a directory of immutable files.
 //!
 //! A file is a [`LogSplit`]: the records of some topics in a range of offsets of one partition. Its path encodes all of
 //! this, so a worker needs only the path to read it. [`LogStore`] reads splits. [`LogSnapshot`] fixes the offsets of a

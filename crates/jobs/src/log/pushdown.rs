@@ -1,10 +1,10 @@
-//! Uses the filters of a query to skip the topics and offsets that cannot hold matching rows.
+//! Filter pushdown: skips the topics and offsets that cannot hold matching rows.
 //!
 //! The engine applies the filters again, so reading too much is only slow. Reading too little would be a wrong result.
 //!
 //! `time` is when a sample was measured, but the log's index holds the time of arrival. So this module assumes two
-//! things of AKLight's producers. A host's clock is at most [`AHEAD_MS`] ahead of the broker's. The samples of one
-//! topic arrive in the order in which they were measured, although they may be arbitrarily late.
+//! things of AKLight's producers. A host's clock is at most [`CLOCK_SKEW_MS_MAX`] ahead of the broker's. The samples of
+//! one topic arrive in the order in which they were measured, although they may be arbitrarily late.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use datafusion::logical_expr::expr_rewriter::unnormalize_col;
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 
-use super::split::{Sample, TopicLabels};
+use super::split::{Sample, TopicColumns};
 
 /// How far a host's clock may be ahead of the broker's, in milliseconds.
-const AHEAD_MS: u64 = 5 * 60_000;
+const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
 
 /// A sample normally reaches the log within this many milliseconds. A query also finds samples that took longer, but
 /// must then read more of the log.
-const DELAY_MS: u64 = 60_000;
+const INGEST_DELAY_MS: u64 = 60_000;
 
 /// If at most this many topics pass a query's filters, each is read separately, which costs one pass over the log's
 /// index per topic. Otherwise the table's whole pattern is read.
@@ -38,32 +38,33 @@ const SINGLE_TOPICS_MAX: usize = 4;
 /// many topics, it skips that check and reads the log to its end.
 const CHECKED_TOPICS_MAX: usize = 1_000;
 
-/// Selects topics from `all` by the query's filters on the columns `topic`, `producer` and `container`. Returns the
-/// patterns to read, and the topics that pass.
-pub fn topics(
+/// Selects topics from `candidates` by the query's filters on the columns `topic`, `producer` and `container`. Returns
+/// the patterns to read, and the topics that pass.
+pub fn prune_topics(
     state: &dyn Session,
     filters: &[Expr],
     pattern: &Pattern,
-    all: Vec<TopicCount>,
+    candidates: Vec<TopicCount>,
 ) -> Result<(Vec<Pattern>, Vec<TopicCount>)> {
-    let labels: Vec<_> = all.iter().map(|it| TopicLabels::from_topic(it.topic.as_str())).collect();
-    let column = |label: for<'a> fn(&TopicLabels<'a>) -> Option<&'a str>| -> ArrayRef {
-        Arc::new(labels.iter().map(label).collect::<StringArray>())
+    let rows: Vec<_> =
+        candidates.iter().map(|it| TopicColumns::from_topic(it.topic.as_str())).collect();
+    let column = |get: for<'a> fn(&TopicColumns<'a>) -> Option<&'a str>| -> ArrayRef {
+        Arc::new(rows.iter().map(get).collect::<StringArray>())
     };
     let batch = RecordBatch::try_from_iter_with_nullable([
         ("topic", column(|it| Some(it.topic)), true),
         ("producer", column(|it| it.producer), true),
         ("container", column(|it| it.container), true),
     ])?;
-    let needs_only_labels = |filter: &&Expr| {
+    let uses_only_topic_columns = |filter: &&Expr| {
         let columns = filter.column_refs();
         !filter.is_volatile() && columns.iter().all(|it| batch.column_by_name(&it.name).is_some())
     };
-    let usable = filters.iter().filter(needs_only_labels).cloned().map(unnormalize_col);
-    let Some(filter) = conjunction(usable) else { return Ok((vec![pattern.clone()], all)) };
+    let usable = filters.iter().filter(uses_only_topic_columns).cloned().map(unnormalize_col);
+    let Some(filter) = conjunction(usable) else { return Ok((vec![pattern.clone()], candidates)) };
     let filter = state.create_physical_expr(filter, &DFSchema::try_from(batch.schema())?)?;
     let mask = filter.evaluate(&batch)?.into_array(batch.num_rows())?;
-    let matching = all.iter().zip(mask.as_boolean()).filter(|(_, mask)| *mask == Some(true));
+    let matching = candidates.iter().zip(mask.as_boolean()).filter(|(_, mask)| *mask == Some(true));
     let matching: Vec<_> = matching.map(|(topic, _)| topic.clone()).collect();
     if matching.len() > SINGLE_TOPICS_MAX {
         return Ok((vec![pattern.clone()], matching));
@@ -73,31 +74,32 @@ pub fn topics(
 }
 
 /// Narrows the range of offsets of each partition, using the query's filters on the column `time`.
-pub async fn offsets(
+pub async fn prune_offsets(
     pool: &ConnectionPool,
     filters: &[Expr],
     topics: &[TopicCount],
     mut offsets: Vec<Range<u64>>,
 ) -> Result<Vec<Range<u64>>> {
     // The offsets are not narrowed for a user's own samples, which may be imported in any order and with any time.
-    if topics.iter().any(|it| TopicLabels::from_topic(it.topic.as_str()).producer.is_none()) {
+    if topics.iter().any(|it| TopicColumns::from_topic(it.topic.as_str()).producer.is_none()) {
         return Ok(offsets);
     }
-    let bounds = || filters.iter().filter_map(bound);
+    let bounds = || filters.iter().filter_map(time_bound);
     let earliest = bounds().filter(|(op, _)| !matches!(op, Operator::Lt | Operator::LtEq));
     let latest = bounds().filter(|(op, _)| !matches!(op, Operator::Gt | Operator::GtEq));
     let (earliest, latest) = (earliest.map(|(_, ms)| ms).max(), latest.map(|(_, ms)| ms).min());
     if let Some(ms) = earliest {
-        for (range, start) in
-            offsets.iter_mut().zip(since(pool, ms.saturating_sub(AHEAD_MS)).await?)
+        for (range, start) in offsets
+            .iter_mut()
+            .zip(offsets_for_time(pool, ms.saturating_sub(CLOCK_SKEW_MS_MAX)).await?)
         {
             range.start = range.start.max(start.0);
         }
     }
     if let Some(ms) = latest.filter(|_| topics.len() <= CHECKED_TOPICS_MAX) {
-        let ends = since(pool, ms.saturating_add(DELAY_MS)).await?;
+        let ends = offsets_for_time(pool, ms.saturating_add(INGEST_DELAY_MS)).await?;
         for ((partition, range), end) in (0..).map(PartitionId).zip(&mut offsets).zip(ends) {
-            if end.0 < range.end && !has_late(pool, topics, (partition, end), ms).await? {
+            if end.0 < range.end && !has_late_samples(pool, topics, (partition, end), ms).await? {
                 range.end = end.0;
             }
         }
@@ -107,7 +109,7 @@ pub async fn offsets(
 
 /// Returns, for each partition, the offset of the first record that arrived at or after the time `ms`. The result is
 /// empty if the broker is too old to know the SINCE command.
-async fn since(pool: &ConnectionPool, ms: u64) -> Result<Vec<Offset>> {
+async fn offsets_for_time(pool: &ConnectionPool, ms: u64) -> Result<Vec<Offset>> {
     match pool.offsets_for_time(ms).await {
         Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => Ok(Vec::new()),
         offsets => Ok(offsets?),
@@ -115,7 +117,7 @@ async fn since(pool: &ConnectionPool, ms: u64) -> Result<Vec<Offset>> {
 }
 
 /// Whether the log may hold late samples of `topics`: measured by the time `ms`, but stored at `offset` or later.
-async fn has_late(
+async fn has_late_samples(
     pool: &ConnectionPool,
     topics: &[TopicCount],
     (partition, offset): (PartitionId, Offset),
@@ -135,7 +137,7 @@ async fn has_late(
 }
 
 /// If `filter` compares the column `time` with a constant, returns the operator and the constant in Unix milliseconds.
-fn bound(filter: &Expr) -> Option<(Operator, u64)> {
+fn time_bound(filter: &Expr) -> Option<(Operator, u64)> {
     use Operator::{Eq, Gt, GtEq, Lt, LtEq};
     let Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Gt | GtEq | Lt | LtEq), right }) =
         filter

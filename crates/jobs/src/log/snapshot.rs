@@ -1,4 +1,4 @@
-//! The offsets that one run reads. Every table of the run ends at the same offsets, however often the run is repeated.
+//! The offsets that one run reads. Every table of the run ends at the same offsets, however often the run is retried.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -46,14 +46,14 @@ impl LogSnapshot {
     /// run ended, and otherwise at the oldest stored record.
     pub async fn offsets(&self, only_new: bool) -> Result<Vec<Range<u64>>> {
         let partitions = self.partitions.get_or_try_init(|| self.pool.partitions()).await?;
-        let range = |(at, &PartitionInfo { id, start, end, .. }): (usize, _)| {
-            let from = self.window.from.get(at).filter(|_| only_new).map_or(start.0, |it| *it);
+        let range = |(index, &PartitionInfo { id, start, end, .. }): (usize, _)| {
+            let from = self.window.from.get(index).filter(|_| only_new).map_or(start.0, |it| *it);
             ensure!(
                 from >= start.0,
                 "retention has deleted the offsets {from} to {start} of partition {id} before this job \
                  has read them: `aklight job retry` continues without them"
             );
-            Ok(from..self.window.to.get(at).map_or(end.0, |to| end.0.min(*to)))
+            Ok(from..self.window.to.get(index).map_or(end.0, |to| end.0.min(*to)))
         };
         partitions.iter().enumerate().map(range).collect()
     }
@@ -81,7 +81,7 @@ impl LogSnapshot {
     }
 }
 
-/// Cuts a range into at most `parts_max` ranges of nearly equal length.
+/// Divides a range into at most `parts_max` ranges of nearly equal length.
 fn split_range(offsets: Range<u64>, parts_max: u64) -> impl Iterator<Item = Range<u64>> {
     let length = offsets.end.saturating_sub(offsets.start);
     let step = length.div_ceil((length / SPLIT_OFFSETS_MIN).clamp(1, parts_max)).max(1);

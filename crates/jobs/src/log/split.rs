@@ -1,7 +1,7 @@
 //! Presents a range of records (a split) as a file. The path says which records it holds, and each record is a line.
 //!
-//! The path is `FORMAT/PATTERN/PARTITION/FROM-TO`. In the pattern, each byte other than a letter or a digit is written
-//! as `_` and two hexadecimal digits, because the libraries on the way to a worker treat `%` and `/` specially.
+//! The path is `FORMAT/PATTERN/PARTITION/FROM-TO`. In the pattern, each non-alphanumeric byte is percent-encoded with
+//! `_` in place of `%`, because the libraries that pass the path to a worker treat `%` and `/` specially.
 
 use std::io::Write;
 use std::ops::Range;
@@ -30,7 +30,7 @@ pub enum LineFormat {
     /// The payload is CSV with this delimiter and this quote. An unclosed quote is closed, because later records
     /// would otherwise become part of the quoted field.
     Csv(u8, u8),
-    /// The payload is a JSON object, to which `time` and the [`TopicLabels`] are added. Other payloads are left out.
+    /// The payload is a JSON object, to which `time` and the [`TopicColumns`] are added. Other payloads are left out.
     Labelled,
 }
 
@@ -89,13 +89,13 @@ impl LineFormat {
                 if topic.starts_with(series::PREFIX) {
                     write_labels(out, payload);
                 }
-                let TopicLabels { topic, producer, container } = TopicLabels::from_topic(topic);
+                let TopicColumns { topic, producer, container } = TopicColumns::from_topic(topic);
                 // Writing to a vector cannot fail.
-                for (name, label) in
+                for (name, column) in
                     [("topic", Some(topic)), ("producer", producer), ("container", container)]
                 {
                     let _ = write!(out, "\"{name}\":");
-                    let _ = serde_json::to_writer(&mut *out, &label);
+                    let _ = serde_json::to_writer(&mut *out, &column);
                     out.push(b',');
                 }
                 out.extend_from_slice(b"\"time\":");
@@ -130,14 +130,14 @@ pub fn label_column(name: String) -> String {
 /// Whether CSV ends within a quoted field. A quote in the middle of another field is an ordinary character.
 fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
     let mut last_closing = None;
-    memchr::memchr_iter(quote, csv).fold(false, |is_open, at| {
+    memchr::memchr_iter(quote, csv).fold(false, |is_open, position| {
         if is_open {
-            last_closing = Some(at);
+            last_closing = Some(position);
             return false;
         }
-        let before = at.checked_sub(1);
-        before.is_none_or(|before| [delimiter, b'\n'].contains(&csv[before]))
-            || before == last_closing
+        let previous = position.checked_sub(1);
+        previous.is_none_or(|previous| [delimiter, b'\n'].contains(&csv[previous]))
+            || previous == last_closing
     })
 }
 
@@ -161,7 +161,7 @@ impl Sample {
 
 /// The columns that come from the topic of a record. docs/reference/monitoring.md describes the topics.
 #[derive(Debug, PartialEq, Eq)]
-pub struct TopicLabels<'a> {
+pub struct TopicColumns<'a> {
     /// The record's topic. For an alert, this is the topic that the alert is about, without `alerts/{rule}/`.
     pub topic: &'a str,
     /// The name of the producer, if the topic belongs to an AKLight producer.
@@ -170,7 +170,7 @@ pub struct TopicLabels<'a> {
     pub container: Option<&'a str>,
 }
 
-impl<'a> TopicLabels<'a> {
+impl<'a> TopicColumns<'a> {
     pub fn from_topic(topic: &'a str) -> Self {
         let alert_topic = topic.strip_prefix("alerts/").and_then(|rest| rest.split_once('/'));
         let topic = alert_topic.map_or(topic, |(_rule, sample)| sample);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_come_from_the_levels_of_the_topic() {
+    fn columns_come_from_the_topic_levels() {
         for (topic, producer, container) in [
             ("metrics/docker/host/cpu", Some("host"), None),
             ("metrics/docker/host/web/cpu", Some("host"), Some("web")),
@@ -220,8 +220,8 @@ mod tests {
             ("alerts/hot/metrics/docker/host/web/cpu", Some("host"), Some("web")),
             ("metrics/shop/orders", None, None),
         ] {
-            let labels = TopicLabels::from_topic(topic);
-            assert_eq!((labels.producer, labels.container), (producer, container), "{topic}");
+            let columns = TopicColumns::from_topic(topic);
+            assert_eq!((columns.producer, columns.container), (producer, container), "{topic}");
         }
     }
 

@@ -31,7 +31,7 @@ const FETCH_RECORDS: std::ops::RangeInclusive<u64> = 256..=16_384;
 /// records.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 
-/// The log as an object store that can only be read.
+/// The log as a read-only object store.
 #[derive(Debug)]
 pub struct LogStore {
     pub pool: ConnectionPool,
@@ -64,7 +64,7 @@ impl LogStore {
                     |out: &mut _, topic: &str, payload: &[u8]| format.write(out, topic, payload);
                 let fetched = pool.fetch_into(&request, end, write).await;
                 let (lines, offset) =
-                    fetched.map_err(|error| failed(failure::broker_error_text(&error)))?;
+                    fetched.map_err(|error| store_error(failure::broker_error_text(&error)))?;
                 let max = match lines.len() {
                     ..FETCH_BYTES_MAX => (request.max * 2).min(*FETCH_RECORDS.end()),
                     _ => request.max.div_ceil(2),
@@ -75,12 +75,12 @@ impl LogStore {
     }
 }
 
-fn failed(text: String) -> Error {
+fn store_error(text: String) -> Error {
     Error::Generic { store: "log", source: text.into() }
 }
 
-fn read_only() -> Error {
-    failed("SQL can only read topics: to write one, use a job with into".to_owned())
+fn read_only_error() -> Error {
+    store_error("SQL can only read topics: to write one, use a job with into".to_owned())
 }
 
 impl fmt::Display for LogStore {
@@ -92,7 +92,7 @@ impl fmt::Display for LogStore {
 #[async_trait]
 impl ObjectStore for LogStore {
     async fn get_opts(&self, location: &Path, _: GetOptions) -> Result<GetResult> {
-        let split = LogSplit::from_path(location.as_ref()).ok_or_else(read_only)?;
+        let split = LogSplit::from_path(location.as_ref()).ok_or_else(read_only_error)?;
         let meta = Self::file(&split).object_meta;
         // Empty chunks are dropped. The engine would treat one as the end of the file, and miss the later records.
         let chunks = self
@@ -103,7 +103,7 @@ impl ObjectStore for LogStore {
     }
 
     async fn put_opts(&self, _: &Path, _: PutPayload, _: PutOptions) -> Result<PutResult> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     async fn put_multipart_opts(
@@ -111,25 +111,25 @@ impl ObjectStore for LogStore {
         _: &Path,
         _: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     fn delete_stream(
         &self,
         _: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        stream::iter([Err(read_only())]).boxed()
+        stream::iter([Err(read_only_error())]).boxed()
     }
 
     fn list(&self, _: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        stream::iter([Err(read_only())]).boxed()
+        stream::iter([Err(read_only_error())]).boxed()
     }
 
     async fn list_with_delimiter(&self, _: Option<&Path>) -> Result<ListResult> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
-        Err(read_only())
+        Err(read_only_error())
     }
 }

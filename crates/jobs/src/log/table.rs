@@ -24,8 +24,7 @@ use super::split::{LineFormat, LogSplit};
 use super::store::{LOG_URL, LogStore};
 use crate::failure;
 
-/// The assumed size of a value in bytes. The planner compares sizes to choose the side of a join that it keeps in
-/// memory.
+/// The assumed size of a value in bytes. The planner compares sizes to choose the build side of a hash join.
 const VALUE_BYTES: usize = 16;
 
 #[derive(Debug, Clone)]
@@ -52,7 +51,7 @@ pub struct TopicTable {
 impl TopicTable {
     /// Divides a scan among tasks. Returns the splits of the log that each task reads, and an estimate of the total
     /// number of records.
-    async fn tasks(
+    async fn plan_tasks(
         &self,
         state: &dyn Session,
         filters: &[Expr],
@@ -61,10 +60,10 @@ impl TopicTable {
         let offsets = self.snapshot.offsets(self.only_new).await?;
         let (mut ranges, mut records) = (Vec::new(), 0);
         for pattern in &self.patterns {
-            let all = pool.topics(pattern).await?;
-            let (patterns, topics) = pushdown::topics(state, filters, pattern, all)?;
+            let candidates = pool.topics(pattern).await?;
+            let (patterns, topics) = pushdown::prune_topics(state, filters, pattern, candidates)?;
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
-            let offsets = pushdown::offsets(pool, filters, &topics, offsets.clone()).await?;
+            let offsets = pushdown::prune_offsets(pool, filters, &topics, offsets.clone()).await?;
             for pattern in patterns {
                 ranges
                     .extend((0..).zip(&offsets).map(|(id, it)| (pattern.clone(), id, it.clone())));
@@ -113,7 +112,7 @@ impl TableProvider for TopicTable {
         limit: Option<usize>,
     ) -> datafusion::error::Result<Arc<dyn ExecutionPlan>> {
         let (tasks, records) =
-            self.tasks(state, filters).await.map_err(failure::execution_error)?;
+            self.plan_tasks(state, filters).await.map_err(failure::execution_error)?;
         let source: Arc<dyn FileSource> = match &self.encoding {
             PayloadFormat::Csv(options) => {
                 Arc::new(CsvSource::new(self.schema()).with_csv_options((**options).clone()))

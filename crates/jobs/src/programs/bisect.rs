@@ -14,8 +14,8 @@ use super::{DEAD_LETTERS_MAX, ProgramRole, key_of};
 /// every failing line or key would take hours.
 const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
-/// A dead letter reports a record for which a program fails. Each of its texts is cut to this many characters, because
-/// all dead letters of a run must fit into the run's commit record.
+/// A dead letter reports a record for which a program fails. Each of its strings is truncated to this many characters,
+/// because all dead letters of a run must fit into the run's commit record.
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The result of running a program over an input.
@@ -23,8 +23,8 @@ const TEXT_CHARS_MAX: usize = 300;
 pub struct ProgramOutput {
     pub output: Vec<u8>,
     /// One dead letter for each line (in `map`) or key (in `reduce`) for which the program fails.
-    pub dead: Vec<DeadLetter>,
-    /// Whether the program was started again after a failure.
+    pub dead_letters: Vec<DeadLetter>,
+    /// Whether the program was retried.
     pub was_retried: bool,
 }
 
@@ -32,14 +32,14 @@ pub struct ProgramOutput {
 pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Result<ProgramOutput> {
     for was_retried in [false, true] {
         if let Ok(output) = program.run(input).await? {
-            return Ok(ProgramOutput { output, dead: Vec::new(), was_retried });
+            return Ok(ProgramOutput { output, dead_letters: Vec::new(), was_retried });
         }
     }
     let command = &program.command;
     if let Err(ProcessFailure { error, .. }) = program.run(b"").await? {
         bail!("{command} fails even without input: {error}");
     }
-    let bounds = bounds(role, input);
+    let bounds = split_points(role, input);
     let (mut outcome, mut has_succeeded) =
         (ProgramOutput { was_retried: true, ..ProgramOutput::default() }, false);
     let (units, mut pending) = (bounds.len() - 1, Vec::new());
@@ -62,7 +62,7 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
             Err(ProcessFailure { exit_code, error }) => {
                 let limit = if has_succeeded { DEAD_LETTERS_MAX } else { CONSECUTIVE_FAILURES_MAX };
                 ensure!(
-                    outcome.dead.len() < limit,
+                    outcome.dead_letters.len() < limit,
                     "{command} fails for over {limit} records: {error}"
                 );
                 let line = lines.split(|byte| *byte == b'\n').next().unwrap_or_default();
@@ -70,7 +70,7 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
                 let (record, error) =
                     (truncate(&String::from_utf8_lossy(record)), truncate(&error));
                 let command = truncate(command);
-                outcome.dead.push(DeadLetter { command, record, exit_code, error });
+                outcome.dead_letters.push(DeadLetter { command, record, exit_code, error });
             }
         }
     }
@@ -83,16 +83,16 @@ fn truncate(text: &str) -> String {
 
 /// Returns the positions at which the input may be split, including its start and its end. For `map`, every line begins
 /// a new part. For `reduce`, every new key does.
-fn bounds(role: ProgramRole, input: &[u8]) -> Vec<usize> {
-    let (mut bounds, mut at, mut last_key) = (Vec::new(), 0, None);
+fn split_points(role: ProgramRole, input: &[u8]) -> Vec<usize> {
+    let (mut bounds, mut position, mut last_key) = (Vec::new(), 0, None);
     for line in input.split_inclusive(|byte| *byte == b'\n') {
         let key = Some(key_of(line.strip_suffix(b"\n").unwrap_or(line)));
         if role == ProgramRole::Map || key != last_key {
-            bounds.push(at);
+            bounds.push(position);
         }
-        (at, last_key) = (at + line.len(), key);
+        (position, last_key) = (position + line.len(), key);
     }
-    bounds.push(at);
+    bounds.push(position);
     bounds
 }
 
@@ -105,7 +105,7 @@ mod tests {
 
     /// Returns a directory with the shell script `program`. A child process writes the script. If this process wrote
     /// it, a fork in another test could inherit the open file, and the script could not be started.
-    fn dir_with(script: &str) -> (tempfile::TempDir, ProgramDir) {
+    fn dir_with_script(script: &str) -> (tempfile::TempDir, ProgramDir) {
         let dir = tempfile::tempdir().expect("a directory");
         let write = r#"printf '#!/bin/sh\n%s\n' "$0" > program && chmod +x program"#;
         let mut shell = std::process::Command::new("sh");
@@ -116,8 +116,8 @@ mod tests {
         (dir, programs)
     }
 
-    async fn outcome(script: &str, role: ProgramRole, input: &str) -> Result<ProgramOutput> {
-        let (_dir, programs) = dir_with(script);
+    async fn run_script(script: &str, role: ProgramRole, input: &str) -> Result<ProgramOutput> {
+        let (_dir, programs) = dir_with_script(script);
         process(&programs.find("program", Duration::from_secs(60))?, role, input.as_bytes()).await
     }
 
@@ -125,31 +125,32 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_bad_lines_are_lost_and_no_line_is_written_twice() {
-        let outcome = outcome(REJECT_BAD_LINES, ProgramRole::Map, "bad 1\na\nb\nbad 2\nc\nd\ne\n")
-            .await
-            .expect("it runs");
+        let outcome =
+            run_script(REJECT_BAD_LINES, ProgramRole::Map, "bad 1\na\nb\nbad 2\nc\nd\ne\n")
+                .await
+                .expect("it runs");
         assert_eq!(String::from_utf8_lossy(&outcome.output), "a\nb\nc\nd\ne\n");
-        let dead: Vec<_> =
-            outcome.dead.iter().map(|it| (&*it.record, it.exit_code, &*it.error)).collect();
-        assert_eq!(dead, [("bad 1", Some(3), "no bad 1"), ("bad 2", Some(3), "no bad 2")]);
+        let dead_letters: Vec<_> =
+            outcome.dead_letters.iter().map(|it| (&*it.record, it.exit_code, &*it.error)).collect();
+        assert_eq!(dead_letters, [("bad 1", Some(3), "no bad 1"), ("bad 2", Some(3), "no bad 2")]);
     }
 
     #[tokio::test]
     async fn the_lines_of_a_key_stay_together() {
         let outcome =
-            outcome(REJECT_BAD_LINES, ProgramRole::Reduce, "a\t1\nb\t1\nb\tbad\nb\t2\nc\t1\n")
+            run_script(REJECT_BAD_LINES, ProgramRole::Reduce, "a\t1\nb\t1\nb\tbad\nb\t2\nc\t1\n")
                 .await
                 .expect("it runs");
         assert_eq!(String::from_utf8_lossy(&outcome.output), "a\t1\nc\t1\n");
-        assert_eq!(outcome.dead.iter().map(|it| &*it.record).collect::<Vec<_>>(), ["b"]);
+        assert_eq!(outcome.dead_letters.iter().map(|it| &*it.record).collect::<Vec<_>>(), ["b"]);
     }
 
     #[tokio::test]
     async fn a_broken_program_fails_the_job() {
         let error =
-            outcome("echo oops >&2; exit 1", ProgramRole::Map, "a\n").await.expect_err("broken");
+            run_script("echo oops >&2; exit 1", ProgramRole::Map, "a\n").await.expect_err("broken");
         assert!(error.to_string().ends_with("fails even without input: oops"), "{error}");
-        let error = outcome(REJECT_BAD_LINES, ProgramRole::Map, &"bad\n".repeat(1000))
+        let error = run_script(REJECT_BAD_LINES, ProgramRole::Map, &"bad\n".repeat(1000))
             .await
             .expect_err("broken");
         assert!(error.to_string().contains("fails for over 20 records"), "{error}");
@@ -157,7 +158,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hanging_process_is_killed() {
-        let (_dir, programs) = dir_with("sleep 600");
+        let (_dir, programs) = dir_with_script("sleep 600");
         let program = programs.find("program", Duration::from_millis(10));
         let failure =
             program.expect("found").run(b"").await.expect("it starts").expect_err("ended");

@@ -29,7 +29,7 @@ use operator::{ProgramExec, ProgramStep};
 pub use process::ProgramDir;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Engine, Placement, RunInput, Session, catalog};
+use crate::engine::{Engine, ExecutionTarget, RunInput, Session, catalog};
 use crate::failure::TEMPORARY;
 use crate::log::{LOG_URL, LineFormat};
 
@@ -54,7 +54,7 @@ enum TaskEvent {
 
 /// The programs of a job.
 pub struct MapReduce<'a> {
-    /// The input: a pattern of topics, or the location of files.
+    /// The input: a topic pattern, or the location of files.
     pub from: &'a str,
     /// The name of the program that reads the input.
     pub map: &'a str,
@@ -69,8 +69,8 @@ pub struct MapReduceOutput {
     /// The lines, without their line breaks. They are sorted if the job has `reduce`.
     pub lines: Vec<Vec<u8>>,
     /// The records for which a program has failed, each with its error.
-    pub dead: Vec<DeadLetter>,
-    /// How often a program was started again after a failure.
+    pub dead_letters: Vec<DeadLetter>,
+    /// The number of program retries.
     pub retries: u64,
 }
 
@@ -87,41 +87,41 @@ impl MapReduce<'_> {
         input: &RunInput<'_>,
         bytes_max: usize,
     ) -> Result<MapReduceOutput> {
-        let placement = engine.choose_placement().await;
-        if matches!(placement, Placement::Local) {
-            let is_for_workers = engine.scheduler.is_some() && engine.programs.0.is_none();
+        let target = engine.choose_target().await;
+        if matches!(target, ExecutionTarget::Local) {
+            let needs_worker = engine.scheduler.is_some() && engine.programs.0.is_none();
             ensure!(
-                !is_for_workers,
+                !needs_worker,
                 "waiting for a worker, because the server has no --programs ({TEMPORARY})"
             );
             for command in self.reduce.into_iter().chain([self.map]) {
                 engine.programs.find(command, Duration::ZERO)?;
             }
         }
-        let session = engine.session(input, placement)?;
+        let session = engine.session(input, target)?;
         let plan = self.plan(&session, &engine.programs).await?;
-        let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), placement).await?;
-        let (mut all, mut bytes) = (MapReduceOutput::default(), 0);
+        let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), target).await?;
+        let (mut output, mut bytes) = (MapReduceOutput::default(), 0);
         while let Some(batch) = rows.try_next().await? {
             for line in batch.column(1).as_binary::<i32>().iter().flatten() {
                 bytes += line.len() + 1;
-                all.lines.push(line.to_vec());
+                output.lines.push(line.to_vec());
             }
             ensure!(bytes <= bytes_max, "the programs have written over {} MiB", bytes_max >> 20);
             for event in batch.column(2).as_string::<i32>().iter().flatten() {
                 match serde_json::from_str(event)? {
-                    TaskEvent::Dead(dead_letter) => all.dead.push(dead_letter),
-                    TaskEvent::Retried => all.retries += 1,
+                    TaskEvent::Dead(dead_letter) => output.dead_letters.push(dead_letter),
+                    TaskEvent::Retried => output.retries += 1,
                 }
             }
         }
-        if let Some(DeadLetter { command, error, .. }) = all.dead.get(DEAD_LETTERS_MAX) {
+        if let Some(DeadLetter { command, error, .. }) = output.dead_letters.get(DEAD_LETTERS_MAX) {
             anyhow::bail!("{command} fails for over {DEAD_LETTERS_MAX} records: {error}");
         }
         if self.reduce.is_some() {
-            all.lines.sort_unstable();
+            output.lines.sort_unstable();
         }
-        Ok(all)
+        Ok(output)
     }
 
     async fn plan(
@@ -139,8 +139,12 @@ impl MapReduce<'_> {
             let urls: ArrayRef = Arc::new(StringArray::from(urls));
             Ok(vec![RecordBatch::try_from_iter([("url", urls)])?])
         };
-        let urls =
-            self.urls(session, tasks).await?.into_iter().map(batch).collect::<Result<Vec<_>>>()?;
+        let urls = self
+            .assign_urls(session, tasks)
+            .await?
+            .into_iter()
+            .map(batch)
+            .collect::<Result<Vec<_>>>()?;
         let urls = MemorySourceConfig::try_new_exec(&urls, urls[0][0].schema(), None)?;
         let mapped =
             ProgramExec::new_exec(urls, step(ProgramRole::Map, self.map), programs.clone());
@@ -158,7 +162,7 @@ impl MapReduce<'_> {
     }
 
     /// Divides the input among at most `tasks` tasks. Returns one list of URLs per task, and always at least one list.
-    async fn urls(&self, session: &Session, tasks: usize) -> Result<Vec<Vec<String>>> {
+    async fn assign_urls(&self, session: &Session, tasks: usize) -> Result<Vec<Vec<String>>> {
         match OutputTarget::from_location(self.from) {
             OutputTarget::Topic(topics) => {
                 let pattern = catalog::pattern_of(&topics).context("from")?;

@@ -141,7 +141,7 @@ impl ProgramTask {
         self.process(self.lines.len()).await
     }
 
-    /// Runs the program over the first `bytes` of the waiting lines, and sends its output.
+    /// Runs the program over the first `bytes` of the buffered lines, and sends its output.
     async fn process(&mut self, bytes: usize) -> Result<()> {
         if bytes == 0 {
             return Ok(());
@@ -160,7 +160,7 @@ impl ProgramTask {
                 batch_start = start;
             }
         }
-        let events = outcome.dead.into_iter().map(TaskEvent::Dead);
+        let events = outcome.dead_letters.into_iter().map(TaskEvent::Dead);
         for event in events.chain(outcome.was_retried.then_some(TaskEvent::Retried)) {
             self.send(&[None], Some(&serde_json::to_string(&event)?)).await?;
         }

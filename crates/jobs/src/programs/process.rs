@@ -61,7 +61,7 @@ impl ProgramDir {
 }
 
 impl Program {
-    /// Runs a process, and returns its output if it succeeds. The outer error says that the program cannot be used.
+    /// Runs a process, and returns its output if it succeeds. The outer error means that the program cannot be used.
     pub async fn run(&self, input: &[u8]) -> Result<Result<Vec<u8>, ProcessFailure>> {
         let mut command = Command::new(&self.file);
         command.current_dir(self.file.parent().unwrap_or(&self.file));
@@ -77,9 +77,9 @@ impl Program {
         let ((mut stdin, stdout), stderr) = pipes.context("the process has no pipes")?;
         let communicate = async {
             // A program need not read all of its input, so an error here is not a failure.
-            let feed = async move { stdin.write_all(input).await.or(Ok(())) };
+            let write_input = async move { stdin.write_all(input).await.or(Ok(())) };
             let ((), output, error) =
-                tokio::try_join!(feed, self.output(stdout), last_line(stderr))?;
+                tokio::try_join!(write_input, self.read_output(stdout), read_last_line(stderr))?;
             anyhow::Ok((child.wait().await?, output, error))
         };
         let Ok(result) = tokio::time::timeout(self.timeout, communicate).await else {
@@ -97,7 +97,7 @@ impl Program {
         })
     }
 
-    async fn output(&self, stdout: impl AsyncRead + Unpin) -> Result<Vec<u8>> {
+    async fn read_output(&self, stdout: impl AsyncRead + Unpin) -> Result<Vec<u8>> {
         let mut output = Vec::new();
         let read = stdout.take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
         ensure!(
@@ -112,12 +112,12 @@ impl Program {
     }
 }
 
-async fn last_line(mut stderr: impl AsyncRead + Unpin) -> Result<String> {
-    let mut end = Vec::with_capacity(2 * ERROR_BYTES_MAX);
-    while stderr.read_buf(&mut end).await? > 0 {
-        end.drain(..end.len().saturating_sub(ERROR_BYTES_MAX));
+async fn read_last_line(mut stderr: impl AsyncRead + Unpin) -> Result<String> {
+    let mut tail = Vec::with_capacity(2 * ERROR_BYTES_MAX);
+    while stderr.read_buf(&mut tail).await? > 0 {
+        tail.drain(..tail.len().saturating_sub(ERROR_BYTES_MAX));
     }
-    Ok(String::from_utf8_lossy(&end).trim_end().lines().last().unwrap_or_default().to_owned())
+    Ok(String::from_utf8_lossy(&tail).trim_end().lines().last().unwrap_or_default().to_owned())
 }
 
 /// A guard that kills a process and its children on drop. This happens after a timeout, or when the job is stopped.

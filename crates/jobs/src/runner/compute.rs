@@ -12,7 +12,7 @@ use datafusion::arrow::ipc::reader::StreamReader;
 use datafusion::arrow::ipc::writer::StreamWriter;
 use futures::StreamExt;
 
-use crate::engine::{Engine, Placement, Query, RunInput};
+use crate::engine::{Engine, ExecutionTarget, Query, RunInput};
 use crate::output;
 use crate::programs::MapReduce;
 
@@ -28,8 +28,8 @@ pub struct RunOutput {
     /// The data that a later run needs. [`Commit::retained`] describes it.
     pub carried_state: Vec<u8>,
     /// The records for which a program has failed, each with its error.
-    pub dead: Vec<DeadLetter>,
-    /// How often a program was started again after a failure.
+    pub dead_letters: Vec<DeadLetter>,
+    /// The number of program retries.
     pub retries: u64,
 }
 
@@ -41,20 +41,25 @@ pub async fn compute(
     prior: PriorCommits<'_>,
 ) -> Result<RunOutput> {
     let carried_state = async |commit: Option<&Commit>| {
-        engine.journal.staged(commit.map_or(&[], |it| &it.retained)).await
+        engine.journal.read_staged(commit.map_or(&[], |it| &it.retained)).await
     };
     match &job.work {
         Computation::Sql { sql, from, last, verify } => {
             let last = match last {
                 Some(columns) => {
                     let schema =
-                        engine.session(input, Placement::Local)?.schema_of(columns).await?;
-                    Some((schema, rows_in(&carried_state(prior.previous).await?)?))
+                        engine.session(input, ExecutionTarget::Local)?.schema_of(columns).await?;
+                    Some((schema, decode_batches(&carried_state(prior.previous).await?)?))
                 }
                 None => None,
             };
-            query(engine, job, input, &Query { sql, from: from.as_deref(), last, verify: *verify })
-                .await
+            run_query(
+                engine,
+                job,
+                input,
+                &Query { sql, from: from.as_deref(), last, verify: *verify },
+            )
+            .await
         }
         Computation::Programs { from, map, reduce, timeout_ms } => {
             let pipeline =
@@ -65,13 +70,14 @@ pub async fn compute(
                 prior.repeated.filter(|_| matches!(job.into, OutputTarget::Topic(_))),
             )
             .await?;
-            let lines = without(&result.lines, &output::records(&published, false));
-            let needs_lines = !result.dead.is_empty() && matches!(job.into, OutputTarget::Topic(_));
+            let lines = subtract(&result.lines, &output::split_records(&published, false));
+            let needs_lines =
+                !result.dead_letters.is_empty() && matches!(job.into, OutputTarget::Topic(_));
             let carried_state =
-                if needs_lines { [published, joined(&lines)].concat() } else { Vec::new() };
-            let (dead, retries) = (result.dead, result.retries);
-            let (bytes, rows) = (joined(&lines), lines.len() as u64);
-            Ok(RunOutput { bytes, rows, carried_state, dead, retries })
+                if needs_lines { [published, join_lines(&lines)].concat() } else { Vec::new() };
+            let (dead_letters, retries) = (result.dead_letters, result.retries);
+            let (bytes, rows) = (join_lines(&lines), lines.len() as u64);
+            Ok(RunOutput { bytes, rows, carried_state, dead_letters, retries })
         }
     }
 }
@@ -85,7 +91,7 @@ pub struct PriorCommits<'a> {
     pub repeated: Option<&'a Commit>,
 }
 
-async fn query(
+async fn run_query(
     engine: &Engine,
     job: &Job,
     input: &RunInput<'_>,
@@ -102,7 +108,7 @@ async fn query(
     let rows = rows.map(|batch| {
         let batch = batch?;
         if let Some((writer, schema)) = &mut last {
-            writer.write(&as_last(&batch, schema)?)?;
+            writer.write(&cast_to_last(&batch, schema)?)?;
         }
         Ok(batch)
     });
@@ -114,16 +120,16 @@ async fn query(
 }
 
 /// Casts result rows to the column types of the table `last`, through which the next run reads this result.
-fn as_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
+fn cast_to_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
     let (actual, expected) = (batch.num_columns(), schema.fields().len());
     ensure!(actual == expected, "the query has {actual} columns, but last has {expected}");
-    let exactly = CastOptions { safe: false, ..CastOptions::default() };
+    let strict = CastOptions { safe: false, ..CastOptions::default() };
     let columns = batch.columns().iter().zip(schema.fields()).map(|(column, field)| {
         let mismatch = || format!("the result does not fit the column {} of last", field.name());
         let converted =
-            cast_with_options(column, field.data_type(), &exactly).with_context(mismatch)?;
+            cast_with_options(column, field.data_type(), &strict).with_context(mismatch)?;
         if field.data_type().is_integer() && column.data_type().is_numeric() {
-            let restored = cast_with_options(&converted, column.data_type(), &exactly)?;
+            let restored = cast_with_options(&converted, column.data_type(), &strict)?;
             ensure!(restored.to_data() == column.to_data(), "{}: it has a fraction", mismatch());
         }
         Ok(converted)
@@ -131,7 +137,7 @@ fn as_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
     Ok(RecordBatch::try_new(schema.clone(), columns.collect::<Result<_>>()?)?)
 }
 
-fn rows_in(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
+fn decode_batches(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
     if bytes.is_empty() {
         return Ok(Vec::new());
     }
@@ -139,7 +145,7 @@ fn rows_in(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
 }
 
 /// Returns `lines` without those in `excluded`. Each item of `excluded` removes at most one line.
-fn without<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
+fn subtract<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
     let mut counts = HashMap::<&[u8], usize>::new();
     excluded.iter().for_each(|line| *counts.entry(line).or_default() += 1);
     let is_new = |line: &&[u8]| match counts.get_mut(*line) {
@@ -152,7 +158,7 @@ fn without<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
     lines.iter().map(Vec::as_slice).filter(is_new).collect()
 }
 
-fn joined(lines: &[&[u8]]) -> Vec<u8> {
+fn join_lines(lines: &[&[u8]]) -> Vec<u8> {
     lines.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat()
 }
 

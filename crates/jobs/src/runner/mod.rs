@@ -12,8 +12,8 @@
 //!
 //! Two processes may run a job at the same time. Both then continue from the commit that was stored first.
 //!
-//! A run may be what kills its server. So a server enters itself in the job's status before each run, and removes the
-//! entry afterwards. A server that finds the entries of two others fails the job.
+//! A run may crash its server. So a server records its instance id in the job's status before each run, and
+//! removes it afterwards. A server that finds two other ids fails the job.
 
 mod compute;
 
@@ -44,8 +44,8 @@ use crate::{failure, output};
 const RETRY_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(5) };
 
-/// A job that runs only once fails after this many temporary failures in a row. The pauses between these attempts add
-/// up to about two minutes. A continuous job keeps trying.
+/// A job that runs only once fails after this many temporary failures in a row. The backoff adds up to about two
+/// minutes. A continuous job keeps trying.
 const FAILURES_MAX: u32 = 38;
 
 /// How often a run's progress is checked. If it has changed, the job's status is written to the log.
@@ -61,17 +61,17 @@ const ERROR_CHARS_MAX: usize = 4_000;
 /// A job fails when this many servers have died during one run. [`JobStatus::SERVERS_DIED`] names the number.
 const CRASHES_MAX: usize = 2;
 
-/// How long a run that is repeated after a crash waits for other such runs. The limit keeps a long run from delaying
+/// How long a run that is retried after a crash waits for other such runs. The limit keeps a long run from delaying
 /// continuous jobs for long.
-const ISOLATION_WAIT: Duration = Duration::from_secs(10);
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The server process in which a job runs.
+/// The identity and shared state of the current jobs server.
 #[derive(Clone)]
-pub struct ServerProcess {
+pub struct ServerInstance {
     /// Identifies the process.
     pub instance: String,
-    /// Held by a run during which a server has died. Such runs are repeated one at a time, so that the run which
-    /// kills the server does not make the others fail.
+    /// Held by a run during which a server has died. Such runs are retried one at a time, so that the run which crashes
+    /// the server does not make the others fail.
     pub isolation: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -79,14 +79,14 @@ pub struct ServerProcess {
 pub struct JobRunner {
     engine: Engine,
     job: Job,
-    server: Option<ServerProcess>,
+    server: Option<ServerInstance>,
     status: Mutex<JobStatus>,
     has_ended: AtomicBool,
 }
 
 impl JobRunner {
     /// Creates the runner of a job that has reached `status`. `server` is `None` if a command runs the job itself.
-    pub fn new(engine: Engine, status: JobStatus, server: Option<ServerProcess>) -> Self {
+    pub fn new(engine: Engine, status: JobStatus, server: Option<ServerInstance>) -> Self {
         let job = status.job.clone();
         Self { engine, job, server, status: status.into(), has_ended: false.into() }
     }
@@ -105,8 +105,9 @@ impl JobRunner {
         let mut failures = 0;
         while self.status().state == JobState::Running {
             let runs = self.status().runs;
-            // A panic is turned into an error. Otherwise the client would wait for the job for ever.
-            let result = std::panic::AssertUnwindSafe(self.work()).catch_unwind().await;
+            // A panic is turned into an error. Otherwise the client would wait for the job forever.
+            let result =
+                std::panic::AssertUnwindSafe(self.run_from_last_commit()).catch_unwind().await;
             let result = result
                 .unwrap_or_else(|_| Err(anyhow!("the engine has panicked: see the server's log")));
             let error = result.err().map(|error| failure::error_text(&error));
@@ -136,7 +137,7 @@ impl JobRunner {
             tracing::info!(job = self.job.id, state = state.as_str(), error, "a job has ended");
         }
         let reported = loop {
-            match self.report().await {
+            match self.write_status().await {
                 Err(error) if failure::is_temporary(&failure::error_text(&error)) => {
                     sleep(RETRY_BACKOFF.max).await
                 }
@@ -151,15 +152,15 @@ impl JobRunner {
         change(&mut self.status.lock());
     }
 
-    async fn report(&self) -> Result<()> {
+    async fn write_status(&self) -> Result<()> {
         let journal = &self.engine.journal;
         let ts = journal.pool.time_ms().await?;
         journal.write(&self.job.status_topic(), &JobStatus { ts, ..self.status() }).await?;
         Ok(())
     }
 
-    /// Executes a step that may kill the server, unless too many servers have died during it.
-    async fn attempt<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+    /// Executes a step that may crash the server, unless too many servers have crashed during it.
+    async fn run_guarded<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
         let Some(server) = &self.server else { return step.await };
         let crashes = self.status().attempted_by.len();
         ensure!(
@@ -169,10 +170,10 @@ impl JobRunner {
         );
         let _isolated = match crashes {
             0 => None,
-            _ => timeout(ISOLATION_WAIT, server.isolation.lock()).await.ok(),
+            _ => timeout(ISOLATION_TIMEOUT, server.isolation.lock()).await.ok(),
         };
         self.update_status(|status| status.attempted_by.push(server.instance.clone()));
-        self.report().await?;
+        self.write_status().await?;
         let result = step.await?;
         self.update_status(|status| status.attempted_by.clear());
         Ok(result)
@@ -180,22 +181,22 @@ impl JobRunner {
 
     /// Continues the job from its last commit. If the job runs only once, returns when its output is published. For a
     /// continuous job, returns only after an error.
-    async fn work(&self) -> Result<()> {
+    async fn run_from_last_commit(&self) -> Result<()> {
         let (journal, status) = (&self.engine.journal, self.status());
         // Only a named job looks up its last commit, because all queries share one commit topic. A query learns of an
         // earlier commit when it proposes a new one.
         let mut last =
             if self.job.name.is_some() { journal.last_commit(&self.job).await? } else { None };
         if self.job.name.is_some() || status.error.is_some() {
-            self.report().await?;
+            self.write_status().await?;
         }
         match &last {
             Some(commit) if commit.run > status.runs => {
-                self.attempt(self.publish(commit)).await?;
-                self.report().await?;
+                self.run_guarded(self.publish(commit)).await?;
+                self.write_status().await?;
             }
             None if status.runs > 0 && self.job.name.is_some() => {
-                return Err(JournalError::Gone(self.job.commit_topic()).into());
+                return Err(JournalError::Deleted(self.job.commit_topic()).into());
             }
             _ => {}
         }
@@ -216,10 +217,10 @@ impl JobRunner {
                 _ => is_requested = false,
             }
             let prior = PriorCommits { previous: last.as_ref(), repeated: None };
-            last = Some(self.attempt(self.run_once(prior)).await?);
+            last = Some(self.run_guarded(self.run_once(prior)).await?);
             self.update_status(|status| status.is_retrying = false);
             if self.job.every_ms.is_some() {
-                self.report().await?;
+                self.write_status().await?;
             }
         }
     }
@@ -228,7 +229,7 @@ impl JobRunner {
     async fn retry_dead_letters(&self, mut last: Option<Commit>) -> Result<Option<Commit>> {
         let journal = &self.engine.journal;
         for repeated in unretried(journal.commits(&self.job).await?) {
-            let starts = self.starts().await?;
+            let starts = self.start_offsets().await?;
             if repeated.from.iter().zip(&starts).any(|(from, start)| from < start) {
                 // The run is not repeated, because retention has deleted a part of its input.
                 ensure!(
@@ -238,13 +239,13 @@ impl JobRunner {
                 continue;
             }
             let prior = PriorCommits { previous: last.as_ref(), repeated: Some(&repeated) };
-            last = Some(self.attempt(self.run_once(prior)).await?);
+            last = Some(self.run_guarded(self.run_once(prior)).await?);
         }
         Ok(last)
     }
 
-    /// Returns the first offset that is kept in each partition.
-    async fn starts(&self) -> Result<Vec<u64>> {
+    /// Returns the log start offset of each partition.
+    async fn start_offsets(&self) -> Result<Vec<u64>> {
         Ok(self.engine.journal.pool.partitions().await?.iter().map(|it| it.start.0).collect())
     }
 
@@ -261,27 +262,27 @@ impl JobRunner {
             }
             OutputTarget::Client => {}
         }
-        let (ts, window) = (journal.pool.time_ms().await?, self.window(prior).await?);
+        let (ts, window) = (journal.pool.time_ms().await?, self.freeze_window(prior).await?);
         let reads_topics = matches!(&self.job.work, Computation::Programs { from, .. } if matches!(OutputTarget::from_location(from), OutputTarget::Topic(_)));
         let from = if reads_topics && window.from.is_empty() {
-            self.starts().await?
+            self.start_offsets().await?
         } else {
             window.from.clone()
         };
         let input = RunInput { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
         let output = tokio::select! {
             output = compute(&self.engine, &self.job, &input, prior) => output?,
-            failed = self.report_progress(&progress) => return Err(failed),
+            error = self.report_progress(&progress) => return Err(error),
         };
         let mut stages = progress.stages();
         stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
         self.update_status(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
         if matches!(self.job.into, OutputTarget::Topic(_)) {
             let longest =
-                self.records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
+                self.split_records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
             ensure!(
                 longest <= ROW_BYTES_MAX,
-                "a row has {longest} bytes, and a record at most {ROW_BYTES_MAX}"
+                "a row has {longest} bytes, but the limit for a record is {ROW_BYTES_MAX}"
             );
         }
         let to = input.window.to;
@@ -298,8 +299,9 @@ impl JobRunner {
             retained: journal.stage(&output.carried_state).await?,
             rows: output.rows,
             rows_before: previous.rows_before + previous.rows,
-            dead_total: previous.dead_total.saturating_sub(resolved) + output.dead.len() as u64,
-            dead: output.dead,
+            dead_total: previous.dead_total.saturating_sub(resolved)
+                + output.dead_letters.len() as u64,
+            dead: output.dead_letters,
         };
         let winner = journal.commit(&self.job, &commit).await?;
         self.publish(&winner).await?;
@@ -307,20 +309,20 @@ impl JobRunner {
     }
 
     /// Fixes the offsets that a run reads.
-    async fn window(&self, prior: PriorCommits<'_>) -> Result<OffsetWindow> {
+    async fn freeze_window(&self, prior: PriorCommits<'_>) -> Result<OffsetWindow> {
         let journal = &self.engine.journal;
         let mut window = match prior {
             PriorCommits { repeated: Some(it), .. } => {
                 return Ok(OffsetWindow { from: it.from.clone(), to: it.to.clone() });
             }
             PriorCommits { previous: Some(it), .. } => {
-                OffsetWindow { from: it.next.clone(), to: journal.ends().await? }
+                OffsetWindow { from: it.next.clone(), to: journal.end_offsets().await? }
             }
             PriorCommits { .. } => OffsetWindow { from: Vec::new(), to: self.job.ends.clone() },
         };
         // A retry skips the records that retention has deleted. The user has already been notified of the loss.
         if self.status().is_retrying {
-            let starts = self.starts().await?;
+            let starts = self.start_offsets().await?;
             for (from, start) in window.from.iter_mut().zip(starts) {
                 *from = start.max(*from);
             }
@@ -337,20 +339,20 @@ impl JobRunner {
             if stages != reported {
                 self.update_status(|status| status.stages.clone_from(&stages));
                 reported = stages;
-                if let Err(error) = self.report().await {
+                if let Err(error) = self.write_status().await {
                     return error;
                 }
             }
         }
     }
 
-    fn records<'a>(&self, bytes: &'a [u8]) -> Vec<&'a [u8]> {
+    fn split_records<'a>(&self, bytes: &'a [u8]) -> Vec<&'a [u8]> {
         let is_csv =
             matches!(self.job.work, Computation::Sql { .. }) && self.job.format == RowFormat::Csv;
-        output::records(bytes, is_csv)
+        output::split_records(bytes, is_csv)
     }
 
-    /// Copies the output of a commit to the job's target. Calling this again for the same commit is harmless.
+    /// Copies the output of a commit to the job's target. It is idempotent.
     async fn publish(&self, commit: &Commit) -> Result<()> {
         let journal = &self.engine.journal;
         match &self.job.into {
@@ -358,14 +360,14 @@ impl JobRunner {
                 self.update_status(|status| status.output.clone_from(&commit.output))
             }
             OutputTarget::Topic(topic) => {
-                let bytes = journal.staged(&commit.output).await?;
+                let bytes = journal.read_staged(&commit.output).await?;
                 // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
                 // with the same key go to only one worker at a time.
                 let key = self.job.name.as_deref().filter(|_| !topic.starts_with("$queue/"));
                 let (producer, first) =
                     (format!("jobs.{}.rows", self.job.id), commit.rows_before + 1);
                 let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
-                let records = self.records(&bytes);
+                let records = self.split_records(&bytes);
                 journal.pool.produce_once(&producer, first, destination, &records).await?;
             }
             OutputTarget::File(location) => {
@@ -377,7 +379,7 @@ impl JobRunner {
                 );
                 let runtime = engine::runtime(journal.pool.clone(), Arc::default()).build()?;
                 let store = runtime.object_store(&url)?;
-                store.put(url.prefix(), journal.staged(&commit.output).await?.into()).await?;
+                store.put(url.prefix(), journal.read_staged(&commit.output).await?.into()).await?;
             }
         }
         self.update_status(|status| {

@@ -15,7 +15,7 @@ use datafusion::common::runtime::SpawnedTask;
 
 use super::ServerActivity;
 use crate::engine::Engine;
-use crate::runner::{JobRunner, ServerProcess};
+use crate::runner::{JobRunner, ServerInstance};
 
 /// After a takeover, the new server waits this long for a worker to reconnect. Then it runs jobs without workers.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,7 +53,7 @@ pub fn apply(
 }
 
 /// Returns the key under which a job is tracked: its name. A query has no name, so its id is used.
-fn key(job: &Job) -> String {
+fn job_key(job: &Job) -> String {
     job.name.clone().unwrap_or_else(|| format!("/{}", job.id))
 }
 
@@ -62,30 +62,30 @@ fn key(job: &Job) -> String {
 pub async fn serve(
     engine: &Engine,
     activity: &ServerActivity,
-    server: ServerProcess,
+    server: ServerInstance,
     lease: Position,
     previous: Option<Lease>,
 ) -> Result<Infallible> {
     let journal = &engine.journal;
-    let start = journal.recent(lease.0).await?;
+    let start = journal.recent_start(lease.0).await?;
     let statuses = journal.queries().await?.into_iter().chain(journal.jobs().await?);
-    let mut stored: HashMap<_, _> = statuses.map(|it| (key(&it.job), (it, false))).collect();
-    let mut commands = journal.feed(COMMANDS, start);
-    for (offset, JobCommand { action, job, .. }) in commands.until(lease.1).await? {
-        let (key, old) = (key(&job), stored.get(&key(&job)).map(|(it, _)| it.clone()));
+    let mut stored: HashMap<_, _> = statuses.map(|it| (job_key(&it.job), (it, false))).collect();
+    let mut commands = journal.tail(COMMANDS, start);
+    for (offset, JobCommand { action, job, .. }) in commands.read_until(lease.1).await? {
+        let (key, old) = (job_key(&job), stored.get(&job_key(&job)).map(|(it, _)| it.clone()));
         stored.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
     }
     let had_workers = previous.as_ref().is_some_and(|lease| !lease.workers.is_empty());
-    // Neither this process nor one that has released its lease has died.
+    // This process and one that released its lease do not count as crashed.
     let released = previous.filter(|lease| lease.valid_ms == 0).map(|lease| lease.instance);
     for (status, _) in stored.values_mut() {
         status.attempted_by.retain(|it| *it != server.instance && Some(it) != released.as_ref());
     }
     let mut running = RunningJobs { engine, activity, server, jobs: HashMap::new() };
-    let wait = if had_workers { WORKER_TIMEOUT } else { Duration::ZERO };
+    let worker_timeout = if had_workers { WORKER_TIMEOUT } else { Duration::ZERO };
     for (status, is_changed) in stored.into_values() {
         if is_changed || status.state == JobState::Running {
-            running.start(status, wait);
+            running.start(status, worker_timeout);
         }
     }
     loop {
@@ -104,13 +104,13 @@ pub async fn serve(
 struct RunningJobs<'a> {
     engine: &'a Engine,
     activity: &'a ServerActivity,
-    server: ServerProcess,
+    server: ServerInstance,
     jobs: HashMap<String, (Arc<JobRunner>, SpawnedTask<()>)>,
 }
 
 impl RunningJobs<'_> {
     async fn status_of(&self, job: &Job) -> Result<Option<JobStatus>> {
-        match self.jobs.get(&key(job)) {
+        match self.jobs.get(&job_key(job)) {
             Some((runner, _)) => Ok(Some(runner.status())),
             None if job.name.is_none() => Ok(None),
             None => {
@@ -120,7 +120,7 @@ impl RunningJobs<'_> {
     }
 
     fn start(&mut self, status: JobStatus, worker_timeout: Duration) {
-        let (key, busy) = (key(&status.job), self.activity.begin(&status.job));
+        let (key, busy) = (job_key(&status.job), self.activity.begin(&status.job));
         let runner =
             Arc::new(JobRunner::new(self.engine.clone(), status, Some(self.server.clone())));
         self.jobs.remove(&key);
@@ -169,12 +169,13 @@ mod tests {
         assert_eq!(after(11, JobAction::Stop, "a"), None);
         assert_eq!(after(11, JobAction::Retry, "b"), None);
         assert_eq!(after(11, JobAction::Run, "b"), Some(JobStatus::new(job("b"), 11)));
-        let retried = after(11, JobAction::Retry, "a").expect("it counts");
+        let retried = after(11, JobAction::Retry, "a").expect("the command applies");
         assert_eq!(
             (retried.state, retried.is_retrying, retried.runs),
             (JobState::Running, true, 1)
         );
-        let stopped = apply(Some(retried), 12, JobAction::Stop, job("a")).expect("it counts");
+        let stopped =
+            apply(Some(retried), 12, JobAction::Stop, job("a")).expect("the command applies");
         assert_eq!((stopped.state, stopped.command_offset), (JobState::Stopped, 12));
     }
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use aklight_client::journal::{Journal, Position};
+use aklight_client::journal::{JobJournal, Position};
 use aklight_protocol::jobs::{Lease, SERVER};
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
@@ -16,17 +16,17 @@ use super::ServerActivity;
 /// How often a waiting server reads the lease, and how often the active server checks whether it has work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time between two renewals of the lease while jobs run. An idle server renews less often (`RENEW_IDLE`), because
+/// The time between two renewals of the lease while jobs run. An idle server renews less often, because
 /// each renewal writes to the brokers' disks.
-const RENEW_BUSY: Duration = Duration::from_millis(400);
-const RENEW_IDLE: Duration = Duration::from_secs(2);
+const BUSY_RENEW_INTERVAL: Duration = Duration::from_millis(400);
+const IDLE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A lease lasts for the time between two renewals plus this margin.
-const MARGIN: Duration = Duration::from_millis(1_000);
+const LEASE_MARGIN: Duration = Duration::from_millis(1_000);
 
 /// Acquires, renews and releases the lease for one server. The lease says which jobs server is active.
 pub struct LeaseManager {
-    pub journal: Journal,
+    pub journal: JobJournal,
     pub name: String,
     /// Identifies the server's process.
     pub instance: String,
@@ -39,7 +39,7 @@ impl LeaseManager {
     /// lease. `is_new` means that this process has never held the lease. If the holder has the same name,
     /// such a process takes the lease at once, because it is probably that server after a restart.
     pub async fn acquire(&self, is_new: bool) -> Result<(Position, Option<Lease>)> {
-        let (mut seen, mut since) = (None, Instant::now());
+        let (mut last_offset, mut unchanged_since) = (None, Instant::now());
         let previous = loop {
             let requested_at = Instant::now();
             let Some((offset, lease)) = self.journal.latest::<Lease>(SERVER).await?.pop() else {
@@ -47,36 +47,37 @@ impl LeaseManager {
             };
             // The wait restarts after a renewal. It also restarts after a slow response, because slow brokers delay the
             // active server's renewals too.
-            if seen != Some(offset) || requested_at.elapsed() > MARGIN / 2 {
-                (seen, since) = (Some(offset), Instant::now());
+            if last_offset != Some(offset) || requested_at.elapsed() > LEASE_MARGIN / 2 {
+                (last_offset, unchanged_since) = (Some(offset), Instant::now());
             }
             let is_own = lease.instance == self.instance || (is_new && lease.server == self.name);
-            let is_expired = since.elapsed() >= Duration::from_millis(lease.valid_ms);
+            let is_expired = unchanged_since.elapsed() >= Duration::from_millis(lease.valid_ms);
             if is_own || is_expired || !lease.is_live(self.journal.pool.time_ms().await?) {
                 break Some(lease);
             }
             sleep(POLL_INTERVAL).await;
         };
-        Ok((self.write(RENEW_IDLE + MARGIN).await?, previous))
+        Ok((self.write(IDLE_RENEW_INTERVAL + LEASE_MARGIN).await?, previous))
     }
 
     /// Renews the lease until another server has taken it. Returns that server's name.
     pub async fn renew_until_lost(&self) -> Result<String> {
         loop {
             let renewed_at = Instant::now();
-            let interval = || if self.activity.is_busy() { RENEW_BUSY } else { RENEW_IDLE };
-            if let Some(other) = self.successor().await? {
-                return Ok(other);
+            let interval =
+                || if self.activity.is_busy() { BUSY_RENEW_INTERVAL } else { IDLE_RENEW_INTERVAL };
+            if let Some(successor) = self.successor().await? {
+                return Ok(successor);
             }
             let renew_within = interval();
-            self.write(renew_within + MARGIN).await?;
+            self.write(renew_within + LEASE_MARGIN).await?;
             while renewed_at.elapsed() < interval().min(renew_within) {
                 sleep(POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Frees the lease, so that another server takes over at once.
+    /// Releases the lease, so that another server takes over at once.
     pub async fn release(&self) -> Result<()> {
         if self.successor().await?.is_none() {
             self.write(Duration::ZERO).await?;
@@ -89,15 +90,15 @@ impl LeaseManager {
         Ok(newest.filter(|(_, it)| it.instance != self.instance).map(|(_, lease)| lease.server))
     }
 
-    async fn write(&self, valid: Duration) -> Result<Position> {
+    async fn write(&self, ttl: Duration) -> Result<Position> {
         let scheduler = self.activity.scheduler.as_deref();
         let lease = Lease {
             ts: self.journal.pool.time_ms().await?,
-            valid_ms: valid.as_millis() as u64,
+            valid_ms: ttl.as_millis() as u64,
             server: self.name.clone(),
             instance: self.instance.clone(),
             scheduler: scheduler.map(|scheduler| scheduler.address.clone()),
-            queries: self.activity.queries(),
+            queries: self.activity.running_queries(),
             workers: match scheduler {
                 Some(scheduler) => scheduler.workers().await,
                 None => Vec::new(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::ConnectionPool;
-use aklight_client::journal::Journal;
+use aklight_client::journal::JobJournal;
 use aklight_protocol::jobs::Job;
 use anyhow::{Context, Result};
 use lease::LeaseManager;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use crate::args::{ServerArgs, shutdown_signal};
 use crate::engine::Engine;
 use crate::failure;
-use crate::runner::ServerProcess;
+use crate::runner::ServerInstance;
 use crate::workers::Scheduler;
 
 /// The maximum number of queries and one-time jobs that run at a time. Each may hold its whole output in memory.
@@ -45,7 +45,7 @@ impl ServerActivity {
         self.running[usize::from(job.name.is_some())].clone()
     }
 
-    fn queries(&self) -> u64 {
+    fn running_queries(&self) -> u64 {
         Arc::strong_count(&self.running[0]) as u64 - 1
     }
 
@@ -82,7 +82,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     }
     let (run_permits, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
     let lease_manager = LeaseManager {
-        journal: Journal { pool: ConnectionPool::new(args.shared.config()) },
+        journal: JobJournal { pool: ConnectionPool::new(args.shared.config()) },
         name: args.shared.name(),
         instance: format!("{:016x}", rand::random::<u64>()),
         activity: ServerActivity { scheduler: engine.scheduler.clone(), run_permits, running },
@@ -91,8 +91,10 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     let terms = async {
         let (mut is_new, mut last_error) = (true, String::new());
         loop {
-            match term(&lease_manager, &engine, compute, &mut is_new).await {
-                Ok(other) => tracing::info!(server = other, "another jobs server has taken over"),
+            match serve_term(&lease_manager, &engine, compute, &mut is_new).await {
+                Ok(successor) => {
+                    tracing::info!(server = successor, "another jobs server has taken over")
+                }
                 Err(error) => {
                     let error = failure::error_text(&error);
                     if error != last_error {
@@ -120,7 +122,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
 }
 
 /// Waits for the lease, and serves until the lease is lost. Returns the name of the server that has taken over.
-async fn term(
+async fn serve_term(
     lease_manager: &LeaseManager,
     engine: &Engine,
     compute: &Handle,
@@ -132,13 +134,13 @@ async fn term(
     let (engine, activity, mut task) =
         (engine.clone(), lease_manager.activity.clone(), JoinSet::new());
     let server =
-        ServerProcess { instance: lease_manager.instance.clone(), isolation: Arc::default() };
+        ServerInstance { instance: lease_manager.instance.clone(), isolation: Arc::default() };
     task.spawn_on(
         async move { commands::serve(&engine, &activity, server, lease, previous).await },
         compute,
     );
     tokio::select! {
-        other = lease_manager.renew_until_lost() => other,
+        successor = lease_manager.renew_until_lost() => successor,
         Some(result) = task.join_next() => match result?? {},
     }
 }

@@ -30,7 +30,7 @@ use ballista_scheduler::state::execution_stage::TaskInfo;
 use ballista_scheduler::state::task_manager::JobInfoCache;
 use parking_lot::Mutex;
 
-use super::{HEARTBEAT_S, LOST_AFTER_S, name_of};
+use super::{HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, name_of};
 
 /// A worker's efficiency and reliability are moving averages over its tasks. The newest task has this weight.
 const EWMA_WEIGHT: f64 = 0.1;
@@ -46,7 +46,7 @@ pub enum BalancePolicy {
 
 #[derive(Debug, Clone)]
 struct WorkerStats {
-    since_s: u64,
+    joined_s: u64,
     done: u64,
     failed: u64,
     efficiency: f64,
@@ -56,14 +56,15 @@ struct WorkerStats {
 }
 
 impl WorkerStats {
-    fn new(since_s: u64) -> Self {
-        Self { since_s, done: 0, failed: 0, efficiency: 1.0, reliability: 1.0, last_assignment: 0 }
+    fn new(joined_s: u64) -> Self {
+        Self { joined_s, done: 0, failed: 0, efficiency: 1.0, reliability: 1.0, last_assignment: 0 }
     }
 
     fn score(&self, now_s: u64, heartbeat_s: u64, busy_share: f64) -> f64 {
-        let availability = (now_s.saturating_sub(self.since_s) as f64 / 60.0).min(1.0);
-        let overdue_s = now_s.saturating_sub(heartbeat_s + HEARTBEAT_S);
-        let health = (1.0 - overdue_s as f64 / (LOST_AFTER_S - HEARTBEAT_S) as f64).max(0.0);
+        let availability = (now_s.saturating_sub(self.joined_s) as f64 / 60.0).min(1.0);
+        let overdue_s = now_s.saturating_sub(heartbeat_s + HEARTBEAT_INTERVAL_S);
+        let health =
+            (1.0 - overdue_s as f64 / (HEARTBEAT_TIMEOUT_S - HEARTBEAT_INTERVAL_S) as f64).max(0.0);
         let sum =
             0.30 * availability + 0.25 * health + 0.25 * self.efficiency + 0.20 * self.reliability;
         sum * (1.0 - busy_share.min(1.0) / 2.0)
@@ -125,10 +126,10 @@ impl Balancer {
 
     /// Updates the workers' statistics for each of `tasks` that has ended. All `tasks` belong to the given stage.
     pub fn record_finished_tasks(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) {
-        let time =
+        let duration =
             |task: &TaskInfo| task.end_exec_time.saturating_sub(task.start_exec_time).max(1) as f64;
         let done = || tasks.iter().filter(|task| matches!(task.task_status, Status::Successful(_)));
-        let mean = done().map(time).sum::<f64>() / done().count().max(1) as f64;
+        let mean = done().map(duration).sum::<f64>() / done().count().max(1) as f64;
         let BalancerState { worker_stats, running, .. } = &mut *self.state.lock();
         for task in tasks.iter().filter(|task| !matches!(task.task_status, Status::Running(_))) {
             let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else { continue };
@@ -139,15 +140,16 @@ impl Balancer {
                 EWMA_WEIGHT * (f64::from(u8::from(has_succeeded)) - stats.reliability);
             if has_succeeded {
                 stats.done += 1;
-                stats.efficiency += EWMA_WEIGHT * ((mean / time(task)).min(1.0) - stats.efficiency);
+                stats.efficiency +=
+                    EWMA_WEIGHT * ((mean / duration(task)).min(1.0) - stats.efficiency);
             } else {
                 stats.failed += 1;
             }
         }
     }
 
-    /// Forgets the tasks of a job that has ended.
-    pub fn forget(&self, job: &JobId) {
+    /// Removes the tasks of a job that has ended.
+    pub fn remove_job(&self, job: &JobId) {
         self.state.lock().running.retain(|(task_job, ..), _| task_job != job);
     }
 }
@@ -162,7 +164,7 @@ pub async fn running_tasks(jobs: &HashMap<JobId, JobInfoCache>) -> Vec<String> {
     workers
 }
 
-/// Gives a worker the next waiting task, if any. Only Ballista's built-in scheduling policies can find out which parts
+/// Gives a worker the next pending task, if any. Only Ballista's built-in scheduling policies can find out which parts
 /// of a stage must form one task. So a built-in policy is run on a temporary cluster of one worker with one slot.
 async fn bind_one(
     worker: ExecutorMetadata,
@@ -227,7 +229,7 @@ mod tests {
             (100.0 * stats.score(100, heartbeat_s, busy)).round()
         };
         assert_eq!(percent(&best, 99, 0.0), 100.0);
-        assert_eq!(percent(&WorkerStats { since_s: 100, ..best }, 99, 0.0), 70.0);
+        assert_eq!(percent(&WorkerStats { joined_s: 100, ..best }, 99, 0.0), 70.0);
         assert_eq!(percent(&best, 97, 0.0), 75.0);
         assert_eq!(percent(&WorkerStats { efficiency: 0.0, ..best }, 99, 0.0), 75.0);
         assert_eq!(percent(&WorkerStats { reliability: 0.0, ..best }, 99, 0.0), 80.0);

@@ -1,7 +1,7 @@
 //! Ballista's scheduler inside the jobs server. Plans are handed to it in memory, so only their tasks are encoded.
 //!
-//! Ballista's own recovery is not used. When Ballista 55.0 repeats stages after it has lost a worker, it sometimes
-//! returns rows twice. So a plan is given up at the first sign of a failure, and the whole run is repeated.
+//! Ballista's own recovery is not used. When Ballista 55.0 retries stages after it has lost a worker, it sometimes
+//! returns rows twice. So a plan is aborted at the first sign of a failure, and the whole run is retried.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::net::TcpListener;
 
 use super::balance::{BalancePolicy, Balancer, running_tasks};
-use super::{LOST_AFTER_S, MESSAGE_BYTES_MAX};
+use super::{HEARTBEAT_TIMEOUT_S, MESSAGE_BYTES_MAX};
 use crate::failure::{self, TEMPORARY};
 use crate::programs::{ProgramCodec, ProgramDir};
 use crate::progress::RunProgress;
@@ -37,12 +37,12 @@ use crate::progress::RunProgress;
 /// The time between two checks of a running plan.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A waiting plan is given up if no worker has had a task for this long. The limit is needed because Ballista only logs
+/// A waiting plan is aborted if no worker has had a task for this long. The limit is needed because Ballista only logs
 /// some errors and then stalls.
-const IDLE_MAX: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long Ballista may take to cut a plan into stages. That includes listing the files of its tables.
-const PLANNING_MAX: Duration = Duration::from_secs(300);
+/// How long Ballista may take to split a plan into stages. That includes listing the files of its tables.
+const PLANNING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Ballista keeps the rows and the state of a finished plan for this many seconds. That is enough, because the server
 /// reads them at once.
@@ -75,7 +75,7 @@ impl Scheduler {
             // The scheduler pushes tasks to workers. If workers pulled them, a busy worker would report only every five
             // seconds and would be considered lost.
             scheduling_policy: TaskSchedulingPolicy::PushStaged,
-            executor_timeout_seconds: LOST_AFTER_S,
+            executor_timeout_seconds: HEARTBEAT_TIMEOUT_S,
             expire_dead_executor_interval_seconds: 1,
             // The plan ends when the first task fails, so that the text of that task's error is kept.
             task_max_failures: 1,
@@ -130,18 +130,22 @@ impl Scheduler {
         let (mut workers, mut idle) = (HashSet::new(), Duration::ZERO);
         let locations = loop {
             let status = self.server.state.task_manager.get_job_status(&running.id).await?;
-            let (is_intact, connected) =
+            let (is_first_attempt, connected) =
                 (self.poll_progress(&running.id, progress).await?, self.balancer.ids().await);
             workers.extend(connected.iter().cloned());
-            let has_lost = connected.is_empty() || connected.len() < workers.len();
-            ensure!(!has_lost && is_intact != Some(false), "a worker has failed ({TEMPORARY})");
+            let has_lost_worker = connected.is_empty() || connected.len() < workers.len();
+            ensure!(
+                !has_lost_worker && is_first_attempt != Some(false),
+                "a worker has failed ({TEMPORARY})"
+            );
             let jobs = self.server.state.task_manager.get_running_job_cache();
             let is_idle = running_tasks(&jobs).await.is_empty();
             idle = if is_idle { idle + POLL_INTERVAL } else { Duration::ZERO };
-            let idle_max = if is_intact.is_some() { IDLE_MAX } else { PLANNING_MAX };
-            ensure!(idle < idle_max, "the scheduler assigns no task ({TEMPORARY})");
+            let idle_timeout =
+                if is_first_attempt.is_some() { IDLE_TIMEOUT } else { PLANNING_TIMEOUT };
+            ensure!(idle < idle_timeout, "the scheduler assigns no task ({TEMPORARY})");
             match status.and_then(|status| status.status) {
-                Some(job_status::Status::Successful(job)) if is_intact.is_some() => {
+                Some(job_status::Status::Successful(job)) if is_first_attempt.is_some() => {
                     break Ok(job.partition_location);
                 }
                 Some(job_status::Status::Failed(job)) => break Err(classify_error(&job.error)),
@@ -149,7 +153,7 @@ impl Scheduler {
             }
         };
         running.has_ended = true;
-        let rows = stream::iter(locations?).then(fetch).try_flatten().map_err(|error| {
+        let rows = stream::iter(locations?).then(fetch_partition).try_flatten().map_err(|error| {
             DataFusionError::Execution(format!(
                 "a worker did not deliver its rows ({TEMPORARY}): {error}"
             ))
@@ -160,7 +164,7 @@ impl Scheduler {
     /// Cancels a plan, and waits until it has ended. Ballista ignores a cancellation while it is still planning.
     async fn cancel(&self, id: &JobId) -> Result<()> {
         use job_status::Status::{Failed, Successful};
-        for _ in 0..PLANNING_MAX.as_secs() {
+        for _ in 0..PLANNING_TIMEOUT.as_secs() {
             self.server.cancel_job(id.clone()).await?;
             tokio::time::sleep(Duration::from_secs(1)).await;
             let status = self.server.state.task_manager.get_job_status(id).await?;
@@ -188,7 +192,7 @@ impl Scheduler {
                 |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
             matches!(graph.status().status, Some(job_status::Status::Failed(_)))
                 || stages.iter().any(has_failed)
-                || stages.iter().all(|(_, stage)| is_intact(stage))
+                || stages.iter().all(|(_, stage)| is_first_attempt(stage))
         };
         Ok(match self.server.state.task_manager.get_running_job_cache().get(id) {
             Some(job) => Some(inspect(&*job.execution_graph.read().await)),
@@ -197,8 +201,8 @@ impl Scheduler {
     }
 }
 
-/// Whether a stage is in its first attempt, and no task of it is being repeated.
-fn is_intact(stage: &ExecutionStage) -> bool {
+/// Whether a stage is in its first attempt, and no task of it is being retried.
+fn is_first_attempt(stage: &ExecutionStage) -> bool {
     let attempt = match stage {
         ExecutionStage::UnResolved(it) => it.stage_attempt_num,
         ExecutionStage::Resolved(it) => it.stage_attempt_num,
@@ -206,8 +210,8 @@ fn is_intact(stage: &ExecutionStage) -> bool {
         ExecutionStage::Successful(it) => it.stage_attempt_num,
         ExecutionStage::Failed(it) => it.stage_attempt_num,
     };
-    let is_repeated = |task: &TaskInfo| matches!(&task.task_status, task_status::Status::Failed(it) if it.retryable);
-    attempt == 0 && !stage.task_infos().unwrap_or_default().iter().any(is_repeated)
+    let is_retried = |task: &TaskInfo| matches!(&task.task_status, task_status::Status::Failed(it) if it.retryable);
+    attempt == 0 && !stage.task_infos().unwrap_or_default().iter().any(is_retried)
 }
 
 fn progress_of(stage: &ExecutionStage) -> StageProgress {
@@ -236,8 +240,8 @@ fn classify_error(error: &str) -> anyhow::Error {
     }
 }
 
-/// Reads one part of a result from the worker that has it.
-async fn fetch(
+/// Fetches one result partition from the worker that has it.
+async fn fetch_partition(
     location: PartitionLocation,
 ) -> datafusion::error::Result<SendableRecordBatchStream> {
     let layout = location.layout();
@@ -268,7 +272,7 @@ impl Drop for RunningPlan {
             if !has_ended && let Err(error) = scheduler.cancel(&id).await {
                 tracing::warn!(%error, "cannot cancel a plan on the workers");
             }
-            scheduler.balancer.forget(&id);
+            scheduler.balancer.remove_job(&id);
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Converts between Kafka's record batches (magic number 2) and AKLight's records.
+//! Converts between Kafka's record batches (magic byte 2) and AKLight's records.
 //!
 //! Most Kafka records have a null key, so a null key is stored as the empty key, which takes no extra bytes. The
 //! headers `EMPTY_KEY` and `NULL_HEADER` mark an empty key and a null header value. Kafka clients never see them.
@@ -23,16 +23,16 @@ pub(crate) const NULL_HEADER: &str = "aklight.null";
 /// The header that names the topic of a record that is read through a pattern.
 pub(crate) const TOPIC_HEADER: &str = "aklight.topic";
 
-/// The size of a batch's header, the position of its magic number, and the position of the first byte that its checksum
+/// The size of a batch's header, the position of its magic byte, and the position of the first byte that its checksum
 /// covers.
 const HEADER_BYTES: usize = 61;
 const MAGIC_POSITION: usize = 16;
 const CRC_START: usize = 21;
 
 /// Bits of a batch's attributes.
-const CODEC: i16 = 0b111;
+const CODEC_MASK: i16 = 0b111;
 const LOG_APPEND_TIME: i16 = 1 << 3;
-const TRANSACTION: i16 = 0b11 << 4;
+const TRANSACTION_MASK: i16 = 0b11 << 4;
 
 /// The producer of a batch, if it is idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct BatchProducer {
     pub id: i64,
     /// The epoch. A new one starts the sequence numbers again.
     pub epoch: i16,
-    /// The number of the batch's first record, from 0.
+    /// The base sequence: the sequence number of the batch's first record.
     pub sequence: i32,
 }
 
@@ -77,10 +77,10 @@ fn malformed() -> KafkaError {
 }
 
 impl<'a> ProducedBatch<'a> {
-    /// Whether the header of an encoded batch names a compression.
+    /// Whether the header of an encoded batch names a compression codec.
     pub(crate) fn is_compressed(bytes: &[u8]) -> bool {
         // The attributes are the first two bytes that the checksum covers, and the codec is in the second.
-        bytes.get(CRC_START + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC != 0)
+        bytes.get(CRC_START + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC_MASK != 0)
     }
 
     /// Checks and decompresses a batch, to at most `bytes_max` bytes.
@@ -93,7 +93,7 @@ impl<'a> ProducedBatch<'a> {
             return Err(KafkaError::new(UNSUPPORTED_FOR_MESSAGE_FORMAT, text));
         }
         let mut r = Decoder { rest: bytes, version: 0 };
-        let mut head = || {
+        let mut parse_header = || {
             let (_offset, length, _epoch, _magic, crc) =
                 (r.i64()?, r.i32()?, r.i32()?, r.i8()?, r.i32()?);
             let (attributes, _last_offset_and_times) = (r.i16()?, r.take(20)?);
@@ -102,20 +102,20 @@ impl<'a> ProducedBatch<'a> {
             (usize::try_from(length) == Ok(bytes.len() - 12))
                 .then_some((crc, attributes, producer, count))
         };
-        let (crc, attributes, producer, count) = head().ok_or_else(malformed)?;
+        let (crc, attributes, producer, count) = parse_header().ok_or_else(malformed)?;
         if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
             return Err(KafkaError::new(CORRUPT_MESSAGE, "the checksum of the batch is wrong"));
         }
-        if attributes & TRANSACTION != 0 {
+        if attributes & TRANSACTION_MASK != 0 {
             return Err(KafkaError::transactions_unsupported());
         }
         let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
-        let codec = attributes & CODEC;
+        let codec = attributes & CODEC_MASK;
         let records = decompress(codec, r.rest, bytes_max)?;
         Ok(Self { producer, count, decompress_cost: decompress_cost(codec, r.rest), records })
     }
 
-    /// Returns the size of the records without compression, in bytes.
+    /// Returns the size of the uncompressed records, in bytes.
     pub(crate) fn size(&self) -> usize {
         self.records.len()
     }
@@ -132,7 +132,7 @@ impl<'a> ProducedBatch<'a> {
         for _ in 0..self.count {
             let rest = r.var_bytes().flatten().ok_or_else(malformed)?;
             if rest.len() > LINE_BYTES_MAX {
-                let text = format!("a record has at most {LINE_BYTES_MAX} bytes");
+                let text = format!("a record must have at most {LINE_BYTES_MAX} bytes");
                 return Err(KafkaError::new(MESSAGE_TOO_LARGE, text));
             }
             visit(&parse_record(Decoder { rest, version: 0 }).ok_or_else(malformed)??)?;
@@ -143,7 +143,7 @@ impl<'a> ProducedBatch<'a> {
 
 #[inline]
 fn parse_record(mut r: Decoder<'_>) -> Option<Result<KafkaRecord<'_>, KafkaError>> {
-    let (_attributes, _time, _offset) = (r.i8()?, r.varint()?, r.varint()?);
+    let (_attributes, _timestamp_delta, _offset) = (r.i8()?, r.varint()?, r.varint()?);
     let (key, payload, headers) = (r.var_bytes()?, r.var_bytes()?, r.varint()?);
     let mut attributes = RecordAttributesBuf::default();
     let has_empty_key = key.is_some_and(<[u8]>::is_empty);
@@ -151,7 +151,7 @@ fn parse_record(mut r: Decoder<'_>) -> Option<Result<KafkaRecord<'_>, KafkaError
         attributes.push(EMPTY_KEY, b"");
     }
     if headers.saturating_add(has_empty_key.into()) > HEADERS_MAX as i64 {
-        return Some(Err(invalid(&format!("a record has at most {HEADERS_MAX} headers"))));
+        return Some(Err(invalid(&format!("a record must have at most {HEADERS_MAX} headers"))));
     }
     for _ in 0..headers {
         let (name, value) = (r.var_bytes()??, r.var_bytes()?);
@@ -161,7 +161,7 @@ fn parse_record(mut r: Decoder<'_>) -> Option<Result<KafkaRecord<'_>, KafkaError
             (Some(name), None) => attributes.push(NULL_HEADER, name.as_bytes()),
             (None, _) => {
                 let text =
-                    format!("the name of a header is text of 1 to {HEADER_NAME_BYTES_MAX} bytes");
+                    format!("a header name must be text of 1 to {HEADER_NAME_BYTES_MAX} bytes");
                 return Some(Err(invalid(&text)));
             }
         }
@@ -203,7 +203,8 @@ fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
 }
 
 impl BatchEncoder {
-    /// Appends a record. Offsets must rise. If `add_topic_header` is set, the record gets the header `TOPIC_HEADER`.
+    /// Appends a record. Offsets must increase. If `add_topic_header` is set, the record gets the header
+    /// `TOPIC_HEADER`.
     #[inline]
     pub fn push(
         &mut self,
@@ -233,9 +234,9 @@ impl BatchEncoder {
         put_nullable(bytes, (!attributes.has_null_payload()).then_some(record.payload));
         // A stored `TOPIC_HEADER` is dropped if a new one is added. A record can have one if a client read it through a
         // pattern and then wrote it to this topic.
-        let is_shown =
+        let is_visible =
             |name: &str| name != EMPTY_KEY && !(add_topic_header && name == TOPIC_HEADER);
-        let headers = || attributes.headers().filter(|(name, _)| is_shown(name));
+        let headers = || attributes.headers().filter(|(name, _)| is_visible(name));
         put_length(bytes, headers().count() + usize::from(add_topic_header));
         for (name, value) in
             headers().chain(add_topic_header.then_some((TOPIC_HEADER, record.topic)))

@@ -11,7 +11,7 @@ use super::wire::{Decoder, ITEMS_MAX, List};
 /// A list of topics, each with a list of its partitions.
 pub(crate) type TopicList<'a, T> = List<'a, (&'a str, List<'a, T>)>;
 
-/// The beginning of every request.
+/// The header of every request.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestHeader<'a> {
     pub key: i16,
@@ -102,7 +102,7 @@ pub enum Request<'a> {
     DescribeGroups(List<'a, &'a str>),
     ListGroups,
     SaslHandshake(&'a str),
-    ApiVersions { is_known: bool },
+    ApiVersions { is_supported: bool },
     CreateTopics { names: List<'a, &'a str>, validate_only: bool },
     DeleteTopics(List<'a, &'a str>),
     InitProducerId { is_transactional: bool },
@@ -114,7 +114,7 @@ pub enum Request<'a> {
 
 impl Request<'_> {
     /// Returns the number of topics and partitions that the request names together.
-    pub(crate) fn items(&self) -> usize {
+    pub(crate) fn item_count(&self) -> usize {
         fn count<T>(topics: &TopicList<'_, T>) -> usize {
             topics.clone().map(|(_, partitions)| 1 + partitions.len()).sum()
         }
@@ -148,27 +148,27 @@ pub enum RequestError {
 /// When it is not a valid request, or the request is not supported.
 pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestError> {
     let mut r = Decoder { rest: frame, version: 0 };
-    let header = header(&mut r).ok_or(RequestError::Malformed)?;
+    let header = decode_header(&mut r).ok_or(RequestError::Malformed)?;
     let RequestHeader { key, version, .. } = header;
     let api =
         SUPPORTED_APIS.iter().find(|api| api.key as i16 == key && api.versions.contains(&version));
     let request = match api {
-        Some(api) => body(api.key, &mut Decoder { version, ..r })
-            .filter(|request| request.items() <= ITEMS_MAX)
+        Some(api) => decode_body(api.key, &mut Decoder { version, ..r })
+            .filter(|request| request.item_count() <= ITEMS_MAX)
             .ok_or(RequestError::Malformed)?,
         // A client begins with the newest version that it knows, and learns the supported ones from the response.
-        None if key == ApiKey::ApiVersions as i16 => Request::ApiVersions { is_known: false },
+        None if key == ApiKey::ApiVersions as i16 => Request::ApiVersions { is_supported: false },
         None => return Err(RequestError::Unsupported { key, version }),
     };
     Ok((header, request))
 }
 
-fn header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
+fn decode_header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
     let (_length, key, version, correlation_id) = (r.i32()?, r.i16()?, r.i16()?, r.i32()?);
     Some(RequestHeader { key, version, correlation_id, client_id: r.string()? })
 }
 
-fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
+fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     Some(match key {
         ApiKey::Produce => {
             let is_transactional = r.since(3, Decoder::nullable_string)?.is_some();
@@ -176,7 +176,7 @@ fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             let topics = r.list(|r| Some((r.string()?, r.list(produce_partition)?)))?;
             Request::Produce { is_transactional, acks, topics }
         }
-        ApiKey::Fetch => Request::Fetch(fetch(r)?),
+        ApiKey::Fetch => Request::Fetch(decode_fetch(r)?),
         ApiKey::ListOffsets => {
             let (_replica, _isolation) = (r.i32()?, r.since(2, Decoder::i8)?);
             Request::ListOffsets(r.list(|r| Some((r.string()?, r.list(partition_timestamp)?)))?)
@@ -186,7 +186,7 @@ fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             let names = names.filter(|names| r.version > 0 || names.len() > 0);
             Request::Metadata { names, auto_create: r.since(4, Decoder::i8)? != 0 }
         }
-        ApiKey::OffsetCommit => commit(r)?,
+        ApiKey::OffsetCommit => decode_commit(r)?,
         ApiKey::OffsetFetch => {
             let group = r.string()?;
             let topics = r.nullable_list(|r| Some((r.string()?, r.list(Decoder::i32)?)))?;
@@ -196,7 +196,7 @@ fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             r.string()?;
             Request::FindCoordinator { is_transactional: r.since(1, Decoder::i8)? != 0 }
         }
-        ApiKey::JoinGroup => Request::JoinGroup(join(r)?),
+        ApiKey::JoinGroup => Request::JoinGroup(decode_join(r)?),
         ApiKey::Heartbeat => Request::Heartbeat(member_identity(r, 3)?),
         ApiKey::LeaveGroup if r.version < 3 => {
             Request::LeaveGroup(r.string()?, r.single(leaving_member)?)
@@ -206,7 +206,7 @@ fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::DescribeGroups => Request::DescribeGroups(r.list(Decoder::string)?),
         ApiKey::ListGroups => Request::ListGroups,
         ApiKey::SaslHandshake => Request::SaslHandshake(r.string()?),
-        ApiKey::ApiVersions => Request::ApiVersions { is_known: true },
+        ApiKey::ApiVersions => Request::ApiVersions { is_supported: true },
         ApiKey::CreateTopics => {
             let (names, _timeout) = (r.list(new_topic)?, r.i32()?);
             Request::CreateTopics { names, validate_only: r.since(1, Decoder::i8)? != 0 }
@@ -226,7 +226,7 @@ fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     })
 }
 
-fn fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
+fn decode_fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
     fn partition(r: &mut Decoder<'_>) -> Option<FetchPartition> {
         let (index, _epoch, offset) = (r.i32()?, r.since(9, Decoder::i32)?, r.i64()?);
         r.since(5, Decoder::i64)?;
@@ -267,7 +267,7 @@ fn member_identity<'a>(r: &mut Decoder<'a>, instance_since: i16) -> Option<Membe
     Some(MemberIdentity { group, generation, member, instance })
 }
 
-fn commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
+fn decode_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
     fn partition<'a>(r: &mut Decoder<'a>) -> Option<OffsetCommitPartition<'a>> {
         let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(6, Decoder::i32)?);
         let _time = r.take(if r.version == 1 { 8 } else { 0 })?;
@@ -281,7 +281,7 @@ fn commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
     Some(Request::OffsetCommit(identity, r.list(|r| Some((r.string()?, r.list(partition)?)))?))
 }
 
-fn join<'a>(r: &mut Decoder<'a>) -> Option<JoinGroupRequest<'a>> {
+fn decode_join<'a>(r: &mut Decoder<'a>) -> Option<JoinGroupRequest<'a>> {
     let (group, session_ms) = (r.string()?, r.i32()?);
     let rebalance_ms = if r.version >= 1 { r.i32()? } else { session_ms };
     let (member, instance) = (r.string()?, r.since(5, Decoder::nullable_string)?);

@@ -15,7 +15,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// # Errors
 /// When the length is so large that the client is evidently speaking another protocol.
 pub fn frame_length(bytes: &[u8]) -> std::io::Result<Option<usize>> {
-    if bytes.first().is_some_and(|highest| *highest >= 0x10) {
+    if bytes.first().is_some_and(|first_byte| *first_byte >= 0x10) {
         let text = "its bytes are not a Kafka request";
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, text));
     }
@@ -84,7 +84,7 @@ impl<'a> Decoder<'a> {
         self.take(length)
     }
 
-    /// Reads a number in zigzag encoding.
+    /// Reads a zigzag-encoded varint.
     #[inline]
     pub(crate) fn varint(&mut self) -> Option<i64> {
         let mut value = 0_u64;
@@ -180,9 +180,9 @@ impl Encoder {
         self
     }
 
-    fn put(&mut self, head: &[u8], rest: &[u8]) -> &mut Self {
+    fn put(&mut self, prefix: &[u8], rest: &[u8]) -> &mut Self {
         if !std::mem::take(&mut self.skip_next) && !self.is_full() {
-            self.bytes.extend_from_slice(head);
+            self.bytes.extend_from_slice(prefix);
             self.bytes.extend_from_slice(rest);
         }
         self

@@ -191,7 +191,7 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, R
     let (is_bridge, level) = (level & 0x80 != 0, level & 0x7f);
     body.is_v5 = level >= 5;
     let connect = match (name, level) {
-        ("MQTT", 4 | 5) | ("MQIsdp", 3) => connect(&mut body, is_bridge),
+        ("MQTT", 4 | 5) | ("MQIsdp", 3) => decode_connect_body(&mut body, is_bridge),
         ("MQTT" | "MQIsdp", _) => {
             Err(Reason::new(UNSUPPORTED_PROTOCOL_VERSION, "use MQTT 3.1, 3.1.1 or 5"))
         }
@@ -200,7 +200,10 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, R
     Some((body.is_v5, connect))
 }
 
-fn connect<'a>(body: &mut PacketBody<'a>, is_bridge: bool) -> Result<ConnectPacket<'a>, Reason> {
+fn decode_connect_body<'a>(
+    body: &mut PacketBody<'a>,
+    is_bridge: bool,
+) -> Result<ConnectPacket<'a>, Reason> {
     let (flags, keep_alive) = (body.read(Decoder::byte)?, body.read(Decoder::u16)?);
     let has = |bit: u8| flags & 1 << bit != 0;
     let (qos, retain) = (flags >> 3 & 3, has(5));

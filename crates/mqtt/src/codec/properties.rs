@@ -45,11 +45,11 @@ const fn width(id: u8) -> Option<usize> {
 /// Returns the bytes as text if every client accepts them as a string. A receiver may close the connection for a
 /// control character or a non-character (section 1.5.4), and Mosquitto's library does.
 pub(crate) fn as_valid_str(bytes: &[u8]) -> Option<&str> {
-    let is_refused = |c: char| {
+    let is_disallowed = |c: char| {
         c.is_control() || ('\u{fdd0}'..='\u{fdef}').contains(&c) || u32::from(c) & 0xfffe == 0xfffe
     };
     let text = std::str::from_utf8(bytes).ok()?;
-    (text.len() <= u16::MAX.into() && !text.contains(is_refused)).then_some(text)
+    (text.len() <= u16::MAX.into() && !text.contains(is_disallowed)).then_some(text)
 }
 
 /// The bytes of a packet that are not read yet. Each method returns `None` if they end too early or are not valid.
@@ -106,8 +106,8 @@ impl<'a> Decoder<'a> {
     pub(crate) fn properties(&mut self, allowed: &[u8]) -> Result<Properties<'a>, Reason> {
         let malformed = || Reason::malformed("the properties of a packet are not valid");
         let length = self.varint().ok_or_else(malformed)? as usize;
-        let all = Decoder(self.0.split_off(..length).ok_or_else(malformed)?);
-        let (mut rest, mut seen) = (all, 0_u64);
+        let properties_bytes = Decoder(self.0.split_off(..length).ok_or_else(malformed)?);
+        let (mut rest, mut id_mask) = (properties_bytes, 0_u64);
         while !rest.0.is_empty() {
             let (id, value) = rest.property().ok_or_else(malformed)?;
             if id == USER_PROPERTY {
@@ -121,15 +121,15 @@ impl<'a> Decoder<'a> {
                 (RESPONSE_TOPIC, PropertyValue::Bytes(topic)) => is_topic_name(topic),
                 _ => true,
             };
-            if !allowed.contains(&id) || seen & 1 << id != 0 || !is_valid {
+            if !allowed.contains(&id) || id_mask & 1 << id != 0 || !is_valid {
                 let text = format!(
                     "the property {id} is not allowed here, is repeated, or has a wrong value"
                 );
                 return Err(Reason::protocol(&text));
             }
-            seen |= 1 << id;
+            id_mask |= 1 << id;
         }
-        Ok(Properties(all))
+        Ok(Properties(properties_bytes))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::reason::{
     PROTOCOL_ERROR, Reason, SUCCESS, UNSPECIFIED_ERROR, UNSUPPORTED_PROTOCOL_VERSION,
 };
 
-/// The maximum number of messages that are in flight to a client. Each takes some 30 bytes in its saved session.
+/// The maximum number of messages that are in flight to a client. Each takes about 30 bytes in its saved session.
 const WINDOW_MAX: usize = 256;
 
 /// The maximum number of topic aliases in each direction.
@@ -56,26 +56,26 @@ impl ClientEncoder {
         }
     }
 
-    /// Appends a packet whose properties stand between `head` and `tail`. Returns false, and appends nothing, if it is
-    /// too large for the client.
+    /// Appends a packet whose properties lie between `header` and `payload`. Returns false, and appends nothing, if it
+    /// is too large for the client.
     fn put(
         &self,
         out: &mut Vec<u8>,
         first: u8,
-        head: &[u8],
+        header: &[u8],
         properties: &[u8],
-        tail: &[u8],
+        payload: &[u8],
     ) -> bool {
         let (start, length_bytes) = (out.len(), properties.len().max(1).ilog2() as usize / 7 + 1);
-        let between = if self.is_v5 { length_bytes + properties.len() } else { 0 };
+        let properties_len = if self.is_v5 { length_bytes + properties.len() } else { 0 };
         out.push(first);
-        put_varint(out, head.len() + between + tail.len());
-        out.extend_from_slice(head);
+        put_varint(out, header.len() + properties_len + payload.len());
+        out.extend_from_slice(header);
         if self.is_v5 {
             put_varint(out, properties.len());
             out.extend_from_slice(properties);
         }
-        out.extend_from_slice(tail);
+        out.extend_from_slice(payload);
         let fits = out.len() - start <= self.packet_bytes_max;
         if !fits {
             out.truncate(start);
@@ -88,21 +88,21 @@ impl ClientEncoder {
         &self,
         out: &mut Vec<u8>,
         first: u8,
-        head: &[u8],
+        header: &[u8],
         text: Option<&str>,
-        tail: &[u8],
+        payload: &[u8],
     ) {
         let mut properties = Vec::new();
         if let Some(text) = text.and_then(|text| as_valid_str(text.as_bytes())) {
             put_property(&mut properties, REASON_STRING, PropertyValue::Bytes(text.as_bytes()));
         }
-        if !self.put(out, first, head, &properties, tail) {
-            self.put(out, first, head, &[], tail);
+        if !self.put(out, first, header, &properties, payload) {
+            self.put(out, first, header, &[], payload);
         }
     }
 
-    pub(crate) fn accept(&self, out: &mut Vec<u8>, is_present: bool, properties: &[u8]) {
-        self.put(out, CONNACK, &[is_present.into(), SUCCESS], properties, &[]);
+    pub(crate) fn accept(&self, out: &mut Vec<u8>, session_present: bool, properties: &[u8]) {
+        self.put(out, CONNACK, &[session_present.into(), SUCCESS], properties, &[]);
     }
 
     /// Appends the CONNACK that refuses a client.
@@ -169,10 +169,10 @@ impl ClientEncoder {
         if let Some(alias) = existing.or(new) {
             put_property(&mut properties, TOPIC_ALIAS, PropertyValue::Number(alias));
         }
-        let mut head = Vec::with_capacity(topic.len() + 4);
-        put_binary(&mut head, if existing.is_some() { b"" } else { topic.as_bytes() });
-        head.extend(id.into_iter().flat_map(u16::to_be_bytes));
-        let fits = self.put(out, PUBLISH | flags, &head, &properties, payload);
+        let mut header = Vec::with_capacity(topic.len() + 4);
+        put_binary(&mut header, if existing.is_some() { b"" } else { topic.as_bytes() });
+        header.extend(id.into_iter().flat_map(u16::to_be_bytes));
+        let fits = self.put(out, PUBLISH | flags, &header, &properties, payload);
         self.aliases.extend(new.filter(|_| fits).map(|alias| (topic.to_owned(), alias)));
         fits
     }

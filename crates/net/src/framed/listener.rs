@@ -128,12 +128,14 @@ impl<S> FramedHandler<S> {
         match error.kind() {
             io::ErrorKind::TimedOut => {
                 self.store.stats().slow_clients_disconnected.inc();
-                self.warn(format_args!("{peer} was cut off: it was too slow to read or to send"));
+                self.warn(format_args!(
+                    "{peer} was disconnected: it was too slow to read or to send"
+                ));
             }
             io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge => {
                 self.warn(format_args!("{peer} was disconnected: {error}"));
             }
-            _ => tracing::debug!(%peer, %error, "a connection broke"),
+            _ => tracing::debug!(%peer, %error, "a connection failed"),
         }
     }
 

@@ -1,8 +1,7 @@
-//! The parts that the Kafka and MQTT servers share. Both protocols send frames that begin with their length.
+//! The parts that the Kafka and MQTT servers share. Both protocols use length-prefixed frames.
 //!
 //! `listener` accepts connections. [`FrameReader`] reads frames from a connection, and [`FrameWriter`] writes to it.
-//! Both may be cancelled at any time without losing a byte, and both limit the memory and the time that a client can
-//! take.
+//! Both are cancel-safe, and both limit the memory and the time that a client can take.
 
 mod listener;
 
@@ -27,8 +26,8 @@ use crate::connection_limit::ConnectionPermit;
 /// How long a client may take to log in.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum size of a frame from a client that has not logged in, in bytes. It leaves space for the last-will
-/// message in an MQTT CONNECT packet.
+/// The maximum size of a frame from a client that has not logged in, in bytes. It leaves space for the will message in
+/// an MQTT CONNECT packet.
 const LOGIN_BYTES_MAX: usize = 32 << 10;
 
 /// The memory that all connections of a protocol may use for large frames, in bytes.
@@ -103,8 +102,8 @@ impl FramedServerState {
         };
         let principal =
             self.store.authenticate(&AuthRequest { credential, from: peer_ip, action }).await?;
-        let counted = principal.connect()?;
-        Ok((self.store.handle(principal), counted))
+        let connection_guard = principal.connect()?;
+        Ok((self.store.handle(principal), connection_guard))
     }
 
     /// Locks the client state that is saved under `key`, so that connections change it one at a time. Without the lock,
@@ -136,7 +135,7 @@ pub struct Frame {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// The reading half of a connection, which splits its bytes into frames.
+/// The read half of a connection, which splits its bytes into frames.
 ///
 /// The buffer is small while the client sends little. A large frame reserves memory from a budget that all connections
 /// of the protocol share. It must arrive within a time limit, so that a slow client cannot keep that memory.
@@ -195,7 +194,7 @@ impl FrameReader {
     /// Waits for the next frame.
     ///
     /// # Errors
-    /// When the client has left, or the frame is too long or too slow.
+    /// When the client has disconnected, or the frame is too long or too slow.
     pub async fn next(&mut self) -> io::Result<Frame> {
         loop {
             if let Some(frame) = self.buffered() {
@@ -228,7 +227,7 @@ impl FrameReader {
     }
 }
 
-/// The writing half of a connection. A client that reads nothing for too long is disconnected.
+/// The write half of a connection. A client that reads nothing for too long is disconnected.
 pub struct FrameWriter {
     /// The bytes for the client. The caller may append to them.
     pub bytes: Vec<u8>,
@@ -244,7 +243,7 @@ impl FrameWriter {
     /// Writes all bytes, and frees their memory.
     ///
     /// # Errors
-    /// When the client has left, or does not read ([`io::ErrorKind::TimedOut`]).
+    /// When the client has disconnected, or does not read ([`io::ErrorKind::TimedOut`]).
     pub async fn send(&mut self) -> io::Result<()> {
         loop {
             let deadline =
@@ -272,7 +271,7 @@ impl FrameWriter {
         self.send().await
     }
 
-    /// Writes all bytes, and ends the output.
+    /// Writes all bytes, and shuts down the write half.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::send`].

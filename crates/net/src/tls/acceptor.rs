@@ -27,7 +27,7 @@ use crate::connection_limit::ConnectionPermit;
 use crate::socket_writer::{self, SocketWriter};
 
 /// The first byte of a TLS connection: the content type "handshake" (RFC 8446, section 5.1).
-const HANDSHAKE: u8 = 22;
+const HANDSHAKE_CONTENT_TYPE: u8 = 22;
 
 /// A TLS record with the fatal alert "handshake failure" (RFC 8446, section 6). A broker that has no certificate sends
 /// it to a client that requests TLS.
@@ -44,12 +44,12 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the input of a refused client is read. Closing a socket with unread input could discard the refusal.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection whose handshake is complete.
 type ServerTlsStream = TlsStream<Join<HandshakeLimitedReader, SocketWriter>>;
 
-/// The reading half of a socket, which yields only a few bytes until the handshake is complete.
+/// The read half of a socket, which yields only a few bytes until the handshake is complete.
 pub struct HandshakeLimitedReader {
     socket: Take<Box<dyn AsyncRead + Send + Sync + Unpin>>,
     has_paused: bool,
@@ -94,8 +94,8 @@ impl MaybeTlsStream {
     pub(super) fn with_buffer(mut self) -> Self {
         if let Self::Tls(stream) = &mut self {
             let socket = stream.get_mut().0.reader_mut().socket.get_mut();
-            let bare = std::mem::replace(socket, Box::new(tokio::io::empty()));
-            *socket = Box::new(BufReader::with_capacity(BUFFER_BYTES, bare));
+            let unbuffered = std::mem::replace(socket, Box::new(tokio::io::empty()));
+            *socket = Box::new(BufReader::with_capacity(BUFFER_BYTES, unbuffered));
         }
         self
     }
@@ -175,7 +175,7 @@ impl MaybeTlsAcceptor {
 pub(super) async fn begins_with_tls(socket: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     socket.peek(&mut first).await?;
-    Ok(first == [HANDSHAKE])
+    Ok(first == [HANDSHAKE_CONTENT_TYPE])
 }
 
 /// Performs the server's side of a handshake.
@@ -205,7 +205,7 @@ pub(super) async fn handshake(
     }
 }
 
-/// Sends a short response and closes the connection. Errors are ignored, because a client that has left needs none.
+/// Sends a short response and closes the connection. Errors are ignored, because a disconnected client needs none.
 pub(super) async fn refuse(socket: TcpStream, response: &[u8]) {
     let (reader, mut writer) = socket.into_split();
     // The response fits into the empty buffer of a new socket, so this does not wait.
@@ -218,5 +218,5 @@ pub(super) async fn refuse(socket: TcpStream, response: &[u8]) {
 async fn linger(reader: impl AsyncRead + Unpin) {
     let (mut rest, mut buffer) = (reader.take(HANDSHAKE_BYTES_MAX), [0; 512]);
     let discard = async { while rest.read(&mut buffer).await.is_ok_and(|read| read > 0) {} };
-    let _ = timeout(LINGER, discard).await;
+    let _ = timeout(LINGER_TIMEOUT, discard).await;
 }

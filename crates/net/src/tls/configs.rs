@@ -1,4 +1,4 @@
-//! Turns certificates into the settings of rustls: one for clients, and two for other brokers.
+//! Builds the rustls configurations from certificates: one for clients, and two for other brokers.
 //!
 //! No session is resumed. A resumed session would skip the check of the certificate, whose secret may have been
 //! removed in the meantime.
@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_auth::Secrets;
+use aklight_auth::ClusterSecrets;
 use aklight_common::tls::BROKER_NAME;
 use parking_lot::RwLock;
 use rustls::client::Resumption;
@@ -50,7 +50,7 @@ impl TlsConfigs {
     /// Creates the TLS settings. If `secrets` is given, the cluster's certificate authority first issues a certificate
     /// for `hosts`. `user_cert` is the certificate that the user gave with `--tls-cert`.
     pub(super) fn new(
-        secrets: Option<&Secrets>,
+        secrets: Option<&ClusterSecrets>,
         user_cert: Option<Arc<CertifiedKey>>,
         hosts: &[String],
         now: u64,
@@ -74,7 +74,7 @@ impl TlsConfigs {
 
 impl PeerConfigs {
     fn new(
-        secrets: &Secrets,
+        secrets: &ClusterSecrets,
         key: Arc<CertifiedKey>,
         provider: &Arc<CryptoProvider>,
         revoked: CancellationToken,
@@ -102,7 +102,7 @@ fn without_resumption(mut config: ServerConfig) -> Arc<ServerConfig> {
 }
 
 /// Chooses which certificate a client is shown. The user's certificate (`user_cert`) is preferred, unless the client
-/// requests the server name [`BROKER_NAME`]. Such a client trusts the cluster's authority, so it gets `cluster_cert`.
+/// requests the server name [`BROKER_NAME`]. Such a client trusts the cluster's CA, so it gets `cluster_cert`.
 #[derive(Debug)]
 struct CertificateResolver {
     cluster_cert: Option<Arc<CertifiedKey>>,

@@ -5,8 +5,8 @@
 //! --tls-cert, --tls-key                                       └─▶ PeerTls           other brokers
 //! ```
 //!
-//! - `configs` turns certificates into the settings of rustls.
-//! - `reload` reads the files at the start and whenever they change, and renews the broker's certificate.
+//! - `configs` builds the rustls configurations from certificates.
+//! - `reload` reads the files at startup and whenever they change, and renews the broker's certificate.
 //! - `acceptor` detects TLS by the first byte of a connection, and performs the handshake.
 //! - `peers` does the same between brokers, where both sides present a certificate.
 //!

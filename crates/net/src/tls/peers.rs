@@ -29,7 +29,7 @@ use super::configs::{PeerConfigs, SharedConfigs};
 
 /// The refusal that is sent to a broker that connects without TLS. The refused broker shows this text in its own
 /// errors, even in older releases, so the text is worded from its point of view.
-const NO_PLAIN: &str =
+const PLAINTEXT_REFUSAL: &str =
     "that broker needs the cluster's secret, and this one has no secret: see --cluster-secret-file";
 
 /// A connection to another broker.
@@ -91,12 +91,12 @@ impl PeerTls {
             if socket.peek(&mut [0]).await.is_ok_and(|read| read > 0) {
                 let reason = "it sent plain text, but brokers must use the cluster's secret";
                 self.audit_refusal(peer_ip, reason);
-                refuse(socket, &go_away()).await;
+                refuse(socket, &goaway_frames()).await;
             }
             return None;
         }
         let accepted = handshake(socket, server).await.inspect_err(|error| {
-            let reason = match cause(error) {
+            let reason = match tls_error(error) {
                 Some(Error::NoCertificatesPresented) => "it has no certificate",
                 Some(cause) if is_other_secret(cause) => "it has another secret",
                 _ => "its TLS handshake failed",
@@ -121,14 +121,14 @@ impl PeerTls {
         let connecting = async {
             let mut stream = TlsConnector::from(client).connect(name, socket).await?;
             // In TLS 1.3, the server checks the client's certificate after the client has finished. The server's first
-            // bytes are therefore either its refusal, or the settings of HTTP/2, which are left unread.
+            // bytes are therefore either its refusal, or the HTTP/2 SETTINGS frame, which are left unread.
             stream.fill_buf().await?;
             Ok(stream)
         };
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out");
         match timeout(HANDSHAKE_TIMEOUT, connecting).await.map_err(timed_out).flatten() {
             Ok(stream) => Ok(PeerTlsStream { stream, revoked }),
-            Err(error) => Err(match (cause(&error), error.kind()) {
+            Err(error) => Err(match (tls_error(&error), error.kind()) {
                 (Some(cause), _) if is_other_secret(cause) => DialError::OtherSecret,
                 (Some(Error::InvalidMessage(_)), _)
                 | (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
@@ -140,11 +140,11 @@ impl PeerTls {
     }
 }
 
-fn cause(error: &io::Error) -> Option<&Error> {
+fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Returns whether one of the two sides does not know the authority of the other side's certificate.
+/// Returns whether one of the two sides does not trust the other side's CA.
 const fn is_other_secret(error: &Error) -> bool {
     matches!(
         error,
@@ -152,12 +152,12 @@ const fn is_other_secret(error: &Error) -> bool {
     )
 }
 
-/// Returns two frames of HTTP/2: empty settings, and a GOAWAY with the code INADEQUATE_SECURITY and a text (RFC 9113,
+/// Returns two HTTP/2 frames: an empty SETTINGS, and a GOAWAY with the code INADEQUATE_SECURITY and a text (RFC 9113,
 /// sections 6.5 and 6.8).
-fn go_away() -> Vec<u8> {
+fn goaway_frames() -> Vec<u8> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const LAST_STREAM_AND_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 12];
-    const LENGTH: usize = LAST_STREAM_AND_CODE.len() + NO_PLAIN.len();
+    const LENGTH: usize = LAST_STREAM_AND_CODE.len() + PLAINTEXT_REFUSAL.len();
     const GO_AWAY: [u8; 9] = [0, (LENGTH >> 8) as u8, LENGTH as u8, 7, 0, 0, 0, 0, 0];
-    [&SETTINGS[..], &GO_AWAY, &LAST_STREAM_AND_CODE, NO_PLAIN.as_bytes()].concat()
+    [&SETTINGS[..], &GO_AWAY, &LAST_STREAM_AND_CODE, PLAINTEXT_REFUSAL.as_bytes()].concat()
 }

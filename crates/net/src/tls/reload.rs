@@ -1,9 +1,9 @@
-//! Reads the secret and the user's certificate at the start and whenever they change, and renews the broker's own
+//! Reads the secret and the user's certificate at startup and whenever they change, and renews the broker's own
 //! certificate.
 //!
-//! The files are polled, because orchestrators replace them through symbolic links, which notifications miss. A new
-//! content counts only when two polls in a row have found it, so a file that is being written is not used. If a file
-//! is broken or missing, the broker warns once and keeps using the previous content.
+//! The files are polled, because orchestrators replace them through symbolic links, which inotify misses. New content
+//! is used only when two consecutive polls have read it, so a file that is being written is not used. If a file is
+//! broken or missing, the broker warns once and keeps using the previous content.
 #![expect(clippy::disallowed_methods, reason = "reads the user's certificate")]
 
 use std::fs;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_auth::{Authenticator, Secrets};
+use aklight_auth::{Authenticator, ClusterSecrets};
 use aklight_common::clock::SharedClock;
 use aklight_store::events::EventLog;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -24,12 +24,12 @@ use super::acceptor::MaybeTlsAcceptor;
 use super::configs::{SharedConfigs, TlsConfigs};
 use super::peers::PeerTls;
 
-/// The pause between two polls. A change takes two polls, so it applies within a second.
+/// The interval between two polls. A change takes two polls, so it applies within a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The broker renews its certificate when the clock differs from the time of issue by more than this, in either
 /// direction. The certificate itself is valid for years.
-const RENEW_SECONDS: u64 = 30 * 24 * 3600;
+const RENEW_AFTER_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Why a certificate cannot be used. The text names the flag or the file.
 #[derive(Debug, thiserror::Error)]
@@ -48,27 +48,27 @@ pub struct CertificateSources {
 }
 
 /// The contents of `--tls-cert` and `--tls-key`.
-type UserPem = (Vec<u8>, Vec<u8>);
+type CertAndKeyPem = (Vec<u8>, Vec<u8>);
 
 /// Notices when the content of a file has changed and is stable.
 struct WatchedFile<T> {
     /// The last poll result that was acted on: a content that was used, or an error that was reported.
     handled: Result<T, String>,
     /// The result of the last poll.
-    seen: Result<T, String>,
+    last_polled: Result<T, String>,
 }
 
 impl<T: Clone + PartialEq> WatchedFile<T> {
     fn new(content: T) -> Self {
-        Self { handled: Ok(content.clone()), seen: Ok(content) }
+        Self { handled: Ok(content.clone()), last_polled: Ok(content) }
     }
 
     /// Returns the result of a poll if it is new and the poll before had the same result.
-    fn settle(&mut self, polled: Result<T, String>) -> Option<Result<T, String>> {
-        let is_stable = std::mem::replace(&mut self.seen, polled) == self.seen;
-        (is_stable && self.seen != self.handled).then(|| {
-            self.handled = self.seen.clone();
-            self.seen.clone()
+    fn debounce(&mut self, polled: Result<T, String>) -> Option<Result<T, String>> {
+        let is_stable = std::mem::replace(&mut self.last_polled, polled) == self.last_polled;
+        (is_stable && self.last_polled != self.handled).then(|| {
+            self.handled = self.last_polled.clone();
+            self.last_polled.clone()
         })
     }
 }
@@ -79,8 +79,8 @@ pub struct CertificateReloader {
     authenticator: Arc<Authenticator>,
     clock: SharedClock,
     configs: SharedConfigs,
-    secrets: WatchedFile<Option<Secrets>>,
-    user_pem: WatchedFile<Option<UserPem>>,
+    secrets: WatchedFile<Option<ClusterSecrets>>,
+    user_pem: WatchedFile<Option<CertAndKeyPem>>,
     user_cert: Option<Arc<CertifiedKey>>,
     /// When the broker's certificate was issued, in Unix seconds.
     issued_at: u64,
@@ -133,10 +133,10 @@ impl CertificateReloader {
             let sources = self.sources.clone();
             let poll = move || (sources.read_secrets(), sources.read_user_cert());
             let Ok((secrets, user_cert)) = tokio::task::spawn_blocking(poll).await else { return };
-            let secrets = self.secrets.settle(secrets).map(|new| self.reload_secrets(new?));
+            let secrets = self.secrets.debounce(secrets).map(|new| self.reload_secrets(new?));
             let user_cert =
-                self.user_pem.settle(user_cert).map(|new| self.reload_user_cert(new?.as_ref()));
-            let renewed = (self.now().abs_diff(self.issued_at) > RENEW_SECONDS)
+                self.user_pem.debounce(user_cert).map(|new| self.reload_user_cert(new?.as_ref()));
+            let renewed = (self.now().abs_diff(self.issued_at) > RENEW_AFTER_SECONDS)
                 .then(|| self.issue().map(|()| "the broker's certificate was renewed".to_owned()));
             for outcome in [secrets, user_cert, renewed].into_iter().flatten() {
                 match outcome {
@@ -157,7 +157,7 @@ impl CertificateReloader {
         self.clock.wall_ms() / 1000
     }
 
-    fn reload_secrets(&mut self, secrets: Option<Secrets>) -> Result<String, String> {
+    fn reload_secrets(&mut self, secrets: Option<ClusterSecrets>) -> Result<String, String> {
         let secrets = secrets.ok_or("the file of the cluster's secret has disappeared")?;
         let ids: Vec<_> = secrets.ids().collect();
         let text = format!("the cluster's secret was read again, with the ids {}", ids.join(", "));
@@ -165,11 +165,11 @@ impl CertificateReloader {
         self.authenticator.set_secrets(secrets);
         // If a secret was removed, this guard closes the connections between brokers. It does so after `issue`, so that
         // the brokers reconnect with the new settings.
-        let _closes = is_removed.then(|| std::mem::take(&mut self.revoked).drop_guard());
+        let _revoke_on_drop = is_removed.then(|| std::mem::take(&mut self.revoked).drop_guard());
         self.issue().map(|()| text)
     }
 
-    fn reload_user_cert(&mut self, pem: Option<&UserPem>) -> Result<String, String> {
+    fn reload_user_cert(&mut self, pem: Option<&CertAndKeyPem>) -> Result<String, String> {
         self.user_cert = pem.map(parse_user_cert).transpose()?;
         self.issue().map(|()| "--tls-cert was read again".to_owned())
     }
@@ -188,12 +188,12 @@ impl CertificateReloader {
 }
 
 impl CertificateSources {
-    fn read_secrets(&self) -> Result<Option<Secrets>, String> {
+    fn read_secrets(&self) -> Result<Option<ClusterSecrets>, String> {
         let Some(file) = &self.secret_file else { return Ok(None) };
-        Secrets::read(file).map_err(|error| error.to_string())
+        ClusterSecrets::read(file).map_err(|error| error.to_string())
     }
 
-    fn read_user_cert(&self) -> Result<Option<UserPem>, String> {
+    fn read_user_cert(&self) -> Result<Option<CertAndKeyPem>, String> {
         let Some((certificate, key)) = &self.user_cert_files else { return Ok(None) };
         let read = |flag, file: &Path| {
             fs::read(file).map_err(|error| format!("{flag} {}: {error}", file.display()))
@@ -204,7 +204,7 @@ impl CertificateSources {
 
 /// Parses the user's certificate chain and private key. The errors of the PEM parser are not passed on, because they
 /// may quote a line of the key.
-fn parse_user_cert((chain, key): &UserPem) -> Result<Arc<CertifiedKey>, String> {
+fn parse_user_cert((chain, key): &CertAndKeyPem) -> Result<Arc<CertifiedKey>, String> {
     let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok();
     let chain = (chain.filter(|chain| !chain.is_empty()))
         .ok_or("--tls-cert must hold complete certificates in the PEM format")?;
@@ -223,20 +223,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_counts_once_and_only_when_it_is_stable() {
+    fn a_change_is_reported_once_and_only_when_stable() {
         let mut watched = WatchedFile::new("old");
         let broken = || Err("broken".to_owned());
         let polls =
             [Ok("old"), Ok("ne"), Ok("new"), Ok("new"), Ok("new"), broken(), broken(), broken()];
-        let settled: Vec<_> = polls.into_iter().filter_map(|poll| watched.settle(poll)).collect();
-        assert_eq!(settled, [Ok("new"), broken()]);
+        let reported: Vec<_> =
+            polls.into_iter().filter_map(|poll| watched.debounce(poll)).collect();
+        assert_eq!(reported, [Ok("new"), broken()]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_certificate_is_renewed_and_connections_between_brokers_stay() {
+    async fn renewing_the_certificate_does_not_revoke_peer_connections() {
         let (dir, clock) = (tempfile::tempdir().expect("a directory"), ManualClock::at(0));
         let file = dir.path().join("secret");
-        let secrets = Some(Secrets::read_or_create(&file).expect("created"));
+        let secrets = Some(ClusterSecrets::read_or_create(&file).expect("created"));
         let authenticator =
             Authenticator::new(AuthConfig { secrets, ..AuthConfig::DISABLED }, clock.clone());
         let sources = CertificateSources {
@@ -247,13 +248,13 @@ mod tests {
         let reloader =
             CertificateReloader::new(sources, authenticator, clock.clone()).expect("a certificate");
         let configs = reloader.configs.clone();
-        let now = || configs.read().peers.clone().expect("there is a secret");
-        let first = now();
+        let current = || configs.read().peers.clone().expect("there is a secret");
+        let first = current();
         tokio::spawn(reloader.run(Arc::new(EventLog::new(clock.clone()))));
         tokio::time::sleep(4 * POLL_INTERVAL).await;
-        assert!(Arc::ptr_eq(&first.server, &now().server));
-        clock.advance_us((RENEW_SECONDS + 1) * 1_000_000);
+        assert!(Arc::ptr_eq(&first.server, &current().server));
+        clock.advance_us((RENEW_AFTER_SECONDS + 1) * 1_000_000);
         tokio::time::sleep(4 * POLL_INTERVAL).await;
-        assert!(!Arc::ptr_eq(&first.server, &now().server) && !first.revoked.is_cancelled());
+        assert!(!Arc::ptr_eq(&first.server, &current().server) && !first.revoked.is_cancelled());
     }
 }

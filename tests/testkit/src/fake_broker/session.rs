@@ -53,7 +53,7 @@ pub(super) fn serve(socket: &TcpStream, number: usize, shared: &SharedState) {
         let Some(mut session) = state.sessions.remove(&number) else { return };
         let mut reply = Vec::new();
         let stays_open =
-            session.plan.silent || state.handle(&line, number, &mut session, &mut reply);
+            session.plan.unresponsive || state.handle(&line, number, &mut session, &mut reply);
         session.write(&reply);
         if !stays_open {
             break;
@@ -80,7 +80,7 @@ impl BrokerState {
             is_cumulative: false,
             consumer: None,
             patterns: Vec::new(),
-            next: self.ends(),
+            next: self.end_offsets(),
             is_pushing: false,
         };
         self.connections += 1;
@@ -88,7 +88,7 @@ impl BrokerState {
         self.connections
     }
 
-    fn ends(&self) -> [usize; 2] {
+    fn end_offsets(&self) -> [usize; 2] {
         self.partitions.each_ref().map(Vec::len)
     }
 
@@ -102,10 +102,12 @@ impl BrokerState {
     ) -> bool {
         let command = Command::decode(line).expect("the client speaks the protocol");
         match command {
-            Command::ProduceOnce { sequence, .. } => self.seen.push((number, sequence)),
+            Command::ProduceOnce { sequence, .. } => {
+                self.received_sequences.push((number, sequence))
+            }
             _ => self.lines.push(String::from_utf8_lossy(line).into_owned()),
         }
-        let is_cut_off = self.cut_off || session.plan.leaderless;
+        let is_isolated = self.isolated || session.plan.leaderless;
         let reply = match &command {
             _ if self.fault == Some(Fault::Down) => return false,
             _ if self.fault == Some(Fault::KeyRevoked) => {
@@ -113,21 +115,21 @@ impl BrokerState {
             }
             Command::Ping { token } => Reply::Pong(token),
             Command::Quit => Reply::Bye,
-            Command::Cluster => self.cluster(session, is_cut_off, out),
+            Command::Cluster => self.cluster(session, is_isolated, out),
             Command::RegisterProducer { id, mode } => {
                 session.producer = (*id).to_owned();
                 session.is_cumulative = *mode == ProducerMode::Cumulative;
                 self.producers.push((*id).to_owned());
                 Reply::Ok
             }
-            _ if is_cut_off => error(ErrorCode::Unavailable, "no leader"),
-            Command::ProduceOnce { .. } if session.plan.silent_for_records => return true,
+            _ if is_isolated => error(ErrorCode::Unavailable, "no leader"),
+            Command::ProduceOnce { .. } if session.plan.ignores_records => return true,
             Command::ProduceOnce { sequence, topic, key, payload } => {
                 let (producer, sequence) = (session.producer.clone(), *sequence);
                 assert!(!producer.is_empty(), "a producer registers before it sends");
                 let record =
                     StoredRecord { producer, sequence, ..StoredRecord::new(topic, key, payload) };
-                match self.refusal(&record, &mut session.plan) {
+                match self.check_record(&record, &mut session.plan) {
                     Some(refusal) => refusal,
                     None => return self.produce_once(record, session, out),
                 }
@@ -146,10 +148,10 @@ impl BrokerState {
             }
             Command::RegisterConsumer { id, persistent } => {
                 self.registrations += 1;
-                session.next = self.ends();
+                session.next = self.end_offsets();
                 if *persistent {
-                    let ends = (0..).zip(session.next.map(|end| end as u64)).collect();
-                    let positions = self.positions.entry((*id).to_owned()).or_insert(ends);
+                    let end_offsets = (0..).zip(session.next.map(|end| end as u64)).collect();
+                    let positions = self.positions.entry((*id).to_owned()).or_insert(end_offsets);
                     session.next = [0, 1].map(|partition| positions[&partition] as usize);
                     session.consumer = Some((*id).to_owned());
                 }
@@ -196,9 +198,13 @@ impl BrokerState {
     }
 
     /// Returns the error with which a PRODUCE_ONCE is refused, if there is one.
-    fn refusal(&mut self, record: &StoredRecord, plan: &mut FaultPlan) -> Option<Reply<'static>> {
-        if let Some(at) = plan.rejections.iter().position(|(it, _)| *it == record.sequence) {
-            return Some(error(plan.rejections.remove(at).1, "injected by the fault plan"));
+    fn check_record(
+        &mut self,
+        record: &StoredRecord,
+        plan: &mut FaultPlan,
+    ) -> Option<Reply<'static>> {
+        if let Some(index) = plan.rejections.iter().position(|(it, _)| *it == record.sequence) {
+            return Some(error(plan.rejections.remove(index).1, "injected by the fault plan"));
         }
         if self.fault == Some(Fault::DiskFull) {
             return Some(error(ErrorCode::Busy, "the disk is full"));
@@ -239,10 +245,11 @@ impl BrokerState {
         self.offsets.insert(id, (partition, offset));
         session.stored += 1;
         let is_last = session.plan.drop_after.is_some_and(|after| session.stored >= after);
-        let is_muted = self.mute_after.is_some_and(|limit| self.partitions[0].len() > limit);
+        let skips_ack =
+            self.stop_acking_after.is_some_and(|limit| self.partitions[0].len() > limit);
         let (offset, partition) = (Offset(offset), PartitionId(partition));
         match session.is_cumulative {
-            _ if is_muted || is_last && session.plan.drop_last_reply => {}
+            _ if skips_ack || is_last && session.plan.drop_last_reply => {}
             true => Reply::Acks(1).encode(out),
             false => Reply::Ack { topic: &topic, offset, partition }.encode(out),
         }
@@ -259,7 +266,7 @@ impl BrokerState {
                 let from = [0, 1].map(|partition| self.positions[id][&partition] as usize);
                 out.extend(messages(&self.partitions, from, std::slice::from_ref(&pattern)));
             }
-            (session.next, session.is_pushing) = (self.ends(), true);
+            (session.next, session.is_pushing) = (self.end_offsets(), true);
         }
         session.patterns.push(pattern);
     }
@@ -269,13 +276,15 @@ impl BrokerState {
         &self,
         pattern: &Pattern,
         from: Offset,
-        only: Option<PartitionId>,
+        only_partition: Option<PartitionId>,
         max: u64,
         out: &mut Vec<u8>,
     ) -> Reply<'static> {
         let (mut count, mut next) = (0, Vec::new());
         let partitions = (0..).map(PartitionId).zip(&self.partitions);
-        for (partition, records) in partitions.filter(|(id, _)| only.is_none_or(|it| it == *id)) {
+        for (partition, records) in
+            partitions.filter(|(id, _)| only_partition.is_none_or(|it| it == *id))
+        {
             let mut offset = from;
             while count < max
                 && let Some(record) = records.get(offset.0 as usize)
@@ -300,13 +309,13 @@ impl BrokerState {
         Reply::End { count: newest.len() as u64, next: None }
     }
 
-    fn cluster(&self, session: &Session, is_cut_off: bool, out: &mut Vec<u8>) -> Reply<'static> {
+    fn cluster(&self, session: &Session, is_isolated: bool, out: &mut Vec<u8>) -> Reply<'static> {
         let address = session.socket.local_addr().expect("an address").to_string();
         Reply::Broker { id: BrokerId(1), address: &address, state: "alive" }.encode(out);
         for (id, state) in (2..).map(BrokerId).zip(&self.peers) {
             Reply::Broker { id, address: "127.0.0.1:9", state }.encode(out);
         }
-        let leader = (!is_cut_off && !self.leaderless).then_some(BrokerId(1));
+        let leader = (!is_isolated && !self.leaderless).then_some(BrokerId(1));
         for (id, start) in [(0, self.start), (1, 0)] {
             let end = Offset(start.max(self.partitions[id as usize].len() as u64));
             Reply::Partition { id: PartitionId(id), leader, start: Offset(start), end }.encode(out);

@@ -3,7 +3,7 @@
 //! Their own `Deserialize` cannot be given a client's JSON directly:
 //!
 //! - A `Metric` whose data has any error becomes a metric without data, so the request would succeed and store
-//!   nothing. [`metric`] reads the data itself.
+//!   nothing. [`parse_metric`] reads the data itself.
 //! - It rejects valid input: a double as a string (the only way to write NaN), the name of an enum value, `null`, and
 //!   an omitted empty field. [`JsonField`] converts these.
 //! - It copies the content of a message that has a `oneof`, again at each level of nesting. [`JsonField`] limits the
@@ -32,15 +32,15 @@ const ONEOF_VALUES_MAX: usize = 1 << 16;
 
 /// The fields that the broker does not store. They are skipped, so that their form cannot make a request fail.
 #[rustfmt::skip]
-const UNUSED: [&str; 8] = [
+const IGNORED_FIELDS: [&str; 8] = [
     "droppedAttributesCount", "entityRefs", "exemplars", "max", "min", "negative", "zeroCount", "zeroThreshold",
 ];
 
 /// The fields that hold doubles. Some other fields with these names hold objects.
-const DOUBLES: [&str; 5] = ["doubleValue", "explicitBounds", "quantile", "sum", "value"];
+const DOUBLE_FIELDS: [&str; 5] = ["doubleValue", "explicitBounds", "quantile", "sum", "value"];
 
 /// Reads a `Metric`.
-pub fn metric(json: &[u8]) -> Result<Metric, Error> {
+pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
     #[derive(Default, Deserialize)]
     #[serde(default, rename_all = "camelCase")]
     struct MetricFields {
@@ -63,7 +63,9 @@ pub fn metric(json: &[u8]) -> Result<Metric, Error> {
     ];
     let mut data = data.into_iter().flatten();
     let (data, None) = (data.next(), data.next()) else {
-        return Err(Error::custom("a metric has only one kind of data, such as gauge or sum"));
+        return Err(Error::custom(
+            "a metric must have only one kind of data, such as gauge or sum",
+        ));
     };
     Ok(Metric { name: fields.name, unit: fields.unit, data, ..Metric::default() })
 }
@@ -105,12 +107,12 @@ impl<'de> JsonField<'_, 'de> {
     }
 
     /// Parses a number, which may be in quotes. Unlike serde_json, `FromStr` keeps the last digit of every double.
-    fn number<T: FromStr>(self) -> Result<T, Error> {
+    fn parse_number<T: FromStr>(self) -> Result<T, Error> {
         let number = self.json.trim_matches('"').parse();
         number.map_err(|_| self.error("expected a number of the field's type"))
     }
 
-    fn object<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn visit_object<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let mut members =
             serde_json::Deserializer::from_str(self.json).deserialize_map(MembersVisitor)?;
         // Encoders omit these fields if they are empty, but the generated types require them.
@@ -134,9 +136,9 @@ impl<'de> Deserializer<'de> for JsonField<'_, 'de> {
         match (self.name, self.json.bytes().next()) {
             _ if self.depth > DEPTH_MAX => Err(self.error("nested too deeply")),
             // These two come first, because the generated type would drop a value that it cannot read.
-            ("asDouble", _) => visitor.visit_f64(self.number()?),
-            ("asInt", _) => visitor.visit_i64(self.number()?),
-            (_, Some(b'{')) => self.object(visitor),
+            ("asDouble", _) => visitor.visit_f64(self.parse_number()?),
+            ("asInt", _) => visitor.visit_i64(self.parse_number()?),
+            (_, Some(b'{')) => self.visit_object(visitor),
             (_, Some(b'[')) => {
                 let items: Vec<&RawValue> = serde_json::from_str(self.json)?;
                 let depth = self.depth + 1;
@@ -144,11 +146,12 @@ impl<'de> Deserializer<'de> for JsonField<'_, 'de> {
                 SeqDeserializer::new(items).deserialize_any(visitor)
             }
             ("aggregationTemporality", _) => {
-                // OTLP requires the number, but generic encoders of Protocol Buffers write the name.
+                // OTLP requires the number, but generic protobuf encoders write the name.
                 let named = AggregationTemporality::from_str_name(self.json.trim_matches('"'));
-                visitor.visit_i32(named.map_or_else(|| self.number(), |named| Ok(named.into()))?)
+                visitor
+                    .visit_i32(named.map_or_else(|| self.parse_number(), |named| Ok(named.into()))?)
             }
-            (name, _) if DOUBLES.contains(&name) => visitor.visit_f64(self.number()?),
+            (name, _) if DOUBLE_FIELDS.contains(&name) => visitor.visit_f64(self.parse_number()?),
             _ => serde_json::Deserializer::from_str(self.json)
                 .deserialize_any(visitor)
                 .map_err(|error| self.error(error)),
@@ -198,7 +201,7 @@ impl<'de> Visitor<'de> for MembersVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut members = Vec::new();
         while let Some((name, json)) = map.next_entry::<String, &RawValue>()? {
-            if json.get() != "null" && !UNUSED.contains(&name.as_str()) {
+            if json.get() != "null" && !IGNORED_FIELDS.contains(&name.as_str()) {
                 members.push((name, json.get()));
             }
         }

@@ -62,11 +62,13 @@ pub(crate) async fn export(
         "" | "identity" => false,
         _ => return unsupported("compress the body with gzip, or not at all"),
     };
-    let metric = move |bytes: &[u8]| match is_json {
-        true => json::metric(bytes).map_err(|error| invalid("a metric", &error)),
+    let decode_metric = move |bytes: &[u8]| match is_json {
+        true => json::parse_metric(bytes).map_err(|error| invalid("a metric", &error)),
         false => decode(bytes),
     };
-    let add = move |batch: &mut _| series::add(&request(body, is_json, is_gzip)?, metric, batch);
+    let add = move |batch: &mut _| {
+        series::add(&parse_request(body, is_json, is_gzip)?, decode_metric, batch)
+    };
     Ok(match super::store(state, store, add).await {
         Ok(rejections) => {
             let partial_success = (rejections.count() > 0).then(|| ExportMetricsPartialSuccess {
@@ -86,19 +88,19 @@ pub(crate) async fn export(
     })
 }
 
-fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportRequest, Problem> {
+fn parse_request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportRequest, Problem> {
     if is_gzip {
-        let mut plain = Vec::new();
+        let mut decompressed = Vec::new();
         let read = MultiGzDecoder::new(&body[..])
             .take(DECODED_BYTES_MAX as u64 + 1)
-            .read_to_end(&mut plain);
+            .read_to_end(&mut decompressed);
         read.map_err(|error| Problem::bad_request(format!("the body is not gzip: {error}")))?;
-        body = plain.into();
+        body = decompressed.into();
     }
     // Every message in JSON begins with a brace or a bracket, so their count is an upper bound for the number of
     // messages.
-    let messages = || memchr::memchr2_iter(b'{', b'[', &body).count();
-    if body.len() > DECODED_BYTES_MAX || (is_json && messages() > FIELDS_MAX) {
+    let message_count = || memchr::memchr2_iter(b'{', b'[', &body).count();
+    if body.len() > DECODED_BYTES_MAX || (is_json && message_count() > FIELDS_MAX) {
         return Err(too_large());
     }
     if !is_json {
@@ -109,7 +111,9 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
     // Unknown fields are ignored, so such a request would succeed and store nothing.
     let has_snake_case = || memchr::memmem::find(&body, b"\"resource_metrics\"").is_some();
     if request.resource_metrics.is_empty() && has_snake_case() {
-        return Err(Problem::bad_request("write the names of fields as in resourceMetrics"));
+        return Err(Problem::bad_request(
+            "field names must be in camelCase, as in resourceMetrics",
+        ));
     }
     Ok(request)
 }

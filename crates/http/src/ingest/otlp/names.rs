@@ -1,4 +1,4 @@
-//! Gives OpenTelemetry's metrics the names that they have in Prometheus, because dashboards expect those:
+//! Translates OpenTelemetry metric names to the Prometheus names that dashboards expect:
 //! `http.server.duration` in `ms` becomes `http_server_duration_milliseconds`.
 //!
 //! The rules are those of <https://opentelemetry.io/docs/specs/otel/compatibility/prometheus_and_openmetrics/>.
@@ -11,12 +11,12 @@ const UNITS: &str = "d=days h=hours min=minutes s=seconds ms=milliseconds us=mic
     TBy=terabytes m=meters V=volts A=amperes J=joules W=watts g=grams Cel=celsius Hz=hertz %=percent 1=";
 
 /// The abbreviations and words for the part of a unit after `/`, as in `By/s`.
-const PERIODS: &str = "s=second m=minute min=minute h=hour d=day w=week mo=month y=year";
+const PER_UNITS: &str = "s=second m=minute min=minute h=hour d=day w=week mo=month y=year";
 
 /// Returns the name of a metric, and its unit in words.
 pub fn prometheus_name(name: &str, unit: &str, kind: MetricType) -> (String, String) {
     let (main, period) = unit.split_once('/').unwrap_or((unit, ""));
-    let (main, period) = (unit_word(main, UNITS), unit_word(period, PERIODS));
+    let (main, period) = (unit_word(main, UNITS), unit_word(period, PER_UNITS));
     let period = if period.is_empty() { period } else { format!("per_{period}") };
     let mut name = sanitized(name).trim_end_matches('_').to_owned();
     if name.is_empty() {

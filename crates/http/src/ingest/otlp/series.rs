@@ -30,7 +30,7 @@ use crate::ingest::batch::{Point, SampleBatch};
 use crate::problem::Problem;
 
 /// The attributes of a resource that become `job` and `instance`.
-const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
+const IDENTITY_KEYS: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
 
 /// The attributes that make up the label `instance` if the resource has no `service.instance.id`. The host name alone
 /// is not enough, because an OpenTelemetry collector reports on many containers of one host.
@@ -45,7 +45,7 @@ const INSTANCE_ATTRIBUTES: [&str; 6] = [
 
 /// The bucket bounds of exponential histograms are 2 to these powers. 2^-10 seconds is about a millisecond, and 2^30
 /// bytes is a GiB.
-const POWERS: RangeInclusive<i32> = -10..=30;
+const EXPONENTS: RangeInclusive<i32> = -10..=30;
 
 type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
@@ -54,8 +54,8 @@ struct ResourceConverter<'a> {
     batch: &'a mut SampleBatch,
     job: String,
     instance: String,
-    /// The number of the current point in the request.
-    number: usize,
+    /// The index of the current point in the request.
+    ordinal: usize,
     newest_ms: u64,
 }
 
@@ -64,7 +64,7 @@ struct PointContext<'a> {
     family: MetricFamily<'a>,
     labels: Labels<'a>,
     ts_ms: u64,
-    has_ended: bool,
+    is_stale: bool,
     /// The start and the end of the point's period if it is a delta, in nanoseconds.
     delta_ns: Option<(u64, u64)>,
 }
@@ -74,31 +74,32 @@ pub(super) fn add(
     decode: impl Fn(&[u8]) -> Result<Metric, Problem>,
     batch: &mut SampleBatch,
 ) -> Result<(), Problem> {
-    let mut number = 0;
+    let mut ordinal = 0;
     for resource_metrics in &request.resource_metrics {
         let attributes = resource_metrics.resource.as_ref().map_or(&[][..], |it| &it.attributes);
-        let find =
-            |key| attributes.iter().find(|it| it.key == key).map(text).filter(|it| !it.is_empty());
-        let [namespace, name, instance] = IDENTITY.map(find);
+        let find = |key| {
+            attributes.iter().find(|it| it.key == key).map(to_text).filter(|it| !it.is_empty())
+        };
+        let [namespace, name, instance] = IDENTITY_KEYS.map(find);
         let job = [namespace, name].into_iter().flatten().collect::<Vec<_>>().join("/");
         let fallback_instance =
             || INSTANCE_ATTRIBUTES.into_iter().filter_map(find).collect::<Vec<_>>().join(":");
         let instance = instance.map_or_else(fallback_instance, Cow::into_owned);
-        let mut converter = ResourceConverter { batch, job, instance, number, newest_ms: 0 };
+        let mut converter = ResourceConverter { batch, job, instance, ordinal, newest_ms: 0 };
         let mut metrics = resource_metrics.scope_metrics.iter().flat_map(|scope| &scope.metrics);
-        metrics.try_for_each(|metric| converter.metric(&decode(metric)?))?;
-        converter.target_info(attributes)?;
-        number = converter.number;
+        metrics.try_for_each(|metric| converter.add_metric(&decode(metric)?))?;
+        converter.add_target_info(attributes)?;
+        ordinal = converter.ordinal;
     }
     Ok(())
 }
 
 /// Converts attributes to labels. If several keys become one name, as `a.b` and `a_b` do, their values are joined with
 /// `;` in the order of the keys, as OpenTelemetry's specification of Prometheus compatibility requires.
-fn labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> {
+fn to_labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> {
     let mut pairs: Vec<_> = attributes.into_iter().map(|it| (sanitized(&it.key), it)).collect();
     pairs.sort_by(|(one, a), (other, b)| (one, &a.key).cmp(&(other, &b.key)));
-    let mut labels: Labels<'a> = pairs.into_iter().map(|(name, it)| (name, text(it))).collect();
+    let mut labels: Labels<'a> = pairs.into_iter().map(|(name, it)| (name, to_text(it))).collect();
     labels.dedup_by(|(name, value), (first, values)| {
         if name == first {
             values.to_mut().extend([";", value]);
@@ -108,28 +109,28 @@ fn labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> 
     labels
 }
 
-fn text(attribute: &KeyValue) -> Cow<'_, str> {
+fn to_text(attribute: &KeyValue) -> Cow<'_, str> {
     match &attribute.value {
         Some(AnyValue { value: Some(any_value::Value::StringValue(text)) }) => text.into(),
-        other => match other.as_ref().and_then(json) {
+        other => match other.as_ref().and_then(to_json) {
             Some(Value::String(text)) => text.into(),
             other => other.map_or("".into(), |it| it.to_string().into()),
         },
     }
 }
 
-fn json(value: &AnyValue) -> Option<Value> {
+fn to_json(value: &AnyValue) -> Option<Value> {
     use any_value::Value::*;
-    let entry = |it: &KeyValue| (it.key.clone(), it.value.as_ref().and_then(json));
+    let entry = |it: &KeyValue| (it.key.clone(), it.value.as_ref().and_then(to_json));
     Some(match value.value.as_ref()? {
         StringValue(text) => text.as_str().into(),
         BoolValue(flag) => (*flag).into(),
         IntValue(number) => (*number).into(),
         DoubleValue(number) => (*number).into(),
         BytesValue(bytes) => BASE64_STANDARD.encode(bytes).into(),
-        ArrayValue(array) => array.values.iter().map(json).collect(),
+        ArrayValue(array) => array.values.iter().map(to_json).collect(),
         KvlistValue(map) => map.values.iter().map(entry).collect(),
-        // Only profiles have the table of strings to which this index refers.
+        // Only profiles have the string table to which this index refers.
         StringValueStrindex(_) => return None,
     })
 }
@@ -138,15 +139,15 @@ fn json(value: &AnyValue) -> Option<Value> {
 /// the count of each. The first bucket also counts all smaller values.
 ///
 /// The original bounds differ from point to point, but `sum by (le)` needs the same bounds in every series.
-fn powers_of_two(point: &ExponentialHistogramDataPoint) -> Vec<(f64, f64)> {
+fn log2_buckets(point: &ExponentialHistogramDataPoint) -> Vec<(f64, f64)> {
     let (offset, counts) =
         point.positive.as_ref().map_or((0, &[][..]), |it| (it.offset, &it.bucket_counts));
-    let mut buckets: Vec<_> = POWERS.map(|power| (f64::from(power).exp2(), 0.0)).collect();
+    let mut buckets: Vec<_> = EXPONENTS.map(|power| (f64::from(power).exp2(), 0.0)).collect();
     buckets[0].1 =
         (point.count as f64 - counts.iter().map(|count| *count as f64).sum::<f64>()).max(0.0);
     for (index, count) in (i64::from(offset)..).zip(counts) {
         let power = ((index + 1) as f64 / f64::from(point.scale).exp2()).ceil();
-        if let Some((_, sum)) = buckets.get_mut((power - f64::from(*POWERS.start())) as usize) {
+        if let Some((_, sum)) = buckets.get_mut((power - f64::from(*EXPONENTS.start())) as usize) {
             *sum += *count as f64;
         }
     }
@@ -154,7 +155,7 @@ fn powers_of_two(point: &ExponentialHistogramDataPoint) -> Vec<(f64, f64)> {
 }
 
 impl ResourceConverter<'_> {
-    fn metric(&mut self, metric: &Metric) -> Result<(), Problem> {
+    fn add_metric(&mut self, metric: &Metric) -> Result<(), Problem> {
         let Some(data) = &metric.data else { return Ok(()) };
         let kind = match data {
             Data::Sum(Sum { is_monotonic: true, .. }) => MetricType::Counter,
@@ -176,9 +177,9 @@ impl ResourceConverter<'_> {
         };
         let context = |attributes, (start, nanos): (u64, u64), flags: u32| PointContext {
             family,
-            labels: labels(attributes),
+            labels: to_labels(attributes),
             ts_ms: nanos / 1_000_000,
-            has_ended: flags & DataPointFlags::NoRecordedValueMask as u32 != 0,
+            is_stale: flags & DataPointFlags::NoRecordedValueMask as u32 != 0,
             delta_ns: (temporality == AggregationTemporality::Delta as i32)
                 .then_some((start, nanos)),
         };
@@ -191,11 +192,11 @@ impl ResourceConverter<'_> {
                         AsDouble(number) => number,
                         AsInt(number) => number as f64,
                     });
-                    match value.or(context.has_ended.then_some(f64::NAN)) {
+                    match value.or(context.is_stale.then_some(f64::NAN)) {
                         Some(value) if value < 0.0 && kind == MetricType::Counter => {
                             self.reject(&context, "a monotonic sum cannot be negative");
                         }
-                        Some(value) => self.point(&context, [("", None, value)])?,
+                        Some(value) => self.add_point(&context, [("", None, value)])?,
                         None => self.reject(&context, "a point needs asDouble or asInt"),
                     }
                 }
@@ -211,14 +212,14 @@ impl ResourceConverter<'_> {
                     }
                     let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
                     let buckets = buckets.map(|(bound, n)| (*bound, *n as f64));
-                    self.histogram(&context, buckets, it.count, it.sum)?;
+                    self.add_histogram(&context, buckets, it.count, it.sum)?;
                 }
             }
             Data::ExponentialHistogram(histogram) => {
                 for it in &histogram.data_points {
                     let period = (it.start_time_unix_nano, it.time_unix_nano);
                     let context = context(&it.attributes, period, it.flags);
-                    self.histogram(&context, powers_of_two(it).into_iter(), it.count, it.sum)?;
+                    self.add_histogram(&context, log2_buckets(it).into_iter(), it.count, it.sum)?;
                 }
             }
             Data::Summary(summary) => {
@@ -228,7 +229,7 @@ impl ResourceConverter<'_> {
                     let quantiles =
                         quantiles.map(|it| ("", Some(("quantile", it.quantile)), it.value));
                     let totals = [("_sum", None, it.sum), ("_count", None, it.count as f64)];
-                    self.point(&context, quantiles.chain(totals))?;
+                    self.add_point(&context, quantiles.chain(totals))?;
                 }
             }
         }
@@ -236,12 +237,12 @@ impl ResourceConverter<'_> {
     }
 
     fn reject(&mut self, context: &PointContext<'_>, reason: &str) {
-        self.number += 1;
-        self.batch.rejections.add(reason, context.family.name, [self.number]);
+        self.ordinal += 1;
+        self.batch.rejections.add(reason, context.family.name, [self.ordinal]);
     }
 
     /// Adds a histogram. Each bucket is given as its upper bound and its count, which is not cumulative.
-    fn histogram(
+    fn add_histogram(
         &mut self,
         context: &PointContext<'_>,
         buckets: impl Iterator<Item = (f64, f64)>,
@@ -249,31 +250,31 @@ impl ResourceConverter<'_> {
         sum: Option<f64>,
     ) -> Result<(), Problem> {
         let finite =
-            buckets.filter(|(bound, _)| bound.is_finite()).scan(0.0, |total, (bound, own)| {
-                *total += own;
+            buckets.filter(|(bound, _)| bound.is_finite()).scan(0.0, |total, (bound, n)| {
+                *total += n;
                 Some((bound, *total))
             });
         let buckets = finite.chain([(f64::INFINITY, count as f64)]);
         let buckets = buckets.map(|(bound, count)| ("_bucket", Some(("le", bound)), count));
         let totals =
             [("_count", None, count as f64)].into_iter().chain(sum.map(|sum| ("_sum", None, sum)));
-        self.point(context, buckets.chain(totals))
+        self.add_point(context, buckets.chain(totals))
     }
 
     /// Adds the samples of one point. Each sample is given as a suffix for the metric's name, an optional extra label,
     /// and a value.
-    fn point(
+    fn add_point(
         &mut self,
         context: &PointContext<'_>,
         samples: impl IntoIterator<Item = (&'static str, Option<(&'static str, f64)>, f64)>,
     ) -> Result<(), Problem> {
         let PointContext { family, ts_ms, .. } = *context;
-        (self.number, self.newest_ms) = (self.number + 1, self.newest_ms.max(ts_ms));
+        (self.ordinal, self.newest_ms) = (self.ordinal + 1, self.newest_ms.max(ts_ms));
         // The name is checked before it is copied for each sample.
         if !(1..DESCRIPTION_BYTES_MAX).contains(&family.name.len()) {
             let error =
                 if family.name.is_empty() { SeriesError::NoName } else { SeriesError::TooLong };
-            self.batch.rejections.add(&error.to_string(), family.name, [self.number]);
+            self.batch.rejections.add(&error.to_string(), family.name, [self.ordinal]);
             return Ok(());
         }
         for (suffix, extra_label, value) in samples {
@@ -289,17 +290,17 @@ impl ResourceConverter<'_> {
             let delta = context.delta_ns.map(|(start, end)| {
                 crc32c::crc32c([start, end, value.to_bits()].map(u64::to_le_bytes).as_flattened())
             });
-            let value = Some(value).filter(|_| !context.has_ended);
-            let point = Point { ts_ms, value, number: self.number, delta };
+            let value = Some(value).filter(|_| !context.is_stale);
+            let point = Point { ts_ms, value, ordinal: self.ordinal, delta };
             self.batch.add(MetricFamily { name: &name, unit, ..family }, labels, vec![point])?;
         }
         Ok(())
     }
 
     /// Adds the series that describes the resource. Long attributes, such as a command line, are left out.
-    fn target_info(&mut self, attributes: &[KeyValue]) -> Result<(), Problem> {
+    fn add_target_info(&mut self, attributes: &[KeyValue]) -> Result<(), Problem> {
         let mut labels =
-            labels(attributes.iter().filter(|it| !IDENTITY.contains(&it.key.as_str())));
+            to_labels(attributes.iter().filter(|it| !IDENTITY_KEYS.contains(&it.key.as_str())));
         labels.sort_by_key(|(name, value)| name.len() + value.len());
         let mut bytes = 0;
         labels.retain(|(name, value)| {
@@ -311,7 +312,7 @@ impl ResourceConverter<'_> {
         }
         let family = MetricFamily { name: "target_info", kind: MetricType::Gauge, unit: "" };
         let ts_ms = self.newest_ms;
-        let context = PointContext { family, labels, ts_ms, has_ended: false, delta_ns: None };
-        self.point(&context, [("", None, 1.0)])
+        let context = PointContext { family, labels, ts_ms, is_stale: false, delta_ns: None };
+        self.add_point(&context, [("", None, 1.0)])
     }
 }

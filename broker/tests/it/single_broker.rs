@@ -8,7 +8,7 @@ use crate::support::load::LoadGenerator;
 use crate::support::{corrupt, wait_until};
 
 #[test]
-fn a_shutdown_under_load_loses_and_repeats_no_record() {
+fn a_shutdown_under_load_loses_and_duplicates_no_record() {
     let mut cluster = Cluster::start(1, &[]);
     let load = LoadGenerator::start(&cluster.clients());
     for _ in 0..3 {
@@ -23,7 +23,7 @@ fn a_shutdown_under_load_loses_and_repeats_no_record() {
 }
 
 #[test]
-fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
+fn a_broker_that_has_deleted_old_records_grows_to_a_cluster_under_load() {
     // The retention limit is high enough to keep all records that the test's clients produce.
     let flags = [
         "--partitions=1",
@@ -32,11 +32,11 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
         "--compression=none",
     ];
     let mut cluster = Cluster::start(1, &flags);
-    let mut nc = cluster.nc(1);
+    let mut line_client = cluster.connect(1);
     let old = format!("PRODUCE|old|k|{}", "x".repeat(500_000));
-    (0..72).for_each(|_| nc.acked(&old));
+    (0..72).for_each(|_| line_client.acked(&old));
     wait_until("old records are deleted", || {
-        nc.listing("FETCH|#|0|0|1|0")[0].starts_with("ERR|offset_out_of_range|")
+        line_client.listing("FETCH|#|0|0|1|0")[0].starts_with("ERR|offset_out_of_range|")
     });
     let load = LoadGenerator::start(&cluster.clients());
     for id in [2, 3] {
@@ -54,17 +54,17 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     load.wait_for_more(50);
     let clients = load.stop();
     cluster.kill(1);
-    let [second, third] = [2, 3].map(|id| read_records(&mut cluster.nc(id), 72));
+    let [second, third] = [2, 3].map(|id| read_records(&mut cluster.connect(id), 72));
     assert_same(&second, &third);
     clients.iter().for_each(|client| client.check(&second));
 }
 
 #[test]
-fn a_broker_whose_only_replica_is_corrupt_gets_no_other_broker() {
+fn no_broker_is_added_while_the_only_replica_is_corrupt() {
     let mut cluster = Cluster::start(1, &["--partitions=1"]);
-    let mut nc = cluster.nc(1);
+    let mut client = cluster.connect(1);
     for payload in ["first", "damaged payload", "last"] {
-        nc.acked(&format!("PRODUCE|t|k|{payload}"));
+        client.acked(&format!("PRODUCE|t|k|{payload}"));
     }
     cluster.kill(1);
     let segment = cluster.data_dir(1).join("partition_0.log/00000000000000000000.log");
@@ -73,5 +73,5 @@ fn a_broker_whose_only_replica_is_corrupt_gets_no_other_broker() {
     let peer = cluster.plan([2]).to_string();
     let (status, text) = cluster.post(1, "/cluster/add", &json!({ "id": 2, "peer": peer }));
     assert!(status == 409 && text.contains(&segment.display().to_string()), "{status} {text}");
-    assert!(cluster.nc(1).request("PRODUCE|t|k|goes on").starts_with("ACK|t|3|"));
+    assert!(cluster.connect(1).request("PRODUCE|t|k|goes on").starts_with("ACK|t|3|"));
 }

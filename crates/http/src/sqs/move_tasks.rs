@@ -1,7 +1,7 @@
-//! Move tasks, which bring the messages of a dead-letter queue back.
+//! Message move tasks, which redrive a dead-letter queue.
 //!
-//! A task calls the store's `redrive`, which marks all waiting messages at once. So a task has no rate limit and cannot
-//! be cancelled. The source queue remembers its last task in a label. That task is reported as running while the queue
+//! A task calls the store's `redrive`, which marks all ready messages at once. So a task has no rate limit and cannot
+//! be cancelled. The source queue stores its last task in a label. That task is reported as running while the queue
 //! has moving messages.
 
 use aklight_common::queue::{QueueName, QueueSettings, QueueView};
@@ -13,7 +13,7 @@ use super::error::{SqsError, SqsErrorCode};
 use super::names;
 use super::request::{SqsRequest, SqsResult, json_response};
 
-const LABEL: &str = "last-move-task";
+const TASK_LABEL: &str = "last-move-task";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -36,18 +36,19 @@ impl MoveTask {
     }
 }
 
-/// Handles `StartMessageMoveTask`, which moves the waiting messages of a dead-letter queue back, or to another queue.
-pub(super) async fn start(call: &SqsRequest<'_>) -> SqsResult {
-    let MoveTaskRequest { source_arn, destination_arn } = call.read()?;
-    let source = call.store.queue(find(call, "SourceArn", &source_arn).await?.name);
+/// Handles `StartMessageMoveTask`, which redrives the ready messages of a dead-letter queue to their source, or to
+/// another queue.
+pub(super) async fn start(request: &SqsRequest<'_>) -> SqsResult {
+    let MoveTaskRequest { source_arn, destination_arn } = request.read()?;
+    let source = request.store.queue(find_queue(request, "SourceArn", &source_arn).await?.name);
     let to = match destination_arn.filter(|arn| !arn.is_empty()) {
-        Some(arn) => Some(find(call, "DestinationArn", &arn).await?.name),
+        Some(arn) => Some(find_queue(request, "DestinationArn", &arn).await?.name),
         None => None,
     };
-    let started_ms = call.store.now_us() / 1000;
+    let started_ms = request.store.now_us() / 1000;
     let task = MoveTask { started_ms, messages: source.redrive(to.clone()).await?, to };
     let save = |settings: &mut QueueSettings| {
-        settings.labels.insert(LABEL.to_owned(), json!(task).to_string());
+        settings.labels.insert(TASK_LABEL.to_owned(), json!(task).to_string());
         Ok(())
     };
     let mut saved = source.configure(save).await;
@@ -64,14 +65,16 @@ pub(super) async fn start(call: &SqsRequest<'_>) -> SqsResult {
 }
 
 /// Handles `ListMessageMoveTasks`, which shows the progress of move tasks. Only the last task of a queue is known.
-pub(super) async fn list(call: &SqsRequest<'_>) -> SqsResult {
-    let source = find(call, "SourceArn", &call.read::<MoveTaskRequest>()?.source_arn).await?;
-    let task = source.settings.labels.get(LABEL).and_then(|json| serde_json::from_str(json).ok());
+pub(super) async fn list(request: &SqsRequest<'_>) -> SqsResult {
+    let source =
+        find_queue(request, "SourceArn", &request.read::<MoveTaskRequest>()?.source_arn).await?;
+    let task =
+        source.settings.labels.get(TASK_LABEL).and_then(|json| serde_json::from_str(json).ok());
     let results = task.map(|task: MoveTask| {
         let remaining = source.counts.moving.min(task.messages);
         let mut result = json!({
             "Status": if remaining == 0 { "COMPLETED" } else { "RUNNING" },
-            "SourceArn": call.arn(source.name.as_str()),
+            "SourceArn": request.arn(source.name.as_str()),
             "StartedTimestamp": task.started_ms,
             "ApproximateNumberOfMessagesToMove": task.messages,
             "ApproximateNumberOfMessagesMoved": task.messages - remaining,
@@ -80,18 +83,22 @@ pub(super) async fn list(call: &SqsRequest<'_>) -> SqsResult {
             result["TaskHandle"] = task.handle(&source.name).into();
         }
         if let Some(to) = task.to {
-            result["DestinationArn"] = call.arn(to.as_str()).into();
+            result["DestinationArn"] = request.arn(to.as_str()).into();
         }
         result
     });
     json_response(&json!({"Results": results.as_slice()}))
 }
 
-async fn find(call: &SqsRequest<'_>, parameter: &str, arn: &str) -> Result<QueueView, SqsError> {
+async fn find_queue(
+    request: &SqsRequest<'_>,
+    parameter: &str,
+    arn: &str,
+) -> Result<QueueView, SqsError> {
     let name = names::parse_queue_arn(arn);
     let name = name
         .ok_or_else(|| SqsError::invalid_value(parameter, arn, "It must be the ARN of a queue"))?;
-    call.store.queue(name).view().await?.ok_or_else(|| {
+    request.store.queue(name).view().await?.ok_or_else(|| {
         let text = format!("The queue in {parameter} does not exist.");
         SqsError::new(SqsErrorCode::ResourceNotFoundException, text)
     })

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aklight_app::ports;
-use aklight_auth::{AUDIT_TOPIC, IssuedCertificate, ROOT, SECRET_FILE, Secrets};
+use aklight_auth::{AUDIT_TOPIC, ClusterSecrets, IssuedCertificate, ROOT, SECRET_FILE};
 use aklight_common::tls::BROKER_NAME;
 use aklight_store::transport::{Peer, PeerError, RpcKind};
 use aklight_testkit::FetchedRecord;
@@ -26,11 +26,11 @@ use crate::support::auth::{read_secrets, request_with_key, root_key};
 use crate::support::cluster::Cluster;
 use crate::support::load::LoadGenerator;
 use crate::support::peer_client::{
-    TestPeerClient, assert_unharmed, cluster_id, kinds, peers, vote_request,
+    TestPeerClient, assert_healthy, cluster_id, peers, rpc_kinds, vote_request,
 };
 use crate::support::{BrokerProcess, LineClient, TIMEOUT, get, start_broker, try_http, wait_until};
 
-const SERVES: &str = "serves clients on ";
+const READY_LOG_TEXT: &str = "serves clients on ";
 
 /// Returns a new directory, and the path of a secret in it.
 fn secret_dir() -> (TempDir, PathBuf) {
@@ -44,13 +44,13 @@ fn text(path: &Path) -> &str {
 }
 
 /// Writes a file of secrets in place, as an editor does.
-fn write(file: &Path, secrets: &[&Secrets]) {
+fn write_secrets(file: &Path, secrets: &[&ClusterSecrets]) {
     fs::write(file, secrets.iter().map(|one| one.text()).collect::<String>()).expect("written");
     fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("closed");
 }
 
 /// Returns the settings of a client that trusts the authority of `trusted`, and perhaps presents a certificate.
-fn client(trusted: &Secrets, own: Option<IssuedCertificate>) -> Arc<ClientConfig> {
+fn client_config(trusted: &ClusterSecrets, own: Option<IssuedCertificate>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
     let builder = builder.with_safe_default_protocol_versions().expect("versions");
     let builder = builder.with_root_certificates(trusted.root_store());
@@ -64,8 +64,12 @@ fn client(trusted: &Secrets, own: Option<IssuedCertificate>) -> Arc<ClientConfig
 struct TlsClient(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
 impl TlsClient {
-    fn connect(address: SocketAddr, name: &'static str, trusted: &Secrets) -> io::Result<Self> {
-        Self::with_config(address, name, client(trusted, None))
+    fn connect(
+        address: SocketAddr,
+        name: &'static str,
+        trusted: &ClusterSecrets,
+    ) -> io::Result<Self> {
+        Self::with_config(address, name, client_config(trusted, None))
     }
 
     fn with_config(
@@ -129,7 +133,7 @@ impl TlsClient {
     }
 }
 
-fn auth(secrets: &Secrets) -> String {
+fn auth_line(secrets: &ClusterSecrets) -> String {
     format!("AUTH|{}", secrets.key(ROOT, 0))
 }
 
@@ -140,13 +144,14 @@ fn a_broker_on_loopback_requires_authentication_only_if_configured() {
     broker.connect().acked("PRODUCE|t|k|v");
     assert!(get(broker.http, "/debug/events").1.contains("authentication is off"));
     assert!(!file.exists());
-    let error = TlsClient::connect(broker.address, BROKER_NAME, &Secrets::random()).map(drop);
+    let error =
+        TlsClient::connect(broker.address, BROKER_NAME, &ClusterSecrets::random()).map(drop);
     assert!(error.expect_err("no certificate").to_string().contains("HandshakeFailure"));
     broker.terminate();
 
     let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
-    assert_eq!(broker.connect().request(&auth(&read_secrets(dir.path()))), "OK");
+    assert_eq!(broker.connect().request(&auth_line(&read_secrets(dir.path()))), "OK");
     broker.terminate();
 
     let broker = BrokerProcess::start(dir.path());
@@ -192,7 +197,7 @@ fn no_link_is_printed_once_there_is_a_user() {
 }
 
 #[test]
-fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
+fn a_cluster_member_does_not_start_without_a_required_secret() {
     let (dir, file) = secret_dir();
     let both = format!("1@{},2@127.0.0.1:1", ports::reserve(0).expect("a port"));
     for flags in [
@@ -227,7 +232,7 @@ fn tls_and_plain_text_share_a_port() {
     let (dir, file) = secret_dir();
     let broker = BrokerProcess::start_with(dir.path(), &["--cluster-secret-file", text(&file)]);
     let secrets = read_secrets(dir.path());
-    let mut silent = broker.connect();
+    let mut idle = broker.connect();
     // A client that stalls in its handshake delays nobody.
     let mut stalled = broker.connect();
     stalled.send_bytes(&[22, 3, 1]);
@@ -245,10 +250,10 @@ fn tls_and_plain_text_share_a_port() {
 
     // The end of the handshake and a long command arrive together.
     let name = ServerName::try_from(BROKER_NAME).expect("a name");
-    let mut eager = ClientConnection::new(client(&secrets, None), name).expect("settings");
+    let mut eager = ClientConnection::new(client_config(&secrets, None), name).expect("settings");
     let (mut socket, mut bytes) = (broker.connect().socket, Vec::new());
     writeln!(eager.writer(), "PRODUCE|t|k|{}", &long[..20_000]).expect("buffered");
-    eager.write_tls(&mut socket).expect("the greeting is sent");
+    eager.write_tls(&mut socket).expect("the ClientHello is sent");
     while eager.is_handshaking() {
         assert!(eager.read_tls(&mut socket).expect("the broker responds") > 0);
         eager.process_new_packets().expect("a handshake");
@@ -257,15 +262,15 @@ fn tls_and_plain_text_share_a_port() {
     socket.write_all(&bytes).expect("the broker reads");
     assert!(TlsClient(BufReader::new(StreamOwned::new(eager, socket))).line().starts_with("ACK|"));
 
-    // A ClientHello that announces 16 KiB is cut off before it is complete.
-    let mut greedy = broker.connect();
-    greedy.send_bytes(&[&[22, 3, 1, 0x40, 0][..], &[1; 9000]].concat());
+    // A ClientHello that announces 16 KiB is rejected before it is complete.
+    let mut oversized = broker.connect();
+    oversized.send_bytes(&[&[22, 3, 1, 0x40, 0][..], &[1; 9000]].concat());
     let began = std::time::Instant::now();
-    let _ = greedy.socket.read_to_end(&mut Vec::new());
+    let _ = oversized.socket.read_to_end(&mut Vec::new());
     assert!(began.elapsed().as_secs() < 8, "only the time limit ended it");
 
     assert!(broker.terminate().success());
-    while silent.line().is_some() {}
+    while idle.line().is_some() {}
 }
 
 #[test]
@@ -298,7 +303,7 @@ fn topics_and_queues_are_served_over_https() {
     assert_eq!(connect().request(&format!("GET {topic}"), "wrong", "").0, 401);
     assert_eq!(stream.request(&format!("GET {topic}"), &key, "").0, 200);
     assert!(stream.events().expect("an event").contains("event: hello"));
-    // The long text needs many records of TLS, and its end must not stay in a buffer.
+    // The long text needs many TLS records, and its end must not stay in a buffer.
     for data in ["short".to_owned(), "x".repeat(900_000)] {
         let body = json!({"data": data}).to_string();
         client.json(&format!("POST {topic}"), &key, &body);
@@ -324,7 +329,7 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
         format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
     };
     // The certificate authorities of two other clusters stand in for public authorities.
-    let (first, second) = (Secrets::random(), Secrets::random());
+    let (first, second) = (ClusterSecrets::random(), ClusterSecrets::random());
     let [first_cert, second_cert] =
         [&first, &second].map(|by| by.issue_certificate(&["localhost".to_owned()], 0));
     let put_certificate =
@@ -334,10 +339,11 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     put_certificate(&first_cert).and(put_key(&first_cert)).expect("written");
     let flags = ["--require-auth", "--tls-cert", text(&certificate), "--tls-key", text(&key)];
     let broker = BrokerProcess::start_with(dir.path(), &flags);
-    let connect = |name, trusted: &Secrets| TlsClient::connect(broker.address, name, trusted);
+    let connect =
+        |name, trusted: &ClusterSecrets| TlsClient::connect(broker.address, name, trusted);
     let old = read_secrets(dir.path());
     let mut open = connect("localhost", &first).expect("the user's certificate");
-    assert_eq!(open.send_line(&auth(&old)), "OK");
+    assert_eq!(open.send_line(&auth_line(&old)), "OK");
     connect(BROKER_NAME, &old).expect("the cluster's certificate");
 
     put_certificate(&second_cert).expect("written");
@@ -352,11 +358,14 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     fs::write(&file, "half a li").expect("written");
     broker.wait_for_log("the previous settings stay in use");
     assert!(open.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
-    let new = Secrets::random();
-    write(&file, &[&new]);
+    let new = ClusterSecrets::random();
+    write_secrets(&file, &[&new]);
     broker.wait_for_log("secret was read again");
     assert!(open.line().starts_with("ERR|unauthorized|"));
-    assert_eq!(connect(BROKER_NAME, &new).expect("a new certificate").send_line(&auth(&new)), "OK");
+    assert_eq!(
+        connect(BROKER_NAME, &new).expect("a new certificate").send_line(&auth_line(&new)),
+        "OK"
+    );
 }
 
 /// Adds TLS to the plain connections of a [`TestPeerClient`].
@@ -371,36 +380,36 @@ impl TlsTunnels {
     fn to(&self, to: &Peer, config: Arc<ClientConfig>) -> Peer {
         let listener =
             self.0.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
-        let near = Peer { id: to.id, address: listener.local_addr().expect("bound").to_string() };
-        let far = to.address.clone();
+        let local = Peer { id: to.id, address: listener.local_addr().expect("bound").to_string() };
+        let remote = to.address.clone();
         self.0.spawn(async move {
             while let Ok((mut plain, _)) = listener.accept().await {
-                let (far, connector) = (far.clone(), TlsConnector::from(config.clone()));
+                let (remote, connector) = (remote.clone(), TlsConnector::from(config.clone()));
                 tokio::spawn(async move {
                     let name = ServerName::try_from(BROKER_NAME).expect("a name");
-                    let socket = tokio::net::TcpStream::connect(far).await?;
+                    let socket = tokio::net::TcpStream::connect(remote).await?;
                     socket.set_nodelay(true).and(plain.set_nodelay(true))?;
                     let mut tls = connector.connect(name, socket).await?;
                     tokio::io::copy_bidirectional(&mut plain, &mut tls).await
                 });
             }
         });
-        near
+        local
     }
 }
 
 /// Requests the status of a broker in the name of another member.
-fn status(peer_client: &TestPeerClient, at: &Peer) -> Result<(), PeerError> {
-    let message = peer_client.envelope(at.id.0 % 3 + 1, at.id.0, 0, RpcKind::Status, b"");
-    peer_client.call(at, message).map(drop)
+fn status(peer_client: &TestPeerClient, target: &Peer) -> Result<(), PeerError> {
+    let message = peer_client.envelope(target.id.0 % 3 + 1, target.id.0, 0, RpcKind::Status, b"");
+    peer_client.call(target, message).map(drop)
 }
 
 /// Returns the records of a pattern as [`Cluster::records`] does. Audit log entries leave gaps in their offsets.
-fn records(mut nc: LineClient, pattern: &str) -> Vec<(u32, u64, String)> {
+fn records(mut client: LineClient, pattern: &str) -> Vec<(u32, u64, String)> {
     let mut records = Vec::new();
     for partition in 0..2 {
         for FetchedRecord { topic, offset, key, payload } in
-            nc.fetch_all(pattern, partition, 0, 1000)
+            client.fetch_all(pattern, partition, 0, 1000)
         {
             records.push((partition, offset, format!("{topic}|{key}|{payload}")));
         }
@@ -411,7 +420,7 @@ fn records(mut nc: LineClient, pattern: &str) -> Vec<(u32, u64, String)> {
 fn assert_nothing_is_lost(cluster: &Cluster, load: LoadGenerator) {
     let acks = load.stop();
     for id in cluster.ids() {
-        let stored = records(cluster.nc(id), "load/#");
+        let stored = records(cluster.connect(id), "load/#");
         acks.iter().for_each(|acks| acks.check(&stored));
     }
 }
@@ -419,21 +428,21 @@ fn assert_nothing_is_lost(cluster: &Cluster, load: LoadGenerator) {
 #[test]
 fn the_secret_is_rotated_while_records_are_produced() {
     let (_dir, file) = secret_dir();
-    let (old, new) = (Secrets::random(), Secrets::random());
+    let (old, new) = (ClusterSecrets::random(), ClusterSecrets::random());
     // Each broker reads its own copy of the secret file, so the test decides which broker sees a change first.
     let mut cluster = Cluster::planned(3, &[]);
     let copy = |id: u64| file.with_extension(id.to_string());
     for id in cluster.ids() {
-        write(&copy(id), &[&old]);
+        write_secrets(&copy(id), &[&old]);
         cluster.set_flags(&["--cluster-secret-file", text(&copy(id))]);
         cluster.spawn(id);
     }
-    cluster.ids().into_iter().for_each(|id| drop(cluster.process(id).wait_for_log(SERVES)));
+    cluster.ids().into_iter().for_each(|id| drop(cluster.process(id).wait_for_log(READY_LOG_TEXT)));
     cluster.wait_until_ready();
     let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), TlsTunnels::new());
-    let both = Secrets::parse(&(old.text() + &new.text())).expect("two secrets");
-    let signed_by = |by: &Secrets| {
-        tunnels.to(&peers(&cluster)[0], client(&both, Some(by.issue_certificate(&[], 0))))
+    let both = ClusterSecrets::parse(&(old.text() + &new.text())).expect("two secrets");
+    let signed_by = |by: &ClusterSecrets| {
+        tunnels.to(&peers(&cluster)[0], client_config(&both, Some(by.issue_certificate(&[], 0))))
     };
     let (with_old, with_new) = (signed_by(&old), signed_by(&new));
     status(&peer_client, &with_old).expect("a member");
@@ -443,7 +452,7 @@ fn the_secret_is_rotated_while_records_are_produced() {
     for lines in [&[&old, &new][..], &[&new, &old], &[&new]] {
         status(&peer_client, &with_old).expect("its connection is still open");
         for id in cluster.ids() {
-            write(&copy(id), lines);
+            write_secrets(&copy(id), lines);
             cluster.process(id).wait_for_log("secret was read again");
             load.wait_for_more(20);
         }
@@ -456,23 +465,23 @@ fn the_secret_is_rotated_while_records_are_produced() {
 
 #[test]
 fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
-    let ((_dir, file), secrets) = (secret_dir(), Secrets::random());
-    write(&file, &[&secrets]);
+    let ((_dir, file), secrets) = (secret_dir(), ClusterSecrets::random());
+    write_secrets(&file, &[&secrets]);
     let cluster = Cluster::start(3, &["--cluster-secret-file", text(&file)]);
     // The attacker knows everything but the secret, and claims to be a member.
     let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), TlsTunnels::new());
     let load = LoadGenerator::start(&cluster.clients());
-    for at in peers(&cluster) {
-        let with = |own: Option<&Secrets>| {
-            tunnels.to(&at, client(&secrets, own.map(|by| by.issue_certificate(&[], 0))))
+    for target in peers(&cluster) {
+        let with = |own: Option<&ClusterSecrets>| {
+            tunnels.to(&target, client_config(&secrets, own.map(|by| by.issue_certificate(&[], 0))))
         };
         let member = with(Some(&secrets));
         status(&peer_client, &member).expect("only the certificate makes the difference");
-        let from = at.id.0 % 3 + 1;
-        for route in [at.clone(), with(None), with(Some(&Secrets::random()))] {
-            for kind in kinds() {
+        let from = target.id.0 % 3 + 1;
+        for route in [target.clone(), with(None), with(Some(&ClusterSecrets::random()))] {
+            for kind in rpc_kinds() {
                 let message =
-                    peer_client.envelope(from, at.id.0, 1, kind, &vote_request(u64::MAX, from));
+                    peer_client.envelope(from, target.id.0, 1, kind, &vote_request(u64::MAX, from));
                 // A handler would respond with a body or with `Refused`.
                 for response in [
                     peer_client.call(&route, message.clone()),
@@ -486,20 +495,20 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     }
 
     // The flood is larger than all limits of the port. Half of its connections stall in the handshake.
-    let at = &peers(&cluster)[0];
-    let member = client(&secrets, Some(secrets.issue_certificate(&[], 0)));
+    let target = &peers(&cluster)[0];
+    let member = client_config(&secrets, Some(secrets.issue_certificate(&[], 0)));
     let mut before =
         TlsClient::with_config(cluster.peer(1), BROKER_NAME, member.clone()).expect("a handshake");
     before.0.fill_buf().expect("the settings of HTTP/2");
     let flood: Vec<_> = (0..400)
         .map(|number| {
-            let mut socket = TcpStream::connect(&at.address).expect("it listens");
+            let mut socket = TcpStream::connect(&target.address).expect("it listens");
             // The broker may have closed the connection already.
             let _ = socket.write_all(&[22, 3, 1][..number % 2 * 3]);
             socket
         })
         .collect();
-    let after = tunnels.to(at, member);
+    let after = tunnels.to(target, member);
     wait_until("a member connects during the flood", || status(&peer_client, &after).is_ok());
     before.0.get_ref().sock.set_nonblocking(true).expect("set");
     let end = before.0.read_to_end(&mut Vec::new()).expect_err("the connection is open");
@@ -507,10 +516,10 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     load.wait_for_more(50);
     drop(flood);
 
-    assert_unharmed(&cluster);
+    assert_healthy(&cluster);
     assert_nothing_is_lost(&cluster, load);
-    wait_until("all three ways are in the audit log", || {
-        let entries = format!("{:?}", records(cluster.nc(1), AUDIT_TOPIC));
+    wait_until("all three reasons are in the audit log", || {
+        let entries = format!("{:?}", records(cluster.connect(1), AUDIT_TOPIC));
         let reasons = ["it sent plain text", "it has no certificate", "it has another secret"];
         reasons.iter().all(|reason| entries.contains(reason))
     });
@@ -523,7 +532,7 @@ fn brokers_whose_secrets_differ_report_it() {
     cluster.spawn(3);
     for id in [1, 2] {
         let copy = file.with_extension(id.to_string());
-        write(&copy, &[&Secrets::random()]);
+        write_secrets(&copy, &[&ClusterSecrets::random()]);
         cluster.set_flags(&["--cluster-secret-file", text(&copy)]);
         cluster.spawn(id);
     }
@@ -540,20 +549,20 @@ fn brokers_whose_secrets_differ_report_it() {
 
 #[test]
 fn a_cluster_gets_its_secret_in_two_rolling_restarts() {
-    let ((_dir, file), secrets) = (secret_dir(), Secrets::random());
-    write(&file, &[&secrets]);
+    let ((_dir, file), secrets) = (secret_dir(), ClusterSecrets::random());
+    write_secrets(&file, &[&secrets]);
     let mut cluster = Cluster::start(3, &[]);
     let load = LoadGenerator::start(&cluster.clients());
     let with_secret = ["--insecure", "--cluster-secret-file", text(&file)];
-    for (flags, takes_plain) in [(&with_secret[..], true), (&with_secret[1..], false)] {
+    for (flags, accepts_plaintext) in [(&with_secret[..], true), (&with_secret[1..], false)] {
         cluster.set_flags(flags);
-        for at in peers(&cluster) {
-            cluster.stop(at.id.0);
-            cluster.start_one(at.id.0);
+        for target in peers(&cluster) {
+            cluster.stop(target.id.0);
+            cluster.start_one(target.id.0);
             cluster.wait_until_ready();
             load.wait_for_more(20);
             let plain_client = TestPeerClient::new(cluster_id(&cluster));
-            assert_eq!(status(&plain_client, &at).is_ok(), takes_plain);
+            assert_eq!(status(&plain_client, &target).is_ok(), accepts_plaintext);
         }
     }
     assert_nothing_is_lost(&cluster, load);

@@ -1,17 +1,17 @@
-//! Marks the series that have received samples out of order.
+//! Tracks the time range of a series' out-of-order samples.
 //!
-//! Readers assume that a series' records are ordered by the time of their samples. Once that is not so, each further
+//! Readers assume that a series' records are ordered by timestamp. After an out-of-order sample, each further
 //! record of the series begins with `"backfill":"MAX FROM RECEIVED"`, so that the newest record shows where to look.
 
 use aklight_common::metrics::field;
 
-/// The greatest time that is accepted in the field, in Unix milliseconds. Sums of such times do not overflow.
+/// The highest timestamp that is accepted in the field, in Unix milliseconds. Sums of such times do not overflow.
 const MS_MAX: i64 = 1_000_000_000_000_000;
 
 /// The out-of-order samples of a series. All times are Unix milliseconds.
 #[derive(Clone, Copy)]
-pub(crate) struct BackfillMarker {
-    /// The greatest time of any sample of the series.
+pub(crate) struct OutOfOrderRange {
+    /// The highest timestamp in the series.
     pub(crate) max_ms: i64,
     /// The time of the oldest out-of-order sample.
     pub(crate) from_ms: i64,
@@ -19,7 +19,7 @@ pub(crate) struct BackfillMarker {
     pub(crate) received_ms: i64,
 }
 
-impl BackfillMarker {
+impl OutOfOrderRange {
     /// Reads the field from a payload. Returns `None` if it is missing or not valid.
     pub(crate) fn from_payload(payload: &[u8]) -> Option<Self> {
         let text = payload.starts_with(b"{\"backfill\"").then(|| field(payload, "backfill"))??;

@@ -16,11 +16,11 @@ use crate::container_metrics::{parse_payload, readable_pattern};
 
 endpoint!(
     /// Returns the rules of all consumers, each with its alerts that are pending or firing.
-    rules, rules_form, "/api/v1/rules", RulesParams, all_rules
+    rules, rules_form, "/api/v1/rules", RulesParams, put_rules
 );
 
 /// Returns the newest payload of each topic of a pattern that the principal may read.
-fn newest(store: &StoreHandle, pattern: &str) -> Result<Vec<Value>, Error> {
+fn latest_payloads(store: &StoreHandle, pattern: &str) -> Result<Vec<Value>, Error> {
     let (mut payloads, mut bytes) = (Vec::new(), 0);
     if let Some(pattern) = readable_pattern(&store.principal().acl().map_err(store_error)?, pattern)
     {
@@ -32,15 +32,16 @@ fn newest(store: &StoreHandle, pattern: &str) -> Result<Vec<Value>, Error> {
     }
     if bytes > BYTES_MAX {
         return Err(Error::Failed(format!(
-            "the records of {pattern} are too many: query ALERTS instead"
+            "there are too many records for {pattern}: query ALERTS instead"
         )));
     }
     Ok(payloads)
 }
 
-fn all_rules(deadline: Deadline<'_>, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
+fn put_rules(deadline: Deadline<'_>, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
     let store = deadline.store;
-    let (consumers, alerts) = (newest(store, "consumers/+")?, newest(store, "alerts/#")?);
+    let (consumers, alerts) =
+        (latest_payloads(store, "consumers/+")?, latest_payloads(store, "alerts/#")?);
     let active = consumers.iter().filter(|consumer| consumer["state"] == "working");
     let names = active.filter_map(|consumer| consumer["rule_names"].as_array()).flatten();
     let mut by_rule: BTreeMap<_, _> =
@@ -48,17 +49,18 @@ fn all_rules(deadline: Deadline<'_>, params: &QueryParams, out: &mut Vec<u8>) ->
     for alert in alerts.iter().filter(|it| it["state"] == "firing" || it["state"] == "pending") {
         by_rule.entry(alert["rule"].as_str().unwrap_or_default()).or_default().push(alert);
     }
-    let now = time((store.now_us() / 1000).cast_signed());
-    let rules: Vec<_> = by_rule.iter().map(|(name, alerts)| rule(name, alerts, &now)).collect();
+    let now = format_time((store.now_us() / 1000).cast_signed());
+    let rules: Vec<_> =
+        by_rule.iter().map(|(name, alerts)| rule_json(name, alerts, &now)).collect();
     let group = json!({
         "name": "AKLight", "file": "AKLight", "rules": rules, "interval": 1, "evaluationTime": 0, "lastEvaluation": now,
     });
-    let is_selected = params.all("type").all(|kind| kind != "record");
+    let is_selected = params.get_all("type").all(|kind| kind != "record");
     put(out, &json!({ "groups": Vec::from_iter(is_selected.then_some(group)) }));
     Ok(())
 }
 
-fn rule(name: &str, alerts: &[&Value], now: &str) -> Value {
+fn rule_json(name: &str, alerts: &[&Value], now: &str) -> Value {
     let state = ["firing", "pending"]
         .into_iter()
         .find(|state| alerts.iter().any(|it| it["state"] == *state));
@@ -67,7 +69,7 @@ fn rule(name: &str, alerts: &[&Value], now: &str) -> Value {
             "labels": alert_labels(it),
             "annotations": { "summary": it["text"].as_str().unwrap_or_default() },
             "state": it["state"],
-            "activeAt": time(it["since"].as_i64().unwrap_or_default()),
+            "activeAt": format_time(it["since"].as_i64().unwrap_or_default()),
             "value": it["value"].as_f64().unwrap_or(f64::NAN).to_string(),
         })
     };
@@ -78,6 +80,6 @@ fn rule(name: &str, alerts: &[&Value], now: &str) -> Value {
     })
 }
 
-fn time(ms: i64) -> String {
+fn format_time(ms: i64) -> String {
     Timestamp::from_millisecond(ms).unwrap_or_default().to_string()
 }

@@ -1,9 +1,11 @@
-//! A sample is skipped only if it is stored already.
+//! Tests the deduplication of samples: a sample is skipped only if it is already stored.
 
 use prost::encoding::{bytes, double, uint64};
 use serde_json::json;
 
-use crate::series::{HOUR_MS, MINUTE_MS, at, export, orders, point, post_bytes, this_hour};
+use crate::series::{
+    HOUR_MS, MINUTE_MS, export, hour_start_ms, instant_query, orders_request, point, post_bytes,
+};
 use crate::support::in_process::InProcessBroker;
 use crate::support::{BrokerProcess, now_ms, start_broker};
 
@@ -24,7 +26,7 @@ fn remote_write(broker: &BrokerProcess, samples: &[(u64, f64)]) -> u16 {
     post_bytes(broker.http, "/api/v1/write", "application/x-protobuf", &body)
 }
 
-fn records(broker: &BrokerProcess) -> u64 {
+fn record_count(broker: &BrokerProcess) -> u64 {
     let topics = broker.connect().listing("TOPICS|metrics/series/#");
     topics[0].rsplit('|').next().and_then(|count| count.parse().ok()).expect("a count")
 }
@@ -37,14 +39,14 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
     assert_eq!(remote_write(&broker, &samples[99..100]), 204);
     for _ in 0..2 {
         assert_eq!(remote_write(&broker, &samples[..100]), 204);
-        assert_eq!(records(&broker), 100);
-        assert_eq!(at(broker.http, "count_over_time(m[5m])", ms), [100.0]);
-        assert_eq!(at(broker.http, "m", ms), [100.0]);
+        assert_eq!(record_count(&broker), 100);
+        assert_eq!(instant_query(broker.http, "count_over_time(m[5m])", ms), [100.0]);
+        assert_eq!(instant_query(broker.http, "m", ms), [100.0]);
     }
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     for retry in [&samples[50..], &samples[..100], &samples[..]] {
-        assert_eq!((remote_write(&broker, retry), records(&broker)), (204, 101));
+        assert_eq!((remote_write(&broker, retry), record_count(&broker)), (204, 101));
     }
     assert_eq!(remote_write(&broker, &[(samples[7].0, -1.0)]), 400, "another value for its time");
 }
@@ -52,31 +54,31 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
 #[test]
 fn deltas_before_a_repeated_one_are_added_once() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
+    let ms = hour_start_ms();
     let points: Vec<_> = (0..100).map(|n| point(ms - 100_000 + n * 1000, 1, "a")).collect();
-    export(broker.http, &orders("shop", 1, &points[99..]));
+    export(broker.http, &orders_request("shop", 1, &points[99..]));
     for _ in 0..2 {
-        assert_eq!(export(broker.http, &orders("shop", 1, &points)), json!({}));
-        assert_eq!(at(broker.http, "orders_total", ms), [100.0]);
+        assert_eq!(export(broker.http, &orders_request("shop", 1, &points)), json!({}));
+        assert_eq!(instant_query(broker.http, "orders_total", ms), [100.0]);
     }
 }
 
 #[test]
 fn a_delta_that_is_not_finite_is_refused() {
     let (_dir, broker) = start_broker(&[]);
-    let ms = this_hour();
+    let ms = hour_start_ms();
     let nan = json!({"timeUnixNano": format!("{ms}000000"), "asDouble": "NaN"});
-    let response = export(broker.http, &orders("shop", 1, &[nan]));
+    let response = export(broker.http, &orders_request("shop", 1, &[nan]));
     assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
 }
 
 #[test]
 fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
     let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     let send = |received_ms, measured_ms, value| {
         broker.set_clock(received_ms);
-        export(broker.http, &orders("shop", 2, &[point(measured_ms, value, "a")]));
+        export(broker.http, &orders_request("shop", 2, &[point(measured_ms, value, "a")]));
     };
     send(ms, ms, 2);
     // A search for late samples stops within these, because they are after the query's time.
@@ -84,10 +86,10 @@ fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
         let ms = ms + minute * MINUTE_MS;
         broker.set_clock(ms);
         let points: Vec<_> = (0..1000).map(|n| point(ms + n, 3, "a")).collect();
-        export(broker.http, &orders("shop", 2, &points));
+        export(broker.http, &orders_request("shop", 2, &points));
     }
     send(ms + 6 * MINUTE_MS, ms - MINUTE_MS, 1);
     send(ms + 7 * MINUTE_MS, ms + 7 * MINUTE_MS, 4);
-    assert_eq!(at(broker.http, "sum_over_time(orders_total[5m])", ms), [3.0]);
+    assert_eq!(instant_query(broker.http, "sum_over_time(orders_total[5m])", ms), [3.0]);
     broker.shutdown();
 }
