@@ -38,7 +38,11 @@ def pytest_addoption(parser):
     option("--scale", type=float, default=1, help="multiplies the sizes and durations of the tests marked `full`")
     option("--seed", type=int, help="the seed of generated requests and faults (default: random; 1 for OpenAPI)")
     option("--attack-port", choices=["line", "http", "peer", "kafka", "mqtt"], help="attack only this port")
-    option("--record-promql", action="store_true", help="write Prometheus's results to crates/promql/tests/answers.txt")
+    option(
+        "--record-promql",
+        action="store_true",
+        help="write Prometheus's results to crates/promql/tests/expected_results.txt",
+    )
     option("--dashboard", type=Path, action="append", metavar="FILE", help="compare a Grafana dashboard's queries")
     for name, metavar, text in [
         ("--previous-program", "FILE", "aklight of the previous release (default: built from the history)"),

@@ -78,7 +78,7 @@ class Load:
             self.sent += 1
             response = connection.request(f"PRODUCE|ci/load||{self.sent}").split("|")
             if response[0] != "ACK":
-                # It is not known whether the record is stored, so it is not sent again.
+                # It is not known whether the record is stored, so it is not retried.
                 return
             self.acks.append(((int(response[3]), int(response[2])), str(self.sent)))
 
@@ -141,7 +141,7 @@ def assert_consumed_exactly_once(project):
 def assert_no_sample_is_lost(project, since_ms, late_min=0):
     """No series of a host has a gap or a duplicate since `since_ms`, and each has `late_min` late samples.
 
-    A sample that was refused is sent again after a backoff, so a later one may be stored first. Only a gap that stays
+    A rejected sample is retried after a backoff, so a later one may be stored first. Only a gap that stays
     is a loss. The series of containers are ignored, because the tests kill containers.
     """
 
@@ -191,7 +191,7 @@ def test_the_last_line_of_the_log_is_a_link_that_logs_in_once(project):
     assert project.brokers[1].http("/cluster", key=responses[0].json()["access_token"]).status == 200
 
 
-def test_the_brokers_form_one_cluster_that_refuses_fault_injection(project):
+def test_the_brokers_form_one_cluster_that_rejects_fault_injection(project):
     project.wait_until_in_sync()
     views = [broker.http("/cluster").json() for broker in project.brokers]
     assert len({view["cluster"] for view in views}) == 1
@@ -282,14 +282,14 @@ def test_no_container_has_privileges_and_only_producer1_is_root(project):
         assert re.search(r"(?m)^CapEff:\s+0+$", status) and re.search(r"(?m)^NoNewPrivs:\s+1$", status), status
 
 
-def test_a_restarted_consumer_repeats_and_misses_nothing(project):
+def test_a_restarted_consumer_processes_each_record_once(project):
     assert_consumed_exactly_once(project)
     project.compose("restart", "consumer1")
     wait_for_samples(project, 16, 60)
     assert_consumed_exactly_once(project)
 
 
-def test_every_broker_may_be_restarted(project, since_ms):
+def test_a_rolling_restart_loses_no_sample(project, since_ms):
     for service in BROKERS:
         project.compose("restart", service)
         project.wait_until_in_sync()
@@ -297,7 +297,7 @@ def test_every_broker_may_be_restarted(project, since_ms):
     assert_consumed_exactly_once(project)
 
 
-def test_every_broker_may_be_killed(project, since_ms, load):
+def test_killing_each_broker_in_turn_loses_no_record(project, since_ms, load):
     for service in BROKERS:
         project.docker("kill", service)
         wait_for_samples(project, 16, FAILOVER_SECONDS_MAX)
@@ -308,7 +308,7 @@ def test_every_broker_may_be_killed(project, since_ms, load):
     assert_consumed_exactly_once(project)
 
 
-def test_writes_are_refused_promptly_while_there_is_no_majority(project, since_ms):
+def test_writes_are_rejected_promptly_without_a_quorum(project, since_ms):
     project.docker("kill", "broker2", "broker3")
     broker = project.brokers[0]
     for key in ("a", "b"):
@@ -326,7 +326,7 @@ def test_writes_are_refused_promptly_while_there_is_no_majority(project, since_m
     assert_consumed_exactly_once(project)
 
 
-def test_all_brokers_may_be_killed_at_once(project, since_ms, load):
+def test_killing_all_brokers_at_once_loses_no_record(project, since_ms, load):
     wait_for(lambda: len(load.acks) > 100, 30)
     project.docker("kill", *BROKERS)
     # There is no condition to wait for, because the outage itself is tested.

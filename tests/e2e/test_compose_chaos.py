@@ -1,7 +1,7 @@
 """Injects faults into the brokers of docker-compose.yml with Docker commands, while they are under load.
 
 `aklight-chaos --against` sends the load. At the end, it compares the responses that its clients received with the
-records of each broker. A seed determines the faults, and each is repaired before the next one.
+records of each broker. A seed determines the faults, and each is healed before the next one.
 """
 
 import json
@@ -21,7 +21,7 @@ HTTP_PORT_OFFSET = 70
 # How long faults are injected.
 FAULT_SECONDS = 105
 # The load lasts this much longer, so that the cluster is healthy for the final check.
-QUIET_SECONDS = 15
+RECOVERY_SECONDS = 15
 # How long `aklight-chaos` may take after the load, to wait for the cluster, read all records and check them.
 FINAL_CHECK_SECONDS = 420
 
@@ -91,13 +91,16 @@ FAULTS = [(disconnect, 1), (disconnect, 1), (kill, 1), (kill, 1), (kill, 3), (pa
 
 
 def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestconfig, scaled):
-    seconds, seed = scaled(FAULT_SECONDS) + QUIET_SECONDS, pytestconfig.getoption("seed") or random.randrange(1_000_000)
+    seconds, seed = (
+        scaled(FAULT_SECONDS) + RECOVERY_SECONDS,
+        pytestconfig.getoption("seed") or random.randrange(1_000_000),
+    )
     print(f"--seed={seed}")
     addresses = ",".join(f"127.0.0.1:{broker.port}" for broker in project.brokers)
     flags = [f"--against={addresses}", f"--duration={seconds}s", f"--seed={seed}", "--records-per-second=300"]
     load = processes.start("chaos", programs / "aklight-chaos", *flags)
     rng, started = random.Random(seed), time.monotonic()
-    while load.poll() is None and time.monotonic() - started < seconds - QUIET_SECONDS:
+    while load.poll() is None and time.monotonic() - started < seconds - RECOVERY_SECONDS:
         fault, count = rng.choice(FAULTS)
         brokers = rng.sample(BROKERS, count)
         time.sleep(rng.uniform(0.5, 3))
@@ -105,4 +108,4 @@ def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestcon
         fault(project, rng, brokers)
         project.docker("start", *BROKERS)
         wait_for_leaders(project)
-    assert load.wait(QUIET_SECONDS + FINAL_CHECK_SECONDS) == 0, load.output()
+    assert load.wait(RECOVERY_SECONDS + FINAL_CHECK_SECONDS) == 0, load.output()

@@ -33,7 +33,7 @@ UNITS = {"B": 1, "KiB": 1 << 10, "MiB": MIB, "GiB": 1 << 30, "kB": 1e3, "MB": 1e
 
 
 class Row(NamedTuple):
-    """What the web UI or `top` shows about a container: percent of one CPU, bytes, and bytes a second."""
+    """What the web UI or `top` shows about a container: percent of one CPU, bytes, and bytes per second."""
 
     state: str
     cpu: float | None
@@ -167,7 +167,7 @@ def parse_number(text):
     return float(text.replace(",", "")) if re.fullmatch(r"[\d.,]+", text) else None
 
 
-def row_of_web_ui(cells):
+def parse_web_ui_row(cells):
     state, _, detail = cells["state"].partition("\n")
     code = re.search(r"code \d+", detail)
     return Row(
@@ -182,7 +182,7 @@ def row_of_web_ui(cells):
     )
 
 
-def row_of_top(row):
+def parse_top_row(row):
     state = row["health"] if row["state"] == "running" and row["health"] != "none" else row["state"]
     fields = ("cpu_percent", "memory_bytes", "memory_limit_bytes", "rx_bytes_s", "tx_bytes_s", "written_bytes_s")
     state = f"exited code {row['exit_code']}" if state == "exited" else state
@@ -214,7 +214,7 @@ def query(project, promql):
 
 @pytest.mark.usefixtures("page")
 def test_docker_reports_the_intended_states(samples, names):
-    def has_settled():
+    def has_intended_states():
         assert int(samples.inspect("flapping", "{{.RestartCount}}")) >= 3
         for health in ("unhealthy", "healthy"):
             assert samples.inspect(health, "{{.State.Health.Status}}") == health
@@ -226,12 +226,12 @@ def test_docker_reports_the_intended_states(samples, names):
         return run("docker", "events", *period, *filters, "--format={{.Actor.Attributes.exitCode}}").split()
 
     wait_for(lambda: "137" in exit_codes(), 180, interval=2)
-    wait_for(has_settled, 180, interval=2)
+    wait_for(has_intended_states, 180, interval=2)
 
 
 def test_the_web_ui_shows_each_container(page, names, counts_writes):
     def read_rows():
-        return {name: row_of_web_ui(cells) for name, cells in container_table(page).items()}
+        return {name: parse_web_ui_row(cells) for name, cells in container_table(page).items()}
 
     assert_rows(read_rows, names, counts_writes)
     table = container_table(page)
@@ -342,7 +342,7 @@ def test_the_consumer_fires_an_alert(project, names, rule, service, pattern):
     wait_for(lambda: any(re.search(pattern, line) for line in lines()), ALERT_SECONDS, what=lines)
 
 
-def test_the_consumer_fires_no_alert_for_sound_or_excluded_containers(project, names):
+def test_the_consumer_fires_no_alert_for_healthy_or_excluded_containers(project, names):
     for service in ("idle", "healthy", "done"):
         assert not project.alerts(FIRING, f": {names[service]} on producer1")
     assert names["private"] not in project.logs("consumer1")
@@ -350,7 +350,7 @@ def test_the_consumer_fires_no_alert_for_sound_or_excluded_containers(project, n
 
 def test_top_shows_each_container(top, names, counts_writes):
     def read_rows():
-        return {row["name"]: row_of_top(row) for row in json.loads(run(*top, "--once", "--output=json"))}
+        return {row["name"]: parse_top_row(row) for row in json.loads(run(*top, "--once", "--output=json"))}
 
     assert_rows(read_rows, names, counts_writes)
     table = run(*top, "--once")

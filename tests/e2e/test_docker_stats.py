@@ -87,8 +87,8 @@ class StatsPoller(threading.Thread):
 
     def interpolate(self, ts):
         before, after = next(pair for pair in pairwise(self.readings) if pair[0]["ts"] <= ts <= pair[1]["ts"])
-        share = (ts - before["ts"]) / (after["ts"] - before["ts"])
-        return {key: before[key] + (after[key] - before[key]) * share for key in before}
+        fraction = (ts - before["ts"]) / (after["ts"] - before["ts"])
+        return {key: before[key] + (after[key] - before[key]) * fraction for key in before}
 
     def percentages(self, start_ms, end_ms):
         """Returns CPU and memory use as `docker stats` shows them at the end of an interval."""

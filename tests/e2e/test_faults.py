@@ -1,4 +1,4 @@
-"""Breaks deploy/single.yml in five ways, one after another, and checks the notifications that reach a webhook.
+"""Injects five faults into deploy/single.yml, one after another, and checks the notifications that reach a webhook.
 
 It uses the default timeouts, so it takes about twenty minutes, and runs only in the full tier. It needs root, a loop
 device, strace and iptables. With `pytest -s`, it prints every fault and every notification with its time.
@@ -85,11 +85,11 @@ def outage(name, notifications):
     wait_for(is_ready)
     before = len(notifications())
 
-    def new(state):
+    def new_notifications(state):
         return [text for text in notifications()[before:] if state in text and "alerting-down" in text]
 
     def is_reported():
-        if not new("FIRING"):
+        if not new_notifications("FIRING"):
             return False
         assert not is_ready()
         assert exit_status("aklight", "doctor") != 0
@@ -98,8 +98,8 @@ def outage(name, notifications):
     report(f"fault: {name}")
     yield is_reported
     report("fault removed")
-    wait_for(lambda: new("RESOLVED"), NOTIFICATION_TIMEOUT)
-    assert (len(new("FIRING")), len(new("RESOLVED"))) == (1, 1)
+    wait_for(lambda: new_notifications("RESOLVED"), NOTIFICATION_TIMEOUT)
+    assert (len(new_notifications("FIRING")), len(new_notifications("RESOLVED"))) == (1, 1)
     assert not [text for text in notifications() if "container-unhealthy" in text]
 
 
@@ -117,7 +117,7 @@ class TestFaults:
     def test_the_disk_is_full(self, notifications, disk):
         with outage("full disk", notifications) as is_reported:
             run("dd", "if=/dev/zero", f"of={disk}/filler", "bs=1M", check=False)
-            # The broker goes on until the space that it has preallocated in its segments is used.
+            # The broker keeps working until the space that it has preallocated in its segments is used.
             fill = "head -c 12M /dev/urandom | base64 -w 4000 | timeout 20 aklight produce filler"
             run("docker", "exec", "aklight", "sh", "-c", fill, check=False)
             wait_for(is_reported, NOTIFICATION_TIMEOUT)
@@ -134,7 +134,7 @@ class TestFaults:
         wait_for(lambda: any("broker-disk-error" in text for text in notifications()), NOTIFICATION_TIMEOUT)
         wait_for(is_ready)
 
-    def test_the_connection_of_the_consumer_is_paused(self, notifications):
+    def test_the_packets_of_the_consumer_are_dropped(self, notifications):
         iptables = ["nsenter", "--net", f"--target={pids('serve')[-1]}", "iptables"]
         rule = ["INPUT", "-i", "lo", "-p", "tcp", "--dport", "7000", "-j", "DROP"]
         with outage("packets to the broker are dropped", notifications) as is_reported:

@@ -159,7 +159,7 @@ def test_metrics_are_tables_and_late_samples_are_found(jobs):
     assert "labelled/" not in plan, "records that were appended before the time range are read"
 
 
-def test_the_word_count_example_does_what_a_pipe_does(jobs):
+def test_the_word_count_example_matches_a_shell_pipeline(jobs):
     jobs.run_only()
     example = ROOT / "examples/word-count"
     jobs.aklight("produce", "texts", input=(ROOT / "README.md").read_text())
@@ -179,7 +179,7 @@ def test_errors_are_explained(jobs):
         for statement, explanation in [
             ("select * from nothing", "show tables"),
             ("select nothing from stores", "store_name"),
-            ("set datafusion.runtime.temp_directory = '/'", "the statements are"),
+            ("set datafusion.runtime.temp_directory = '/'", "the supported statements are"),
             ("create external table stores (a int) stored as csv location 'aklight:///a'", "OR REPLACE"),
             ("copy stores to 'aklight:///a'", "is not a path"),
         ]:
@@ -223,7 +223,7 @@ def test_a_query_during_which_two_servers_died_fails(jobs):
     jobs.run_only("server1")
     wait_for_job(lambda: attempts() not in ([], first), "the query runs again")
     for count in (1, 2):
-        wait_for_job(lambda: len(attempts()) == count, "the query is repeated")
+        wait_for_job(lambda: len(attempts()) == count, "the query is retried")
         jobs.kill("server1")
         jobs.start("server1")
     wait_for_job(lambda: jobs.last("jobs/status")["state"] == "failed", "the query has failed")
@@ -347,8 +347,10 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
             jobs.aklight("job", "run", job)
         assert stored_sums() == expected
     dead_letters = json.loads(jobs.aklight("job", "dead", "sums", "--output=json"))
-    assert sorted(letter["record"][:4] for letter in dead_letters) == ["bad1", "bad2", "bad3"]
-    assert all(letter["exit_code"] == 1 and letter["error"].startswith("ValueError") for letter in dead_letters)
+    assert sorted(dead_letter["record"][:4] for dead_letter in dead_letters) == ["bad1", "bad2", "bad3"]
+    assert all(
+        dead_letter["exit_code"] == 1 and dead_letter["error"].startswith("ValueError") for dead_letter in dead_letters
+    )
     jobs.write("map.py", MAP.replace("fields[3]", "fields[3].lstrip('$')"))
     with timed("retry"):
         jobs.aklight("job", "retry", "sums")
@@ -358,7 +360,7 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
 
 
 @pytest.mark.parametrize(("victim", "successor"), [("server1", "server2"), ("worker1", "server1")])
-def test_a_job_survives_the_process_that_runs_it_and_is_published_once(jobs, victim, successor):
+def test_a_job_survives_a_killed_process_and_is_published_once(jobs, victim, successor):
     ids = sorted(line.split(",")[0] for line in (jobs.directory / "users.csv").read_text().splitlines()[1:])
     jobs.write("blocking.sh", BLOCKING_MAP)
     jobs.run_only()
@@ -395,7 +397,7 @@ def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
     stop = threading.Event()
 
     def send():
-        """Sends `rate` records a second, and returns their number."""
+        """Sends `rate` records per second, and returns their number."""
         producer = jobs.start_aklight("produce", "ticks", stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
         started, sent = time.monotonic(), 0
         while not stop.wait(max(0, started + sent / rate - time.monotonic())):
@@ -404,7 +406,7 @@ def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
             sent += rate // 10
         producer.stdin.close()
         assert producer.wait(JOB_TIMEOUT) == 0
-        print(f"{sent} records, {sent / (time.monotonic() - started):.0f} a second")
+        print(f"{sent} records, {sent / (time.monotonic() - started):.0f} per second")
         return sent
 
     jobs.run_only("server1", "server2")

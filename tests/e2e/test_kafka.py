@@ -27,7 +27,7 @@ VALUES = [f"{n:04} {'compressible ' * 8}" for n in range(500)]
 
 
 @pytest.fixture
-def single(start_cluster):
+def single_broker(start_cluster):
     """A cluster of one broker."""
     return start_cluster(kafka=True, mqtt=True)
 
@@ -38,30 +38,42 @@ def cluster(start_cluster):
     return start_cluster(3, kafka=True, mqtt=True)
 
 
-def test_kcat_writes_and_reads_with_each_compression(single):
+def test_kcat_writes_and_reads_with_each_compression(single_broker):
     for codec in CODECS:
-        flags = ["-b", single.kafka_addresses, "-P", "-t", f"k.{codec}", f"-Xcompression.codec={codec}", "-d", "msg"]
+        flags = [
+            "-b",
+            single_broker.kafka_addresses,
+            "-P",
+            "-t",
+            f"k.{codec}",
+            f"-Xcompression.codec={codec}",
+            "-d",
+            "msg",
+        ]
         debug = subprocess.run(["kcat", *flags], input="\n".join(VALUES), capture_output=True, text=True, check=True)
         assert codec == "none" or f"{codec})" in debug.stderr
-        assert sorted(kcat(single, "-C", "-t", f"k.{codec}", "-e", "-X", "fetch.wait.max.ms=50").splitlines()) == VALUES
+        assert (
+            sorted(kcat(single_broker, "-C", "-t", f"k.{codec}", "-e", "-X", "fetch.wait.max.ms=50").splitlines())
+            == VALUES
+        )
     in_group = ["-G", "g", "-X", "auto.offset.reset=earliest", "-e", "k._any_"]
-    assert len(kcat(single, *in_group).splitlines()) == len(CODECS) * len(VALUES)
-    assert kcat(single, *in_group) == ""
-    assert 'topic "k.zstd" with 2 partitions' in kcat(single, "-L")
+    assert len(kcat(single_broker, *in_group).splitlines()) == len(CODECS) * len(VALUES)
+    assert kcat(single_broker, *in_group) == ""
+    assert 'topic "k.zstd" with 2 partitions' in kcat(single_broker, "-L")
 
 
-def test_the_protocols_share_their_records(single):
-    assert single[1].request("PRODUCE|metrics/docker/my.app/cpu||1").startswith("ACK")
-    run("mosquitto_pub", "-p", single[1].mqtt_port, "-q", 1, "-t", "metrics/docker/web/cpu", "-m", "2")
-    kcat(single, "-P", "-t", "metrics.docker.db.cpu", "-K:", input="key:3")
+def test_kafka_reads_records_written_with_any_protocol(single_broker):
+    assert single_broker[1].request("PRODUCE|metrics/docker/my.app/cpu||1").startswith("ACK")
+    run("mosquitto_pub", "-p", single_broker[1].mqtt_port, "-q", 1, "-t", "metrics/docker/web/cpu", "-m", "2")
+    kcat(single_broker, "-P", "-t", "metrics.docker.db.cpu", "-K:", input="key:3")
     for name in ("metrics.docker._any_.cpu", "metrics/docker/+/cpu", "metrics._all_"):
-        assert sorted(kcat(single, "-C", "-t", name, "-e", "-f", "%s %k %h\n").splitlines()) == [
+        assert sorted(kcat(single_broker, "-C", "-t", name, "-e", "-f", "%s %k %h\n").splitlines()) == [
             "1  aklight.topic=metrics/docker/my.app/cpu",
             "2  aklight.topic=metrics/docker/web/cpu",
             "3 key aklight.topic=metrics/docker/db/cpu",
         ]
-    assert kcat(single, "-C", "-t", "metrics.docker.my_x2e_app.cpu", "-e") == "1\n"
-    assert single[1].listing("LAST|metrics/docker/db/cpu")[0].endswith("|key|3")
+    assert kcat(single_broker, "-C", "-t", "metrics.docker.my_x2e_app.cpu", "-e") == "1\n"
+    assert single_broker[1].listing("LAST|metrics/docker/db/cpu")[0].endswith("|key|3")
 
 
 def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
@@ -76,16 +88,16 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
         (b"", b"", [("a", b"1"), ("a", b""), ("b", None)]),
         (b"\0\xff", b"\n|" * 400_000, None),
     ]
-    writer, reader = producer(cluster), consumer(cluster, "odd")
+    writer, reader = producer(cluster), consumer(cluster, "edge")
     for key, value, headers in sent:
-        writer.produce("odd", value, key, partition=0, headers=headers)
+        writer.produce("edge", value, key, partition=0, headers=headers)
     writer.flush(TIMEOUT)
-    reader.subscribe(["^od+"])
+    reader.subscribe(["^edg+"])
     records = consume(reader, 3)
     assert [(record.key(), record.value(), record.headers()) for record in records] == sent
     kind, time_ms = records[0].timestamp()
     assert kind == confluent.TIMESTAMP_LOG_APPEND_TIME and abs(time_ms / 1000 - time.time()) < 60
-    assert reader.offsets_for_times([confluent.TopicPartition("odd", 0, time_ms)])[0].offset == records[0].offset()
+    assert reader.offsets_for_times([confluent.TopicPartition("edge", 0, time_ms)])[0].offset == records[0].offset()
     reader.close()
 
 
@@ -123,23 +135,23 @@ def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
     assert offsets["range"].result().topic_partitions == []
 
 
-def test_an_admin_client_manages_topics(single):
-    client = admin.AdminClient({"bootstrap.servers": single.kafka_addresses})
+def test_an_admin_client_manages_topics(single_broker):
+    client = admin.AdminClient({"bootstrap.servers": single_broker.kafka_addresses})
     client.create_topics([admin.NewTopic("new.one", 7, 1)])["new.one"].result()
     error = client.create_topics([admin.NewTopic("new.one", 1)])["new.one"].exception()
     assert error.args[0].name() == "TOPIC_ALREADY_EXISTS"
     assert len(client.list_topics().topics["new.one"].partitions) == 2
     (settings,) = client.describe_configs([admin.ConfigResource("topic", "new.one")]).values()
     assert settings.result()["message.timestamp.type"].value == "LogAppendTime"
-    produce(single, "new.one", ["old"])
+    produce(single_broker, "new.one", ["old"])
     client.delete_topics(["new.one"])["new.one"].result()
     assert "new.one" not in client.list_topics().topics
-    assert kcat(single, "-C", "-t", "new.one", "-e") == ""
+    assert kcat(single_broker, "-C", "-t", "new.one", "-e") == ""
 
 
-def test_transactions_are_refused_at_once(single):
+def test_transactions_fail_with_a_fatal_error(single_broker):
     with pytest.raises(confluent.KafkaException, match="no transactions") as raised:
-        producer(single, {"transactional.id": "t"}).init_transactions(30)
+        producer(single_broker, {"transactional.id": "t"}).init_transactions(30)
     assert raised.value.args[0].fatal()
 
 
@@ -187,14 +199,14 @@ def test_sarama_writes_and_reads_with_each_compression(cluster):
     assert output.split() == list(CODECS)
 
 
-def test_an_idle_topic_ends_after_its_own_last_record(single):
-    produce(single, "busy", ["x"] * 3000)
-    produce(single, "idle", ["1", "2"])
-    produce(single, "busy", ["x"] * 3000)
+def test_the_end_offset_of_an_idle_topic_follows_its_last_record(single_broker):
+    produce(single_broker, "busy", ["x"] * 3000)
+    produce(single_broker, "idle", ["1", "2"])
+    produce(single_broker, "busy", ["x"] * 3000)
     started = time.monotonic()
-    assert sorted(kcat(single, "-C", "-t", "idle", "-e").split()) == ["1", "2"]
+    assert sorted(kcat(single_broker, "-C", "-t", "idle", "-e").split()) == ["1", "2"]
     print(f"kcat -e ended after {time.monotonic() - started:.2f} s")
-    reader = consumer(single, "g")
+    reader = consumer(single_broker, "g")
     reader.subscribe(["idle"])
     consume(reader, 2)
     positions = reader.position(reader.assignment())
@@ -203,15 +215,15 @@ def test_an_idle_topic_ends_after_its_own_last_record(single):
 
 
 def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
-    single, ca_file = start_cluster(auth=True, kafka=True, mqtt=True), tmp_path / "ca.pem"
-    ca_file.write_text(run(aklight, "secret", "ca", "--cluster-secret-file", single.secret_file))
+    single_broker, ca_file = start_cluster(auth=True, kafka=True, mqtt=True), tmp_path / "ca.pem"
+    ca_file.write_text(run(aklight, "secret", "ca", "--cluster-secret-file", single_broker.secret_file))
     permissions = ("write shop/#", "read shop/public/#", "consumer shop-readers")
-    key = single.add_key("shop", *(f"--right={permission}" for permission in permissions))
+    key = single_broker.add_key("shop", *(f"--permission={permission}" for permission in permissions))
 
     def kcat_as(user, password, *flags, **options):
         settings = ["security.protocol=SASL_SSL", f"ssl.ca.location={ca_file}", "sasl.mechanism=PLAIN"]
         settings += [f"sasl.username={user}", f"sasl.password={password}"]
-        return kcat(single, *(f"-X{setting}" for setting in settings), *flags, **options)
+        return kcat(single_broker, *(f"-X{setting}" for setting in settings), *flags, **options)
 
     for topic in ("shop.public.a", "shop.private"):
         kcat_as("anybody", key, "-P", "-t", topic, input=topic)
@@ -222,8 +234,8 @@ def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
     assert "Topic authorization failed" in kcat_as("shop", key, "-C", "-t", "shop.private", "-e", fails=True)
     assert "Group authorization failed" in kcat_as("shop", key, *in_group, "others", "shop.public.a", fails=True)
     assert "the key is wrong" in kcat_as("shop", "shop.wrong", "-L", "-m", 1, fails=True)
-    kcat(single, "-L", "-m", 1, fails=True)
-    mqtt = ["-h", "localhost", "-p", single[1].mqtt_port, "--cafile", ca_file, "-u", "shop", "-P", key]
+    kcat(single_broker, "-L", "-m", 1, fails=True)
+    mqtt = ["-h", "localhost", "-p", single_broker[1].mqtt_port, "--cafile", ca_file, "-u", "shop", "-P", key]
     mqtt += ["-V", 5, "-q", 1]
     run("mosquitto_pub", *mqtt, "-t", "shop/public/b", "-m", "retained", "-r")
     assert run("mosquitto_sub", *mqtt, "-t", "#", "-C", 1, timeout=TIMEOUT) == "retained\n"
@@ -237,7 +249,7 @@ def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills
     def write():
         nonlocal sent
         while not stop.wait(0.004):
-            # The limit keeps brokers on a busy host from falling further and further behind.
+            # The limit bounds the backlog on a busy host.
             if len(writer) < 2000:
                 for n in range(sent, sent + 20):
                     writer.produce("kills", str(n), partition=n % 2, on_delivery=lambda e, _: e and errors.append(e))
@@ -279,13 +291,13 @@ def test_a_group_continues_without_a_rebalance_when_its_coordinator_is_killed(cl
         reader.commit(asynchronous=False)
         coordinator = cluster[cluster[1].http("/cluster").json()["groups"][0]["leader"]]
         coordinator.kill()
-        killed, survivor = time.monotonic(), cluster[coordinator.id % 3 + 1]
+        killed_at, survivor = time.monotonic(), cluster[coordinator.id % 3 + 1]
         for key in ("a", "b"):
             wait_for(lambda: survivor.request(f"PRODUCE|t|{key}|x").startswith("ACK"), interval=0.01)
         consume(reader, 2)
-        read_seconds = time.monotonic() - killed
+        read_seconds = time.monotonic() - killed_at
         reader.commit(asynchronous=False)
-        print(f"read again after {read_seconds:.1f} s, committed after {time.monotonic() - killed:.1f} s")
+        print(f"read again after {read_seconds:.1f} s, committed after {time.monotonic() - killed_at:.1f} s")
         coordinator.start()
         cluster.wait_until_ready()
     assert len(assignments) == 1
@@ -311,13 +323,13 @@ def test_one_confluent_client_writes_and_reads_millions_of_records(cluster, scal
         started, cpu_before = time.monotonic(), time.process_time()
         while read < count:
             assert time.monotonic() < started + 600, f"{read} of {count} records arrived"
-            # With 10,000 records a call, Python's garbage collector halves the rate.
+            # With 10,000 records per call, Python's garbage collector halves the rate.
             read += len(reader.consume(min(500, count - read), 1))
         reads.append((count / (time.monotonic() - started), (time.process_time() - cpu_before) / count * 1e6))
         reader.close()
     rate, client_us = sorted(reads)[2]
     rates = " ".join(f"{rate:,.0f}" for rate, _ in reads)
-    print(f"{rate:,.0f} records/s read (median of {rates}); the client takes {client_us:.2f} µs a record")
+    print(f"{rate:,.0f} records/s read (median of {rates}); the client takes {client_us:.2f} µs per record")
 
 
 @pytest.mark.full
@@ -356,7 +368,7 @@ def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tm
     seconds = {int(line.split()[2]) for line in samples if line.strip()}
     assert len(seconds) >= lines / 10 - 10
     assert seconds == set(range(min(seconds), max(seconds) + 1))
-    print(f"{restarts} restarts; rsyslog: {lines} lines, {len(logged) - lines} twice; collectd: {len(seconds)} seconds")
+    print(f"{restarts} restarts; rsyslog: {lines} lines, {len(logged) - lines} duplicates; collectd: {len(seconds)} s")
 
 
 @pytest.mark.needs_option("librdkafka")

@@ -27,9 +27,9 @@ from support.prometheus import (
     values,
 )
 
-RECORDED_RESULTS = ROOT / "crates/promql/tests/answers.txt"
+RECORDED_RESULTS = ROOT / "crates/promql/tests/expected_results.txt"
 FIRST_SAMPLE_SECONDS = 1_700_000_000
-# It reports the number of each export, so that a lost or repeated one is visible.
+# It reports the number of each export, so that a lost or duplicated one is visible.
 APPLICATION = """
 import itertools, time
 from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
@@ -127,8 +127,8 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
         wait_for_new_samples()
     with broker.connect() as connection:
         samples = [(record.topic, json.loads(record.payload)) for record in connection.records("metrics/series/#")]
-    copies = Counter((topic, sample["ts"]) for topic, sample in samples)
-    assert max(copies.values()) == 1, copies.most_common(3)
+    counts = Counter((topic, sample["ts"]) for topic, sample in samples)
+    assert max(counts.values()) == 1, counts.most_common(3)
     for metric in ("exports_total", "scrapes_total"):
         numbers = [sample["value"] for _, sample in samples if sample["metric"] == metric]
         assert numbers == list(range(1, len(numbers) + 1)), metric
@@ -247,7 +247,7 @@ def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, proces
 
 @pytest.mark.full
 @pytest.mark.exclusive
-def test_a_large_batch_is_accepted_and_a_million_series_are_refused(broker, scaled):
+def test_a_large_batch_is_accepted_and_excess_series_are_rejected(broker, scaled):
     def export(service, first):
         """Sends 10,000 points, and returns the milliseconds taken and the response's `partial_success`."""
         request = otlp.ExportMetricsServiceRequest()
@@ -275,6 +275,6 @@ def test_a_large_batch_is_accepted_and_a_million_series_are_refused(broker, scal
     requests = max(11, scaled(100))
     for sources in (1, requests):
         responses = [export(f"flood{sources}-{n % sources}", 100 * n)[1] for n in range(requests)]
-        refused = sum(response.rejected_data_points for response in responses)
-        print(f"{sources} sources: {refused} refused, {peak()}; {responses[-1].error_message[:160]}")
-        assert requests * 10_000 - refused < 100_000
+        rejected = sum(response.rejected_data_points for response in responses)
+        print(f"{sources} sources: {rejected} rejected, {peak()}; {responses[-1].error_message[:160]}")
+        assert requests * 10_000 - rejected < 100_000

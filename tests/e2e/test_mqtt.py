@@ -106,7 +106,7 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
     # Both start at the same broker, and fail over together.
     reader = mqtt_client(cluster[1], "reader").subscribe("q/+", 2)
     writer = mqtt_client(cluster[1], "writer", version=MQTTv311)
-    sent, pauses, stop = 0, [], threading.Event()
+    sent, downtimes, stop = 0, [], threading.Event()
 
     def write():
         nonlocal sent
@@ -124,20 +124,22 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
             wait_for(lambda: len(reader.messages) > before + 200, what="messages arrive")
             broker, connacks = reader.broker, len(reader.connacks)
             broker.kill()
-            killed = time.monotonic()
-            wait_for(lambda: len(reader.connacks) > connacks, what="the session is at another broker")
-            pauses.append(reader.connacks[connacks].time - killed)
+            killed_at = time.monotonic()
+            wait_for(lambda: len(reader.connacks) > connacks, what="the session has failed over")
+            downtimes.append(reader.connacks[connacks].time - killed_at)
             broker.start()
             cluster.wait_until_ready()
     finally:
         stop.set()
         thread.join()
-    wait_for(lambda: all(len(set(reader.numbers(f"q/{qos}"))) >= sent for qos in (1, 2)), what="all have arrived")
+    wait_for(
+        lambda: all(len(set(reader.numbers(f"q/{qos}"))) >= sent for qos in (1, 2)), what="all messages have arrived"
+    )
     assert sorted(reader.numbers("q/2")) == list(range(sent))
     assert sorted(set(reader.numbers("q/1"))) == list(range(sent))
     assert all(connack.session_present for connack in reader.connacks[1:] + writer.connacks[1:])
-    print(f"{len(pauses)} kills, the session resumed after {min(pauses):.2f} to {max(pauses):.2f} s")
-    print(f"{sent} messages each, {len(reader.numbers('q/1')) - sent} twice with QoS 1, none with QoS 2")
+    print(f"{len(downtimes)} kills, the session resumed after {min(downtimes):.2f} to {max(downtimes):.2f} s")
+    print(f"{sent} messages each, {len(reader.numbers('q/1')) - sent} duplicates with QoS 1, none with QoS 2")
 
 
 def test_a_will_is_published_when_its_broker_is_killed(cluster, mqtt_client):
@@ -146,12 +148,12 @@ def test_a_will_is_published_when_its_broker_is_killed(cluster, mqtt_client):
     mqtt_client(cluster[1], "graceful", will="status/graceful").close()
     # The broker has released the session when it closes the connection of the next client with that id.
     raw_disconnect(raw_connect(cluster[1], "graceful"))
-    device.fails_over = False
+    device.failover_enabled = False
     cluster[1].kill()
-    killed = time.monotonic()
+    killed_at = time.monotonic()
     wait_for(lambda: subscriber.messages, what="the will", interval=0.01)
     assert [(message.topic, message.payload) for message in subscriber.messages] == [("status/device", b"gone")]
-    print(f"after {time.monotonic() - killed:.1f} s")
+    print(f"after {time.monotonic() - killed_at:.1f} s")
 
 
 def test_a_shared_subscription_spans_brokers_and_loses_nothing(cluster, mqtt_client):
@@ -163,11 +165,11 @@ def test_a_shared_subscription_spans_brokers_and_loses_nothing(cluster, mqtt_cli
 
     for n in range(900):
         writer.publish(f"work/{n % 7}", n, 1)
-    wait_for(lambda: len(numbers()) >= 900, what="all have arrived")
+    wait_for(lambda: len(numbers()) >= 900, what="all messages have arrived")
     assert numbers() == list(range(900))
     assert all(member.messages for member in members)
     print("shares of 900 messages:", [len(member.messages) for member in members])
-    members[0].fails_over = False
+    members[0].failover_enabled = False
     cluster[1].kill()
     for n in range(900, 1200):
         writer.publish("work/later", n, 1)

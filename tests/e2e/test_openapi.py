@@ -54,7 +54,7 @@ def streaming_routes(document):
     ],
 )
 def test_responses_conform_to_the_document(start_cluster, tmp_path, pytestconfig, scaled, phases, examples):
-    # With the default limit, nearly all logins would be refused before they are parsed.
+    # With the default limit, nearly all logins would be rate-limited before they are parsed.
     broker = start_cluster(1, "--max-logins=100000", auth=True)[1]
     wait_for(lambda: broker.http("/readyz", key=None))
     excluded = EXCLUDED_ROUTES + streaming_routes(broker.http("/openapi.json", key=None).json())

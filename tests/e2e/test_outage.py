@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
 # The consumer sends no notification about samples that are more than 120 s late.
 OUTAGE_SECONDS = 150
-# There is a sample a second. A busy host delays it a little.
+# There is one sample per second. A busy host delays it a little.
 SAMPLE_GAP_MS_MAX = 1900
 RULES = '[[rule]]\nname = "failed"\nmatch = "metrics/docker/p/+/state"\nfield = "failed"\nfire = "== 1"\n'
 
@@ -53,15 +53,15 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
 
     # The durations are what is tested, so there is no condition to wait for.
     broker.kill()
-    down = time.time()
+    down_at = time.time()
     time.sleep(3)
     run("docker", "kill", container)
     time.sleep(5)
     run("docker", "start", container)
-    time.sleep(max(0, down + OUTAGE_SECONDS - time.time()))
+    time.sleep(max(0, down_at + OUTAGE_SECONDS - time.time()))
     broker.cluster.start()
-    up = time.time()
-    wait_for(lambda: any(sample["ts"] > (up + 2) * 1000 for sample in payloads(state_topic)))
+    up_at = time.time()
+    wait_for(lambda: any(sample["ts"] > (up_at + 2) * 1000 for sample in payloads(state_topic)))
 
     for metric in ("cpu", f"{container}/cpu", f"{container}/state"):
         samples = payloads(f"metrics/docker/p/{metric}")
@@ -69,7 +69,7 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
         # A container has no CPU samples while it does not run.
         assert gaps[-2 if metric == f"{container}/cpu" else -1] <= SAMPLE_GAP_MS_MAX, metric
         assert gaps[0] > 0, f"{metric}: a sample is stored twice"
-        spooled = [sample for sample in samples if down * 1000 < sample["ts"] < up * 1000]
+        spooled = [sample for sample in samples if down_at * 1000 < sample["ts"] < up_at * 1000]
         assert sum(not sample.get("late") for sample in spooled) <= 2, metric
     wait_for(lambda: {"firing", "ok"} <= {event["state"] for event in payloads("alerts/#")})
     assert FIRING in consumer.output()

@@ -31,13 +31,13 @@ GROUPS = 1000
 VISIBILITY_TIMEOUT_MS = 5000
 # The messages of one RECEIVE, and those that the sender sends before it reads their ACKs.
 RECEIVE_MAX, SEND_MAX = 50, 500
-# The sender takes at least this long, and sends at most this many messages a second.
+# The sender takes at least this long, and sends at most this many messages per second.
 SEND_SECONDS_MIN, RATE_MAX = 30, 5000
 # The time between two faults. Every third fault hits a broker.
 FAULT_INTERVAL_SECONDS = 1.5
 # How long a fault waits for a worker that has messages in flight.
 PAUSE_WAIT_SECONDS = 10
-# The run ends when no message was finished for this long.
+# The run ends when no message was acked for this long.
 STALL_SECONDS_MAX = 60
 # Messages that fail five times move to the second queue. That needs five faults that hit the same message.
 QUEUES = ("jobs", "jobs.dead")
@@ -79,11 +79,11 @@ def sender(cluster, messages):
             raise ConnectionError("the broker does not serve")
         while pending or sent < messages:
             if not pending:
-                due = min(messages, sent + SEND_MAX, int((time.monotonic() - started) * rate))
-                if due < min(messages, sent + SEND_MAX):
+                batch_end = min(messages, sent + SEND_MAX, int((time.monotonic() - started) * rate))
+                if batch_end < min(messages, sent + SEND_MAX):
                     time.sleep(0.02)
-                pending.extend(range(sent, due))
-                sent = due
+                pending.extend(range(sent, batch_end))
+                sent = batch_end
             lines = [f"PRODUCE_ONCE|{n + 1}|$queue/jobs|{group_of(n)}|{n:0100}" for n in pending]
             for fields in pipeline(connection, lines):
                 if fields[0] != "ACK":
@@ -94,23 +94,23 @@ def sender(cluster, messages):
         with_reconnection(cluster, session)
 
 
-def worker(cluster, index, pause_permits, finished):
-    """Receives and finishes messages. If it gets one of `pause_permits`, it stops itself between the two."""
+def worker(cluster, index, pause_permits, acked):
+    """Receives and acks messages. If it gets one of `pause_permits`, it stops itself between the two."""
     log = os.open(cluster.directory / f"worker.{index}.{time.monotonic_ns()}", os.O_WRONLY | os.O_CREAT)
     connection_ids, in_flight = itertools.count(), []
 
     def record(*fields):
         os.write(log, (" ".join(map(str, fields)) + "\n").encode())
 
-    def finish(connection, connection_id):
+    def ack(connection, connection_id):
         queue, receipts = in_flight[0]
         requested = time.monotonic()
-        record("finishing", requested, queue, *receipts)
+        record("ack_sent", requested, queue, *receipts)
         responses = dict(zip(receipts, pipeline(connection, [f"DONE|{queue}|{receipt}" for receipt in receipts])))
         record("open", requested, connection_id)
         done = [receipt for receipt, fields in responses.items() if fields == ["OK"]]
-        record("finished", time.monotonic(), queue, *done)
-        finished[index] += len(done)
+        record("acked", time.monotonic(), queue, *done)
+        acked[index] += len(done)
         retry = [receipt for receipt, fields in responses.items() if fields != ["OK"] and fields[1] != "stale_receipt"]
         in_flight[:] = [(queue, retry)] if retry else []
 
@@ -131,7 +131,7 @@ def worker(cluster, index, pause_permits, finished):
     def session(connection):
         connection_id = next(connection_ids)
         while True:
-            (finish if in_flight else receive)(connection, connection_id)
+            (ack if in_flight else receive)(connection, connection_id)
 
     with_reconnection(cluster, session)
 
@@ -141,7 +141,7 @@ class Nemesis:
 
     def __init__(self, cluster):
         self.cluster, self.victims = cluster, itertools.cycle(cluster)
-        self.pause_permits, self.finished = fork.Semaphore(0), fork.RawArray("q", WORKERS)
+        self.pause_permits, self.acked = fork.Semaphore(0), fork.RawArray("q", WORKERS)
         self.workers, self.resume_times, self.processes = {}, {}, []
         self.faults = collections.Counter()
 
@@ -151,7 +151,7 @@ class Nemesis:
         return self.processes[-1]
 
     def start_worker(self, index):
-        self.workers[index] = self.start(worker, index, self.pause_permits, self.finished)
+        self.workers[index] = self.start(worker, index, self.pause_permits, self.acked)
 
     def kill_broker(self):
         broker = next(self.victims)
@@ -188,7 +188,7 @@ class Nemesis:
 
     def sleep_and_resume_workers(self, seconds):
         time.sleep(seconds)
-        for index in [index for index, due in self.resume_times.items() if due < time.monotonic()]:
+        for index in [index for index, when in self.resume_times.items() if when < time.monotonic()]:
             os.kill(self.workers[index].pid, signal.SIGCONT)
             del self.resume_times[index]
 
@@ -206,9 +206,9 @@ class Nemesis:
                 self.sleep_and_resume_workers(0 if fault == self.pause_worker else FAULT_INTERVAL_SECONDS)
             else:
                 self.sleep_and_resume_workers(0.5)
-            if sum(self.finished) > progress:
-                progress, progress_time = sum(self.finished), time.monotonic()
-            # A message can be finished twice, so the count alone does not show that the queue is empty.
+            if sum(self.acked) > progress:
+                progress, progress_time = sum(self.acked), time.monotonic()
+            # A message can be acked twice, so the count alone does not show that the queue is empty.
             is_idle = time.monotonic() - progress_time > 2 * VISIBILITY_TIMEOUT_MS / 1000
             if progress >= messages and is_idle and not sending.is_alive():
                 break
@@ -225,46 +225,46 @@ class History:
     def __init__(self, directory):
         self.ids = dict(map(int, line.split()) for line in (directory / "sent").read_text().splitlines())
         # By the number of the message; by connection; and the last two by queue and id.
-        self.deliveries, self.open, self.finishing, self.finished = collections.defaultdict(list), {}, {}, {}
+        self.deliveries, self.open, self.ack_sent, self.acked = collections.defaultdict(list), {}, {}, {}
         for file, path in enumerate(directory.glob("worker.*")):
             with open(path) as lines:
                 for line in lines:
                     if line.endswith("\n"):
                         self.add(file, *line.split())
 
-    def add(self, file, event, at, *fields):
-        at = float(at)
+    def add(self, file, event, when, *fields):
+        when = float(when)
         if event == "open":
-            self.open[file, fields[0]] = at
+            self.open[file, fields[0]] = when
         elif event == "received":
             queue, requested, connection = QUEUES.index(fields[0]), float(fields[1]), (file, fields[2])
             for task in fields[3:]:
                 receipt, group, number = task.split(",")
                 id_, attempt = map(int, receipt.split("."))
-                delivery = Delivery(queue, id_, attempt, int(number), sys.intern(group), requested, at, connection)
+                delivery = Delivery(queue, id_, attempt, int(number), sys.intern(group), requested, when, connection)
                 self.deliveries[delivery.number].append(delivery)
         else:
-            times = self.finishing if event == "finishing" else self.finished
+            times = self.ack_sent if event == "ack_sent" else self.acked
             for receipt in fields[1:]:
                 key = QUEUES.index(fields[0]), int(receipt.split(".")[0])
-                times[key] = min(at, times.get(key, at))
+                times[key] = min(when, times.get(key, when))
 
     def in_flight_until(self, delivery):
         # Brokers count whole milliseconds.
         return min(delivery.requested + (VISIBILITY_TIMEOUT_MS - 1) / 1000, self.open[delivery.connection])
 
-    def is_finished(self, number):
-        return any((d.queue, d.id) in self.finished for d in self.deliveries.get(number, ()))
+    def is_acked(self, number):
+        return any((d.queue, d.id) in self.acked for d in self.deliveries.get(number, ()))
 
     def overtakes(self, number, predecessor):
         """Whether a message was delivered while the message before it in its group was still in the queue."""
-        at = min((d.received for d in self.deliveries.get(number, ()) if not d.queue), default=None)
-        if at is None:
+        when = min((d.received for d in self.deliveries.get(number, ()) if not d.queue), default=None)
+        if when is None:
             return False
         earlier = self.deliveries.get(predecessor, ())
-        is_done = self.finishing.get((0, self.ids[predecessor]), at + 1) <= at
-        is_dead = any(d.queue for d in earlier) and all(d.queue or self.in_flight_until(d) <= at for d in earlier)
-        return not (is_done or is_dead) or any(not d.queue and d.requested > at for d in earlier)
+        is_done = self.ack_sent.get((0, self.ids[predecessor]), when + 1) <= when
+        is_dead = any(d.queue for d in earlier) and all(d.queue or self.in_flight_until(d) <= when for d in earlier)
+        return not (is_done or is_dead) or any(not d.queue and d.requested > when for d in earlier)
 
     def violations(self, messages):
         """Returns the counts that must be 0."""
@@ -272,19 +272,17 @@ class History:
         for number in sorted(filter(group_of, self.ids), key=self.ids.get):
             groups[group_of(number)].append(number)
         neighbors = (pair for numbers in groups.values() for pair in zip(numbers[1:], numbers))
-        deliveries = [d for each in self.deliveries.values() for d in each]
-        pairs = [pair for each in self.deliveries.values() for pair in itertools.combinations(sorted(each), 2)]
+        deliveries = [d for attempts in self.deliveries.values() for d in attempts]
+        pairs = [pair for attempts in self.deliveries.values() for pair in itertools.combinations(sorted(attempts), 2)]
         same_queue = [(a, b) for a, b in pairs if a.queue == b.queue]
         return {
             "not acknowledged": messages - len(self.ids),
-            "lost": sum(not self.is_finished(number) for number in self.ids),
+            "lost": sum(not self.is_acked(number) for number in self.ids),
             "stored twice": sum(a.id != b.id for a, b in same_queue),
             "never sent": sum(
                 d.group != group_of(d.number) or not d.queue and self.ids.get(d.number) != d.id for d in deliveries
             ),
-            "delivered after DONE": sum(
-                d.requested > self.finished.get((d.queue, d.id), d.requested) for d in deliveries
-            ),
+            "delivered after DONE": sum(d.requested > self.acked.get((d.queue, d.id), d.requested) for d in deliveries),
             "delivered concurrently": sum(b.received < self.in_flight_until(a) for a, b in pairs),
             "out of order in a group": sum(self.overtakes(*pair) for pair in neighbors),
             "attempt repeated or decreasing": sum(
@@ -301,10 +299,10 @@ def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start
     finally:
         nemesis.close()
     history = History(cluster.directory)
-    attempts = collections.Counter(max(d.attempt for d in each) for each in history.deliveries.values())
-    dead_letters = sum(any(d.queue for d in each) for each in history.deliveries.values())
+    by_attempts = collections.Counter(max(d.attempt for d in attempts) for attempts in history.deliveries.values())
+    dead_letters = sum(any(d.queue for d in attempts) for attempts in history.deliveries.values())
     print(*(f"{count} {fault}" for fault, count in nemesis.faults.items()), sep=", ")
-    finished = sum(map(history.is_finished, history.ids))
-    print(f"{len(history.ids)} acknowledged, {finished} finished, {dead_letters} dead letters")
-    print("messages by their number of attempts:", dict(sorted(attempts.items())))
+    acked = sum(map(history.is_acked, history.ids))
+    print(f"{len(history.ids)} sent, {acked} acked, {dead_letters} dead letters")
+    print("messages by their number of attempts:", dict(sorted(by_attempts.items())))
     assert {name: count for name, count in history.violations(messages).items() if count} == {}

@@ -30,7 +30,7 @@ UI_TIMEOUT = 90_000
 
 
 class Readme:
-    """The shell blocks of the README, which are handed out in order."""
+    """The shell blocks of the README, which are returned in order."""
 
     def __init__(self, placeholders):
         text = (ROOT / "README.md").read_text()
@@ -162,7 +162,7 @@ def wait_for_new_samples(project):
 class TestCluster:
     """The ten acceptance tests of AKLight's specification, which are named by their numbers there."""
 
-    def test_it_starts_and_prints_a_login_link(self, readme, shell, context):
+    def test_the_cluster_starts_and_prints_a_login_link(self, readme, shell, context):
         link = re.search(r"http://localhost:7070/#login=\S+", shell.run(readme.next("up --build -d"), timeout=900))
         page = browser.open_page(context, link[0])
         expect(page.locator("main")).to_contain_text("producer1", timeout=UI_TIMEOUT)
@@ -194,7 +194,7 @@ class TestCluster:
         assert any(form["To"] == "whatsapp:+34600000001" and "stress1" in form["Body"] for form in messages)
         assert {post.path for post in twilio.posts} == {"/2010-04-01/Accounts/ACfake/Messages.json"}
 
-    def test_4_and_9_restarts_repeat_nothing_and_clients_reconnect(self, readme, shell, project):
+    def test_4_and_9_restarts_duplicate_nothing_and_clients_reconnect(self, readme, shell, project):
         shell.run(readme.next("restart consumer1"))
         wait_for_new_samples(project)
         processed = project.consumed()
@@ -205,7 +205,7 @@ class TestCluster:
         project.docker("restart", "consumer1")
         wait_for_new_samples(project)
 
-    def test_it_is_removed(self, readme, shell):
+    def test_down_removes_the_volumes(self, readme, shell):
         shell.run(readme.next("down -v"))
         assert "aklight-e2e_" not in run("docker", "volume", "ls", "-q")
 
@@ -241,7 +241,7 @@ EXPORTER = {
 
 
 class TestDailyUse:
-    def test_it_starts_and_requires_a_login(self, readme, server, context):
+    def test_the_server_starts_and_requires_a_login(self, readme, server, context):
         server.run(readme.next("deploy/single.yml up"), timeout=900)
         link = server.run(readme.next("login-link")).strip()
         assert link.startswith("http://localhost:7070/#login=")

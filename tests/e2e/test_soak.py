@@ -1,8 +1,8 @@
-"""Runs hostile clients beside legitimate ones, and checks that the latter are not affected. Use optimized programs.
+"""A soak test: hostile clients must not affect legitimate ones. Use optimized programs.
 
 Three brokers, a producer, a consumer with a webhook and the web UI run on loopback. Hostile clients keep idle
 connections on every port, subscribe and read nothing, subscribe with expensive patterns, store malformed records, and
-send huge numbers. Meanwhile probes store ten records a second, request /livez each second, and fire an alert a minute.
+send huge numbers. Meanwhile probes store 10 records/s, request /livez each second, and fire one alert per minute.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ SAMPLE_GAP_MS_MAX = 3000
 MEMORY_RATIO_MAX = 1.5
 # A broker accepts 4,096 clients. The attackers open more connections than that.
 IDLE_CLIENTS, IDLE_HTTP_CLIENTS, IDLE_PEERS = 4500, 300, 500
-HUGE = 2**64 - 1
+U64_MAX = 2**64 - 1
 MALFORMED_PAYLOADS = [
     '{"state":"firing","rule":"r","topic":5,"ts":1}',
     '{"ts":1e999,"value":95}',
@@ -107,17 +107,19 @@ class Attacks:
 
     def huge_numbers(self, broker):
         for query in (
-            f"history?match=fill&from=0&to={HUGE}&points=1",
-            f"history?match=%23&from={HUGE}&to=0&points={HUGE}",
-            f"last?match=%23&limit={HUGE}",
+            f"history?match=fill&from=0&to={U64_MAX}&points=1",
+            f"history?match=%23&from={U64_MAX}&to=0&points={U64_MAX}",
+            f"last?match=%23&limit={U64_MAX}",
             "history?match=%23&from=-1&to=1e99&points=0",
         ):
             with contextlib.suppress(OSError, HTTPException):
                 broker.http(f"/api/{query}", check=False, timeout=10)
         with broker.connect() as connection:
             connection.request("REGISTER_PRODUCER|evil")
-            connection.send(f"PRODUCE_ONCE|{HUGE}|evil/once|k|x", "PRODUCE_ONCE|1|evil/once|k|x", f"ACK|evil|{HUGE}|0")
-            connection.send(f"PING|{'x' * 900_000}", f"FETCH|#|{HUGE}|0|{HUGE}|{HUGE}")
+            connection.send(
+                f"PRODUCE_ONCE|{U64_MAX}|evil/once|k|x", "PRODUCE_ONCE|1|evil/once|k|x", f"ACK|evil|{U64_MAX}|0"
+            )
+            connection.send(f"PING|{'x' * 900_000}", f"FETCH|#|{U64_MAX}|0|{U64_MAX}|{U64_MAX}")
             self.stop.wait(2)
 
     def noise(self, port):
@@ -125,7 +127,7 @@ class Attacks:
         with connect(port) as connection:
             connection.sendall(random.choice([random.randbytes(65536), http2 + random.randbytes(4096)]))
 
-    def against(self, cluster):
+    def schedule(self, cluster):
         """Returns each attack with the seconds between its rounds."""
         one, two, three = cluster
         return [
@@ -177,10 +179,13 @@ class Probes:
         self.cluster[1].http("/livez")
 
     def change_alert(self, value, state):
-        known, payload = len(self.webhook.texts("/")), json.dumps({"ts": int(time.time() * 1000), "value": value})
+        previous_count, payload = (
+            len(self.webhook.texts("/")),
+            json.dumps({"ts": int(time.time() * 1000), "value": value}),
+        )
         run(self.cluster.program, "produce", "--brokers", self.cluster.addresses, "soak/alert", "k", payload)
         wait_for(
-            lambda: any("soak-alert" in text and state in text for text in self.webhook.texts("/")[known:]),
+            lambda: any("soak-alert" in text and state in text for text in self.webhook.texts("/")[previous_count:]),
             what=f"the webhook is called with {state}",
         )
 
@@ -226,10 +231,10 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
                     assert connection.request(f"PRODUCE|soak/filling|{number}|{'x' * 65_000}").startswith("ACK|")
             time.sleep(WARM_UP_SECONDS)
             before_mib, attack_start_ms = memory_mib(), time.time() * 1000
-            attackers = [pool.submit(attacks.repeat, *attack) for attack in attacks.against(cluster)]
+            attackers = [pool.submit(attacks.repeat, *attack) for attack in attacks.schedule(cluster)]
             page.wait_for_timeout(scaled(ATTACK_SECONDS) * 1000)
             browser.wait_for_js(page, "document.body.innerText.includes('legitimate')")
-            # The broker evicts HTTP connections while the attackers fill its limit. The web UI repeats those requests.
+            # The broker evicts HTTP connections while the attackers fill its limit. The web UI retries those requests.
             page_errors = browser.unexpected_errors(page, browser.RECONNECT_ERRORS)
         finally:
             stop.set()

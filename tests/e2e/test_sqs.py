@@ -27,7 +27,7 @@ MOTO_SHA256 = "f8bb0cb3812a5416cd40bd9587acf76ec6151ad40112900d21cae8a42d39bb69"
 # The number of moto's tests that pass. It reveals a test that has begun to skip itself.
 MOTO_PASSING = 137
 MOTO_FAILING = {
-    # A policy is refused, because it would not be enforced.
+    # A policy is rejected, because it would not be enforced.
     "test_create_queue_with_policy",
     "test_set_queue_attribute_empty_policy_removes_attr",
     "test_get_queue_attributes_template_response_validation",
@@ -153,7 +153,7 @@ def test_many_long_polls_get_a_message_each(clients):
     assert sorted(int(poll.result()[0]["Body"]) for poll in polls) == list(range(LONG_POLLS))
 
 
-def test_the_line_protocol_shares_its_queues(cluster, clients):
+def test_sqs_and_the_line_protocol_share_queues(cluster, clients):
     sqs = clients[1]
     with cluster[1].connect() as connection:
         connection.socket.sendall(b"PRODUCE_WITH|trace=4bf9|$queue/mixed|g|\xff\xfe\n")
@@ -167,7 +167,7 @@ def test_the_line_protocol_shares_its_queues(cluster, clients):
         assert connection.request("RECEIVE|mixed|1|20000|30000").split("|")[-1] == "from SQS"
 
 
-def test_the_query_protocol_is_refused_in_xml(cluster):
+def test_the_query_protocol_is_rejected_in_xml(cluster):
     response = cluster[1].http("", b"Action=ListQueues&Version=2012-11-05", check=False)
     assert response.status >= 400 and "UnsupportedOperation</Code>" in response.text
 
@@ -231,14 +231,16 @@ def test_the_suite_of_moto_passes_except_for_the_known_differences(cluster, moto
             outcomes[name] = "failed" if failures else "passed" if case.find("skipped") is None else "skipped"
             errors[name] = "".join(failures)
 
-    def having(outcome):
+    def with_outcome(outcome):
         return {name for name in outcomes if outcomes[name] == outcome}
 
     # The tests sleep for most of their time.
     run_moto("-p", "xdist", "-n", "3", "--dist", "worksteal", file)
-    # Some tests allow a request only a tenth of a second, so a failed one is repeated without parallel workers.
-    if unexpected := having("failed") - MOTO_FAILING:
-        print("repeated:", {name: errors[name].splitlines()[-1] for name in unexpected})
+    # Some tests allow a request only a tenth of a second, so a failed one is rerun without parallel workers.
+    if unexpected := with_outcome("failed") - MOTO_FAILING:
+        print("rerun:", {name: errors[name].splitlines()[-1] for name in unexpected})
         run_moto(*(f"{file}::{name}" for name in unexpected))
-    assert having("failed") == MOTO_FAILING, "\n".join(errors[name] for name in having("failed") - MOTO_FAILING)
-    assert len(having("passed")) == MOTO_PASSING
+    assert with_outcome("failed") == MOTO_FAILING, "\n".join(
+        errors[name] for name in with_outcome("failed") - MOTO_FAILING
+    )
+    assert len(with_outcome("passed")) == MOTO_PASSING

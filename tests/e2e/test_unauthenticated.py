@@ -24,10 +24,11 @@ LOGINS = 1000
 ATTACK_SECONDS = 600
 REQUEST_SECONDS_MAX = 30
 ONE_PORT_MIB_MAX, ALL_PORTS_MIB_MAX = 64, 128
-# A start takes about ten lines. Attackers add to them only on the ports of Kafka and MQTT, whose clients often show no
+# Startup logs about ten lines. Attackers add to them only on the ports of Kafka and MQTT, whose clients often show no
 # errors themselves: at most one line in ten seconds for each.
-START_LINES_MAX, LINES_A_MINUTE_MAX = 20, 12
-# The medians of the two kinds of login may differ by this share. Skipping the hash would make one of them 99 % shorter.
+STARTUP_LINES_MAX, LINES_PER_MINUTE_MAX = 20, 12
+# The medians of the two kinds of login may differ by this fraction. Skipping the hash would make one of them 99 %
+# shorter.
 LOGIN_DIFFERENCE_MAX = 0.02
 # The attackers keep this many connections open on each port. Five times as many must fit into `ulimit -n`.
 OPEN_CONNECTIONS_MAX = 3500
@@ -125,10 +126,10 @@ def corpus(routes):
 def mutate(rng, data):
     data = bytearray(data)
     for _ in range(rng.choice([0, 1, 1, 2, 8])):
-        at = rng.randrange(min(len(data), rng.choice([16, 300, 1 << 20])) + 1)
+        index = rng.randrange(min(len(data), rng.choice([16, 300, 1 << 20])) + 1)
         length = rng.choice([0, 1, 1, 4, 40, len(data)])
         noise = rng.randbytes(rng.choice([1, 1, 4, 200]))
-        data[at : at + length] = rng.choice([noise, rng.choice(EXTREMES), b"", data[at : at + 40] * 100])
+        data[index : index + length] = rng.choice([noise, rng.choice(EXTREMES), b"", data[index : index + 40] * 100])
     return bytes(data)
 
 
@@ -217,5 +218,5 @@ def test_attackers_store_nothing_and_exhaust_nothing(broker, scaled, pytestconfi
     log = broker.process.output().split("serves clients", 1)[1].splitlines()[1:]
     print(f"the broker used at most {peak_mib:.1f} MiB, and logged {len(log)} lines")
     assert peak_mib <= (ONE_PORT_MIB_MAX if only else ALL_PORTS_MIB_MAX)
-    assert len(log) <= START_LINES_MAX + LINES_A_MINUTE_MAX * seconds // 60
+    assert len(log) <= STARTUP_LINES_MAX + LINES_PER_MINUTE_MAX * seconds // 60
     assert "panicked" not in broker.process.output()

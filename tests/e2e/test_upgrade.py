@@ -48,17 +48,17 @@ def oldest_program(pytestconfig, tmp_path):
 
 
 class FailoverConnection:
-    """A line-protocol connection that moves to the next broker when its own fails. It sends `greeting` first."""
+    """A line-protocol connection that fails over to the next broker when its own fails. It sends `handshake` first."""
 
-    def __init__(self, cluster, key, greeting="PING|x"):
-        self._brokers, self._key, self._greeting, self._connection = itertools.cycle(cluster), key, greeting, None
+    def __init__(self, cluster, key, handshake="PING|x"):
+        self._brokers, self._key, self._handshake, self._connection = itertools.cycle(cluster), key, handshake, None
 
     def call(self, method, line):
         """Returns the result of `Connection.request` or `Connection.listing`, or None if the connection has failed."""
         try:
             if not self._connection:
                 self._connection = Connection(next(self._brokers).port, self._key)
-                if (response := self._connection.request(self._greeting)).startswith("ERR"):
+                if (response := self._connection.request(self._handshake)).startswith("ERR"):
                     raise ConnectionError(response)
             return method(self._connection, line)
         except OSError:
@@ -102,43 +102,43 @@ class RecordLoad:
 
 
 class QueueLoad:
-    """Sends numbered messages to a queue, and finishes them. A backlog stays in the queue across every restart."""
+    """Sends numbered messages to a queue, and acks them. A backlog stays in the queue across every restart."""
 
     BACKLOG = 10
 
     def __init__(self, cluster, key):
         self.connection = FailoverConnection(cluster, key, "REGISTER_PRODUCER|upgrade")
-        self.sent, self.ids, self.finished, self.received_after_done = 0, defaultdict(set), set(), []
+        self.sent, self.ids, self.acked, self.received_after_done = 0, defaultdict(set), set(), []
 
     def step(self):
         if self.connection.request(f"PRODUCE_ONCE|{self.sent + 1}|$queue/upgrade||{self.sent}")[0] == "ACK":
             self.sent += 1
         if self.sent - len(self.ids) > self.BACKLOG:
-            self.finish_some()
+            self.receive_and_ack()
 
-    def finish_some(self):
+    def receive_and_ack(self):
         lines = self.connection.call(Connection.listing, "RECEIVE|upgrade|5|0|5000") or []
         for _, _, receipt, _, _, number in (line.split("|") for line in lines[:-1]):
             self.ids[int(number)].add(receipt.split(".")[0])
-            if int(number) in self.finished:
+            if int(number) in self.acked:
                 self.received_after_done.append(number)
-            if wait_for(lambda: self.done(receipt), what="DONE is accepted or refused") == "OK":
-                self.finished.add(int(number))
+            if wait_for(lambda: self.ack(receipt), what="DONE is accepted or rejected") == "OK":
+                self.acked.add(int(number))
 
-    def done(self, receipt):
-        """Returns OK, or `stale_receipt` if the message will be received again, or None if DONE must be repeated."""
+    def ack(self, receipt):
+        """Returns OK, or `stale_receipt` if the message will be received again, or None if DONE must be retried."""
         return next(
             (field for field in self.connection.request(f"DONE|upgrade|{receipt}") if field in ("OK", "stale_receipt")),
             None,
         )
 
     def progress(self):
-        return len(self.finished)
+        return len(self.acked)
 
     def verify(self):
-        """Each acknowledged message was stored once and is finished, and none was received after its DONE."""
+        """Each acknowledged message was stored once and is acked, and none was received after its DONE."""
         numbers = set(range(self.sent))
-        wait_for(lambda: self.finish_some() or self.finished >= numbers, what="the queue is drained", interval=0.01)
+        wait_for(lambda: self.receive_and_ack() or self.acked >= numbers, what="the queue is drained", interval=0.01)
         print(f"queue: {self.sent} messages")
         assert {number: ids for number, ids in self.ids.items() if len(ids) > 1} == {}
         assert self.received_after_done == []
@@ -307,7 +307,7 @@ def test_the_oldest_release_is_upgraded_and_then_requires_authentication(oldest_
 
         cluster[3].stop()
         cluster[3].start(command=oldest)
-        assert cluster[3].process.wait(TIMEOUT) != 0, "the oldest release must refuse the new format"
+        assert cluster[3].process.wait(TIMEOUT) != 0, "the oldest release must reject the new format"
         cluster[3].start(command=insecure)
         cluster.wait_until_ready()
 

@@ -86,7 +86,7 @@ export class Chart {
     this.onHover(Math.min(to, Math.max(from, (this.cursorTime ?? to) + delta)));
   }
 
-  /** Marks a time, or removes the mark if `at` is null. */
+  /** Marks a time, or removes the mark if `time` is null. */
   setCursor(time) {
     this.cursorTime = time;
     this.drawCursor();

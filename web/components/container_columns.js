@@ -26,18 +26,18 @@ function createMeter() {
 }
 
 function sparklineCell(metric, minScale, upper, lower, usage) {
-  const trend = sparkline(metric);
+  const miniChart = sparkline(metric);
   const primary = el('b');
   const secondary = el('small');
   const meter = createMeter();
   return {
-    cell: el('td', { class: `num wide ${metric}` }, el('div', { class: 'pair' }, trend, el('span', { class: 'stack' }, primary, secondary)), meter),
+    cell: el('td', { class: `num wide ${metric}` }, el('div', { class: 'pair' }, miniChart, el('span', { class: 'stack' }, primary, secondary)), meter),
     update(entity, store) {
       setText(primary, upper(entity));
       setText(secondary, lower(entity));
       meter.setUsage(usage(entity));
       meter.hidden = usage(entity) === undefined;
-      trend.draw(entity.sparklines[metric], store.now(), minScale);
+      miniChart.draw(entity.sparklines[metric], store.now(), minScale);
     },
   };
 }

@@ -21,7 +21,7 @@ const MAX_POINTS = 289;
 
 const colorClass = (rank) => `series-${rank < MAX_COLORS ? rank : 'other'}`;
 
-/** Draws lines as areas on top of each other. The first line is the sum of all. */
+/** Draws a stacked area chart. The first line is the sum of all. */
 class StackedChart extends Chart {
   ranks = [];
 
@@ -82,8 +82,8 @@ export class ContainerUsage {
     const { series, step } = await get('api/history', { match, from, to, points: MAX_POINTS, fields, behind: clockOffset });
     if (requested[0] !== resource || requested[1] !== this.timeRange.selected) return;
     // Memory in bytes is used where it is known. Rollups contain it only in percent.
-    const exact = new Set(series.filter(({ field }) => field === 'bytes').map(({ topic }) => topic));
-    const usable = series.filter(({ topic, field }) => (field === 'bytes') === exact.has(topic));
+    const topicsWithBytes = new Set(series.filter(({ field }) => field === 'bytes').map(({ topic }) => topic));
+    const usable = series.filter(({ topic, field }) => (field === 'bytes') === topicsWithBytes.has(topic));
     const usages = usable.map(({ topic, field, points }) => this.summarize(parseTopic(topic).container, field, points.filter((point) => point.every(isNumber)), cpus));
     usages.sort((a, b) => b.mean - a.mean);
     this.draw(usages.filter(({ container }) => container), { from, to, step });

@@ -1,4 +1,4 @@
-// The events of a container, some with the measurements of Last minute.
+// The events of a container, some with the measurements of the preceding minute.
 
 import { badge, el, svg } from '../lib/dom.js';
 import { formatBytes, formatPercent, formatTime } from '../lib/format.js';
@@ -16,7 +16,7 @@ function describeEvent(event) {
   return { start: 'started', stop: 'stopped' }[type] ?? String(type);
 }
 
-function kindOf(event) {
+function statusKindOf(event) {
   if (event.event === 'health') return event.health === 'unhealthy' ? 'bad' : 'good';
   if (event.event === 'die') return event.failed ? 'bad' : 'off';
   return EVENT_KINDS[event.event] ?? 'off';
@@ -52,6 +52,6 @@ export function eventList(records) {
   if (records.length === 0) return el('p', { class: 'muted' }, 'No events in the last 24 hours. Events from before AKLight monitored this host are not available.');
   return el('ol', { class: 'events' }, records.map((record) => el('li', {},
     el('time', { datetime: new Date(record.timestamp).toISOString() }, formatTime(record.timestamp)),
-    badge(kindOf(record.payload), describeEvent(record.payload)),
+    badge(statusKindOf(record.payload), describeEvent(record.payload)),
     lastMinute(record), lastOutput(record))));
 }

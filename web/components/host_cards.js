@@ -26,17 +26,17 @@ export class HostCards {
 }
 
 function createStat(title, kind) {
-  const trend = kind && sparkline(kind);
+  const miniChart = kind && sparkline(kind);
   const primary = el('b');
   const secondary = el('small');
-  return { root: el('div', { class: `stat ${kind ?? ''}` }, el('span', {}, title), primary, secondary, trend), trend, primary, secondary };
+  return { root: el('div', { class: `stat ${kind ?? ''}` }, el('span', {}, title), primary, secondary, miniChart), miniChart, primary, secondary };
 }
 
 class HostCard {
   constructor(producer) {
     this.name = el('a', { class: 'name', href: `#/h/${encodeURIComponent(producer)}` });
     this.note = el('small');
-    // The button is for a host that was decommissioned. The host is shown again if it sends again.
+    // The button is for a host that was decommissioned. The host is shown again if it reports again.
     this.forgetButton = el('button', { type: 'button', hidden: true, onclick: () => this.forgetHost(producer) }, 'Remove');
     const [cpu, memory, network] = ['CPU', 'Memory', 'Network'].map((title) => createStat(title, title.toLowerCase()));
     this.stats = { cpu, memory, network, disk: createStat('Disk') };
@@ -81,8 +81,8 @@ class HostCard {
     setText(disk.primary, fullest ? `${formatPercent(fullest.used)} used` : formatRate(host.number('disk')));
     setText(disk.secondary, fullest ? [disks.length > 1 && fullest.mount, formatRate(host.number('disk'))].filter(Boolean).join(' · ') : '');
     setAttribute(disk.root, 'title', disks.map(({ mount, used }) => `${mount} ${formatPercent(used)}`).join('\n') || null);
-    cpu.trend.draw(host.sparklines.cpu, store.now(), 10 * (cpus || 1));
-    memory.trend.draw(host.sparklines.memory, store.now(), 100);
-    network.trend.draw(host.sparklines.network, store.now(), 1000);
+    cpu.miniChart.draw(host.sparklines.cpu, store.now(), 10 * (cpus || 1));
+    memory.miniChart.draw(host.sparklines.memory, store.now(), 100);
+    network.miniChart.draw(host.sparklines.network, store.now(), 1000);
   }
 }

@@ -9,7 +9,7 @@ export const SERIES_TOPICS = 'metrics/series/#';
 const TARGET_TOPICS = 'metrics/series/+/+/up/+';
 // A slow search is repeated less often.
 const POLL_INTERVAL_MS = 1000;
-const PAUSE_FACTOR = 10;
+const SLOW_QUERY_DELAY_FACTOR = 10;
 const MAX_ROWS = 50;
 
 // The search, and the selected series by topic. They are kept while other views are shown.
@@ -63,23 +63,23 @@ export class SeriesList {
       setText(this.note, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
     }
     this.isLoading = false;
-    const delay = query === searchText ? Math.max(POLL_INTERVAL_MS, PAUSE_FACTOR * (performance.now() - start)) : 0;
+    const delay = query === searchText ? Math.max(POLL_INTERVAL_MS, SLOW_QUERY_DELAY_FACTOR * (performance.now() - start)) : 0;
     if (!this.isDisposed) this.timer = setTimeout(() => this.load(), delay);
   }
 
   render({ now, records, left_out: legacyOmitted, omitted = legacyOmitted }) {
-    const all = records.map(parseSeries).filter(Boolean);
-    this.rows = new Map(all.map((series) => [series.topic, this.rows.get(series.topic) ?? this.row(series)]));
-    for (const series of all) {
+    const seriesList = records.map(parseSeries).filter(Boolean);
+    this.rows = new Map(seriesList.map((series) => [series.topic, this.rows.get(series.topic) ?? this.row(series)]));
+    for (const series of seriesList) {
       const { value, age } = Object.assign(this.rows.get(series.topic), { series });
       setText(value, isNumber(series.value) ? formatValue(series.value, series.payload.unit) : String(series.value));
       setText(age, formatDuration(now - series.time));
     }
     syncChildren(this.table.body, [...this.rows.values()].map(({ root }) => root));
-    this.table.root.hidden = all.length === 0;
+    this.table.root.hidden = seriesList.length === 0;
     const emptyText = searchText.trim() ? 'No matching series.' : 'No series received yet.';
-    setText(this.note, omitted ? `${formatCount(omitted)} more series match. Refine the search.` : all.length ? '' : emptyText);
-    const newer = all.filter(({ topic, time }) => time > selection.get(topic)?.time);
+    setText(this.note, omitted ? `${formatCount(omitted)} more series match. Refine the search.` : seriesList.length ? '' : emptyText);
+    const newer = seriesList.filter(({ topic, time }) => time > selection.get(topic)?.time);
     newer.forEach((series) => selection.set(series.topic, series));
     if (newer.length) this.onChange(false);
   }

@@ -2,7 +2,7 @@
 //
 // The error of a rejected request has its `status`. It has `isForbidden` if the account lacks a permission.
 
-// The broker's root URL. A proxy may serve it below a path of its own.
+// The broker's root URL. A proxy may serve it below a path prefix.
 const BASE_URL = new URL('../..', import.meta.url);
 
 // The key under which the session's secret is stored. docs/main.js reads it too. The cookie alone is no credential,
@@ -13,7 +13,7 @@ const REQUEST_TIMEOUT_MS = 20000;
 // The maximum number of attempts for a request that gets no connection. See reload.js for the reason.
 const MAX_ATTEMPTS = 4;
 const RETRY_DELAY_MS = 500;
-// How long a forbidden request is not repeated. Each denial is an entry in the audit log.
+// How long a forbidden request is not retried. Each denial is an entry in the audit log.
 export const FORBIDDEN_CACHE_MS = 60000;
 // The requests that present a password or a link. Their status 401 says nothing about the session.
 const LOGIN_PATHS = ['auth/login', 'auth/link', 'auth/password'];
@@ -109,7 +109,7 @@ async function getWithRetry(path) {
   }
 }
 
-/** Sends a request that changes something. It is not repeated. */
+/** Sends a request that changes something. It is not retried. */
 export function send(method, path, body) {
   const content = body && { headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) };
   return request(path, { method, ...content }).catch((error) => { throw toUserError(error); });

@@ -13,7 +13,7 @@ const MAX_POINTS = 289;
 export const FIELDS = ['value', ...METRICS.flatMap(({ directions }) => directions)].join(',');
 
 /** Returns the lines by name and field, as in `cpu/value`. `name` turns a topic into the name; by default, this is the
- * metric. `clockOffset` is how far the clock of the host is behind, in milliseconds. */
+ * metric. `clockOffset` is how far the host's clock lags the broker's, in milliseconds. */
 export async function loadHistory({ match, from, to, fields = FIELDS, clockOffset = 0, name = (topic) => parseTopic(topic).metric }) {
   const { series, step } = await get('api/history', { match, from, to, points: MAX_POINTS, fields, behind: clockOffset || undefined });
   const lines = new Map(series.map(({ topic, field, points }) => [`${name(topic)}/${field}`, points.filter((point) => point.every(isNumber))]));

@@ -24,7 +24,7 @@ function connect(onEvent) {
   };
   let stream = null;
   try {
-    // A stream has the permissions of the session that opened it, so each session has a worker of its own.
+    // A stream has the permissions of the session that opened it, so each session has its own worker.
     const worker = new SharedWorker(new URL('stream_worker.js', import.meta.url), { type: 'module', name: currentUser?.session ?? '' });
     worker.port.onmessage = ({ data }) => onEvent(...data);
     worker.onerror = () => { stream ??= openDirect(); };

@@ -50,7 +50,7 @@ export function parseRecord({ topic, time, payload: raw }) {
 }
 
 /** Returns how far the clock of the host that sent a record is behind the broker's, in milliseconds. The result is 0 if
- * the clocks agree, and for a record that waited at its producer (`late`), which says nothing about the clock. */
+ * the clocks agree, and for a record that was spooled at its producer (`late`), which says nothing about the clock. */
 export function clockOffsetOf(payload, receivedAt) {
   const { ts, late } = payload;
   return ts === undefined || late || Math.abs(receivedAt - ts) <= CLOCK_TOLERANCE_MS ? 0 : receivedAt - ts;

@@ -37,7 +37,7 @@ export function timeTicks(from, to, maxTicks) {
 }
 
 /** Returns how far apart two points must be to appear as a gap in the line. This is at least `minimum`, and at least
- * three times the usual distance between points, because some values are measured only once a minute. */
+ * three times the median distance between points, because some values are measured only once a minute. */
 export function gapThreshold(points, minimum) {
   const distances = points.slice(1).map(([time], n) => time - points[n][0]).sort((a, b) => a - b);
   return Math.max(minimum, 3 * (distances[distances.length >> 1] ?? 0));

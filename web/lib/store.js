@@ -29,7 +29,7 @@ const MAX_SKEWED_HOSTS = 8;
 // A consumer sends a heartbeat every four seconds.
 const CONSUMER_TIMEOUT_MS = 20000;
 // The maximum number of deliveries, and of user actions, that are kept.
-const MAX_LOG_ENTRIES = 200;
+const MAX_RECENT_RECORDS = 200;
 // The maximum number of alerts that are kept: those that fire, and those that changed last. A typical installation has
 // a few dozen.
 const MAX_ALERTS = 2000;
@@ -52,7 +52,7 @@ class Entity {
     this.interval = DEFAULT_INTERVAL_MS;
     // The producer processes that sent with this id, the newest last.
     this.instances = [];
-    // When an earlier one of them last sent again.
+    // When an earlier instance last sent a sample.
     this.duplicateSeenAt = 0;
     this.name = decodeLevel(container ?? producer);
     this.host = decodeLevel(producer);
@@ -68,7 +68,7 @@ class Entity {
     if (payload.instance && !payload.late) this.trackInstance(payload.instance, receivedAt);
   }
 
-  /** The metric that is measured most often determines when the next sample is due, as long as it arrives. */
+  /** The metric that is measured most often determines the staleness timeout, as long as its samples arrive. */
   updateInterval(metric, timestamp, interval) {
     const elapsed = timestamp - (this.timestamps[this.fastestMetric] ?? 0);
     const isOld = elapsed < -MAX_MISSED_SAMPLES * interval;
@@ -78,7 +78,7 @@ class Entity {
     this.interval = interval;
   }
 
-  /** Notes which process sent a sample. If a process sends again after another one did, both use this id. */
+  /** Records which process sent a sample. If a process sends again after another one did, both use this id. */
   trackInstance(instance, ts) {
     if (this.instances.at(-1) === instance) return;
     if (this.instances.includes(instance)) this.duplicateSeenAt = ts;
@@ -88,7 +88,7 @@ class Entity {
   /** Whether several producers send with this id. */
   hasDuplicateId() { return this.duplicateSeenAt > this.lastSeen - DUPLICATE_ID_WINDOW_MS; }
 
-  /** Returns how full each disk is, the fullest first. */
+  /** Returns the used percentage of each file system, the highest first. */
   disks() {
     const disks = Object.keys(this.metrics).filter((metric) => metric === 'disk' || metric.startsWith('disk/'));
     const usage = disks.map((metric) => ({ mount: decodeLevel(metric.slice('disk/fs/'.length)) || '/', used: this.number(metric, 'fs_used_percent') }));
@@ -117,7 +117,7 @@ export class Store {
     this.removed = new Map();
     this.alerts = new Map();
     this.consumers = new Map();
-    // The times at which users hid hosts that are gone, by producer.
+    // The times at which users removed decommissioned hosts, by producer.
     this.forgotten = new Map();
     this.deliveries = [];
     this.actions = [];
@@ -185,8 +185,8 @@ export class Store {
     const dayAgo = now - 86400000;
     const [sparklines, actions, deliveries, transitions] = await Promise.all([
       this.loadSparklines(now),
-      this.query('api/records', { match: 'actions/alerts', from: dayAgo, limit: MAX_LOG_ENTRIES }),
-      this.query('api/records', { match: 'deliveries/#', from: dayAgo, limit: MAX_LOG_ENTRIES }),
+      this.query('api/records', { match: 'actions/alerts', from: dayAgo, limit: MAX_RECENT_RECORDS }),
+      this.query('api/records', { match: 'deliveries/#', from: dayAgo, limit: MAX_RECENT_RECORDS }),
       this.query('api/records', { match: 'alerts/#', from: dayAgo, limit: MAX_ALERT_TRANSITIONS }),
     ]);
     sparklines.forEach((line) => this.setSparkline(line));
@@ -223,9 +223,9 @@ export class Store {
     if (!record) return;
     const { topic, time, payload } = record;
     if (topic.startsWith('alerts/')) this.ingestAlert({ ...payload, recordTopic: topic, time });
-    else if (topic.startsWith('deliveries/')) this.appendToLog(this.deliveries, { ...payload, recordTopic: topic, time });
+    else if (topic.startsWith('deliveries/')) this.appendRecent(this.deliveries, { ...payload, recordTopic: topic, time });
     else if (topic.startsWith('consumers/')) this.consumers.set(decodeLevel(topic.slice('consumers/'.length)), { ...payload, receivedAt: record.receivedAt });
-    else if (topic === 'actions/alerts') this.appendToLog(this.actions, { ...payload, time });
+    else if (topic === 'actions/alerts') this.appendRecent(this.actions, { ...payload, time });
     else this.ingestEntityRecord(record);
     this.listeners.forEach((listener) => listener(record));
   }
@@ -317,18 +317,18 @@ export class Store {
   evictAlert() {
     const rank = ([, { state, time }]) => [state !== 'ok', time];
     const evicted = [...this.alerts].reduce((a, b) => {
-      const [[isOpen, time], [isOtherOpen, otherTime]] = [rank(a), rank(b)];
-      return isOpen === isOtherOpen ? (time <= otherTime ? a : b) : isOpen ? b : a;
+      const [[isUnresolved, time], [isOtherUnresolved, otherTime]] = [rank(a), rank(b)];
+      return isUnresolved === isOtherUnresolved ? (time <= otherTime ? a : b) : isUnresolved ? b : a;
     });
     this.alerts.delete(evicted[0]);
     this.omitted.alerts += 1;
   }
 
-  appendToLog(list, record) {
+  appendRecent(list, record) {
     if (list.some((known) => known.time === record.time && known.ts === record.ts && known.id === record.id && known.status === record.status)) return;
     list.push(record);
     list.sort((a, b) => a.time - b.time);
-    if (list.length > MAX_LOG_ENTRIES) list.shift();
+    if (list.length > MAX_RECENT_RECORDS) list.shift();
   }
 
   /** Returns who acknowledged an alert, and until when it is muted. The consumer's record is combined with the actions

@@ -37,7 +37,7 @@ const isPattern = (text) => /[/+#]/.test(text);
 
 // Whether a level of a topic matches a level of a pattern. Within a level, + and # stand for any characters, so that
 // web-# matches web-1. This is not done by a regular expression, because patterns also come from records, and one with
-// many wildcards could take extremely long.
+// many wildcards could cause catastrophic backtracking.
 function matchesLevel(pattern, level) {
   const [first, ...parts] = pattern.split(/[+#]/);
   if (parts.length === 0) return level === first;
@@ -73,7 +73,7 @@ export function compileFilter(text) {
   if (isPattern(query)) return ({ topics }) => topics.some((topic) => matchesTopic(query, topic));
   const words = query.toLowerCase().split(/\s+/);
   return (item) => {
-    const all = item.words.join(' ').toLowerCase();
-    return words.every((word) => all.includes(word));
+    const searchable = item.words.join(' ').toLowerCase();
+    return words.every((word) => searchable.includes(word));
   };
 }

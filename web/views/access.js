@@ -57,21 +57,21 @@ class AccessList {
     const requestToken = {};
     this.requestToken = requestToken;
     try {
-      const all = await get(this.path);
-      if (this.requestToken === requestToken) this.render(all);
+      const items = await get(this.path);
+      if (this.requestToken === requestToken) this.render(items);
     } catch (error) {
       setText(this.note, `Update failed: ${error.message}`);
     }
   }
 
-  render(all) {
-    setText(this.note, all.length > MAX_ROWS ? `${all.length - MAX_ROWS} more not shown.` : all.length ? '' : 'None yet.');
-    this.table.root.hidden = all.length === 0;
+  render(items) {
+    setText(this.note, items.length > MAX_ROWS ? `${items.length - MAX_ROWS} more not shown.` : items.length ? '' : 'None yet.');
+    this.table.root.hidden = items.length === 0;
     // Unchanged rows are kept, so that a button does not lose the focus.
-    const json = JSON.stringify(all);
+    const json = JSON.stringify(items);
     if (json === this.renderedJson) return;
     this.renderedJson = json;
-    this.table.body.replaceChildren(...all.slice(0, MAX_ROWS).map((item) => {
+    this.table.body.replaceChildren(...items.slice(0, MAX_ROWS).map((item) => {
       const [name, ...others] = this.cells(item);
       return el('tr', {}, el('th', { scope: 'row' }, name), others.map((cell) => el('td', {}, cell)));
     }));

@@ -79,12 +79,12 @@ export class ClusterView {
     if (!isMetadata && previous && now > previous.now) points.push([now, Math.max(0, end - previous.end) * 1000 / (now - previous.now)]);
     this.endOffsets.set(group, { end, now });
     this.rates.set(group, points.slice(-60));
-    const trend = sparkline('cpu');
-    trend.draw(points, now, 10);
+    const miniChart = sparkline('cpu');
+    miniChart.draw(points, now, 10);
     const lagBadges = replicas.map(({ broker, behind, lag = behind }) => badge(lag > MAX_HEALTHY_LAG ? 'warn' : 'good', `${broker}: ${formatCount(lag)}`));
     return el('tr', {}, el('th', { scope: 'row' }, group),
       el('td', {}, leader === null ? badge('bad', 'no leader') : `broker ${leader}`),
-      el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, trend, el('b', {}, points.length ? formatCount(points.at(-1)[1]) : '–'))),
+      el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, miniChart, el('b', {}, points.length ? formatCount(points.at(-1)[1]) : '–'))),
       el('td', { class: 'num' }, isMetadata ? '–' : `${formatCount(start)} to ${formatCount(end)}`),
       el('td', {}, lagBadges.length ? el('span', { class: 'badges' }, lagBadges) : '–'));
   }

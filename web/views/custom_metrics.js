@@ -18,7 +18,7 @@ const MAX_CHARTS = 24;
 const MAX_PATTERNS = 16;
 
 /** Creates the card that says how to send metrics to this broker. */
-function instructions() {
+function instructionsCard() {
   const baseUrl = `${location.origin}${location.pathname}`.replace(/\/$/, '');
   const instruction = (text, ...commands) => [el('p', { class: 'muted' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
   return el('section', { class: 'card padded' },
@@ -45,7 +45,7 @@ export class CustomMetricsView {
     this.series = new SeriesList(store, (isByUser) => (isByUser || (this.timeRange.isLive && !this.activeLoad)) && this.load());
     this.root = el('div', { class: 'stack-large' },
       el('div', { class: 'heading' }, el('h1', {}, 'Metrics'), this.timeRange.root), this.statusLine, this.list, this.overflowList, this.series.root,
-      instructions());
+      instructionsCard());
     this.load();
     this.timer = setInterval(() => this.timeRange.isFixed || this.activeLoad || this.load(), POLL_INTERVAL_MS);
   }

@@ -48,8 +48,8 @@ export class HostView {
     setAttribute(this.chartGrid, 'aria-busy', 'true');
     try {
       // The stored values are in percent of one CPU. A host is shown in percent of all its CPUs.
-      const newest = await loadLatestPayload(`metrics/docker/${this.producer}/cpu`);
-      const cpus = [newest.limit_cpus, newest.cpus, 1].find((count) => Number.isFinite(count) && count > 0);
+      const latest = await loadLatestPayload(`metrics/docker/${this.producer}/cpu`);
+      const cpus = [latest.limit_cpus, latest.cpus, 1].find((count) => Number.isFinite(count) && count > 0);
       const request = loadHistory({ match: `metrics/docker/${this.producer}/+`, from, to, clockOffset: this.store.clockOffset(this.producer) });
       const [{ lines, step }] = await Promise.all([request, this.usage.load(cpus)]);
       if (selected !== this.timeRange.selected) return;

@@ -103,8 +103,8 @@ function meter(fraction) {
   return el('span', { class: 'meter', 'aria-hidden': 'true' }, inner);
 }
 
-function progress(all) {
-  const stages = asObjects(all).filter(({ tasks, done }) => isNumber(tasks) && isNumber(done));
+function renderProgress(rawStages) {
+  const stages = asObjects(rawStages).filter(({ tasks, done }) => isNumber(tasks) && isNumber(done));
   const [done, tasks] = ['done', 'tasks'].map((field) => stages.reduce((sum, stage) => sum + stage[field], 0));
   if (tasks <= 0) return NO_VALUE;
   const stageTexts = stages.slice(0, MAX_STAGES).map((stage) => `${formatCount(stage.done)}/${formatCount(stage.tasks)}`);
@@ -117,11 +117,11 @@ function jobRow({ topic, payload }, hasNoServer, now) {
   const { state, stages, runs, rows, retries, dead, answer_ts: resultTime, error } = payload;
   const name = topic.split('/')[2];
   const isOrphan = state === 'running' && hasNoServer;
-  const hint = el('small', {}, el('code', {}, SAFE_NAME.test(name) ? `${CLI} job dead ${name}` : `${CLI} job dead`));
+  const hint = el('small', {}, el('code', {}, SAFE_NAME.test(name) ? `${CLI} job dead-letters ${name}` : `${CLI} job dead-letters`));
   return el('tr', {}, el('th', { scope: 'row' }, name),
     el('td', {}, badge(isOrphan ? 'warn' : STATE_KINDS.get(state), state),
       isOrphan ? el('small', {}, 'no server running') : null),
-    el('td', { class: 'progress' }, progress(stages)), countCell(runs), countCell(rows), countCell(retries),
+    el('td', { class: 'progress' }, renderProgress(stages)), countCell(runs), countCell(rows), countCell(retries),
     isNumber(dead) && dead > 0 ? el('td', {}, badge('warn', formatCount(dead)), hint) : countCell(dead),
     el('td', { class: 'num' }, isNumber(resultTime) ? `${formatDuration(now - resultTime)} ago` : NO_VALUE),
     el('td', { class: 'reason' }, asText(error) || NO_VALUE));

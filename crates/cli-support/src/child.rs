@@ -1,7 +1,7 @@
 //! Starts this same program as a child process that does not outlive its parent. The commands `up`,
 //! `chaos` and `work` use this module.
 //!
-//! The child is in a process group of its own, so that Ctrl-C in the terminal reaches only the parent. The kernel sends
+//! The child has its own process group, so that Ctrl-C in the terminal reaches only the parent. The kernel sends
 //! the child a signal if the parent dies unexpectedly. For the kernel, the parent is the *thread* that started the
 //! child, so start children from the main thread.
 #![expect(clippy::disallowed_methods, reason = "finds programs in PATH")]
@@ -48,11 +48,14 @@ pub fn command_for(program: &Path, args: &[String], parent_death_signal: Signal)
 /// Returns the path of another program of AKLight: next to this program, in the source tree's build of
 /// `aklight-jobs`, or in `PATH`.
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    let own = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
-    let near = ["", "../../crates/jobs/target/release", "../../crates/jobs/target/debug"];
-    let near = own.iter().flat_map(|own| near.map(|path| own.join(path)));
+    let exe_dir = std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.to_owned()));
+    let candidates = ["", "../../crates/jobs/target/release", "../../crates/jobs/target/debug"];
+    let candidates = exe_dir.iter().flat_map(|dir| candidates.map(|path| dir.join(path)));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    near.chain(std::env::split_paths(&path)).map(|dir| dir.join(name)).find(|file| file.is_file())
+    candidates
+        .chain(std::env::split_paths(&path))
+        .map(|dir| dir.join(name))
+        .find(|file| file.is_file())
 }
 
 /// Removes the secret settings of producers and consumers, such as the URL of a webhook, from the environment of

@@ -1,5 +1,5 @@
 //! Formats the state of a cluster (`GET /cluster`) as tables, and lists the changes between two states.
-//! This module does no input or output.
+//! This module does no I/O.
 
 use aklight_protocol::api::{BrokerView, ClusterView, GroupView};
 
@@ -9,7 +9,7 @@ use crate::output::printable;
 /// lags are ignored, because they are normal under load.
 const LAG_THRESHOLD: u64 = 1_000;
 
-/// Returns the heading and the rows of the table of members.
+/// Returns the header and the rows of the table of members.
 pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     let header = ["BROKER", "ADDRESS", "STATE", "ROLE", "FAULT"].map(str::to_owned).to_vec();
     let row = |broker: &BrokerView| {
@@ -24,8 +24,8 @@ pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     (header, view.brokers.iter().map(row).collect())
 }
 
-/// Returns the heading and the rows of a table with one row for each replicated log (a partition or the
-/// metadata). Each broker has a column, which shows how many entries the broker is behind the leader.
+/// Returns the header and the rows of a table with one row for each Raft group, and one column for the replica lag of
+/// each broker.
 pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     let mut header = ["GROUP", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
     header.extend(view.brokers.iter().map(|broker| format!("LAG OF {}", broker.id)));
@@ -126,12 +126,12 @@ mod tests {
 
     use super::*;
 
-    fn three(leader: Option<u64>, term: u64, lag: u64, second: &str) -> ClusterView {
+    fn three_brokers(leader: Option<u64>, term: u64, lag: u64, second_state: &str) -> ClusterView {
         let view = json!({
             "cluster": "c", "answered_by": 1, "version": "9", "later": true,
             "brokers": [
                 { "id": 1, "address": "a:7000", "state": "alive", "voter": true, "fault": null },
-                { "id": 2, "address": "b:7000", "state": second, "voter": true, "fault": "slow 100" },
+                { "id": 2, "address": "b:7000", "state": second_state, "voter": true, "fault": "slow 100" },
                 { "id": 3, "address": "c:7000", "state": "alive", "voter": false },
             ],
             "groups": [{
@@ -146,36 +146,36 @@ mod tests {
 
     #[test]
     fn tables_show_leaders_lag_and_unknown_values() {
-        let (header, rows) = groups_table(&three(Some(1), 7, 12, "dead"));
+        let (header, rows) = groups_table(&three_brokers(Some(1), 7, 12, "dead"));
         assert_eq!(header[4..], ["LAG OF 1", "LAG OF 2", "LAG OF 3"]);
         assert_eq!(rows, [["partition 0", "1", "7", "40", "leader", "?", "12 (learner)"]]);
-        let (_, rows) = brokers_table(&three(None, 7, 12, "dead"));
+        let (_, rows) = brokers_table(&three_brokers(None, 7, 12, "dead"));
         assert_eq!(rows[1], ["2", "b:7000", "dead", "voter", "slow 100"]);
         assert_eq!(rows[2], ["3", "c:7000", "alive", "learner", "-"]);
     }
 
     #[test]
     fn elections_and_catch_ups_are_reported() {
-        let before = three(Some(1), 7, 5_000, "alive");
+        let before = three_brokers(Some(1), 7, 5_000, "alive");
         assert!(changes_since(&before, &before).is_empty());
-        let without = three(None, 8, 5_000, "dead");
+        let leaderless = three_brokers(None, 8, 5_000, "dead");
         assert_eq!(
-            changes_since(&without, &before),
+            changes_since(&leaderless, &before),
             ["broker 2 is dead", "partition 0: no leader, after broker 1"]
         );
         assert_eq!(
-            changes_since(&three(Some(3), 9, 4, "dead"), &without),
+            changes_since(&three_brokers(Some(3), 9, 4, "dead"), &leaderless),
             ["partition 0: broker 3 was elected in term 9", "partition 0: broker 3 has caught up"]
         );
         assert_eq!(
-            changes_since(&three(Some(1), 9, 5_000, "alive"), &before),
+            changes_since(&three_brokers(Some(1), 9, 5_000, "alive"), &before),
             ["partition 0: broker 1 was elected again, in term 9"]
         );
     }
 
     #[test]
     fn membership_changes_are_reported() {
-        let all = three(Some(1), 7, 0, "alive");
+        let all = three_brokers(Some(1), 7, 0, "alive");
         let mut two = all.clone();
         two.brokers.pop();
         assert_eq!(changes_since(&all, &two), ["broker 3 has joined"]);

@@ -17,7 +17,7 @@ const DEFAULT_BROKER: &str = "127.0.0.1:7000";
 
 /// The default HTTP addresses of the brokers of `aklight up`. All are listed, so that commands still work after one of
 /// the brokers was killed.
-const DEFAULT_HTTP: [&str; 3] = ["127.0.0.1:7070", "127.0.0.1:7071", "127.0.0.1:7072"];
+const DEFAULT_HTTP_ADDRESSES: [&str; 3] = ["127.0.0.1:7070", "127.0.0.1:7071", "127.0.0.1:7072"];
 
 /// How long a command waits for a broker to open its port, in milliseconds. The time is short, because usually no
 /// broker is running at all.
@@ -29,8 +29,7 @@ const START_TIMEOUT_MS: u64 = 60_000;
 /// How long [`is_listening`] waits for a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause between two attempts.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The flags that name the brokers and the login, for every command that connects to them.
 #[derive(Debug, Clone, Args)]
@@ -72,9 +71,9 @@ impl BrokerListArgs {
     }
 
     /// Returns the default HTTP addresses of these brokers.
-    pub(crate) fn http(&self) -> Vec<String> {
+    pub(crate) fn http_addresses(&self) -> Vec<String> {
         if self.brokers.0 == [DEFAULT_BROKER] {
-            return DEFAULT_HTTP.map(str::to_owned).to_vec();
+            return DEFAULT_HTTP_ADDRESSES.map(str::to_owned).to_vec();
         }
         self.brokers.0.iter().filter_map(|address| default_http_address(address)).collect()
     }
@@ -92,10 +91,10 @@ pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Res
     Ok(ClientConfig { login: login.resolve(brokers).await?, prefixes_id: true, ..config })
 }
 
-/// Calls `attempt` until a broker accepts the request or the time is up. This lets a command wait for a broker that has
-/// just been started, as in `docker compose up -d && aklight keys add …`.
+/// Calls `attempt` until a broker accepts the request or the timeout expires. This lets a command wait for a broker
+/// that has just been started, as in `docker compose up -d && aklight keys add …`.
 ///
-/// A request is repeated only if no broker has accepted it, so nothing is carried out twice.
+/// A request is retried only if no broker has accepted it, so nothing is executed twice.
 pub async fn wait_for_broker<T, F>(attempt: impl Fn() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = anyhow::Result<T>>,
@@ -125,7 +124,7 @@ where
         if !std::mem::replace(&mut has_logged, true) {
             anstream::eprintln!("waiting for the broker to start");
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -1,8 +1,7 @@
-//! Finds out which consumers are working, from the records that they write to `consumers/{id}`.
+//! Determines which consumers are active, from their status records in `consumers/{id}`.
 //!
-//! A consumer writes a record every four seconds. The time of its newest record shows whether the
-//! consumer is still working. An old timestamp may also mean that the consumer's clock is slow, so in
-//! that case the program waits a few seconds for a newer record.
+//! A consumer writes a status record as a heartbeat every four seconds. An old timestamp may also mean that the
+//! consumer's clock is slow, so in that case the program waits a few seconds for a newer record.
 
 use std::time::Duration;
 
@@ -14,22 +13,22 @@ use serde_json::Value;
 
 use crate::output::{elements, printable, printable_str};
 
-/// A consumer that has written no status record for this long counts as not working. The limit allows for one or two
-/// failed attempts to write.
+/// A consumer that has written no status record for this long counts as inactive. The limit allows for one or two
+/// failed writes.
 pub const STALE_AFTER_MS: u64 = 20_000;
 
-/// How long to wait for a new record from a consumer that seems silent. Its last record may look old only because its
+/// How long to wait for a new record from a consumer that seems inactive. Its last record may look old only because its
 /// clock is wrong.
-const WAIT_MAX: Duration = Duration::from_secs(6);
+const HEARTBEAT_WAIT: Duration = Duration::from_secs(6);
 
 /// A consumer, as described by its newest record.
 #[derive(Debug, Clone)]
 pub struct ConsumerStatus {
     /// The consumer's name.
     pub id: String,
-    /// Whether the consumer is working now.
+    /// Whether it evaluates the rules. Otherwise it is a standby.
     pub is_active: bool,
-    /// Whether a user has removed the consumer from monitoring ("forgotten" it).
+    /// Whether a user has removed the consumer with `aklight forget`.
     pub forgotten: bool,
     /// The consumer's newest record.
     pub record: Value,
@@ -48,11 +47,10 @@ impl ConsumerStatus {
         Some(Self { id, is_active, forgotten, record, offset: message.offset })
     }
 
-    /// Updates whether the consumer counts as working. `seen_recently` is whether a status record from the consumer
-    /// arrived recently, by the caller's clock. The record's own timestamp, which comes from the consumer's clock, is
-    /// ignored.
-    pub fn with_liveness(self, seen_recently: bool) -> Self {
-        let is_active = seen_recently && self.record["state"] == "working";
+    /// Recomputes `is_active`. `has_heartbeat` is whether a status record arrived recently, by the caller's clock. The
+    /// record's own timestamp is ignored.
+    pub fn with_liveness(self, has_heartbeat: bool) -> Self {
+        let is_active = has_heartbeat && self.record["state"] == "working";
         Self { is_active, ..self }
     }
 
@@ -62,8 +60,9 @@ impl ConsumerStatus {
         let id = printable(id.as_bytes());
         if !self.is_active {
             let last = record["ts"].as_u64().map_or_else(|| "?".to_owned(), format_time);
-            let ended = if record["state"] == "ended" { "has not run" } else { "has been silent" };
-            return format!("Alerting inactive: {id} {ended} since {last}");
+            let status =
+                if record["state"] == "ended" { "has not run" } else { "has not reported" };
+            return format!("Alerting inactive: {id} {status} since {last}");
         }
         let count = |field: &str, noun: &str| match record[field].as_u64().unwrap_or_default() {
             1 => format!("1 {noun}"),
@@ -84,8 +83,8 @@ impl ConsumerStatus {
         elements(&self.record["channels"]).iter().filter_map(Value::as_str)
     }
 
-    /// Returns the mutes that the consumer reports. A mute suppresses the notifications of some alerts for a time. Each
-    /// has a rule, topics, an end time, a user and a reason.
+    /// Returns the consumer's mutes (silences, in Alertmanager). Each has a rule, topics, an end time, a user and a
+    /// reason.
     pub fn mutes(&self) -> impl Iterator<Item = &Value> {
         self.record["mutes"].as_array().into_iter().flatten()
     }
@@ -106,33 +105,34 @@ pub fn format_mute(mute: &Value) -> String {
     format!("Muted until {until} by {}: {rule} for {}{reason}", text("by"), text("match"))
 }
 
-/// The message that is shown if no consumer is working.
+/// The message that is shown if no consumer is active.
 pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer";
 
-/// Reads the state of all consumers. If a consumer seems silent, waits a few seconds for its next record.
+/// Reads the state of all consumers. If a consumer seems inactive, waits a few seconds for its next record.
 pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
     let clock = SystemClock::new();
     let pattern = Pattern::new("consumers/+")?;
     let start_ms = clock.monotonic_ms();
-    let mut first: Option<Vec<ConsumerStatus>> = None;
+    let mut first_poll: Option<Vec<ConsumerStatus>> = None;
     loop {
         let now_ms = clock.wall_ms();
         let messages = client.last(&pattern).await?;
-        let mut found: Vec<_> = messages
+        let mut consumers: Vec<_> = messages
             .iter()
             .filter_map(|message| ConsumerStatus::from_message(message, now_ms))
             .collect();
-        for consumer in &mut found {
-            let before = first.iter().flatten().find(|before| before.id == consumer.id);
+        for consumer in &mut consumers {
+            let before = first_poll.iter().flatten().find(|before| before.id == consumer.id);
             let has_advanced = before.is_some_and(|before| before.offset < consumer.offset);
             consumer.is_active |= has_advanced && consumer.record["state"] == "working";
         }
-        let in_doubt = found.iter().any(|it| !it.is_active && it.record["state"] == "working");
+        let may_be_active =
+            consumers.iter().any(|it| !it.is_active && it.record["state"] == "working");
         let waited_ms = clock.monotonic_ms().saturating_sub(start_ms);
-        if !in_doubt || u128::from(waited_ms) >= WAIT_MAX.as_millis() {
-            return Ok(found);
+        if !may_be_active || u128::from(waited_ms) >= HEARTBEAT_WAIT.as_millis() {
+            return Ok(consumers);
         }
-        first.get_or_insert(found);
+        first_poll.get_or_insert(consumers);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }

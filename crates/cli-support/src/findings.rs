@@ -4,9 +4,9 @@
 use serde_json::{Value, json};
 
 /// The maximum number of findings that are listed. Further ones are only counted.
-const LISTED_MAX: usize = 1_000;
+const FINDINGS_MAX: usize = 1_000;
 
-/// The list of findings.
+/// The problems that a check has found, as lines of text.
 #[derive(Debug, Default)]
 pub struct Findings {
     listed: Vec<String>,
@@ -14,9 +14,9 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Adds a finding.
+    /// Lists a finding, or only counts it if the list is full.
     pub fn add(&mut self, text: String) {
-        if self.listed.len() < LISTED_MAX {
+        if self.listed.len() < FINDINGS_MAX {
             self.listed.push(text);
         } else {
             self.omitted += 1;

@@ -13,14 +13,14 @@ use crate::connect::{AddressList, BrokerListArgs, wait_for_broker};
 #[derive(Debug, Clone, Args)]
 pub struct HttpArgs {
     /// Where brokers serve HTTP, if not 70 ports above those of --brokers: host:port, separated by commas
-    #[arg(long, env = "AKLIGHT_HTTP", value_name = "HOST:PORT,…", value_parser = addresses)]
+    #[arg(long, env = "AKLIGHT_HTTP", value_name = "HOST:PORT,…", value_parser = parse_addresses)]
     http: Option<AddressList>,
     /// The brokers, as named by `--brokers`.
     #[command(flatten)]
     pub brokers: BrokerListArgs,
 }
 
-fn addresses(list: &str) -> Result<AddressList, String> {
+fn parse_addresses(list: &str) -> Result<AddressList, String> {
     if list.split(',').any(|address| !address.contains(':')) {
         return Err("write host:port, as in 127.0.0.1:7070".to_owned());
     }
@@ -29,23 +29,23 @@ fn addresses(list: &str) -> Result<AddressList, String> {
 
 impl HttpArgs {
     /// Returns a client for requests that any of the brokers can serve.
-    pub fn any(&self) -> HttpSession {
+    pub fn any_broker(&self) -> HttpSession {
         self.session(self.addresses())
     }
 
     /// Returns a client that never waits for a broker to start, for callers that poll.
     pub fn polling(&self) -> HttpSession {
-        HttpSession { has_queried: true, ..self.any() }
+        HttpSession { has_queried: true, ..self.any_broker() }
     }
 
     /// Returns a client that uses only the first broker of the list, for responses that describe one particular broker.
-    pub fn first(&self) -> HttpSession {
+    pub fn first_broker(&self) -> HttpSession {
         self.session(self.addresses().into_iter().take(1).collect())
     }
 
     /// Returns the addresses at which the brokers serve HTTP.
     pub fn addresses(&self) -> Vec<String> {
-        self.http.as_ref().map_or_else(|| self.brokers.http(), |http| http.0.clone())
+        self.http.as_ref().map_or_else(|| self.brokers.http_addresses(), |http| http.0.clone())
     }
 
     fn session(&self, addresses: Vec<String>) -> HttpSession {
@@ -91,8 +91,8 @@ impl HttpSession {
         self.send(|| self.admin.mutate(method.clone(), path, body)).await
     }
 
-    /// Sends a GET request that takes messages out of a queue. The request changes the queue, so it is never repeated
-    /// once it was sent. The broker may wait up to `wait` before it responds.
+    /// Sends a GET request that receives queue messages. It is not idempotent, so it is never retried. The broker may
+    /// wait up to `wait` before it responds.
     pub async fn receive(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
         self.send(|| self.admin.mutate_with_wait(Method::GET, path, None, wait)).await
     }

@@ -15,7 +15,7 @@ use nix::sys::signal::Signal;
 
 use crate::child;
 
-const NAME: &str = "aklight-jobs";
+const PROGRAM_NAME: &str = "aklight-jobs";
 
 /// The flag that names the program.
 #[derive(Debug, Clone, Args)]
@@ -32,7 +32,7 @@ impl JobsProgramArgs {
             ensure!(path.is_file(), "--jobs-program {} does not exist", path.display());
             return Ok(std::path::absolute(path)?);
         }
-        child::find_program(NAME).with_context(|| {
+        child::find_program(PROGRAM_NAME).with_context(|| {
             // Docker and Podman create these files.
             let markers = ["/.dockerenv", "/run/.containerenv"];
             let hint = match markers.iter().any(|marker| Path::new(marker).exists()) {
@@ -53,7 +53,7 @@ impl JobsProgramArgs {
     }
 }
 
-/// Returns the directory from which the user's relative paths start.
+/// Returns the directory against which the user's relative paths are resolved.
 pub fn current_dir() -> anyhow::Result<PathBuf> {
     std::env::current_dir().context("the current directory cannot be read")
 }
@@ -76,17 +76,17 @@ impl LocalJobProcess {
             command.process_group(0);
         }
         child::set_parent_death_signal(&mut command, Signal::SIGKILL);
-        let failed = || format!("{} cannot be started", program.display());
-        let mut runner = Self(command.spawn().with_context(failed)?);
-        let mut input = runner.0.stdin.take().with_context(failed)?;
-        input.write_all(&serde_json::to_vec(job)?).with_context(failed)?;
+        let start_error = || format!("{} cannot be started", program.display());
+        let mut runner = Self(command.spawn().with_context(start_error)?);
+        let mut input = runner.0.stdin.take().with_context(start_error)?;
+        input.write_all(&serde_json::to_vec(job)?).with_context(start_error)?;
         Ok(runner)
     }
 }
 
 impl Drop for LocalJobProcess {
     fn drop(&mut self) {
-        // The two calls below fail only if the process has ended already.
+        // The two calls below fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

@@ -1,7 +1,7 @@
 //! Checks data directories: every batch of every log, and the replicas against each other.
 //!
 //! Each subdirectory `….log` is read completely ([`aklight_log::verify`]). This checks checksums, order,
-//! terms, gaps and the small files next to the segments. Then the logs with the same name, one from each directory,
+//! terms, gaps and the state files. Then the logs with the same name, one from each directory,
 //! are compared entry by entry. Two replicas must hold the same entry at an index if both know it to be committed. They
 //! must also hold the same entry if both entries have the same term, because a term has only one leader. Other
 //! differences are not errors. An entry that is not known to be committed may still be replaced when its broker
@@ -56,7 +56,7 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
     let mut stats = CheckStats::default();
     let mut groups: BTreeMap<String, Vec<Replica>> = BTreeMap::new();
     for dir in dirs {
-        for (name, log_dir) in logs(dir)? {
+        for (name, log_dir) in list_logs(dir)? {
             let verified = aklight_log::verify(&disk, &log_dir)?;
             stats.logs += 1;
             stats.batches += verified.entries;
@@ -68,10 +68,10 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
     }
     for (name, replicas) in &groups {
         if replicas.len() < dirs.len() {
-            let lacking = dirs
+            let missing = dirs
                 .iter()
                 .filter(|dir| !replicas.iter().any(|replica| replica.log_dir.starts_with(dir)));
-            lacking.for_each(|dir| findings.add(format!("{} has no {name}", dir.display())));
+            missing.for_each(|dir| findings.add(format!("{} has no {name}", dir.display())));
         }
         stats.compared += compare(&disk, replicas, findings)?;
     }
@@ -79,21 +79,21 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
 }
 
 /// Returns the log directories in a data directory, with their names.
-pub fn logs(dir: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
+pub fn list_logs(dir: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let list_error = || format!("{} cannot be listed", dir.display());
-    let mut found = Vec::new();
+    let mut logs = Vec::new();
     for entry in fs::read_dir(dir).with_context(list_error)? {
         let path = entry.with_context(list_error)?.path();
         let is_log = path.extension().is_some_and(|extension| extension == "log") && path.is_dir();
         if let (true, Some(name)) = (is_log, path.file_name().and_then(|name| name.to_str())) {
-            found.push((name.to_owned(), path));
+            logs.push((name.to_owned(), path));
         }
     }
-    if found.is_empty() {
+    if logs.is_empty() {
         bail!("{} holds no log: name the data directory of a broker", dir.display());
     }
-    found.sort();
-    Ok(found)
+    logs.sort();
+    Ok(logs)
 }
 
 /// Compares replicas entry by entry. Returns how many entries were compared. An entry counts if at least two replicas
@@ -107,9 +107,9 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
     let (mut compared, mut differing) = (0, 0);
     let mut first_difference = None;
     while let Some(index) = cursors.iter().filter_map(EntryCursor::index).min() {
-        let entries: Vec<_> = cursors.iter().filter_map(|cursor| cursor.at(index)).collect();
+        let entries: Vec<_> = cursors.iter().filter_map(|cursor| cursor.entry_at(index)).collect();
         compared += u64::from(entries.len() > 1);
-        if let Some((one, other)) = conflict(&entries) {
+        if let Some((one, other)) = find_conflict(&entries) {
             differing += 1;
             first_difference.get_or_insert_with(|| {
                 let (one_dir, other_dir) = (one.log_dir.display(), other.log_dir.display());
@@ -123,8 +123,8 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
             .for_each(EntryCursor::advance);
     }
     if let Some(text) = first_difference {
-        let more = differing - 1;
-        findings.add(format!("{text}; {more} more entries differ there"));
+        let remaining = differing - 1;
+        findings.add(format!("{text}; {remaining} more entries differ there"));
     }
     Ok(compared)
 }
@@ -140,13 +140,13 @@ struct ReplicaEntry<'a> {
 
 /// Returns two replicas that have conflicting entries at the same index. Entries conflict if they differ although both
 /// are committed or both have the same term.
-fn conflict<'h>(
+fn find_conflict<'h>(
     entries: &'h [ReplicaEntry<'h>],
 ) -> Option<(&'h ReplicaEntry<'h>, &'h ReplicaEntry<'h>)> {
     entries.iter().enumerate().find_map(|(n, one)| {
         let other = entries[n + 1..].iter().find(|other| {
-            let both = one.is_committed && other.is_committed;
-            one.entry != other.entry && (both || one.entry.term == other.entry.term)
+            let both_committed = one.is_committed && other.is_committed;
+            one.entry != other.entry && (both_committed || one.entry.term == other.entry.term)
         })?;
         Some((one, other))
     })
@@ -189,7 +189,7 @@ impl<'a> EntryCursor<'a> {
         self.entry.map(|entry| entry.index)
     }
 
-    fn at(&self, index: RaftIndex) -> Option<ReplicaEntry<'_>> {
+    fn entry_at(&self, index: RaftIndex) -> Option<ReplicaEntry<'_>> {
         let entry = self.entry.filter(|entry| entry.index == index)?;
         let is_committed = self.committed.is_some_and(|committed| index <= committed);
         Some(ReplicaEntry { log_dir: self.log_dir, entry, is_committed })
@@ -231,7 +231,7 @@ mod tests {
             (&[(3, 1, true)], false),
         ] {
             let entries: Vec<_> = replicas.iter().map(replica_entry).collect();
-            assert_eq!(conflict(&entries).is_some(), has_conflict, "{replicas:?}");
+            assert_eq!(find_conflict(&entries).is_some(), has_conflict, "{replicas:?}");
         }
     }
 }

@@ -2,13 +2,13 @@
 //!
 //! The key `root` and the cluster's certificate authority are derived from the secret. On a broker's own host no
 //! flag is needed: a command looks for the secret in the usual data directories. It uses such a secret only if a broker
-//! at a loopback address shows a certificate that was issued from that secret. So the key `root` never reaches another
-//! program, and a secret that another cluster has left behind does no harm.
+//! at a loopback address presents a certificate that was issued from that secret. So the key `root` never reaches
+//! another program, and a stale secret of another cluster is harmless.
 
 use std::path::PathBuf;
 
 use aklight_app::settings::{dir_from_env, state_dir};
-use aklight_auth::{ROOT, SECRET_FILE, Secrets};
+use aklight_auth::{ClusterSecrets, ROOT, SECRET_FILE};
 use aklight_client::{ClientConfig, ClientError, Login, LoginArgs, can_connect};
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -44,14 +44,14 @@ impl CommandLoginArgs {
     }
 
     /// Returns the secrets that `--cluster-secret-file` names, if the flag is given.
-    pub fn secrets(&self) -> anyhow::Result<Option<Secrets>> {
+    pub fn secrets(&self) -> anyhow::Result<Option<ClusterSecrets>> {
         let Some(file) = &self.cluster_secret_file else { return Ok(None) };
         let missing = || format!("--cluster-secret-file {} does not exist", file.display());
-        Secrets::read(file)?.with_context(missing).map(Some)
+        ClusterSecrets::read(file)?.with_context(missing).map(Some)
     }
 }
 
-fn with_secret(login: Login, secrets: &Secrets) -> Login {
+fn with_secret(login: Login, secrets: &ClusterSecrets) -> Login {
     login.or_key(secrets.key(ROOT, 0)).or_ca_pem(secrets.ca_certificates_pem())
 }
 
@@ -77,19 +77,19 @@ async fn from_local_secret(addresses: &[String]) -> Option<Login> {
 
 /// Searches the default data directories of `broker`, `serve` and `up`, in this order, and returns each readable secret
 /// with its path. If no file is found, the error names each file that was tried.
-pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, Secrets)>> {
-    let up = dir_from_env("AKLIGHT_UP_DIR").unwrap_or_else(|| state_dir().join("up"));
+pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, ClusterSecrets)>> {
+    let up_dir = dir_from_env("AKLIGHT_UP_DIR").unwrap_or_else(|| state_dir().join("up"));
     let dirs = [
         dir_from_env("AKLIGHT_DATA_DIR"),
         dir_from_env("AKLIGHT_DIR").map(|dir| dir.join("data")),
         Some(state_dir().join("data")),
-        Some(up),
+        Some(up_dir),
     ];
     let mut files: Vec<_> = dirs.iter().flatten().map(|it| it.join(SECRET_FILE)).collect();
     files.dedup();
     let (mut found, mut tried) = (Vec::new(), Vec::new());
     for file in files {
-        match Secrets::read(&file) {
+        match ClusterSecrets::read(&file) {
             Ok(Some(secrets)) => found.push((file, secrets)),
             Ok(None) => tried.push(format!("{} does not exist", file.display())),
             Err(error) => tried.push(error.to_string()),
@@ -103,7 +103,7 @@ pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, Secrets)>> {
     Ok(found)
 }
 
-/// Whether a command has failed because it could not log in. Trying again is then useless.
+/// Whether a command has failed because it could not log in. Such an error is not retryable.
 pub fn is_login_error(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(ClientError::Login { .. }))
 }

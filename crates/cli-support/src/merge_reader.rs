@@ -1,7 +1,7 @@
 //! Reads stored records of all partitions in the order in which they arrived.
 //!
 //! Each partition is read one page at a time. The reader compares the next record of every partition and returns the
-//! record that arrived first. Each partition is read up to the end that it had when reading began.
+//! record that arrived first. Each partition is read up to its end offset at the time of opening.
 //!
 //! The line protocol does not report when a record arrived. The reader therefore estimates the arrival time
 //! as the highest measurement time (`ts`) seen in the partition so far. Using the highest time keeps a
@@ -18,9 +18,9 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
-/// When the user asks for the newest matching records, this many records at the end of a partition are searched first.
+/// To find the newest matching records, this many records at the end of a partition are searched first.
 /// If too few of them match, the search is repeated with eight times as many records.
-const NEWEST_WINDOW: u64 = 1024;
+const INITIAL_SEARCH_WINDOW: u64 = 1024;
 
 /// The position at which reading begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,22 +57,22 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     u64::try_from(time.as_millisecond()).map_err(|_| "the time is before 1970".to_owned())
 }
 
-/// The end of a span of time.
+/// The end of a time range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndTime {
     ms: u64,
-    /// Whether the user gave a time of day without a date. The time span may then end on the day after it begins, as in
+    /// Whether the user gave a time of day without a date. The range may then end on the day after it begins, as in
     /// 22:00 to 06:00.
     is_time_of_day: bool,
 }
 
-/// Parses the end of a span of time, in the same forms as [`parse_time`].
+/// Parses the end of a time range, in the same forms as [`parse_time`].
 pub fn parse_end(text: &str) -> Result<EndTime, String> {
     Ok(EndTime { ms: parse_time(text)?, is_time_of_day: text.parse::<Time>().is_ok() })
 }
 
 impl EndTime {
-    /// Returns the end of the span in Unix milliseconds, given that the span begins at `from_ms`. Returns
+    /// Returns the end of the range in Unix milliseconds, given that the range begins at `from_ms`. Returns
     /// `None` if the end is before the beginning.
     pub fn after(self, from_ms: u64) -> Option<u64> {
         const DAY_MS: u64 = 24 * 3_600_000;
@@ -83,7 +83,7 @@ impl EndTime {
 
 /// Parses a local time. A time without a date means today, or yesterday if the time would otherwise be in the future.
 fn parse_local(text: &str, now_ms: u64) -> Option<Timestamp> {
-    let now = zoned(now_ms)?;
+    let now = to_local_time(now_ms)?;
     let time = match text.parse::<DateTime>() {
         Ok(time) => time,
         Err(_) => {
@@ -95,7 +95,7 @@ fn parse_local(text: &str, now_ms: u64) -> Option<Timestamp> {
 }
 
 /// Returns a time in the time zone of this host.
-pub(crate) fn zoned(unix_ms: u64) -> Option<Zoned> {
+pub(crate) fn to_local_time(unix_ms: u64) -> Option<Zoned> {
     let time = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
     Some(time.to_zoned(TimeZone::system()))
 }
@@ -113,7 +113,7 @@ struct PartitionCursor {
     next: Offset,
     end: Offset,
     buffered: VecDeque<(u64, Message)>,
-    newest_ms: u64,
+    max_timestamp_ms: u64,
 }
 
 impl MergeReader {
@@ -144,7 +144,7 @@ impl MergeReader {
                 }
             };
             let (id, end, buffered) = (partition.id, partition.end, VecDeque::new());
-            partitions.push(PartitionCursor { id, next, end, buffered, newest_ms: 0 });
+            partitions.push(PartitionCursor { id, next, end, buffered, max_timestamp_ms: 0 });
         }
         let opened_ms = SystemClock::new().wall_ms();
         let mut reader = Self { client, pattern: pattern.clone(), partitions, opened_ms };
@@ -165,14 +165,16 @@ impl MergeReader {
                 cursor.next = next;
                 let plausible_time =
                     |message: &Message| timestamp_ms(message).filter(|ms| *ms <= self.opened_ms);
-                if cursor.newest_ms == 0 {
-                    cursor.newest_ms = messages.iter().find_map(plausible_time).unwrap_or_default();
+                if cursor.max_timestamp_ms == 0 {
+                    cursor.max_timestamp_ms =
+                        messages.iter().find_map(plausible_time).unwrap_or_default();
                 }
                 for message in messages {
                     if message.offset < cursor.end {
-                        cursor.newest_ms =
-                            cursor.newest_ms.max(plausible_time(&message).unwrap_or_default());
-                        cursor.buffered.push_back((cursor.newest_ms, message));
+                        cursor.max_timestamp_ms = cursor
+                            .max_timestamp_ms
+                            .max(plausible_time(&message).unwrap_or_default());
+                        cursor.buffered.push_back((cursor.max_timestamp_ms, message));
                     }
                 }
             }
@@ -208,19 +210,19 @@ async fn newest_offsets(
     count: u64,
 ) -> anyhow::Result<Vec<Offset>> {
     let count = usize::try_from(count)?;
-    let mut window = NEWEST_WINDOW;
+    let mut window = INITIAL_SEARCH_WINDOW;
     loop {
         let first = Offset(partition.end.0.saturating_sub(window).max(partition.start.0));
-        let mut found = Vec::new();
-        let mut at = first;
-        while at < partition.end {
-            let (messages, next) = fetch_page(client, pattern, partition.id, at).await?;
-            found.extend(messages.iter().map(|message| message.offset));
-            at = next;
+        let mut offsets = Vec::new();
+        let mut offset = first;
+        while offset < partition.end {
+            let (messages, next) = fetch_page(client, pattern, partition.id, offset).await?;
+            offsets.extend(messages.iter().map(|message| message.offset));
+            offset = next;
         }
-        found.retain(|offset| *offset < partition.end);
-        if found.len() >= count || first == partition.start {
-            return Ok(found.split_off(found.len().saturating_sub(count)));
+        offsets.retain(|offset| *offset < partition.end);
+        if offsets.len() >= count || first == partition.start {
+            return Ok(offsets.split_off(offsets.len().saturating_sub(count)));
         }
         window = window.saturating_mul(8);
     }
@@ -241,33 +243,33 @@ mod tests {
         assert_eq!(parse_start("17"), Ok(StartPosition::Offset(17)));
         assert_eq!(parse_start("1970-01-01T00:00:01Z"), Ok(StartPosition::Time(1000)));
         assert!(matches!(parse_start("2h"), Ok(StartPosition::Time(ms)) if ms > 0));
-        for bad in ["soon", "", "-1", "1969-01-01T00:00:00Z"] {
-            assert!(parse_start(bad).is_err(), "{bad}");
+        for invalid in ["soon", "", "-1", "1969-01-01T00:00:00Z"] {
+            assert!(parse_start(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn only_a_time_of_day_rolls_over_to_the_next_day() {
         let hour_ms = 3_600_000;
-        let at = |text: &str| parse_end(text).expect(text);
-        let six = at("06:00");
+        let parse = |text: &str| parse_end(text).expect(text);
+        let six = parse("06:00");
         assert_eq!(six.after(six.ms - hour_ms), Some(six.ms));
         assert_eq!(six.after(six.ms + 16 * hour_ms), Some(six.ms + 24 * hour_ms));
-        let ago = at("3h");
+        let ago = parse("3h");
         assert_eq!(ago.after(ago.ms + hour_ms), None);
     }
 
     #[test]
     fn a_time_without_a_zone_is_the_most_recent_local_time() {
         let format_time = |ms| crate::output::format_local_time(ms).expect("a valid timestamp");
-        let at = |text: &str| parse_time(text).map(format_time).expect(text);
-        assert_eq!(at("2026-12-17T22:00"), "2026-12-17 22:00:00");
-        assert_eq!(at("2026-12-17"), "2026-12-17 00:00:00");
+        let parse = |text: &str| parse_time(text).map(format_time).expect(text);
+        assert_eq!(parse("2026-12-17T22:00"), "2026-12-17 22:00:00");
+        assert_eq!(parse("2026-12-17"), "2026-12-17 00:00:00");
         let now_ms = SystemClock::new().wall_ms();
         for text in ["00:00", "23:59", "12:30"] {
             let ms = parse_time(text).expect(text);
-            let shown = format_time(ms);
-            assert!(shown.ends_with(&format!("{text}:00")), "{text}: {shown}");
+            let formatted = format_time(ms);
+            assert!(formatted.ends_with(&format!("{text}:00")), "{text}: {formatted}");
             // The time must lie within the last day. The test allows 25 hours, the length of the day on which daylight
             // saving time ends.
             assert!(ms <= now_ms && now_ms - ms <= 25 * 3_600_000, "{text}: {ms}");

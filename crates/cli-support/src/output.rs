@@ -13,7 +13,7 @@ use anstyle::{AnsiColor, Style};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::merge_reader::{timestamp_ms, zoned};
+use crate::merge_reader::{timestamp_ms, to_local_time};
 
 /// The width of the result of [`format_local_time`].
 const TIME_WIDTH: usize = "2026-12-17 22:00:00".len();
@@ -48,10 +48,10 @@ impl OutputArgs {
     }
 }
 
-/// The reason why nothing more can be printed.
+/// An error in writing to standard output.
 #[derive(Debug, thiserror::Error)]
 pub enum OutputError {
-    /// The reader has closed the output, as `head` does after some lines. This is not a failure.
+    /// The reader has closed the pipe, as `head` does after some lines. This is not a failure.
     #[error("the reader closed the output")]
     Closed,
     /// The output cannot be written.
@@ -79,7 +79,7 @@ pub struct Output {
 }
 
 impl Output {
-    /// Creates an output that prints to standard output. The crate `anstream` decides whether to print
+    /// Creates an output that prints to standard output. `anstream` decides whether to print
     /// colours, based on the terminal and on environment variables such as `NO_COLOR`.
     pub fn new(args: &OutputArgs) -> Self {
         let stream = anstream::stdout();
@@ -98,7 +98,7 @@ impl Output {
     }
 
     /// Prints one record, as a table row or as a JSON object. Any number of records may follow.
-    pub fn message(&mut self, message: &Message) -> Result<(), OutputError> {
+    pub fn record(&mut self, message: &Message) -> Result<(), OutputError> {
         match self.format {
             Format::Json => self.line(&message_json(message).to_string()),
             Format::Table => {
@@ -135,7 +135,7 @@ impl Output {
             Format::Json => self.line(&format!("{json:#}")),
             Format::Table => {
                 let bold = Style::new().bold();
-                let lines = columns(header, rows);
+                let lines = format_table(header, rows);
                 self.line(&format!("{bold}{}{bold:#}", lines[0]))?;
                 lines[1..].iter().try_for_each(|line| self.line(line))
             }
@@ -193,11 +193,11 @@ pub fn elements(value: &Value) -> &[Value] {
 
 /// Formats a time in the time zone of this host, as in `2026-12-17 22:00:00`.
 pub fn format_local_time(unix_ms: u64) -> Option<String> {
-    Some(zoned(unix_ms)?.strftime("%F %T").to_string())
+    Some(to_local_time(unix_ms)?.strftime("%F %T").to_string())
 }
 
 /// Formats rows under a header. Each column is as wide as its widest cell.
-fn columns(header: &[&str], rows: &[Vec<String>]) -> Vec<String> {
+fn format_table(header: &[&str], rows: &[Vec<String>]) -> Vec<String> {
     let width = |n: usize| {
         let cells = rows.iter().filter_map(|row| row.get(n)).map(|cell| cell.chars().count());
         cells.chain([header[n].chars().count()]).max().unwrap_or(0)
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
         let rows = vec![vec!["a".to_owned(), "1".to_owned()], vec!["long é".into(), "22".into()]];
-        assert_eq!(columns(&["NAME", "N"], &rows), ["NAME    N", "a       1", "long é  22"]);
+        assert_eq!(format_table(&["NAME", "N"], &rows), ["NAME    N", "a       1", "long é  22"]);
     }
 
     #[test]

@@ -78,7 +78,7 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
         AlertsCommand::Mute(args) => actions::mute(args)?,
         AlertsCommand::Unmute(args) => actions::unmute(args)?,
         AlertsCommand::Test(args) => return send_test::run(args),
-        AlertsCommand::Deliveries(args) => block_on(deliveries(args))?,
+        AlertsCommand::Deliveries(args) => block_on(list_deliveries(args))?,
         AlertsCommand::Retry(args) => return aklight_consumer::alerts_retry(args),
     }
     Ok(ExitCode::SUCCESS)
@@ -93,7 +93,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     client.quit().await?;
     let forgotten = RemovedHosts::from_records(hosts.iter());
     messages.retain(|message| !forgotten.covers(message.topic.as_str()));
-    let mut alerts: Vec<Value> = messages.iter().filter_map(record).collect();
+    let mut alerts: Vec<Value> = messages.iter().filter_map(parse_payload).collect();
     alerts.retain(|alert| args.all || alert["state"] == "firing");
     alerts.retain(|alert| !consumers.iter().any(|it| it.forgotten && alert["consumer"] == *it.id));
     consumers.retain(|consumer| !consumer.forgotten);
@@ -147,18 +147,19 @@ fn handling_status(alert: &Value, consumers: &[ConsumerStatus]) -> String {
     let by = by.is_string().then(|| format!("by {}", printable_str(by)));
     let muted =
         alert["muted_until"].as_u64().map(|until| format!("muted until {}", format_time(until)));
-    let is_gone = consumers.iter().any(|it| !it.is_active && alert["consumer"] == *it.id);
-    let gone = format!("{} is down: this may be out of date", printable_str(&alert["consumer"]));
-    let gone = is_gone.then_some(gone);
-    [by, muted, gone].into_iter().flatten().collect::<Vec<_>>().join(", ")
+    let is_down = consumers.iter().any(|it| !it.is_active && alert["consumer"] == *it.id);
+    let stale_note =
+        format!("{} is down: this may be out of date", printable_str(&alert["consumer"]));
+    let stale_note = is_down.then_some(stale_note);
+    [by, muted, stale_note].into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-async fn deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
+async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
     let mut client = args.brokers.connect().await?;
     let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
     client.quit().await?;
     let with_topic =
-        |message: &Message| Some((record(message)?, message.topic.as_str().to_owned()));
+        |message: &Message| Some((parse_payload(message)?, message.topic.as_str().to_owned()));
     let mut records: Vec<_> = messages.iter().filter_map(with_topic).collect();
     records.sort_by_key(|(record, _)| record["ts"].as_u64());
     let records = records.split_off(records.len().saturating_sub(args.last));
@@ -177,6 +178,6 @@ async fn deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
     Ok(Output::new(&args.output).table(&header, &rows, &json.into())?)
 }
 
-fn record(message: &Message) -> Option<Value> {
+fn parse_payload(message: &Message) -> Option<Value> {
     serde_json::from_slice(&message.payload).ok().filter(Value::is_object)
 }

@@ -21,7 +21,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 
 use aklight_app::atomic_file;
-use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, Secrets};
+use aklight_auth::{CONSUMER_KEY, ClusterSecrets, PRODUCER_KEY};
 use anyhow::Context;
 
 /// The mode of a new file, before the umask. The group may read the file, because a producer that opens a container
@@ -49,7 +49,11 @@ impl ClientKeyDir {
 
     /// Updates the files of the producer's key, the consumer's key, and the keys whose ids are in `extra_ids`. Returns
     /// a message to the user for each key file that was kept because somebody else wrote it.
-    pub fn write(&self, secrets: &Secrets, extra_ids: &[&str]) -> anyhow::Result<Vec<String>> {
+    pub fn write(
+        &self,
+        secrets: &ClusterSecrets,
+        extra_ids: &[&str],
+    ) -> anyhow::Result<Vec<String>> {
         let mut warnings = Vec::new();
         for id in [PRODUCER_KEY, CONSUMER_KEY].iter().chain(extra_ids) {
             let write_error = || format!("{} cannot be written", self.0.join(id).display());
@@ -65,35 +69,36 @@ impl ClientKeyDir {
     }
 
     /// Updates the files of one key. Returns false if the key file was kept because this module did not derive its key.
-    fn write_one(&self, id: &str, secrets: &Secrets) -> io::Result<bool> {
+    fn write_one(&self, id: &str, secrets: &ClusterSecrets) -> io::Result<bool> {
         DirBuilder::new().recursive(true).mode(DIR_MODE).create(self.0.join(id))?;
         // The certificates are always written again. Their signatures are random, so a comparison cannot show whether
         // the file is up to date.
         replace(&self.ca_file(id), &secrets.ca_certificates_pem())?;
         let checksum = |key: &str| format!("{:08x}\n", crc32c::crc32c(key.trim().as_bytes()));
         let (file, checksum_file) = (self.key_file(id), self.0.join(id).join("derived.crc"));
-        let (old, new) = (read(&file)?, secrets.key(id, 0));
+        let (old, new) = (read_or_empty(&file)?, secrets.key(id, 0));
         // A key file that already holds `new` counts as written by this module, even if the stored checksum differs. A
         // crash between the two writes below leaves that state.
-        let is_ours = ["", &new].contains(&old.trim()) || checksum(&old) == read(&checksum_file)?;
-        if is_ours {
-            update(&file, &format!("{new}\n"))?;
-            update(&checksum_file, &checksum(&new))?;
+        let is_derived =
+            ["", &new].contains(&old.trim()) || checksum(&old) == read_or_empty(&checksum_file)?;
+        if is_derived {
+            write_if_changed(&file, &format!("{new}\n"))?;
+            write_if_changed(&checksum_file, &checksum(&new))?;
         }
-        Ok(is_ours)
+        Ok(is_derived)
     }
 }
 
-/// Returns the text of a file, or an empty text if the file does not exist.
-fn read(path: &Path) -> io::Result<String> {
+/// Returns the text of a file, or an empty string if the file does not exist.
+fn read_or_empty(path: &Path) -> io::Result<String> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        read => read,
+        result => result,
     }
 }
 
-fn update(path: &Path, text: &str) -> io::Result<()> {
-    if read(path)? == text { Ok(()) } else { replace(path, text) }
+fn write_if_changed(path: &Path, text: &str) -> io::Result<()> {
+    if read_or_empty(path)? == text { Ok(()) } else { replace(path, text) }
 }
 
 /// Replaces a secret file atomically and durably. The file keeps its owner and its mode, because root may replace it

@@ -37,15 +37,15 @@ struct EventsArgs {
 
 pub fn run(args: &DebugArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
-        DebugCommand::Events(args) => events(args),
+        DebugCommand::Events(args) => print_events(args),
         DebugCommand::Fault(args) => fault::run(args),
         DebugCommand::Verify(args) => verify::run(args),
     }
 }
 
 /// Prints the latest events of a broker, which keeps them in a ring buffer.
-fn events(args: &EventsArgs) -> anyhow::Result<ExitCode> {
-    let response = block_on(async { args.http.first().get("/debug/events").await })?;
+fn print_events(args: &EventsArgs) -> anyhow::Result<ExitCode> {
+    let response = block_on(async { args.http.first_broker().get("/debug/events").await })?;
     let Value::Array(events) = response else {
         bail!("the response is not a list of events: is this the HTTP port of a broker?")
     };

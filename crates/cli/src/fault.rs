@@ -1,7 +1,7 @@
 //! `aklight debug fault`: injects a fault into a broker, to see how the cluster reacts.
 //!
 //! The request may be sent to any broker, and it names the broker that is to fail. That broker simulates
-//! the fault only if it was started with `--allow-faults`. A broker that simulates its death still
+//! the fault only if it was started with `--allow-faults`. A broker that simulates a crash still
 //! accepts such requests, so that the simulation can be stopped.
 
 use std::process::ExitCode;
@@ -12,14 +12,14 @@ use aklight_cli_support::http::HttpArgs;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use crate::cluster::broker_id;
+use crate::cluster::parse_broker_id;
 
 #[derive(Debug, Args)]
 pub struct FaultArgs {
-    /// The number of the broker: 2, or broker2
-    #[arg(value_parser = broker_id)]
+    /// The id of the broker: 2, or broker2
+    #[arg(value_parser = parse_broker_id)]
     broker: u64,
-    /// The fault to cause
+    /// The fault to inject
     #[arg(value_enum)]
     fault: FaultKind,
     /// With slow: the delay, as in 200ms; a number means milliseconds
@@ -35,7 +35,7 @@ enum FaultKind {
     Dead,
     /// All faults of the broker end.
     Alive,
-    /// The broker is cut off from other brokers; clients still reach it.
+    /// The broker is partitioned from other brokers; clients still reach it.
     Isolate,
     /// Everything that the broker sends to other brokers is delayed by the given time.
     Slow,
@@ -60,7 +60,7 @@ pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::from(EXIT_USAGE));
     }
     request["broker"] = args.broker.into();
-    let result = block_on(async { args.http.any().post("/fault", &request).await })?;
+    let result = block_on(async { args.http.any_broker().post("/fault", &request).await })?;
     anstream::println!("{result}");
     Ok(ExitCode::SUCCESS)
 }

@@ -1,5 +1,4 @@
-//! `aklight fetch`: prints stored records. The user selects them by a start offset or a time span, or
-//! asks for the newest records.
+//! `aklight fetch`: prints stored records. The user selects them by start offset, by time range, or as the newest N.
 
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ pub struct FetchArgs {
     /// Which topics: + stands for one level, # for all below
     #[arg(value_parser = Pattern::new)]
     pattern: Pattern,
-    /// Begin at a time (2026-12-17T22:00, 22:00), or this long ago (2h); prints all records of that time span
+    /// Begin at a time (2026-12-17T22:00, 22:00), or this long ago (2h); prints all records of that time range
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     from: Option<u64>,
     /// End at a time, written as for --from [default: now]
@@ -52,12 +51,12 @@ pub struct FetchArgs {
     output: OutputArgs,
 }
 
-/// Parses the flag `--wait`, which says how long a request waits for its first record or message.
+/// Parses the flag `--wait`, the timeout of a long poll.
 pub fn parse_wait(text: &str) -> Result<Duration, String> {
-    let longest = Duration::from_millis(FETCH_WAIT_MS_MAX);
+    let wait_max = Duration::from_millis(FETCH_WAIT_MS_MAX);
     match humantime::parse_duration(text) {
-        Ok(wait) if wait <= longest => Ok(wait),
-        Ok(_) => Err(format!("at most {}", humantime::format_duration(longest))),
+        Ok(wait) if wait <= wait_max => Ok(wait),
+        Ok(_) => Err(format!("must be at most {}", humantime::format_duration(wait_max))),
         Err(error) => Err(format!("{error}: write 500ms or 10s")),
     }
 }
@@ -71,7 +70,7 @@ pub fn run(args: &FetchArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Prints the records that were stored in a span of time, the oldest first.
+/// Prints the records that were stored in a time range, the oldest first.
 async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()> {
     let to =
         match (from, args.to) {
@@ -84,11 +83,11 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
     let mut reader = MergeReader::open(client, &args.pattern, from, &[]).await?;
     let mut output = Output::new(&args.output);
     let mut records = 0_u64;
-    while let Some((at_ms, message)) = reader.next().await? {
-        if to.is_some_and(|to| at_ms > to) {
+    while let Some((arrival_ms, message)) = reader.next().await? {
+        if to.is_some_and(|to| arrival_ms > to) {
             break;
         }
-        output.message(&message)?;
+        output.record(&message)?;
         records += 1;
     }
     if output.format() == Format::Table {
@@ -110,7 +109,7 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
     client.quit().await?;
     let mut output = Output::new(&args.output);
     for message in &response.messages {
-        output.message(message)?;
+        output.record(message)?;
     }
     if output.format() == Format::Table {
         let next: Vec<_> = response.next.iter().map(|(p, next)| format!("{p}:{next}")).collect();

@@ -1,7 +1,7 @@
 //! `aklight forget`: hides a host or a consumer in all views, and ends its alerts. It is meant for
 //! hosts and consumers that no longer exist.
 //!
-//! The command writes a record: `info/docker/{producer}` with the value 0, or `consumers/{id}` with the state
+//! The command writes a tombstone: `info/docker/{producer}` with the value 0, or `consumers/{id}` with the state
 //! `forgotten`. Every program that shows or checks hosts reads these records. Such a record applies until the
 //! host or consumer sends records again.
 
@@ -57,14 +57,13 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
         );
     };
     client.quit().await?;
-    anstream::println!("The {kind} {name} is forgotten. It is shown again when it is back.");
+    anstream::println!("The {kind} {name} is forgotten. It is shown again when it reports again.");
     Ok(())
 }
 
 async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> {
     let samples = client.last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?).await?;
-    // The record produced below marks the host as forgotten. It gets the same key as the host's samples (`samples`).
-    // Later samples then go to the same partition and are stored after this record.
+    // The tombstone gets the key of the host's samples, so that later samples follow it in the same partition.
     let key = samples.iter().map(|sample| &sample.key[..]).find(|key| !key.is_empty());
     let key = key.unwrap_or(producer.as_bytes());
     let tombstone = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });
@@ -91,8 +90,7 @@ async fn forget_consumer(client: &mut Client, id: &str) -> anyhow::Result<()> {
     let now_ms = SystemClock::new().wall_ms();
     let tombstone = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
     let topic = format!("consumers/{id}");
-    // The consumer writes its status records to this topic. The `forgotten` record uses the same key as they do, so
-    // that it is stored in the same partition, after them.
+    // The tombstone gets the key of the consumer's status records, so that it follows them in the same partition.
     client.produce(&topic, topic.as_bytes(), tombstone.to_string().as_bytes()).await?;
     Ok(())
 }

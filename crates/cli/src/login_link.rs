@@ -21,7 +21,7 @@ use crate::accounts;
 pub const VALIDITY_NOTE: &str = "The link works once, within an hour.";
 
 /// How long `--wait` waits, in milliseconds. A broker with a large log needs minutes to start.
-const WAIT_MS_MAX: u64 = 600_000;
+const READY_TIMEOUT_MS: u64 = 600_000;
 
 /// The pause between two requests while `--wait` waits for the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,11 +55,11 @@ pub struct LoginLinkArgs {
 pub struct PublicUrlArgs {
     /// The public address of the web UI, for the link [default: the broker's --public-url, or else the address used to
     /// reach the broker]
-    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL", value_parser = url)]
+    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL", value_parser = parse_url)]
     public_url: Option<String>,
 }
 
-fn url(text: &str) -> Result<String, &'static str> {
+fn parse_url(text: &str) -> Result<String, &'static str> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     let is_valid = rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(['#', '?', ' ']));
     let url = is_valid.then(|| text.trim_end_matches('/').to_owned());
@@ -67,12 +67,12 @@ fn url(text: &str) -> Result<String, &'static str> {
 }
 
 pub async fn print(args: &LoginLinkArgs) -> anyhow::Result<()> {
-    let link = link(args).await?;
+    let link = create_link(args).await?;
     args.output.print(&json!({ "link": link }), &link)
 }
 
-async fn link(args: &LoginLinkArgs) -> anyhow::Result<String> {
-    let mut http = args.http.any();
+async fn create_link(args: &LoginLinkArgs) -> anyhow::Result<String> {
+    let mut http = args.http.any_broker();
     if args.wait {
         wait_until_ready(&mut http).await?;
     }
@@ -123,7 +123,7 @@ async fn wait_until_ready(http: &mut HttpSession) -> anyhow::Result<()> {
             Err(error) if is_login_error(&error) => return Err(error),
             Err(error) => error,
         };
-        if clock.monotonic_ms() >= WAIT_MS_MAX {
+        if clock.monotonic_ms() >= READY_TIMEOUT_MS {
             return Err(error.context("the cluster is not ready after ten minutes"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

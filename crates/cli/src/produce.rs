@@ -2,7 +2,7 @@
 //!
 //! All lines that are available are sent as one batch. So a typed line is sent at once, and piped lines
 //! are sent several hundred at a time. A refused line is reported with its number and does not stop the
-//! others. Records are not sent again after a lost connection. A program that needs retries must
+//! others. Records are not retried after a connection loss. A program that needs retries must
 //! register as a producer with a name, and keep its records until they are acknowledged.
 
 use std::io::{BufRead, Read};
@@ -39,7 +39,7 @@ pub struct ProduceArgs {
     #[arg(value_name = "VALUE")]
     second: Option<String>,
     /// A header of the record; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_header)]
     header: Vec<(String, String)>,
     #[command(flatten)]
     brokers: BrokerListArgs,
@@ -76,9 +76,9 @@ fn is_stdin_redirected() -> bool {
 }
 
 /// Parses a record header that is written as `NAME=VALUE`.
-pub fn header(text: &str) -> Result<(String, String), String> {
+pub fn parse_header(text: &str) -> Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(name, _)| !name.is_empty());
-    let (name, value) = pair.ok_or("a header is a name, = and a value, as in trace=4bf9")?;
+    let (name, value) = pair.ok_or("a header must be NAME=VALUE, as in trace=4bf9")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -154,8 +154,8 @@ impl BatchSender<'_> {
     }
 }
 
-/// Returns the lines of standard input. A separate thread reads them, because reading blocks. Nobody waits for the
-/// thread, so it does not keep the process from ending.
+/// Returns the lines of standard input. A separate thread reads them, because reading blocks. The thread is detached,
+/// so it does not prevent the process from exiting.
 pub fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> {
     let (sender, lines) = mpsc::channel(BATCH_LINES_MAX);
     thread::Builder::new().name("stdin".to_owned()).spawn(move || {
@@ -173,17 +173,15 @@ pub fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> 
 /// Reads a line without its line break. Fails if the line is longer than a broker accepts.
 fn read_line(input: &mut impl BufRead, number: u64) -> anyhow::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
-    let longest = LINE_BYTES_MAX as u64 + 1;
-    let read = input
-        .take(longest)
-        .read_until(b'\n', &mut line)
-        .context("standard input cannot be read")?;
+    let limit = LINE_BYTES_MAX as u64 + 1;
+    let read =
+        input.take(limit).read_until(b'\n', &mut line).context("standard input cannot be read")?;
     if read == 0 {
         return Ok(None);
     }
     match line.pop() {
         Some(b'\n') => {}
-        _ if read as u64 == longest => {
+        _ if read as u64 == limit => {
             bail!("line {number} is longer than {LINE_BYTES_MAX} bytes: a broker accepts no more")
         }
         // The last line of a file may have no line break.

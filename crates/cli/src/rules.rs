@@ -1,4 +1,4 @@
-//! `aklight rules`: prints the built-in rules, and checks and tests a file of rules. `aklight check-rules` is the old
+//! `aklight rules`: prints the built-in rules, and checks and tests a rule file. `aklight check-rules` is the old
 //! name of `aklight rules check`.
 
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use aklight_cli_support::merge_reader::{self, MergeReader, StartPosition};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_common::Pattern;
 use aklight_consumer::backtest::{Backtest, BacktestAlert};
-use aklight_consumer::notify::message::line;
+use aklight_consumer::notify::render::format_line;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -24,7 +24,7 @@ pub struct RulesArgs {
 enum RulesCommand {
     /// Print the built-in rules, with an explanation of everything that a rule can contain
     Defaults,
-    /// Check a file of rules
+    /// Check a rule file
     Check(CheckRulesArgs),
     /// Show when the rules of a file would have fired on stored records; no notifications are sent
     Test(BacktestArgs),
@@ -32,13 +32,13 @@ enum RulesCommand {
 
 #[derive(Debug, Args)]
 pub struct CheckRulesArgs {
-    /// The file of rules
+    /// The rule file
     pub file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub struct BacktestArgs {
-    /// The file of rules
+    /// The rule file
     file: PathBuf,
     /// Where to begin: an offset (in each partition), a time (2026-11-26T02:00, 22:00), or how
     /// long ago (2h)
@@ -60,18 +60,18 @@ pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         RulesCommand::Check(args) => aklight_consumer::check_rules(&args.file),
-        RulesCommand::Test(args) => test(args),
+        RulesCommand::Test(args) => run_backtest(args),
     }
 }
 
-fn test(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
+fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
     let rules = aklight_consumer::load_rules(&args.file)?;
     let docker = Pattern::new("+/docker/#")?;
     let is_default_scope =
         rules.list.iter().all(|it| docker.covers(&it.pattern) || it.has_built_in_pattern());
     let pattern =
         args.pattern.clone().unwrap_or(if is_default_scope { docker } else { Pattern::all() });
-    let mut replay = Backtest::new(rules);
+    let mut backtest = Backtest::new(rules);
     let mut output = Output::new(&args.output);
     let (mut records, mut fired, mut resolved) = (0_u64, 0, 0);
     block_on(async {
@@ -79,7 +79,7 @@ fn test(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
         let mut reader = MergeReader::open(client, &pattern, args.from, &[]).await?;
         while let Some((at_ms, message)) = reader.next().await? {
             records += 1;
-            for event in replay.process_record(&message.topic, &message.payload, at_ms) {
+            for event in backtest.process_record(&message.topic, &message.payload, at_ms) {
                 match event.alert.state() {
                     "ok" => resolved += 1,
                     _ => fired += 1,
@@ -89,7 +89,7 @@ fn test(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
         }
         Ok(())
     })?;
-    for error in replay.label_errors() {
+    for error in backtest.label_errors() {
         anstream::eprintln!("{}", printable(error.as_bytes()));
     }
     if output.format() == Format::Table {
@@ -100,15 +100,15 @@ fn test(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
 
 fn print(output: &mut Output, event: &BacktestAlert) -> anyhow::Result<()> {
     let BacktestAlert { alert, is_sent } = event;
-    let at = format_time(alert.at_ms);
+    let time = format_time(alert.at_ms);
     match output.format() {
         Format::Table => {
-            let quiet = if *is_sent { "" } else { " (nobody is notified)" };
-            let line = printable(line(alert).as_bytes());
-            output.line(&format!("{at}  {line}{quiet}"))?;
+            let suffix = if *is_sent { "" } else { " (nobody is notified)" };
+            let line = printable(format_line(alert).as_bytes());
+            output.line(&format!("{time}  {line}{suffix}"))?;
         }
         Format::Json => {
-            let text = line(alert);
+            let text = format_line(alert);
             let json = json!({
                 "ts": alert.at_ms, "state": alert.state(), "rule": alert.rule,
                 "topic": alert.topic, "severity": alert.severity, "value": alert.value,

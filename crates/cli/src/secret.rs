@@ -12,7 +12,7 @@
 
 use std::path::{Path, PathBuf};
 
-use aklight_auth::{ROOT, Secrets};
+use aklight_auth::{ClusterSecrets, ROOT};
 use aklight_cli_support::login::find_secrets;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use anyhow::{Context, bail, ensure};
@@ -78,7 +78,7 @@ struct SecretFileArgs {
 
 #[derive(Debug, Args)]
 struct SecretIdArgs {
-    /// The id of the secret, as the step before has printed it
+    /// The id of the secret, as printed by the previous step
     #[arg(allow_hyphen_values = true)]
     id: String,
     #[command(flatten)]
@@ -87,14 +87,14 @@ struct SecretIdArgs {
 
 pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
     let output = match &args.command {
-        SecretCommand::New { file } => new(file)?,
+        SecretCommand::New { file } => create(file)?,
         SecretCommand::Ca(file) => file.read()?.1.ca_certificates_pem(),
         SecretCommand::RootKey(file) => file.read()?.1.key(ROOT, 0),
         SecretCommand::Add(file) => add(file)?,
         SecretCommand::Use(args) => activate(args)?,
         SecretCommand::Remove(args) => remove(args)?,
         SecretCommand::ClientKeys { dir, cluster_secret_file } => {
-            let secrets = Secrets::read_or_create(cluster_secret_file)?;
+            let secrets = ClusterSecrets::read_or_create(cluster_secret_file)?;
             let mut lines = ClientKeyDir(dir.clone()).write(&secrets, &[])?;
             lines.push(format!("The keys of the clients are in {}.", dir.display()));
             lines.join("\n")
@@ -104,11 +104,11 @@ pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
 }
 
 impl SecretFileArgs {
-    fn read(&self) -> anyhow::Result<(PathBuf, Secrets)> {
+    fn read(&self) -> anyhow::Result<(PathBuf, ClusterSecrets)> {
         if let Some(file) = &self.cluster_secret_file {
             let missing =
                 || format!("{} does not exist: `aklight secret new` creates it", file.display());
-            return Ok((file.clone(), Secrets::read(file)?.with_context(missing)?));
+            return Ok((file.clone(), ClusterSecrets::read(file)?.with_context(missing)?));
         }
         match <[_; 1]>::try_from(find_secrets()?) {
             Ok([found]) => {
@@ -127,7 +127,7 @@ impl SecretFileArgs {
     }
 
     /// Returns the command that the user must type for the given step in replacing the secret.
-    fn step(&self, step: &str, id: &str) -> String {
+    fn step_command(&self, step: &str, id: &str) -> String {
         let flag = |file: &PathBuf| format!(" --cluster-secret-file {}", file.display());
         let flag = self.cluster_secret_file.as_ref().map(flag).unwrap_or_default();
         format!("aklight secret {step} {id}{flag}")
@@ -141,7 +141,7 @@ struct SecretLine {
     text: String,
 }
 
-fn lines(secrets: &Secrets) -> Vec<SecretLine> {
+fn secret_lines(secrets: &ClusterSecrets) -> Vec<SecretLine> {
     let line =
         |(id, text): (&str, &str)| SecretLine { id: id.to_owned(), text: format!("{text}\n") };
     secrets.ids().zip(secrets.text().lines()).map(line).collect()
@@ -155,20 +155,20 @@ fn write(file: &Path, lines: &[SecretLine]) -> anyhow::Result<()> {
 
 /// Returns the index of the secret `id` in `lines`. The error does not repeat `id`, which may be a secret that was
 /// pasted by mistake.
-fn position(file: &Path, lines: &[SecretLine], id: &str) -> anyhow::Result<usize> {
+fn index_of(file: &Path, lines: &[SecretLine], id: &str) -> anyhow::Result<usize> {
     lines.iter().position(|line| line.id == id).with_context(|| {
         let ids: Vec<_> = lines.iter().map(|line| line.id.as_str()).collect();
         format!("{} has no secret with this id: it has {}", file.display(), ids.join(" and "))
     })
 }
 
-fn new(file: &Path) -> anyhow::Result<String> {
+fn create(file: &Path) -> anyhow::Result<String> {
     ensure!(
         !file.exists(),
         "{} exists, and is not replaced: `aklight secret add` replaces the secret of a cluster",
         file.display()
     );
-    Secrets::read_or_create(file)?;
+    ClusterSecrets::read_or_create(file)?;
     Ok(format!(
         "{} is created. Copy it to every broker with its mode 0600, and name it with --cluster-secret-file. Whoever \
          can read it may do everything. Backups do not contain it, so keep a copy.",
@@ -178,58 +178,58 @@ fn new(file: &Path) -> anyhow::Result<String> {
 
 fn add(args: &SecretFileArgs) -> anyhow::Result<String> {
     let (file, secrets) = args.read()?;
-    let mut all = lines(&secrets);
-    if let [used, other] = &all[..] {
+    let mut entries = secret_lines(&secrets);
+    if let [active, other] = &entries[..] {
         bail!(
             "{} already has two secrets, and {} is in use. Continue with `{}` if the other one is newer, \
              or else with `{}`",
             file.display(),
-            used.id,
-            args.step("use", &other.id),
-            args.step("remove", &other.id)
+            active.id,
+            args.step_command("use", &other.id),
+            args.step_command("remove", &other.id)
         );
     }
-    all.extend(lines(&Secrets::random()));
-    write(&file, &all)?;
+    entries.extend(secret_lines(&ClusterSecrets::random()));
+    write(&file, &entries)?;
     Ok(format!(
         "Step 1 of 3 is done: {} has a new secret, which is accepted but not used.\n\
          1. {COPY_INSTRUCTIONS}\n\
          2. Give every client with --ca the new output of `aklight secret ca`.\n\
          3. Run: {}",
         file.display(),
-        args.step("use", &all[1].id)
+        args.step_command("use", &entries[1].id)
     ))
 }
 
 fn activate(SecretIdArgs { id, file: args }: &SecretIdArgs) -> anyhow::Result<String> {
     let (file, secrets) = args.read()?;
-    let mut all = lines(&secrets);
+    let mut entries = secret_lines(&secrets);
     ensure!(
-        all.len() == 2,
+        entries.len() == 2,
         "{} has only one secret: `aklight secret add` adds one",
         file.display()
     );
-    let at = position(&file, &all, id)?;
-    all.swap(0, at);
-    write(&file, &all)?;
+    let index = index_of(&file, &entries, id)?;
+    entries.swap(0, index);
+    write(&file, &entries)?;
     Ok(format!(
         "Step 2 of 3 is done: the secret {id} in {} is used, and the other one is still accepted.\n\
          1. {COPY_INSTRUCTIONS}\n\
          2. Every key now has a new secret: give every client the output of `aklight keys show ID`.\n\
          3. Run: {}",
         file.display(),
-        args.step("remove", &all[1].id)
+        args.step_command("remove", &entries[1].id)
     ))
 }
 
 fn remove(SecretIdArgs { id, file: args }: &SecretIdArgs) -> anyhow::Result<String> {
     let (file, secrets) = args.read()?;
-    let all = lines(&secrets);
+    let entries = secret_lines(&secrets);
     ensure!(
-        position(&file, &all, id)? != 0,
-        "the secret {id} is in use, and is not removed: `aklight secret use` must take another one into use first"
+        index_of(&file, &entries, id)? != 0,
+        "the secret {id} is in use, and is not removed: `aklight secret use` must activate another one first"
     );
-    write(&file, &all[..1])?;
+    write(&file, &entries[..1])?;
     Ok(format!(
         "Step 3 of 3 is done: the secret {id} is removed from {}. Its keys, links and sessions are refused. Passwords \
          stay valid.\n\

@@ -1,8 +1,8 @@
-//! `aklight tail`: prints records as they arrive. If the user asks for stored records, it prints them first.
+//! `aklight tail`: prints records as they arrive. Stored records, if requested, are printed first.
 //!
 //! No record is missed or printed twice when the output changes from stored to live records. The subscription is opened
 //! first and reports the offset at which it begins in each partition. The records before these offsets are fetched and
-//! printed. The live records wait until this is finished. The subscription is not persistent, so the broker keeps no
+//! printed. The live records wait until this is finished. The subscription is ephemeral, so the broker keeps no
 //! offsets for it. If the connection breaks, the client reconnects by itself.
 
 use std::os::fd::AsFd;
@@ -23,7 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// How often to check whether standard output still has a reader. Without this check, a closed pipe
 /// would be noticed only when the next record arrives and the write fails.
-const READER_CHECK: Duration = Duration::from_millis(500);
+const STDOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub struct TailArgs {
@@ -51,21 +51,21 @@ pub struct TailArgs {
 
 /// Prints records until the user ends the program.
 pub fn run(args: &TailArgs) -> anyhow::Result<ExitCode> {
-    let end = block_on(async {
+    let exit_code = block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
-            result = watch(args) => result,
+            result = print_records(args) => result,
             Some(()) = interrupt.recv() => Ok(EXIT_INTERRUPTED),
             Some(()) = terminate.recv() => Ok(EXIT_SUCCESS),
-            () = reader_gone() => Ok(EXIT_SUCCESS),
+            () = stdout_closed() => Ok(EXIT_SUCCESS),
         }
     })?;
-    Ok(ExitCode::from(end))
+    Ok(ExitCode::from(exit_code))
 }
 
 /// Prints records until an error occurs.
-async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
+async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
     // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
     // would keep trying to connect instead of reporting the error.
     let config = args.brokers.config_with_headers().await?;
@@ -81,10 +81,10 @@ async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
         _ => None,
     };
     if let Some(from) = history {
-        let ends = positions(&mut live).await?;
+        let ends = start_offsets(&mut live).await?;
         let mut reader = MergeReader::open(client, &args.pattern, from, &ends).await?;
         while let Some((_, message)) = reader.next().await? {
-            output.message(&message)?;
+            output.record(&message)?;
         }
     } else {
         client.quit().await?;
@@ -94,11 +94,11 @@ async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
         match event {
             ConsumerEvent::Message(message) => {
                 if message.offset >= first {
-                    output.message(&message)?;
+                    output.record(&message)?;
                 }
             }
             ConsumerEvent::Disconnected { reason, retry_in } => {
-                tracing::debug!(%reason, ?retry_in, "the connection is lost; trying again");
+                tracing::debug!(%reason, ?retry_in, "connection lost; reconnecting");
             }
             ConsumerEvent::Connected { broker, .. } => {
                 tracing::debug!(broker, "connected");
@@ -110,7 +110,7 @@ async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
 }
 
 /// Returns the offset at which the subscription begins in each partition.
-async fn positions(live: &mut Consumer) -> anyhow::Result<Vec<(PartitionId, Offset)>> {
+async fn start_offsets(live: &mut Consumer) -> anyhow::Result<Vec<(PartitionId, Offset)>> {
     while let Some(event) = live.next().await {
         match event {
             ConsumerEvent::Connected { positions, .. } => return Ok(positions),
@@ -122,9 +122,9 @@ async fn positions(live: &mut Consumer) -> anyhow::Result<Vec<(PartitionId, Offs
 }
 
 /// Returns when standard output has no reader any more.
-async fn reader_gone() {
+async fn stdout_closed() {
     let stdout = std::io::stdout();
-    let mut check = tokio::time::interval(READER_CHECK);
+    let mut check = tokio::time::interval(STDOUT_CHECK_INTERVAL);
     loop {
         check.tick().await;
         // A pipe without a reader causes `POLLERR`. `poll` reports that event unconditionally, so no events are

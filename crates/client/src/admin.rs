@@ -23,11 +23,10 @@ use super::error::{ClientError, STARTING};
 use super::login::{Login, LoginError};
 use super::socket::error_text;
 
-/// How long opening a connection may take. The limit is short, because a healthy broker in the same network accepts a
-/// connection at once. If one broker does not, the next one can be tried.
+/// The connect timeout. It is short, so that the client fails over quickly.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a query may take. A healthy broker responds at once.
+/// The timeout of a GET request.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout of a mutation, such as one that removes a broker. It is longer than the broker's own
@@ -69,16 +68,16 @@ impl fmt::Debug for AdminClient {
 /// Why a request to one broker failed.
 enum RequestError {
     /// The request was not sent, or the broker is still starting. Holds the reason.
-    Unsent(String),
+    NotSent(String),
     /// The request may have arrived, but no response came. Holds the reason.
     NoResponse(String),
-    /// The login failed, or the broker refused the request.
-    Refused(ClientError),
+    /// The login failed, or the broker rejected the request.
+    Rejected(ClientError),
 }
 
 impl RequestError {
     fn login(address: &str, error: LoginError) -> Self {
-        Self::Refused(ClientError::Login { broker: address.to_owned(), error })
+        Self::Rejected(ClientError::Login { broker: address.to_owned(), error })
     }
 }
 
@@ -116,7 +115,7 @@ impl AdminClient {
     }
 
     /// Returns the indexes of the addresses, in the order in which they are tried.
-    fn order(&self) -> impl Iterator<Item = usize> + use<> {
+    fn attempt_order(&self) -> impl Iterator<Item = usize> + use<> {
         let first = self.preferred.load(Ordering::Relaxed);
         (first..self.addresses.len()).chain(0..first)
     }
@@ -124,29 +123,29 @@ impl AdminClient {
     /// Sends a GET request to one broker after another, until one responds. `path` begins with `/`.
     ///
     /// # Errors
-    /// [`ClientError::Http`] or [`ClientError::Login`] if a broker refuses the request. [`ClientError::NoHttpBroker`],
+    /// [`ClientError::Http`] or [`ClientError::Login`] if a broker rejects the request. [`ClientError::NoHttpBroker`],
     /// which is retryable, if none responds.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let mut failures = Vec::new();
-        let mut refusal = None;
-        for n in self.order() {
+        let mut rejection = None;
+        for n in self.attempt_order() {
             let url = format!("http://{}{path}", self.addresses[n]);
             match self.send(&self.addresses[n], Method::GET, path, None, QUERY_TIMEOUT).await {
                 Ok(response) => {
-                    // The next query then does not wait for a silent broker again.
+                    // The next query then does not wait for an unresponsive broker again.
                     self.preferred.store(n, Ordering::Relaxed);
-                    return json(&url, response).await;
+                    return decode_json(&url, response).await;
                 }
-                Err(RequestError::Refused(error)) => refusal = refusal.or(Some(error)),
-                Err(RequestError::Unsent(reason) | RequestError::NoResponse(reason)) => {
+                Err(RequestError::Rejected(error)) => rejection = rejection.or(Some(error)),
+                Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => {
                     failures.push(format!("{url} ({reason})"));
                 }
             }
         }
-        Err(refusal.unwrap_or_else(|| ClientError::NoHttpBroker { tried: failures.join(", ") }))
+        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker { tried: failures.join(", ") }))
     }
 
-    /// Sends a request that changes something. It must not be applied twice, so the next broker is tried only if the
+    /// Sends a request that is not idempotent, so the next broker is tried only if the
     /// previous one has certainly not accepted it.
     ///
     /// # Errors
@@ -160,7 +159,7 @@ impl AdminClient {
         self.mutate_with_wait(method, path, body, Duration::ZERO).await
     }
 
-    /// Like [`Self::mutate`], for a request that lets the broker wait up to `wait` before it responds.
+    /// Like [`Self::mutate`], for a long poll of up to `wait`.
     #[doc(hidden)]
     pub async fn mutate_with_wait<T: DeserializeOwned>(
         &self,
@@ -170,13 +169,13 @@ impl AdminClient {
         wait: Duration,
     ) -> Result<T, ClientError> {
         let mut failures = Vec::new();
-        for n in self.order() {
+        for n in self.attempt_order() {
             let address = &self.addresses[n];
             let url = format!("http://{address}{path}");
             match self.send(address, method.clone(), path, body, MUTATION_TIMEOUT + wait).await {
-                Ok(response) => return json(&url, response).await,
-                Err(RequestError::Refused(error)) => return Err(error),
-                Err(RequestError::Unsent(reason)) => failures.push(format!("{url} ({reason})")),
+                Ok(response) => return decode_json(&url, response).await,
+                Err(RequestError::Rejected(error)) => return Err(error),
+                Err(RequestError::NotSent(reason)) => failures.push(format!("{url} ({reason})")),
                 Err(RequestError::NoResponse(reason)) => {
                     return Err(ClientError::OutcomeUnknown { url, reason });
                 }
@@ -195,7 +194,8 @@ impl AdminClient {
         timeout: Duration,
     ) -> Result<Response, RequestError> {
         let has_password = body.is_some_and(|body| body.get("password").is_some());
-        let mut request = self.request(address, method, path, has_password).await?.timeout(timeout);
+        let mut request =
+            self.build_request(address, method, path, has_password).await?.timeout(timeout);
         if let Some(body) = body {
             request = request.json(body);
         }
@@ -204,31 +204,33 @@ impl AdminClient {
             Ok(response) => Err(error_from_response(address, path, response).await),
             Err(error) if error.is_connect() => Err(match LoginError::from_tls_error(&error) {
                 Some(error) => RequestError::login(address, error),
-                None => RequestError::Unsent(root_cause(&error)),
+                None => RequestError::NotSent(root_cause(&error)),
             }),
             Err(error) => Err(RequestError::NoResponse(root_cause(&error))),
         }
     }
 
     /// Returns a request with the key and the TLS settings for one broker.
-    async fn request(
+    async fn build_request(
         &self,
         address: &str,
         method: Method,
         path: &str,
         has_password: bool,
     ) -> Result<RequestBuilder, RequestError> {
-        let invalid = |text| RequestError::Refused(ClientError::InvalidInput(text));
+        let invalid = |text| RequestError::Rejected(ClientError::InvalidInput(text));
         // Any other path would become a part of the URL's host, and could send the key elsewhere.
         if !path.starts_with('/') {
             return Err(invalid(format!("the path '{path}' must begin with /")));
         }
-        let login = (self.login_for)(address.to_owned()).await.map_err(RequestError::Refused)?;
+        let login = (self.login_for)(address.to_owned()).await.map_err(RequestError::Rejected)?;
         let credentials = login.read().map_err(|error| RequestError::login(address, error))?;
         let peers: Vec<_> = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
-            Ok(peers) => peers.map_err(|error| RequestError::Unsent(error_text(&error)))?.collect(),
+            Ok(peers) => {
+                peers.map_err(|error| RequestError::NotSent(error_text(&error)))?.collect()
+            }
             Err(_) => {
-                return Err(RequestError::Unsent("its name was not resolved in time".to_owned()));
+                return Err(RequestError::NotSent("its name was not resolved in time".to_owned()));
             }
         };
         let mut key = None;
@@ -265,7 +267,7 @@ impl AdminClient {
     }
 }
 
-async fn json<T: DeserializeOwned>(url: &str, response: Response) -> Result<T, ClientError> {
+async fn decode_json<T: DeserializeOwned>(url: &str, response: Response) -> Result<T, ClientError> {
     let status = response.status().as_u16();
     response.json().await.map_err(|error| {
         let cause = root_cause(&error);
@@ -286,7 +288,7 @@ async fn error_from_response(address: &str, path: &str, response: Response) -> R
             );
         }
         (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(STARTING) => {
-            return RequestError::Unsent(text.to_owned());
+            return RequestError::NotSent(text.to_owned());
         }
         (Some(text), _) => format!("{url} refuses: {text}"),
         (None, StatusCode::NOT_FOUND) => {
@@ -294,7 +296,7 @@ async fn error_from_response(address: &str, path: &str, response: Response) -> R
         }
         (None, status) => format!("{url} returned {status}: is this the HTTP port of a broker?"),
     };
-    RequestError::Refused(ClientError::Http { status: status.as_u16(), message })
+    RequestError::Rejected(ClientError::Http { status: status.as_u16(), message })
 }
 
 /// Returns the root cause of an error, because the root cause is what a user can act on.

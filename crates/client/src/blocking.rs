@@ -22,7 +22,7 @@
 //! The caller must ensure that one producer id never uses a sequence number for two different records, even after a
 //! restart. So the caller keeps [`ProducerLink::next_sequence`] and the unacknowledged records with their sequence
 //! numbers, and sends these records again with [`ProducerLink::send_with_sequence`]. The program `aklight producer`
-//! does this with its spool, a directory of files.
+//! does this with its spool.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -47,9 +47,9 @@ use super::pipeline::{DeliveryResult, ProducerPipeline};
 use super::socket::{self, NonblockingSocket, eof_error, error_text};
 use super::types::RecordMetadata;
 
-/// The maximum number of bytes that one call of `drive` reads, give or take one chunk. Without this
-/// limit, a broker that never stops sending would keep the caller's loop from serving its other
-/// descriptors. Any remaining data is reported by the next `poll`.
+/// The maximum number of bytes that one call of `drive` reads, rounded up to a chunk. Without this
+/// limit, a broker that never stops sending would starve the caller's other descriptors. Any remaining data is reported
+/// by the next `poll`.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The size of the buffer for one read, in bytes.
@@ -70,7 +70,7 @@ pub enum ProducerEvent {
         /// The time until the next attempt.
         retry_in_ms: u64,
     },
-    /// A record is stored, durably.
+    /// A record is stored durably.
     Stored {
         /// The sequence number of the record.
         sequence: u64,
@@ -230,8 +230,9 @@ impl ProducerLink {
     /// have no other descriptors to poll.
     pub fn wait(&mut self, timeout_ms: u64) {
         let now_ms = self.clock.monotonic_ms();
-        let due_ms = self.next_wake_ms().map_or(u64::MAX, |wake| wake.saturating_sub(now_ms));
-        let timeout = i32::try_from(timeout_ms.min(due_ms)).unwrap_or(i32::MAX);
+        let until_wake_ms =
+            self.next_wake_ms().map_or(u64::MAX, |wake| wake.saturating_sub(now_ms));
+        let timeout = i32::try_from(timeout_ms.min(until_wake_ms)).unwrap_or(i32::MAX);
         let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::ZERO);
         let mut events = PollFlags::POLLIN;
         if self.wants_write() {
@@ -326,7 +327,7 @@ impl ProducerLink {
         else {
             return Ok(());
         };
-        let failure = match (socket.take_error(), socket.peer_addr()) {
+        let reason = match (socket.take_error(), socket.peer_addr()) {
             (Ok(None), Ok(peer)) => {
                 socket::configure(&SockRef::from(&socket), self.config.request_timeout)
                     .map_err(|error| format!("the socket cannot be set up: {error}"))?;
@@ -348,7 +349,7 @@ impl ProducerLink {
             (Ok(Some(error)) | Err(error), _) => error_text(&error),
         };
         // A name may have several addresses (::1 and 127.0.0.1), and the broker may listen on only one of them.
-        if remaining.is_empty() { Err(failure) } else { self.dial(remaining, credentials, now_ms) }
+        if remaining.is_empty() { Err(reason) } else { self.dial(remaining, credentials, now_ms) }
     }
 
     fn read(&mut self, now_ms: u64) -> Result<(), String> {

@@ -11,12 +11,12 @@ use aklight_protocol::wire::command::check_client_id;
 use backon::{BackoffBuilder, ExponentialBuilder};
 
 use super::error::ClientError;
-use super::login::{AuthKey, CaSource, Credentials, KeySource, Login, LoginError};
+use super::login::{CaSource, Credentials, KeyOrToken, KeySource, Login, LoginError};
 
 /// The port of the line protocol if none is given. Brokers serve clients on this port by default.
 const PORT_DEFAULT: u16 = 7000;
 
-/// How long an attempt to connect may take. Three seconds allow TCP to repeat a lost SYN once or twice
+/// The connect timeout. Three seconds allow TCP to retransmit a lost SYN once or twice
 /// (it waits 1 s, then 2 s), but are short enough that the client soon tries the next broker.
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
@@ -26,12 +26,11 @@ const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 
 /// How long the client waits for a reply. It must be more than six seconds, because a broker may take that long to
-/// reply `unavailable`. It is also how long a connection may be silent before the client checks that the broker is
-/// alive.
+/// reply `unavailable`. It is also how long a connection may be idle before the client sends a health check.
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The limits of the delays between attempts. The limit doubles with every failure in a row. Each delay is a random time
-/// between half of the limit and the limit, so that clients do not all reconnect at once after a broker restarts.
+/// Exponential backoff with jitter. The limit doubles with each consecutive failure, and each delay is between half of
+/// the limit and the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     /// The limit of the delay before the first retry.
@@ -77,9 +76,9 @@ pub struct ClientConfig {
     pub prefixes_id: bool,
     /// Where the client finds its login key and the certificate authorities that it trusts.
     pub login: Login,
-    /// How long to wait between attempts to connect.
+    /// The backoff between connection attempts.
     pub backoff: Backoff,
-    /// How long an attempt to connect may take.
+    /// The connect timeout.
     pub connect_timeout: Duration,
     /// How long the client waits for the first reply on a connection.
     pub handshake_timeout: Duration,
@@ -126,8 +125,8 @@ impl ClientConfig {
     /// escaped, plus the record's topic and some numeric fields. Escaping turns one byte into at most three (`%XX` in a
     /// record's header).
     pub(crate) fn reply_bytes_max(&self) -> usize {
-        const HEAD_BYTES_MAX: usize = 512;
-        self.line_bytes_max.saturating_mul(3).saturating_add(HEAD_BYTES_MAX)
+        const OVERHEAD_BYTES_MAX: usize = 512;
+        self.line_bytes_max.saturating_mul(3).saturating_add(OVERHEAD_BYTES_MAX)
     }
 
     /// Returns the `AUTH` line and the id prefix for a new connection to the broker at the address `peer`.
@@ -235,7 +234,7 @@ pub struct ClientBuilder {
 impl ClientBuilder {
     /// Logs in with a key (`ID.SECRET`, as `aklight keys add` prints it) or a token.
     pub fn key(mut self, key: &str) -> Self {
-        self.config.login.key = Some(KeySource::Given(AuthKey(key.trim().to_owned())));
+        self.config.login.key = Some(KeySource::Given(KeyOrToken(key.trim().to_owned())));
         self
     }
 
@@ -257,7 +256,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sends the key without TLS even to another host. Everybody on the network can then read it.
+    /// Sends the key without TLS even to another host. Anyone on the network can then read it.
     pub fn allow_plaintext_auth(mut self) -> Self {
         self.config.login.allows_plaintext_auth = true;
         self

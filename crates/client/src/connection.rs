@@ -204,16 +204,16 @@ impl Client {
     pub async fn fetch(&mut self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
         let mut messages = Vec::new();
         let next =
-            self.fetch_each(request, &mut |reply| take_message(reply, &mut messages)).await?;
+            self.fetch_each(request, &mut |reply| push_message(reply, &mut messages)).await?;
         Ok(FetchResponse { messages, next })
     }
 
-    /// Sends a FETCH and calls `line` with each line of the reply, as [`Self::request_list`] does. Returns the offset
-    /// at which the next FETCH continues in each partition.
+    /// Sends a FETCH and calls `on_line` with each line of the reply, as [`Self::request_list`] does. Returns the
+    /// offset at which the next FETCH continues in each partition.
     pub(super) async fn fetch_each(
         &mut self,
         request: &FetchRequest,
-        line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
+        on_line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
     ) -> Result<Vec<(PartitionId, Offset)>, ClientError> {
         let FetchRequest { pattern, offset, partition, max, wait_ms } = request;
         let (offset, partition, max, wait_ms) = (*offset, *partition, *max, *wait_ms);
@@ -222,7 +222,7 @@ impl Client {
         let saved_timeout = self.config.request_timeout;
         self.config.request_timeout += std::time::Duration::from_millis(wait_ms);
         let command = Command::Fetch { pattern, offset, partition, max, wait_ms };
-        let result = self.request_list(&command, line).await;
+        let result = self.request_list(&command, on_line).await;
         self.config.request_timeout = saved_timeout;
         Ok(result?.unwrap_or_default())
     }
@@ -259,7 +259,7 @@ impl Client {
     pub async fn last(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         let mut messages = Vec::new();
         let command = Command::Last { pattern: pattern.as_str() };
-        self.request_list(&command, &mut |reply| take_message(reply, &mut messages)).await?;
+        self.request_list(&command, &mut |reply| push_message(reply, &mut messages)).await?;
         Ok(messages)
     }
 
@@ -317,7 +317,7 @@ impl Client {
     /// Returns the broker's time, in Unix milliseconds.
     ///
     /// # Errors
-    /// Returns an error if the broker rejects the request or no reply arrives. Older brokers always refuse it.
+    /// Returns an error if the broker rejects the request or no reply arrives. Older brokers always reject it.
     pub async fn time_ms(&mut self) -> Result<u64, ClientError> {
         let mut time_ms = 0;
         let on_reply = |reply: &Reply<'_>| match reply {
@@ -382,12 +382,12 @@ impl Client {
         outcome
     }
 
-    /// Sends a command whose reply consists of several lines and ends with END. The callback `line` is called for each
-    /// line before END, and must return false if that line is not valid in a reply to this command.
+    /// Sends a command whose reply consists of several lines and ends with END. The callback `on_line` is called for
+    /// each line before END, and must return false if that line is not valid in a reply to this command.
     pub(super) async fn request_list(
         &mut self,
         command: &Command<'_>,
-        line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
+        on_line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
     ) -> Result<Option<Vec<(PartitionId, Offset)>>, ClientError> {
         command.encode(&mut self.out);
         let mut outcome = Ok(None);
@@ -403,8 +403,8 @@ impl Client {
                 Reply::Err(error) => Err(ClientError::Rejected(error)),
                 reply => {
                     count += 1;
-                    let kind = kind(&reply);
-                    if line(reply) {
+                    let kind = reply_name(&reply);
+                    if on_line(reply) {
                         return true;
                     }
                     unexpected(format!("a {kind} in a listing"))
@@ -418,7 +418,7 @@ impl Client {
 
     /// Sends the encoded commands and passes the replies to `on_reply` until it returns false. Replies are
     /// read while commands are still being written. Otherwise the socket buffers could fill up, and client
-    /// and broker would each wait for the other to read.
+    /// and broker would deadlock.
     async fn exchange(
         &mut self,
         on_reply: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
@@ -464,14 +464,14 @@ impl Client {
     }
 }
 
-fn take_message(reply: Reply<'_>, messages: &mut Vec<Message>) -> bool {
+fn push_message(reply: Reply<'_>, messages: &mut Vec<Message>) -> bool {
     let message = Message::from_reply(reply);
-    let taken = message.is_some();
+    let is_message = message.is_some();
     messages.extend(message);
-    taken
+    is_message
 }
 
-fn kind(reply: &Reply<'_>) -> &'static str {
+fn reply_name(reply: &Reply<'_>) -> &'static str {
     match reply {
         Reply::Message { .. } => "MESSAGE",
         Reply::Topic { .. } => "TOPIC",

@@ -1,7 +1,7 @@
 //! Decides what a client logs about its brokers, so that each change is logged only once.
 //!
 //! This module does no I/O. It is informed of each connection and each failure, and returns the line to
-//! log. It returns one line for the first connection, one when the client has moved to another broker,
+//! log. It returns one line for the first connection, one when the client has failed over,
 //! one when no broker serves requests, and one when a broker serves them again. The attempts in between
 //! are logged at debug level.
 //!
@@ -96,7 +96,7 @@ impl ConnectionLog {
     /// Records that a connection was lost or an attempt failed. Returns the line to log, if any.
     pub(crate) fn on_failure(&mut self, broker: &str, reason: &str) -> Option<ConnectionEvent> {
         if LoginError::is_login_failure(reason) {
-            return self.login_failed(broker, reason);
+            return self.on_login_failure(broker, reason);
         }
         match self.failed.iter_mut().find(|(failed, _)| failed == broker) {
             Some((_, last_reason)) => reason.clone_into(last_reason),
@@ -118,7 +118,7 @@ impl ConnectionLog {
         )))
     }
 
-    fn login_failed(&mut self, broker: &str, reason: &str) -> Option<ConnectionEvent> {
+    fn on_login_failure(&mut self, broker: &str, reason: &str) -> Option<ConnectionEvent> {
         let logged = &mut self.logged_login_errors;
         if logged.len() >= LOGIN_ERRORS_MAX || logged.iter().any(|logged| logged == reason) {
             return None;
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_brokers_is_one_line() {
+    fn a_failover_logs_one_line() {
         let mut log = connected_to_a();
         assert_eq!(log.on_failure("a", "closed"), None);
         assert_eq!(log.on_failure("b", "refused"), None);
@@ -178,13 +178,13 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_two_lines_however_long_it_lasts() {
+    fn an_outage_logs_two_lines_however_long_it_lasts() {
         let mut log = connected_to_a();
         for _ in 0..3 {
             assert_eq!(log.on_failure("a", "closed"), None);
         }
-        let all = log.on_failure("b", "refused");
-        assert_eq!(all, warning("no broker is available (a: closed; b: refused); trying again"));
+        let outage = log.on_failure("b", "refused");
+        assert_eq!(outage, warning("no broker is available (a: closed; b: refused); trying again"));
         for broker in ["c", "a", "b", "c", "a"] {
             assert_eq!(
                 (log.on_connected(broker), log.on_failure(broker, "no leader")),

@@ -1,7 +1,7 @@
 //! Decides to which broker a client connects next, and when.
 //!
 //! This is pure state without sockets. After a failure the client tries the next broker in the list at
-//! once. It waits only after every broker has failed, and the wait grows with each round ([`Backoff`]).
+//! once. It backs off only after every broker has failed, and the delay grows with each round ([`Backoff`]).
 //! Connecting does not reset the count of failures. The count is reset only when the connection has made progress, such
 //! as storing or delivering a record. Otherwise a client would reconnect in a busy loop to brokers that accept
 //! connections and close them.
@@ -56,7 +56,7 @@ impl Dialer {
         self.failures = 0;
     }
 
-    /// Records that the connection was lost or could not be made. Returns the wait before the next attempt, in
+    /// Records that the connection was lost or could not be made. Returns the delay before the next attempt, in
     /// milliseconds.
     pub(crate) fn on_failure(&mut self, reason: &str) -> u64 {
         let count = u32::try_from(self.brokers.len()).unwrap_or(u32::MAX).max(1);
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_broker_is_tried_at_once_and_a_round_of_failures_waits() {
+    fn backoff_begins_only_after_every_broker_has_failed() {
         let mut dialer = dialer(&["a:1", "b:1", "c:1"]);
         for round in 0..3 {
             for broker in ["a:1", "b:1", "c:1"] {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_grow_and_are_spread() {
+    fn delays_grow_and_have_jitter() {
         let longest = |failures: usize| {
             let waits: Vec<u64> = (0..200)
                 .map(|_| {
@@ -137,11 +137,11 @@ mod tests {
         let mut dialer = dialer(&["a:1"]);
         for _ in 0..10 {
             dialer.on_connected();
-            dialer.on_failure("hung up");
+            dialer.on_failure("closed");
         }
         assert_eq!(dialer.failures, 10);
         dialer.on_connected();
         dialer.on_progress();
-        assert!(dialer.on_failure("hung up") <= 100);
+        assert!(dialer.on_failure("closed") <= 100);
     }
 }

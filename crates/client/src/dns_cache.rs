@@ -33,9 +33,9 @@ impl DnsCache {
         now_ms: u64,
         resolve: impl FnOnce(&str) -> Result<VecDeque<SocketAddr>, String>,
     ) -> Result<VecDeque<SocketAddr>, String> {
-        let is_due = |since: u64| now_ms.saturating_sub(since) >= FAILING_TTL_MS;
+        let is_expired = |since: u64| now_ms.saturating_sub(since) >= FAILING_TTL_MS;
         if let Some(entry) = self.0.get(broker)
-            && !entry.failing_since_ms.is_some_and(is_due)
+            && !entry.failing_since_ms.is_some_and(is_expired)
         {
             return Ok(entry.addresses.clone());
         }
@@ -72,7 +72,7 @@ impl DnsCache {
 mod tests {
     use super::*;
 
-    fn at(port: u16) -> VecDeque<SocketAddr> {
+    fn localhost(port: u16) -> VecDeque<SocketAddr> {
         [SocketAddr::from(([127, 0, 0, 1], port))].into()
     }
 
@@ -83,19 +83,25 @@ mod tests {
     #[test]
     fn a_name_is_resolved_again_only_after_prolonged_failure() {
         let mut cache = DnsCache::default();
-        assert_eq!(cache.addresses("b:1", 0, |_| Err("gone".to_owned())), Err("gone".to_owned()));
-        assert_eq!(cache.addresses("b:1", 0, |_| Ok(at(1))), Ok(at(1)));
-        assert_eq!(cache.addresses("b:1", 1_000_000, must_not_resolve), Ok(at(1)));
+        assert_eq!(
+            cache.addresses("b:1", 0, |_| Err("not found".to_owned())),
+            Err("not found".to_owned())
+        );
+        assert_eq!(cache.addresses("b:1", 0, |_| Ok(localhost(1))), Ok(localhost(1)));
+        assert_eq!(cache.addresses("b:1", 1_000_000, must_not_resolve), Ok(localhost(1)));
         cache.on_failure("b:1", 1_000_000);
         cache.on_failure("b:1", 1_020_000);
-        assert_eq!(cache.addresses("b:1", 1_029_999, must_not_resolve), Ok(at(1)));
+        assert_eq!(cache.addresses("b:1", 1_029_999, must_not_resolve), Ok(localhost(1)));
         // The resolver reports that the name does not exist. The old address then stays in use for another 30 seconds
         // (`FAILING_TTL_MS`).
-        assert_eq!(cache.addresses("b:1", 1_030_000, |_| Err("gone".to_owned())), Ok(at(1)));
-        assert_eq!(cache.addresses("b:1", 1_059_999, must_not_resolve), Ok(at(1)));
-        assert_eq!(cache.addresses("b:1", 1_060_000, |_| Ok(at(2))), Ok(at(2)));
+        assert_eq!(
+            cache.addresses("b:1", 1_030_000, |_| Err("not found".to_owned())),
+            Ok(localhost(1))
+        );
+        assert_eq!(cache.addresses("b:1", 1_059_999, must_not_resolve), Ok(localhost(1)));
+        assert_eq!(cache.addresses("b:1", 1_060_000, |_| Ok(localhost(2))), Ok(localhost(2)));
         cache.on_failure("b:1", 1_060_000);
         cache.on_success("b:1");
-        assert_eq!(cache.addresses("b:1", 9_000_000, must_not_resolve), Ok(at(2)));
+        assert_eq!(cache.addresses("b:1", 9_000_000, must_not_resolve), Ok(localhost(2)));
     }
 }

@@ -8,7 +8,7 @@ use aklight_protocol::wire::{ErrorCode, WireError};
 
 use super::login::LoginError;
 
-/// The error text with which a broker refuses requests during its start, in both protocols.
+/// The error text with which a broker rejects requests during startup, in both protocols.
 pub(crate) const STARTING: &str = "this broker is starting";
 
 /// The reason why an operation of any client failed.
@@ -39,7 +39,7 @@ pub enum ClientError {
         /// The reason.
         error: LoginError,
     },
-    /// The connection broke. It is not known whether the broker carried out the request.
+    /// The connection broke. It is not known whether the broker executed the request.
     #[error("the connection to {broker} broke ({source}): try again when the broker is back")]
     ConnectionLost {
         /// The broker.
@@ -47,7 +47,7 @@ pub enum ClientError {
         /// The reason.
         source: io::Error,
     },
-    /// No reply arrived in time. It is not known whether the broker will still carry out the request.
+    /// No reply arrived in time. It is not known whether the broker will still execute the request.
     #[error("{broker} did not respond within {waited:?}: is it overloaded or stopped? try again")]
     TimedOut {
         /// The broker.
@@ -75,7 +75,7 @@ pub enum ClientError {
         /// Each URL that was tried, with the reason.
         tried: String,
     },
-    /// An HTTP request that must not be applied twice was sent, but no response arrived.
+    /// A non-idempotent HTTP request was sent, but no response arrived.
     #[error(
         "{url} received the request but did not respond ({reason}): check whether it was done, for example with `aklight cluster status`"
     )]
@@ -110,7 +110,7 @@ impl From<WireError> for ClientError {
 
 impl ClientError {
     /// Whether the same request may succeed later, or at another broker. After a lost connection or a timeout, the
-    /// first request may have been carried out too.
+    /// first request may have been executed too.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         match self {

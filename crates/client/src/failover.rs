@@ -1,7 +1,7 @@
-//! A connection that moves on to the next broker when a request fails.
+//! A connection that fails over to the next broker when a request fails.
 //!
 //! A broker returns a message to its queue when the connection that received it is closed. So after a failure that
-//! connection stays open, unused, until the message is finished. A receipt is valid at every broker.
+//! connection stays open, unused, until the message is acked or nacked. A receipt is valid at every broker.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl FailoverConnection {
         }
     }
 
-    /// Records whether this connection has received a message that is not finished yet.
+    /// Records whether this connection has an in-flight message.
     pub(crate) fn set_has_message(&mut self, has_message: bool) {
         self.has_message = has_message;
         self.failed = None;

@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClientError, ConnectionPool, FetchRequest, Login, Message};
 
-/// `Journal::stage` splits a job's output into records of at most this size. Escaping may double the size, and the
+/// `JobJournal::stage` splits a job's output into records of at most this size. Escaping may double the size, and the
 /// result must still fit into one line of the protocol.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// How long a feed waits for a record in one request, in milliseconds.
-const FEED_WAIT_MS: u64 = 1_000;
+/// How long a [`TopicTailReader`] waits for a record in one request, in milliseconds.
+const POLL_WAIT_MS: u64 = 1_000;
 
 /// How far back commands and queries are searched, in milliseconds.
 const RECENT_MS: u64 = 24 * 3_600_000;
@@ -43,7 +43,7 @@ pub enum JournalError {
     Json(serde_json::Error),
     /// A record that a job needs is no longer in the log.
     #[error("retention has deleted a record of {0} that this job needs: run the job again")]
-    Gone(String),
+    Deleted(String),
 }
 
 // With `#[from]`, a report that lists the causes of an error would show the inner text twice.
@@ -57,14 +57,14 @@ type Result<T> = std::result::Result<T, JournalError>;
 
 /// Reads and writes the records about jobs, such as commands and commits, in one cluster.
 #[derive(Debug, Clone)]
-pub struct Journal {
+pub struct JobJournal {
     /// The connections to the brokers.
     pub pool: ConnectionPool,
 }
 
-/// Each method returns an error if no broker carries out its request.
-impl Journal {
-    /// Stores `record` as JSON in `topic`. If the request has to be repeated, the record may be stored more than once.
+/// Each method returns an error if no broker executes its request.
+impl JobJournal {
+    /// Stores `record` as JSON in `topic`. If the request is retried, the record may be stored more than once.
     pub async fn write(&self, topic: &str, record: &(impl Serialize + Sync)) -> Result<Position> {
         let stored = self.pool.produce(topic, KEY, &serde_json::to_vec(record)?).await?;
         Ok((stored.partition.0, stored.offset.0))
@@ -72,11 +72,11 @@ impl Journal {
 
     /// Returns the newest record of each matching topic, with its offset.
     pub async fn latest<T: DeserializeOwned>(&self, pattern: &str) -> Result<Vec<(u64, T)>> {
-        Ok(decoded(self.pool.last(&Pattern::new(pattern)?).await?))
+        Ok(decode_all(self.pool.last(&Pattern::new(pattern)?).await?))
     }
 
     /// Returns the end offset of each partition.
-    pub async fn ends(&self) -> Result<Vec<u64>> {
+    pub async fn end_offsets(&self) -> Result<Vec<u64>> {
         Ok(self.pool.partitions().await?.iter().map(|partition| partition.end.0).collect())
     }
 
@@ -87,7 +87,7 @@ impl Journal {
     }
 
     /// Returns the lease of the active jobs server, or `None` if no server is active.
-    pub async fn server(&self) -> Result<Option<Lease>> {
+    pub async fn active_lease(&self) -> Result<Option<Lease>> {
         let now_ms = self.pool.time_ms().await?;
         let lease = self.latest::<Lease>(SERVER).await?.pop().map(|(_, lease)| lease);
         Ok(lease.filter(|lease| lease.is_live(now_ms)))
@@ -99,7 +99,7 @@ impl Journal {
     }
 
     /// Returns the position at which the last 24 hours begin in a partition.
-    pub async fn recent(&self, partition: u32) -> Result<Position> {
+    pub async fn recent_start(&self, partition: u32) -> Result<Position> {
         let offsets = self
             .pool
             .offsets_for_time(self.pool.time_ms().await?.saturating_sub(RECENT_MS))
@@ -112,8 +112,8 @@ impl Journal {
         let Some(latest) = self.pool.last(&Pattern::new(STATUS)?).await?.pop() else {
             return Ok(Vec::new());
         };
-        let mut feed = self.feed(STATUS, self.recent(latest.partition.0).await?);
-        let statuses = feed.until::<JobStatus>(latest.offset.next().0).await?;
+        let mut reader = self.tail(STATUS, self.recent_start(latest.partition.0).await?);
+        let statuses = reader.read_until::<JobStatus>(latest.offset.next().0).await?;
         let by_id: BTreeMap<_, _> =
             statuses.into_iter().map(|(_, it)| (it.job.id.clone(), it)).collect();
         let mut queries: Vec<_> = by_id.into_values().collect();
@@ -124,7 +124,7 @@ impl Journal {
     /// Returns the commits of a named job.
     pub async fn commits(&self, job: &Job) -> Result<Vec<Commit>> {
         let records = self.pool.fetch_all(&Pattern::new(&job.commit_topic())?).await?;
-        Ok(decoded(records).into_iter().map(|(_, commit)| commit).collect())
+        Ok(decode_all(records).into_iter().map(|(_, commit)| commit).collect())
     }
 
     /// Returns the last commit of a named job.
@@ -140,10 +140,10 @@ impl Journal {
         let payloads = [&payload[..]];
         let stored =
             self.pool.produce_once(&producer, commit.run, (&topic, KEY), &payloads).await?;
-        let stored = stored.ok_or_else(|| JournalError::Gone(topic.clone()))?;
-        let mut winner = Vec::new();
-        self.read_into(&mut winner, &topic, (stored.partition.0, stored.offset.0)).await?;
-        Ok(serde_json::from_slice(&winner)?)
+        let stored = stored.ok_or_else(|| JournalError::Deleted(topic.clone()))?;
+        let mut committed = Vec::new();
+        self.read_into(&mut committed, &topic, (stored.partition.0, stored.offset.0)).await?;
+        Ok(serde_json::from_slice(&committed)?)
     }
 
     /// Stores a run's output in the log, split into chunks, and returns the positions of the chunks. The chunks have no
@@ -158,7 +158,7 @@ impl Journal {
     }
 
     /// Reads the chunks that `stage` stored at these positions, and returns their bytes joined together.
-    pub async fn staged(&self, chunks: &[Position]) -> Result<Vec<u8>> {
+    pub async fn read_staged(&self, chunks: &[Position]) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for chunk in chunks {
             self.read_into(&mut bytes, STAGED, *chunk).await?;
@@ -166,40 +166,40 @@ impl Journal {
         Ok(bytes)
     }
 
-    async fn read_into(&self, bytes: &mut Vec<u8>, topic: &str, at: Position) -> Result<()> {
-        let request = request(topic, at, 1, 0)?;
+    async fn read_into(&self, bytes: &mut Vec<u8>, topic: &str, position: Position) -> Result<()> {
+        let request = fetch_request(topic, position, 1, 0)?;
         let write = |buffer: &mut Vec<u8>, _: &str, payload: &[u8]| buffer.extend(payload);
         match self.pool.fetch_into(&request, request.offset.next(), write).await {
             Ok((payload, _)) if !payload.is_empty() => bytes.extend(payload),
             Err(error) if !is_out_of_range(&error) => return Err(error.into()),
-            _ => return Err(JournalError::Gone(topic.to_owned())),
+            _ => return Err(JournalError::Deleted(topic.to_owned())),
         }
         Ok(())
     }
 
     /// Returns a reader for the records of `topic`, starting at the position `next`.
     #[must_use]
-    pub fn feed(&self, topic: &str, next: Position) -> TopicFeed {
-        TopicFeed { pool: self.pool.clone(), topic: topic.to_owned(), next }
+    pub fn tail(&self, topic: &str, next: Position) -> TopicTailReader {
+        TopicTailReader { pool: self.pool.clone(), topic: topic.to_owned(), next }
     }
 }
 
 /// Reads the records of a topic in one partition as they arrive, and remembers where to continue.
 #[derive(Debug)]
-pub struct TopicFeed {
+pub struct TopicTailReader {
     pool: ConnectionPool,
     topic: String,
     next: Position,
 }
 
-impl TopicFeed {
+impl TopicTailReader {
     /// Returns the next records with their offsets. It returns nothing if no record arrives for a second.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Vec<(u64, T)>> {
-        self.read(FEED_WAIT_MS).await
+        self.read(POLL_WAIT_MS).await
     }
 
     /// Reads until the offset `end` is reached, and returns the records. Some records after `end` may be included.
-    pub async fn until<T: DeserializeOwned>(&mut self, end: u64) -> Result<Vec<(u64, T)>> {
+    pub async fn read_until<T: DeserializeOwned>(&mut self, end: u64) -> Result<Vec<(u64, T)>> {
         let mut records = Vec::new();
         while self.next.1 < end {
             records.extend(self.read(0).await?);
@@ -208,13 +208,13 @@ impl TopicFeed {
     }
 
     async fn read<T: DeserializeOwned>(&mut self, wait_ms: u64) -> Result<Vec<(u64, T)>> {
-        let request = request(&self.topic, self.next, FETCH_RECORDS_DEFAULT, wait_ms)?;
+        let request = fetch_request(&self.topic, self.next, FETCH_RECORDS_DEFAULT, wait_ms)?;
         match self.pool.fetch(&request).await {
             Ok(fetched) => {
                 self.next.1 = fetched.next.first().map_or(self.next.1, |(_, next)| next.0);
-                Ok(decoded(fetched.messages))
+                Ok(decode_all(fetched.messages))
             }
-            // The records were deleted or are corrupt. The feed continues after them.
+            // The records were deleted or are corrupt. The reader continues after them.
             Err(error) if is_out_of_range(&error) => {
                 let partitions = self.pool.partitions().await?;
                 let start = partitions.get(self.next.0 as usize).map_or(0, |it| it.start.0);
@@ -226,8 +226,8 @@ impl TopicFeed {
     }
 }
 
-fn request(topic: &str, at: Position, max: u64, wait_ms: u64) -> Result<FetchRequest> {
-    let (partition, offset) = (Some(PartitionId(at.0)), Offset(at.1));
+fn fetch_request(topic: &str, position: Position, max: u64, wait_ms: u64) -> Result<FetchRequest> {
+    let (partition, offset) = (Some(PartitionId(position.0)), Offset(position.1));
     Ok(FetchRequest { pattern: Pattern::new(topic)?, offset, partition, max, wait_ms })
 }
 
@@ -235,7 +235,7 @@ fn is_out_of_range(error: &ClientError) -> bool {
     matches!(error, ClientError::Rejected(error) if error.code == ErrorCode::OffsetOutOfRange)
 }
 
-fn decoded<T: DeserializeOwned>(messages: Vec<Message>) -> Vec<(u64, T)> {
+fn decode_all<T: DeserializeOwned>(messages: Vec<Message>) -> Vec<(u64, T)> {
     let decode = |it: Message| Some((it.offset.0, serde_json::from_slice(&it.payload).ok()?));
     messages.into_iter().filter_map(decode).collect()
 }

@@ -27,23 +27,23 @@ use super::tls::TlsConfig;
 /// The maximum length of a key in bytes. A broker reads at most 4 KiB from a client that has not logged in yet.
 const KEY_BYTES_MAX: usize = 2048;
 
-/// The maximum size of a file of certificates. Even the bundle of all public authorities is four times smaller.
+/// The maximum size of a CA bundle. Even the bundle of all public CAs is four times smaller.
 const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
 
 /// The beginning of the text of every [`LoginError`].
 const ERROR_PREFIX: &str = "cannot log in: ";
 
-/// A key (`id.secret`) or a token. Its `Debug` output hides the text.
+/// A key (`id.secret`) or a token. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AuthKey(pub(crate) String);
+pub(crate) struct KeyOrToken(pub(crate) String);
 
-impl fmt::Debug for AuthKey {
+impl fmt::Debug for KeyOrToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Key(…)")
     }
 }
 
-impl AuthKey {
+impl KeyOrToken {
     /// Returns the key if it is well-formed. `source` names its origin.
     fn validated(self, source: impl fmt::Display) -> Result<Self, LoginError> {
         let is_valid = self.0.len() <= KEY_BYTES_MAX
@@ -57,7 +57,7 @@ impl AuthKey {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeySource {
-    Given(AuthKey),
+    Given(KeyOrToken),
     File(PathBuf),
 }
 
@@ -89,7 +89,7 @@ impl Login {
     #[doc(hidden)]
     #[must_use]
     pub fn or_key(self, key: String) -> Self {
-        Self { key: self.key.or(Some(KeySource::Given(AuthKey(key)))), ..self }
+        Self { key: self.key.or(Some(KeySource::Given(KeyOrToken(key)))), ..self }
     }
 
     /// Turns TLS on with the certificates in `pem`, unless it is on already.
@@ -109,9 +109,9 @@ impl Login {
             None => None,
             Some(KeySource::Given(key)) => Some(key.clone().validated("--key (AKLIGHT_KEY)")?),
             Some(KeySource::File(path)) => {
-                let text = read("--key-file", path, 2 * KEY_BYTES_MAX)?;
+                let text = read_file("--key-file", path, 2 * KEY_BYTES_MAX)?;
                 Some(
-                    AuthKey(String::from_utf8_lossy(&text).trim().to_owned())
+                    KeyOrToken(String::from_utf8_lossy(&text).trim().to_owned())
                         .validated(path.display())?,
                 )
             }
@@ -119,7 +119,7 @@ impl Login {
         let tls_config = self.ca_source.as_ref().map(|ca_source| match ca_source {
             CaSource::Pem(pem) => TlsConfig::from_pem(pem.as_bytes()).map_err(LoginError),
             CaSource::File(path) => {
-                TlsConfig::from_pem(&read("--ca", path, CERTIFICATES_BYTES_MAX)?)
+                TlsConfig::from_pem(&read_file("--ca", path, CERTIFICATES_BYTES_MAX)?)
                     .map_err(|reason| LoginError(format!("--ca {}: {reason}", path.display())))
             }
             CaSource::System => TlsConfig::from_system().map_err(LoginError),
@@ -133,7 +133,7 @@ impl Login {
 }
 
 /// Reads at most `bytes_max` bytes of the file that `flag` names.
-fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError> {
+fn read_file(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(bytes_max as u64).read_to_end(&mut bytes)) {
         Ok(_) => Ok(bytes),
@@ -148,7 +148,7 @@ fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError
 /// The key and the TLS settings for one connection.
 #[derive(Debug)]
 pub(crate) struct Credentials {
-    key: Option<AuthKey>,
+    key: Option<KeyOrToken>,
     tls_config: Option<TlsConfig>,
     allows_plaintext_auth: bool,
 }
@@ -191,7 +191,7 @@ impl Credentials {
     }
 }
 
-/// The reason why a client cannot log in, or why its account may not do its work. An operator must correct this.
+/// The reason why a client cannot log in, or which permission its account lacks. An operator must correct this.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{ERROR_PREFIX}{0}")]
 pub struct LoginError(pub String);
@@ -204,7 +204,7 @@ impl LoginError {
 
     /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
     pub(crate) fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
-        super::tls::explain(error).map(Self)
+        super::tls::describe_error(error).map(Self)
     }
 
     /// Whether a connection ended because the login failed. `reason` is the disconnect reason.
@@ -224,24 +224,27 @@ impl From<LoginError> for String {
 mod tests {
     use super::*;
 
-    const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+    const REMOTE_IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
     #[test]
-    fn a_key_goes_in_clear_text_to_loopback_only() {
+    fn a_key_is_sent_in_clear_text_only_to_loopback() {
         let login = Login::default().or_key("a.b.c".to_owned());
         let credentials = login.read().expect("a key");
         for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
             assert_eq!(credentials.key_for(loopback.parse().expect(loopback)), Ok(Some("a.b.c")));
         }
-        let error = credentials.key_for(OTHER).expect_err("another host").to_string();
+        let error = credentials.key_for(REMOTE_IP).expect_err("another host").to_string();
         assert!(error.contains("--ca") && error.contains("--allow-plaintext-auth"), "{error}");
         let allowed = Login { allows_plaintext_auth: true, ..login }.read().expect("a key");
-        assert_eq!((allowed.key_for(OTHER), allowed.key_id()), (Ok(Some("a.b.c")), Some("a.b")));
-        assert_eq!(Login::default().read().expect("nothing").key_for(OTHER), Ok(None));
+        assert_eq!(
+            (allowed.key_for(REMOTE_IP), allowed.key_id()),
+            (Ok(Some("a.b.c")), Some("a.b"))
+        );
+        assert_eq!(Login::default().read().expect("nothing").key_for(REMOTE_IP), Ok(None));
     }
 
     #[test]
-    fn a_key_is_never_shown() {
+    fn a_key_is_redacted_in_debug_output_and_errors() {
         let login = Login::default().or_key("a.canary".to_owned());
         assert!(!format!("{login:?} {:?}", login.read()).contains("canary"));
         for invalid in ["canary", "a.canary\nQUIT", "a.canary|x"] {

@@ -3,12 +3,12 @@
 //! Records contain the time at which they were measured. Offsets are in the order of arrival, which is normally also
 //! the order of measurement. So a binary search finds the first record that was measured at or after a given time. Each
 //! step of the search is a FETCH of a few records, and a million records take about twenty steps. A step decides by the
-//! majority of the records that it fetched. So the search is not misled by a single record that has a wrong time, or
-//! that is *late* (arrives after a more recent measurement). Some records after the returned offset may be older than
-//! the given time.
+//! majority of the records that it fetched. So the search is not misled by a single record that has a wrong time, or is
+//! out of order. Some records after the returned offset may be older than the given time.
 //!
-//! Invariant, if no record is late: every matching record before `low` is older than the given time. Of the matching
-//! records from `high` on, at most the first few are older. Each step makes the range between `low` and `high` smaller.
+//! Invariant, if no record is out of order: every matching record before `low` is older than the given time. Of the
+//! matching records from `high` on, at most the first few are older. Each step makes the range between `low` and `high`
+//! smaller.
 
 use aklight_common::{Offset, Pattern};
 
@@ -69,8 +69,8 @@ struct BinarySearch {
 impl BinarySearch {
     /// Returns the offset to fetch from in the next step of the binary search, or `None` when the search is over.
     fn next(&self) -> Option<Offset> {
-        let left = self.high.0.checked_sub(self.low.0).filter(|left| *left > 0)?;
-        Some(Offset(self.low.0 + left / 2))
+        let remaining = self.high.0.checked_sub(self.low.0).filter(|remaining| *remaining > 0)?;
+        Some(Offset(self.low.0 + remaining / 2))
     }
 
     /// Narrows the binary search after some records were fetched from the offset `probed`. If most of them are older
@@ -98,11 +98,11 @@ mod tests {
             start in 0..1000_u64,
             from in 0..300_u64,
         ) {
-            let mut at = 0;
+            let mut time = 0;
             let mut log = Vec::new();
             for (step, matches) in steps {
-                at += step;
-                log.push(matches.then_some(at));
+                time += step;
+                log.push(matches.then_some(time));
             }
             let (first, end) = (Offset(start), Offset(start + log.len() as u64));
             let mut search = BinarySearch { low: first, high: end };
@@ -114,9 +114,9 @@ mod tests {
                 search.narrow(probed, older);
                 probes += 1;
             }
-            let matching = || (start..).zip(&log).filter_map(|(at, time)| Some((at, (*time)?)));
+            let matching = || (start..).zip(&log).filter_map(|(offset, time)| Some((offset, (*time)?)));
             // A matching record is older than `from` if and only if its offset is below `search.low`.
-            prop_assert!(matching().all(|(at, time)| (at < search.low.0) == (time < from)));
+            prop_assert!(matching().all(|(offset, time)| (offset < search.low.0) == (time < from)));
             prop_assert!(first <= search.low && search.low <= end);
             prop_assert!(probes <= 9, "{probes} probes for {} records", log.len());
         }

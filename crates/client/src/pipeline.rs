@@ -20,8 +20,8 @@
 //! [`SEQUENCE_WINDOW`]. Replies arrive in the order of `in_flight`. Removing a record always creates an event, so every
 //! record gets exactly one result.
 //!
-//! If the reply for a record is `unavailable` again and again for [`STUCK_MS_MAX`], the connection is closed, because
-//! the broker may be cut off from a leader that the next broker can reach.
+//! If the reply for a record is `unavailable` for [`STUCK_MS_MAX`], the connection is closed, because
+//! the broker may be partitioned from a leader that the next broker can reach.
 //!
 //! Records are sent in the order of their sequence numbers, even after a reconnection. Only a temporary error (`busy`,
 //! `unavailable`) can change the order in which they are stored: a record that was sent after the rejected one may be
@@ -170,7 +170,7 @@ impl ProducerPipeline {
             // result.
             return Ok(());
         }
-        if let Err(error) = check(sequence, topic) {
+        if let Err(error) = check_record(sequence, topic) {
             self.reject_unsent(sequence, error);
             return Ok(());
         }
@@ -186,7 +186,7 @@ impl ProducerPipeline {
         command.encode(&mut line);
         if line.len() - 1 > self.config.line_bytes_max {
             let text = format!(
-                "a line has at most {} bytes and this record would need {}: send less at once",
+                "a line must have at most {} bytes, but this record needs {}: send a smaller record",
                 self.config.line_bytes_max,
                 line.len() - 1
             );
@@ -196,8 +196,9 @@ impl ProducerPipeline {
         if !self.has_capacity(sequence, line.len()) {
             return Err(WindowFull);
         }
-        let topic_start =
-            memchr::memchr_iter(b'|', &line).nth(pipes_before_topic - 1).map_or(0, |at| at + 1);
+        let topic_start = memchr::memchr_iter(b'|', &line)
+            .nth(pipes_before_topic - 1)
+            .map_or(0, |index| index + 1);
         let topic = topic_start..topic_start + topic.len();
         self.bytes += line.len();
         self.records.insert(sequence, UnackedRecord { line: line.into(), topic });
@@ -308,7 +309,7 @@ impl ProducerPipeline {
                 if error.code.is_auth_error() {
                     return Err(LoginError::rejected(&error).into());
                 }
-                return Err(format!("the broker refused the registration: {error}"));
+                return Err(format!("the broker rejected the registration: {error}"));
             }
             (ConnectionPhase::Ready, Reply::Ack { topic, offset, partition }) => {
                 let sequence =
@@ -345,7 +346,7 @@ impl ProducerPipeline {
     }
 
     fn take(&mut self, sequence: u64) -> UnackedRecord {
-        let record = self.records.remove(&sequence).expect("what is in flight is in `records`");
+        let record = self.records.remove(&sequence).expect("an in-flight record is in `records`");
         self.stuck = self.stuck.filter(|(stuck, _)| *stuck != sequence);
         self.bytes -= record.line.len();
         record
@@ -357,7 +358,7 @@ impl ProducerPipeline {
         self.in_flight.push_front(sequence);
     }
 
-    /// Returns an error if the broker has kept refusing a record with `unavailable` for too long. The error ends the
+    /// Returns an error if the broker has kept rejecting a record with `unavailable` for too long. The error ends the
     /// connection, so that the client tries another broker.
     fn check_stuck(&mut self, sequence: u64, error: &WireError, now_ms: u64) -> Result<(), String> {
         if error.code != ErrorCode::Unavailable {
@@ -426,7 +427,7 @@ impl ProducerPipeline {
         [timeout_ms, self.paused_until_ms].into_iter().flatten().min()
     }
 
-    /// Returns an error, which ends the connection, if the broker has been silent for too long.
+    /// Returns an error, which ends the connection, if the broker has not replied in time.
     pub(crate) fn check_timeout(&self, now_ms: u64) -> Result<(), String> {
         let limit_ms = self.reply_timeout_ms();
         match self.waiting_since_ms {
@@ -455,7 +456,7 @@ impl ProducerPipeline {
 
 /// Checks a record before it is sent to a broker. The client checks the topic itself, because an invalid one could
 /// break the framing of the protocol.
-fn check(sequence: u64, topic: &str) -> Result<(), WireError> {
+fn check_record(sequence: u64, topic: &str) -> Result<(), WireError> {
     if sequence == 0 {
         return Err(ErrorCode::BadSequence.with_message("sequences are counted from 1"));
     }
@@ -469,9 +470,9 @@ mod tests {
     use super::*;
 
     /// Returns a pipeline that is registered and has sent `count` records at time 0.
-    fn sent(count: usize) -> ProducerPipeline {
+    fn pipeline_with_in_flight(count: usize) -> ProducerPipeline {
         let mut pipeline = ProducerPipeline::new(ClientConfig::new(Vec::new(), "p"), 1);
-        pipeline.on_connected(Handshake::default(), 0).expect("a good id");
+        pipeline.on_connected(Handshake::default(), 0).expect("a valid id");
         pipeline.on_input(b"OK\n", 0).expect("registered");
         for n in 0..count {
             pipeline.send(&format!("t/{n}"), b"", b"x").expect("capacity");
@@ -485,7 +486,7 @@ mod tests {
     /// Returns the length of the pause that the pipeline makes after `errors` consecutive temporary
     /// errors.
     fn pause_ms(errors: usize) -> u64 {
-        let mut pipeline = sent(1);
+        let mut pipeline = pipeline_with_in_flight(1);
         let mut now_ms = 0;
         for n in 1..=errors {
             pipeline.on_input(b"ERR|busy|later\n", now_ms).expect("taken");
@@ -515,7 +516,7 @@ mod tests {
 
     #[test]
     fn a_revoked_key_ends_the_connection_and_rejects_no_record() {
-        let mut pipeline = sent(2);
+        let mut pipeline = pipeline_with_in_flight(2);
         let reason = pipeline.on_input(b"ERR|unauthorized|revoked\n", 0).expect_err("the end");
         assert!(LoginError::is_login_failure(&reason), "{reason}");
         pipeline.on_disconnected();
@@ -524,24 +525,24 @@ mod tests {
 
     #[test]
     fn the_id_is_not_changed_while_a_registration_is_pending() {
-        let mut pipeline = sent(0);
-        pipeline.set_id("second", 0).expect("a good id");
+        let mut pipeline = pipeline_with_in_flight(0);
+        pipeline.set_id("second", 0).expect("a valid id");
         assert!(pipeline.set_id("third", 0).is_err());
         pipeline.on_input(b"OK\n", 0).expect("registered");
         pipeline.out().clear();
-        pipeline.set_id("third", 0).expect("a good id");
+        pipeline.set_id("third", 0).expect("a valid id");
         assert!(pipeline.out().starts_with(b"REGISTER_PRODUCER|third"));
     }
 
     #[test]
     fn an_out_of_order_reply_ends_the_connection_and_is_ignored() {
         for unexpected in ["ACK|t/1|0|0\n", "OK\n", "PONG|x\n", "ACKS|1\n", "END|0\n"] {
-            let mut pipeline = sent(2);
+            let mut pipeline = pipeline_with_in_flight(2);
             assert!(pipeline.on_input(unexpected.as_bytes(), 0).is_err(), "{unexpected}");
             pipeline.on_disconnected();
             assert_eq!((pipeline.unacked(), pipeline.take_results().len()), (2, 0), "{unexpected}");
         }
-        let mut pipeline = sent(1);
+        let mut pipeline = pipeline_with_in_flight(1);
         let twice = pipeline.on_input(b"ACK|t/0|0|0\nACK|t/0|1|0\n", 0);
         assert!(twice.is_err() && pipeline.take_results().len() == 1);
     }

@@ -1,6 +1,6 @@
-//! Connections that many tasks share, for requests that may be repeated.
+//! Connections that many tasks share, for requests that are safe to retry.
 //!
-//! Each request takes an idle connection or opens one. After a temporary error the request is repeated at the next
+//! Each request takes an idle connection or opens one. After a temporary error the request is retried at the next
 //! broker, up to a maximum number of attempts. A pool that has never reached a broker does not retry, because the
 //! address is then probably wrong.
 
@@ -18,12 +18,12 @@ use super::{
     PartitionInfo, RecordMetadata, TopicCount,
 };
 
-/// The pauses between the attempts of a request. They are short, because brokers elect a new leader in about a second.
+/// The backoff between retries. It is short, because brokers elect a new leader in about a second.
 const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(20), max: Duration::from_millis(350) };
 
-/// The maximum number of times that a request is repeated. The pauses in between add up to about 20 s.
-const ATTEMPTS_MAX: u32 = 80;
+/// The maximum number of retries of a request. The delays add up to about 20 s.
+const RETRIES_MAX: u32 = 80;
 
 /// The maximum number of idle connections.
 const IDLE_MAX: usize = 16;
@@ -41,7 +41,7 @@ struct PoolState {
     has_connected: AtomicBool,
 }
 
-/// Runs a request on a connection of the pool, and repeats it after each temporary error.
+/// Runs a request on a connection of the pool, and retries it after each temporary error.
 macro_rules! with_retry {
     ($pool:expr, $client:ident => $request:expr) => {{
         let mut attempt = 0;
@@ -94,12 +94,12 @@ impl ConnectionPool {
     pub async fn offsets_for_time(&self, ms: u64) -> Result<Vec<Offset>, ClientError> {
         with_retry!(self, client => {
             let mut offsets = Vec::new();
-            let take = |reply: &Reply<'_>| {
+            let on_reply = |reply: &Reply<'_>| {
                 let Reply::OkPositions(positions) = reply else { return false };
                 offsets.extend(positions.iter().map(|(_, offset)| *offset));
                 true
             };
-            client.request(&Command::Since { ms }, take).await.map(|()| offsets)
+            client.request(&Command::Since { ms }, on_reply).await.map(|()| offsets)
         })
     }
 
@@ -134,21 +134,21 @@ impl ConnectionPool {
     ) -> Result<(Vec<u8>, Offset), ClientError> {
         with_retry!(self, client => {
             let mut buffer = Vec::new();
-            let mut line = |reply: Reply<'_>| {
+            let mut on_line = |reply: Reply<'_>| {
                 let Reply::Message { topic, offset, payload, .. } = reply else { return false };
                 if offset < end {
                     write(&mut buffer, topic, &payload);
                 }
                 true
             };
-            match client.fetch_each(request, &mut line).await?.first() {
+            match client.fetch_each(request, &mut on_line).await?.first() {
                 Some((_, next)) if *next > request.offset => Ok((buffer, *next)),
                 _ => Err(ErrorCode::Unavailable.with_message("the broker's replica is lagging").into()),
             }
         })
     }
 
-    /// Stores a record. If the request has to be repeated, the record may be stored more than once.
+    /// Stores a record. If the request is retried, the record may be stored more than once.
     pub async fn produce(
         &self,
         topic: &str,
@@ -171,19 +171,19 @@ impl ConnectionPool {
         if first == 0 {
             return Err(ClientError::InvalidInput("sequence numbers must begin at 1".to_owned()));
         }
-        // The payloads are sent in parts, each after the previous part is stored. So if the broker has forgotten a
+        // The payloads are sent in chunks, each after the previous chunk is stored. So if the broker has forgotten a
         // sequence number (`BadSequence`), the record with that number is already stored.
-        const PART: usize = SEQUENCE_WINDOW as usize / 2;
+        const CHUNK_RECORDS: usize = SEQUENCE_WINDOW as usize / 2;
         let mut last = None;
-        for (first, part) in (first..).step_by(PART).zip(payloads.chunks(PART)) {
+        for (first, chunk) in (first..).step_by(CHUNK_RECORDS).zip(payloads.chunks(CHUNK_RECORDS)) {
             let stored: Result<_, ClientError> = with_retry!(self, client => {
                 let register = Command::RegisterProducer { id: producer, mode: ProducerMode::PerRecord };
                 client.request_ok(&register).await?;
-                for (sequence, payload) in (first..).zip(part) {
+                for (sequence, payload) in (first..).zip(chunk) {
                     let (key, payload) = (key.into(), (*payload).into());
                     Command::ProduceOnce { sequence, topic, key, payload }.encode(&mut client.out);
                 }
-                let mut results = client.read_acks(part.len()).await?.into_iter();
+                let mut results = client.read_acks(chunk.len()).await?.into_iter();
                 results.try_fold(None, |_, result| match result {
                     Ok(stored) => Ok(Some(stored)),
                     Err(error) if error.code == ErrorCode::BadSequence => Ok(None),
@@ -214,13 +214,13 @@ impl ConnectionPool {
         }
     }
 
-    /// Waits before the next attempt, or returns the error if the request must not be repeated.
+    /// Waits before the next attempt, or returns the error if the request must not be retried.
     async fn back_off(&self, error: ClientError, attempt: u32) -> Result<(), ClientError> {
         let has_connected = self.0.has_connected.load(Ordering::Relaxed);
-        if !error.is_retryable() || !has_connected || attempt >= ATTEMPTS_MAX {
+        if !error.is_retryable() || !has_connected || attempt >= RETRIES_MAX {
             return Err(error);
         }
-        tracing::debug!(%error, "repeating a request");
+        tracing::debug!(%error, "retrying a request");
         // Close the idle connections too, because they probably go to the broker that has just failed.
         self.0.idle.lock().clear();
         self.0.failures.fetch_add(1, Ordering::Relaxed);

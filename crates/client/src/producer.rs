@@ -2,7 +2,7 @@
 //!
 //! A background task owns the socket. A mutex protects the state (the same pipeline that the blocking link uses). The
 //! lock is held only briefly and never across an `await`. Callers add records and wait for their results. When too many
-//! records are unacknowledged, callers wait in a queue (`enqueue_lock`) in the order in which they came.
+//! records are unacknowledged, callers wait for `enqueue_lock` in FIFO order.
 //!
 //! ```text
 //!  callers ──lock──► pipeline ──task──► socket
@@ -66,7 +66,7 @@ struct SharedProducerState {
 /// ```
 pub struct Producer {
     shared: Arc<SharedProducerState>,
-    /// Makes callers add their records one at a time, in the order in which they came. A caller keeps this
+    /// Makes callers add their records one at a time, in FIFO order. A caller keeps this
     /// lock even while it waits because too many records are unacknowledged.
     enqueue_lock: tokio::sync::Mutex<()>,
     task: JoinHandle<()>,

@@ -74,11 +74,11 @@ impl QueueClient {
         Self { queue, connection: FailoverConnection::new(config) }
     }
 
-    /// Sends a message, and returns its id. The messages of one `group` are delivered in order, each when the one
-    /// before is finished. An empty group sets no order.
+    /// Sends a message, and returns its id. The messages of one `group` are delivered in order, each after the previous
+    /// one has left the queue. Messages without a group are unordered.
     ///
     /// # Errors
-    /// [`ClientError::Rejected`] if the broker refuses the message. After any other error it may be stored, so a second
+    /// [`ClientError::Rejected`] if the broker rejects the message. After any other error it may be stored, so a second
     /// attempt may duplicate it. A [`Producer`](crate::Producer) that writes to `$queue/NAME` does not.
     pub async fn send(&mut self, group: &[u8], payload: &[u8]) -> Result<u64, ClientError> {
         Ok(self.connection.produce(&self.queue.topic(), group, payload).await?.offset.get())
@@ -87,10 +87,10 @@ impl QueueClient {
     /// Receives at most `max` messages, and waits up to `wait` for the first one. Other workers cannot receive them for
     /// `visibility_timeout`, which defaults to that of the queue.
     ///
-    /// Finish earlier messages first: after a change of broker, this call may return them to the queue.
+    /// Ack or nack earlier messages first: after a failover, this call may return them to the queue.
     ///
     /// # Errors
-    /// [`ClientError::Rejected`] if the broker refuses the request, or a retryable error if no reply arrives.
+    /// [`ClientError::Rejected`] if the broker rejects the request, or a retryable error if no reply arrives.
     pub async fn receive(
         &mut self,
         max: u32,
@@ -132,9 +132,9 @@ impl QueueClient {
         if receipts.is_empty() {
             return Ok(());
         }
-        let mut joined = Vec::new();
-        receipts.iter().for_each(|receipt| receipt.add_to(&mut joined));
-        let command = Command::Done { queue: self.queue.as_str(), receipts: joined };
+        let mut ranges = Vec::new();
+        receipts.iter().for_each(|receipt| receipt.add_to(&mut ranges));
+        let command = Command::Done { queue: self.queue.as_str(), receipts: ranges };
         let result = self.connection.begin().await?.request_ok(&command).await;
         self.connection.end(result)
     }
@@ -142,7 +142,7 @@ impl QueueClient {
     /// Returns a message to its queue after a failed attempt. The broker redelivers it after `delay`.
     ///
     /// # Errors
-    /// A rejection with [`StaleReceipt`](crate::ErrorCode::StaleReceipt) if the message is gone or was redelivered.
+    /// A rejection with [`StaleReceipt`](crate::ErrorCode::StaleReceipt) if the message was deleted or was redelivered.
     /// After a retryable error, the call can be repeated.
     pub async fn nack(
         &mut self,

@@ -1,7 +1,7 @@
 //! The socket options of the blocking and the async clients, and the socket of the blocking client.
 //!
-//! A dead peer is detected in three ways: by unacknowledged bytes (TCP_USER_TIMEOUT), by silence on an idle connection
-//! (keepalive), and by the request timeout of the client, for a broker that is alive but does not reply.
+//! A dead peer is detected in three ways: by unacknowledged bytes (TCP_USER_TIMEOUT), by keepalive probes on an idle
+//! connection, and by the request timeout of the client, for a broker that is alive but does not reply.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -40,8 +40,8 @@ pub(crate) fn configure(socket: &SockRef<'_>, user_timeout: Duration) -> io::Res
 /// Returns the text of a system error in lower case, without the suffix `(os error N)`.
 pub(super) fn error_text(error: &dyn std::error::Error) -> String {
     let text = error.to_string();
-    let cut = text.find(" (os error").unwrap_or(text.len());
-    text[..cut].to_lowercase()
+    let end = text.find(" (os error").unwrap_or(text.len());
+    text[..end].to_lowercase()
 }
 
 /// Returns the error for the end of the stream.

@@ -32,7 +32,7 @@ impl MaybeTlsStream {
     }
 
     /// Waits until some bytes of `out` were sent, or some received bytes were appended to `input`. The end of the
-    /// stream is an error. It is safe to cancel the call.
+    /// stream is an error. Cancel safe.
     pub(super) async fn step(
         &mut self,
         mut input: Option<&mut BytesMut>,

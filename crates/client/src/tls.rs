@@ -1,8 +1,8 @@
 //! The TLS settings of every client, for the line protocol and for HTTP.
 //!
-//! A cluster's own authority issues certificates to that cluster's brokers only. So a client that trusts such an
-//! authority expects the fixed name [`BROKER_NAME`], and host names and port mappings do not matter. With any other
-//! authority, the client expects the broker's host name and verifies it, as a browser does.
+//! A cluster's own CA issues certificates to that cluster's brokers only. So a client that trusts such a CA expects the
+//! fixed name [`BROKER_NAME`], and host names and port mappings do not matter. With any other CA, the client
+//! expects the broker's host name and verifies it, as a browser does.
 
 use std::error::Error;
 use std::io;
@@ -79,7 +79,7 @@ impl TlsConfig {
 }
 
 /// If a TLS error caused `error`, returns a message with the cause and a remedy.
-pub(super) fn explain(error: &(dyn Error + 'static)) -> Option<String> {
+pub(super) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
     // `io::Error::source` skips the error that the `io::Error` wraps, so `get_ref` is used to reach that error.
     let mut causes = std::iter::successors(Some(error), |&error| {
         match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {

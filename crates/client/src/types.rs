@@ -99,7 +99,7 @@ pub struct PartitionInfo {
     pub id: PartitionId,
     /// The broker that leads the partition, if there is one.
     pub leader: Option<BrokerId>,
-    /// The first offset that is kept.
+    /// The log start offset.
     pub start: Offset,
     /// The next offset to be written.
     pub end: Offset,

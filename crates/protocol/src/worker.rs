@@ -20,11 +20,11 @@ pub const REPORT_TTL_MS: u64 = 4 * REPORT_INTERVAL_MS;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BreakerState {
-    /// The worker takes messages.
+    /// The worker receives messages.
     Closed,
-    /// The worker takes no messages, because too many have failed in a row.
+    /// The worker receives no messages, because of too many consecutive failures.
     Open,
-    /// The worker takes one message at a time, to find out whether the cause of the failures is gone.
+    /// The worker receives one message at a time, to probe for recovery.
     HalfOpen,
 }
 

@@ -174,8 +174,8 @@ fn command(parts: &ProtocolValues) -> Command<'_> {
             Command::Receive { queue, max, wait_ms, visibility_timeout_ms }
         }
         18 => {
-            let more = parts.positions.iter().map(|(attempt, id)| receipt(*id, 1, *attempt));
-            Command::Done { queue, receipts: more.chain([main_receipt]).collect() }
+            let others = parts.positions.iter().map(|(attempt, id)| receipt(*id, 1, *attempt));
+            Command::Done { queue, receipts: others.chain([main_receipt]).collect() }
         }
         19 => Command::Return {
             queue,
@@ -254,9 +254,9 @@ fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 fn mutated_line() -> impl Strategy<Value = Vec<u8>> {
     let mutate = |line: Vec<u8>, mutations: Vec<(prop::sample::Index, u8)>| {
         let mut line = line;
-        for (at, byte) in mutations {
-            let at = at.index(line.len());
-            line[at] = byte;
+        for (index, byte) in mutations {
+            let index = index.index(line.len());
+            line[index] = byte;
         }
         line
     };
@@ -297,7 +297,7 @@ proptest! {
     }
 
     #[test]
-    fn the_lines_of_a_partition_are_those_of_its_replies(
+    fn the_message_line_encoder_matches_reply_encode(
         partition in any::<u32>().prop_map(PartitionId),
         first in number(),
         records in vec((0..12_u64, topic(), field(), vec(field(), 0..6), attributes()), 1..12),
@@ -326,20 +326,20 @@ proptest! {
     }
 
     #[test]
-    fn what_decodes_has_one_canonical_line(line in mutated_line()) {
+    fn every_decodable_line_has_one_canonical_form(line in mutated_line()) {
         if let Ok(command) = Command::decode(&line) {
             let canonical = encoded(|out| command.encode(out));
-            let again = Command::decode(&canonical[..canonical.len() - 1]);
-            prop_assert_eq!(again.as_ref(), Ok(&command));
-            let twice = encoded(|out| again.expect("just compared").encode(out));
-            prop_assert_eq!(twice, canonical);
+            let decoded = Command::decode(&canonical[..canonical.len() - 1]);
+            prop_assert_eq!(decoded.as_ref(), Ok(&command));
+            let reencoded = encoded(|out| decoded.expect("just compared").encode(out));
+            prop_assert_eq!(reencoded, canonical);
         }
         if let Ok(reply) = Reply::decode(&line) {
             let canonical = encoded(|out| reply.encode(out));
-            let again = Reply::decode(&canonical[..canonical.len() - 1]);
-            prop_assert_eq!(again.as_ref(), Ok(&reply));
-            let twice = encoded(|out| again.expect("just compared").encode(out));
-            prop_assert_eq!(twice, canonical);
+            let decoded = Reply::decode(&canonical[..canonical.len() - 1]);
+            prop_assert_eq!(decoded.as_ref(), Ok(&reply));
+            let reencoded = encoded(|out| decoded.expect("just compared").encode(out));
+            prop_assert_eq!(reencoded, canonical);
         }
     }
 
@@ -355,30 +355,30 @@ proptest! {
     #[test]
     fn the_decoder_agrees_with_a_plain_split(
         input in vec(prop_oneof![Just(b'\n'), Just(b'\r'), Just(b'x'), any::<u8>()], 0..200),
-        cuts in vec(1..20_usize, 1..20),
+        chunk_sizes in vec(1..20_usize, 1..20),
         line_bytes_max in 1..12_usize,
     ) {
-        let mut expect = Vec::new();
+        let mut expected = Vec::new();
         let mut lines: Vec<&[u8]> = input.split(|b| *b == b'\n').collect();
         lines.pop();
         for line in lines {
             let line = line.strip_suffix(b"\r").unwrap_or(line);
             if line.len() > line_bytes_max {
-                expect.push(Line::TooLong);
+                expected.push(Line::TooLong);
             } else if !line.is_empty() {
-                expect.push(Line::Complete(line.to_vec().into()));
+                expected.push(Line::Complete(line.to_vec().into()));
             }
         }
-        let (mut single, mut whole) =
+        let (mut line_decoder, mut batch_decoder) =
             (LineDecoder::new(line_bytes_max), LineDecoder::new(line_bytes_max));
-        let (mut singly, mut at_once) = (Vec::new(), Vec::new());
+        let (mut by_line, mut by_batch) = (Vec::new(), Vec::new());
         let mut rest = &input[..];
-        for cut in cuts.iter().cycle() {
-            let (part, after) = rest.split_at((*cut).min(rest.len()));
-            single.buffer().extend_from_slice(part);
-            singly.extend(std::iter::from_fn(|| single.next_line()));
-            whole.buffer().extend_from_slice(part);
-            at_once.extend(whole.lines().iter().map(|line| match line {
+        for size in chunk_sizes.iter().cycle() {
+            let (part, after) = rest.split_at((*size).min(rest.len()));
+            line_decoder.buffer().extend_from_slice(part);
+            by_line.extend(std::iter::from_fn(|| line_decoder.next_line()));
+            batch_decoder.buffer().extend_from_slice(part);
+            by_batch.extend(batch_decoder.lines().iter().map(|line| match line {
                 Line::Complete(line) => Line::Complete(line.to_vec().into()),
                 Line::TooLong => Line::TooLong,
             }));
@@ -387,8 +387,8 @@ proptest! {
                 break;
             }
         }
-        prop_assert_eq!(&singly, &expect);
-        prop_assert_eq!(&at_once, &expect);
+        prop_assert_eq!(&by_line, &expected);
+        prop_assert_eq!(&by_batch, &expected);
     }
 
     #[test]
@@ -398,24 +398,24 @@ proptest! {
     ) {
         let mut builder = RecordBatchBuilder::new();
         let mut time_us = start;
-        let mut expect = Vec::new();
-        for (topic, (key, payload, attributes), producer_sequence, later) in &records {
-            time_us += later;
+        let mut expected = Vec::new();
+        for (topic, (key, payload, attributes), producer_sequence, delta_us) in &records {
+            time_us += delta_us;
             let producer_sequence = producer_sequence.as_ref().map(|(id, sequence)| ProducerSequence { producer: id, sequence: *sequence });
             let attributes = attributes.get();
-            expect.push(Record { time_us, topic, key, payload, sequence: producer_sequence, attributes });
+            expected.push(Record { time_us, topic, key, payload, sequence: producer_sequence, attributes });
         }
-        expect.iter().for_each(|record| builder.push(record));
+        expected.iter().for_each(|record| builder.push(record));
         let body = builder.finish();
         prop_assert_eq!(body.records as usize, records.len());
-        let got: Result<Vec<_>, _> = body.records().collect();
-        prop_assert_eq!(got.as_ref(), Ok(&expect));
+        let actual: Result<Vec<_>, _> = body.records().collect();
+        prop_assert_eq!(actual.as_ref(), Ok(&expected));
         let mut stored = RawRecords::new(&body.bytes, body.first_time_us);
-        for record in expect {
+        for record in expected {
             let Record { time_us, topic, key, payload, sequence: producer_sequence, attributes } = record;
             let topic = topic.as_bytes();
-            let expect = RawRecord { time_us, topic, key, payload, sequence: producer_sequence, attributes };
-            prop_assert_eq!(stored.next(Some), Some(Ok(expect)));
+            let expected = RawRecord { time_us, topic, key, payload, sequence: producer_sequence, attributes };
+            prop_assert_eq!(stored.next(Some), Some(Ok(expected)));
         }
         prop_assert_eq!(stored.next(Some), None);
     }

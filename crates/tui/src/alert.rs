@@ -1,16 +1,16 @@
 //! An alert, read from the newest record of its topic, and the actions that users can take on it. Does no I/O.
 
 use aklight_app::format::compact::in_unit;
-use aklight_consumer::notify::subject::subject;
+use aklight_consumer::notify::subject::describe_subject;
 use serde_json::json;
 
 use super::record::{JsonPayload, unescape};
 
 /// How long the `m` key mutes an alert.
-const MUTE_MS: u64 = 3_600_000;
+const MUTE_DURATION_MS: u64 = 3_600_000;
 
 /// How long a resolved alert stays in the list.
-const RECENT_MS: u64 = 86_400_000;
+const RESOLVED_RETENTION_MS: u64 = 86_400_000;
 
 #[derive(Debug, Clone)]
 pub struct Alert {
@@ -23,7 +23,7 @@ pub struct Alert {
     pub topic: String,
     /// `info`, `warning` or `critical`.
     pub severity: String,
-    /// What happened, in words.
+    /// The description of the alert.
     pub text: String,
     /// The measured value with its unit, and the limit.
     pub value: String,
@@ -80,9 +80,9 @@ impl Alert {
         self.muted_until_ms.checked_sub(now_ms).filter(|ms| *ms > 0)
     }
 
-    /// Whether the alert appears in the list. A resolved alert stays there for `RECENT_MS`.
+    /// Whether the alert appears in the list. A resolved alert stays there for `RESOLVED_RETENTION_MS`.
     pub fn is_shown(&self, now_ms: u64) -> bool {
-        !self.is_resolved() || now_ms.saturating_sub(self.ts_ms) < RECENT_MS
+        !self.is_resolved() || now_ms.saturating_sub(self.ts_ms) < RESOLVED_RETENTION_MS
     }
 
     /// Returns the rank in the list: firing alerts come first, then pending ones, then resolved ones.
@@ -108,7 +108,7 @@ impl Alert {
     /// Returns the text of the alert without the subject at its beginning. The subject, such as the container's name,
     /// is shown separately.
     pub fn description(&self) -> &str {
-        let text = self.text.strip_prefix(&subject(&self.topic)).unwrap_or(&self.text);
+        let text = self.text.strip_prefix(&describe_subject(&self.topic)).unwrap_or(&self.text);
         text.trim_start_matches(':').trim_start()
     }
 }
@@ -138,7 +138,7 @@ impl AlertAction {
             "ts": now_ms, "action": action, "rule": alert.rule, "match": alert.topic, "by": by,
         });
         if self == Self::Mute {
-            record["until"] = json!(now_ms + MUTE_MS);
+            record["until"] = json!(now_ms + MUTE_DURATION_MS);
         }
         record.to_string()
     }

@@ -1,5 +1,5 @@
-//! The state of the screen, and how keys change it. A key changes the state and may return an action
-//! that the caller must carry out (an effect). Does no I/O.
+//! The state of the screen, and how keys change it. A key may also return an effect for the caller to perform. Does no
+//! I/O.
 //!
 //! The selection identifies a container or an alert, not a line number, because the list may be sorted
 //! again at any time.
@@ -13,7 +13,7 @@ use super::alert::{Alert, AlertAction};
 use super::detail::ContainerDetail;
 use super::metrics::{MetricsEffect, MetricsPage};
 use super::model::{MonitoredState, RecordSource};
-use super::record::{ContainerKey, ROLLUP};
+use super::record::{ContainerKey, ROLLUP_PREFIX};
 use super::requests::{BrokerRequest, BrokerResponse};
 use super::rows::{ContainerRow, RowFilter, SortColumn, SortOrder, rows};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
@@ -67,7 +67,7 @@ pub enum ConnectionState {
     Lost(String, u64),
 }
 
-/// Something that the caller of [`App::press`] has to do.
+/// An effect that the caller of [`App::press`] must perform.
 #[derive(Debug)]
 pub enum KeyEffect {
     /// End the program with this exit code.
@@ -125,7 +125,7 @@ pub struct App {
     time_requested_ms: u64,
     page_requested_ms: u64,
     /// The request to send at the next tick. At the start, this is the request for the newest records. Later it is a
-    /// request that failed and must be repeated.
+    /// request that failed and must be retried.
     pending_request: Option<BrokerRequest>,
 }
 
@@ -143,8 +143,8 @@ impl App {
 
     /// Returns the alerts in the order in which the screen lists them.
     pub fn alerts(&self) -> Vec<(&String, &Alert)> {
-        let shown = |(_, alert): &(&String, &Alert)| alert.is_shown(self.now_ms);
-        let mut alerts: Vec<_> = self.model.alerts.iter().filter(shown).collect();
+        let is_shown = |(_, alert): &(&String, &Alert)| alert.is_shown(self.now_ms);
+        let mut alerts: Vec<_> = self.model.alerts.iter().filter(is_shown).collect();
         alerts.sort_by_key(|(topic, alert)| (alert.rank(), u64::MAX - alert.ts_ms, *topic));
         alerts
     }
@@ -239,20 +239,20 @@ impl App {
     pub fn time_for(&self, request: &BrokerRequest) -> u64 {
         match request {
             BrokerRequest::ContainerHistory(key) => {
-                let behind_ms = self.model.clock_behind_ms(&key.producer);
-                self.now_ms.saturating_add_signed(behind_ms.saturating_neg())
+                let lag_ms = self.model.clock_lag_ms(&key.producer);
+                self.now_ms.saturating_add_signed(lag_ms.saturating_neg())
             }
             _ => self.now_ms,
         }
     }
 
-    /// Advances the time. Returns the request that is due, if there is one.
+    /// Advances the time. Returns the next periodic or retried request, if any.
     pub fn tick(&mut self, local_ms: u64) -> Option<BrokerRequest> {
         self.set_clock(local_ms);
         let now_ms = self.now_ms;
         self.status_message.take_if(|status_message| status_message.until_ms <= now_ms);
-        let due = now_ms.saturating_sub(self.page_requested_ms) >= PAGE_REFRESH_MS;
-        if let Some(request) = self.page_request().filter(|_| due) {
+        let is_refresh_time = now_ms.saturating_sub(self.page_requested_ms) >= PAGE_REFRESH_MS;
+        if let Some(request) = self.page_request().filter(|_| is_refresh_time) {
             self.page_requested_ms = now_ms;
             return Some(request);
         }
@@ -300,7 +300,7 @@ impl App {
     }
 
     fn press_on_page(&mut self, code: KeyCode) -> Option<KeyEffect> {
-        if let Some(steps) = steps(code) {
+        if let Some(steps) = selection_steps(code) {
             self.move_selection(steps);
             return None;
         }
@@ -380,8 +380,8 @@ impl App {
     }
 
     fn cycle_page(&mut self, by: usize) -> Option<KeyEffect> {
-        let at = PAGES.iter().position(|(page, _)| *page == self.page).unwrap_or(0);
-        self.switch_page(PAGES[(at + by) % PAGES.len()].0)
+        let index = PAGES.iter().position(|(page, _)| *page == self.page).unwrap_or(0);
+        self.switch_page(PAGES[(index + by) % PAGES.len()].0)
     }
 
     fn switch_page(&mut self, page: Page) -> Option<KeyEffect> {
@@ -423,14 +423,16 @@ impl App {
             }
             (Page::Containers, None) => {
                 let rows = self.rows();
-                let at = rows.iter().position(|row| Some(row.key) == self.selected.as_ref());
-                self.selected = move_index(at, rows.len(), steps).map(|at| rows[at].key.clone());
+                let index = rows.iter().position(|row| Some(row.key) == self.selected.as_ref());
+                self.selected =
+                    move_index(index, rows.len(), steps).map(|index| rows[index].key.clone());
             }
             (Page::Alerts, _) => {
                 let alerts = self.alerts();
                 let selected = self.selected_alert.as_ref();
-                let at = alerts.iter().position(|(topic, _)| Some(*topic) == selected);
-                let to = move_index(at, alerts.len(), steps).map(|at| alerts[at].0.clone());
+                let index = alerts.iter().position(|(topic, _)| Some(*topic) == selected);
+                let to =
+                    move_index(index, alerts.len(), steps).map(|index| alerts[index].0.clone());
                 self.selected_alert = to;
             }
             (Page::Queues | Page::Jobs, _) => {
@@ -438,7 +440,7 @@ impl App {
             }
             (Page::Metrics, _) => {
                 self.metrics.move_selection(steps);
-                // Makes the page's request due, so that the next tick loads the chart of the newly selected metric.
+                // Resets the refresh timer, so that the next tick loads the chart of the newly selected metric.
                 self.page_requested_ms = 0;
             }
             (Page::Cluster, _) => {}
@@ -460,7 +462,7 @@ impl App {
     }
 
     fn apply(&mut self, message: &Message, source: RecordSource) -> bool {
-        if message.topic.as_str().starts_with(ROLLUP) {
+        if message.topic.as_str().starts_with(ROLLUP_PREFIX) {
             if let Some(detail) = &mut self.detail {
                 detail.apply_rollup(message);
             }
@@ -471,7 +473,7 @@ impl App {
 }
 
 /// Returns by how many lines a key moves the selection.
-fn steps(code: KeyCode) -> Option<isize> {
+fn selection_steps(code: KeyCode) -> Option<isize> {
     match code {
         KeyCode::Down | KeyCode::Char('j') => Some(1),
         KeyCode::Up | KeyCode::Char('k') => Some(-1),
@@ -483,9 +485,9 @@ fn steps(code: KeyCode) -> Option<isize> {
     }
 }
 
-/// Returns the position that is `steps` away from `at`, but not outside the list. If `at` is `None`, the steps are
-/// counted from the first position.
-fn move_index(at: Option<usize>, count: usize, steps: isize) -> Option<usize> {
+/// Returns the position that is `steps` away from `index`, but not outside the list. If `index` is `None`, the steps
+/// are counted from the first position.
+fn move_index(index: Option<usize>, count: usize, steps: isize) -> Option<usize> {
     let last = count.checked_sub(1)?;
-    Some(at.unwrap_or(0).saturating_add_signed(steps).min(last))
+    Some(index.unwrap_or(0).saturating_add_signed(steps).min(last))
 }

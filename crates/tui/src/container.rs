@@ -20,13 +20,13 @@ const EVENTS_MAX: usize = 50;
 /// Source: docs/reference/monitoring.md.
 const LAST_SAMPLES_MAX: usize = 60;
 
-/// The time without a new sample after which a row turns grey. Most producers measure every second, but
+/// The time without a new sample after which a row is stale. Most producers measure every second, but
 /// after a restart or a lost connection the next sample takes a few seconds.
 const STALE_AFTER_MS: u64 = 10_000;
 
-/// The number of measuring intervals without a sample after which a row turns grey. The row never turns grey before
+/// The number of sampling intervals without a sample after which a row is stale. It is never stale before
 /// [`STALE_AFTER_MS`] has passed.
-const INTERVALS_MISSED: u64 = 3;
+const MISSED_INTERVALS_MAX: u64 = 3;
 
 /// The interval of measurements if the samples do not state it.
 const INTERVAL_MS_DEFAULT: u64 = 1_000;
@@ -112,7 +112,7 @@ impl Throughput {
 #[derive(Debug, Clone, Default)]
 pub struct ResourceUsage {
     /// When the newest sample arrived.
-    pub seen_ms: u64,
+    pub arrival_ms: u64,
     /// The name of the most frequently sampled metric. The field `interval_ms` holds that metric's sampling interval.
     reference_metric: String,
     /// The time of the newest sample of the most frequently sampled metric.
@@ -166,32 +166,32 @@ impl ResourceUsage {
         true
     }
 
-    /// Returns the time since the newest sample arrived, or `None` if the next sample is not overdue yet.
+    /// Returns the time since the newest sample arrived, or `None` if it is not stale yet.
     pub fn stale_ms(&self, now_ms: u64) -> Option<u64> {
-        let stale_ms = now_ms.saturating_sub(self.seen_ms);
+        let stale_ms = now_ms.saturating_sub(self.arrival_ms);
         (stale_ms > self.staleness_timeout_ms(STALE_AFTER_MS)).then_some(stale_ms)
     }
 
-    /// Returns how long the next sample may take to arrive. The result is `default_ms` or a few measuring intervals of
+    /// Returns how long the next sample may take to arrive. The result is `default_ms` or a few sampling intervals of
     /// the source, whichever is longer.
     pub fn staleness_timeout_ms(&self, default_ms: u64) -> u64 {
-        default_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
+        default_ms.max(self.interval_ms.saturating_mul(MISSED_INTERVALS_MAX))
     }
 
-    /// Records that a sample arrived at `seen_ms`.
-    fn record_arrival(&mut self, metric: &str, payload: &JsonPayload, seen_ms: u64) {
-        self.seen_ms = self.seen_ms.max(seen_ms);
+    /// Records that a sample arrived at `arrival_ms`.
+    fn record_arrival(&mut self, metric: &str, payload: &JsonPayload, arrival_ms: u64) {
+        self.arrival_ms = self.arrival_ms.max(arrival_ms);
         let interval_ms = match payload.count("interval_ms") {
             0 => INTERVAL_MS_DEFAULT,
             interval_ms => interval_ms,
         };
-        // The most frequently measured metric determines when the next sample is due. If its samples stop, another
+        // The most frequently measured metric determines the staleness timeout. If its samples stop, another
         // metric replaces it.
         let ts = payload.ts();
         let is_old =
-            ts.saturating_add(interval_ms.saturating_mul(INTERVALS_MISSED)) < self.reference_ts;
+            ts.saturating_add(interval_ms.saturating_mul(MISSED_INTERVALS_MAX)) < self.reference_ts;
         let reference_expiry =
-            self.reference_ts.saturating_add(self.interval_ms.saturating_mul(INTERVALS_MISSED));
+            self.reference_ts.saturating_add(self.interval_ms.saturating_mul(MISSED_INTERVALS_MAX));
         let is_slower = interval_ms >= self.interval_ms && ts <= reference_expiry;
         if self.reference_metric == metric || !(is_old || is_slower) {
             metric.clone_into(&mut self.reference_metric);
@@ -221,9 +221,9 @@ pub struct MonitoredHost {
 }
 
 impl MonitoredHost {
-    /// Adds a sample that arrived at `seen_ms`.
-    pub fn apply(&mut self, metric: &str, payload: &JsonPayload, seen_ms: u64) {
-        self.usage.record_arrival(metric, payload, seen_ms);
+    /// Adds a sample that arrived at `arrival_ms`.
+    pub fn apply(&mut self, metric: &str, payload: &JsonPayload, arrival_ms: u64) {
+        self.usage.record_arrival(metric, payload, arrival_ms);
         if metric == "cost" {
             self.agent_usage.set(payload.ts(), (payload.amount("value"), payload.amount("bytes")));
             return;
@@ -375,10 +375,10 @@ pub struct Container {
 }
 
 impl Container {
-    /// Adds a sample that arrived at `seen_ms`.
-    pub fn apply(&mut self, metric: &str, payload: &JsonPayload, seen_ms: u64) {
+    /// Adds a sample that arrived at `arrival_ms`.
+    pub fn apply(&mut self, metric: &str, payload: &JsonPayload, arrival_ms: u64) {
         let ts = payload.ts();
-        self.usage.record_arrival(metric, payload, seen_ms);
+        self.usage.record_arrival(metric, payload, arrival_ms);
         match metric {
             "restarts" => self.restarts.set(ts, payload.count("value")),
             "state" => self.state.set(ts, ContainerState::from_payload(payload)),
@@ -434,7 +434,7 @@ impl Container {
     /// `HIDE_AFTER_MS`.
     pub fn is_shown(&self, now_ms: u64) -> bool {
         let stale_ms = self.usage.stale_ms(now_ms).unwrap_or(0);
-        !self.is_removed() && self.usage.seen_ms > 0 && stale_ms < HIDE_AFTER_MS
+        !self.is_removed() && self.usage.arrival_ms > 0 && stale_ms < HIDE_AFTER_MS
     }
 
     pub fn info(&self) -> Option<&ContainerInfo> {

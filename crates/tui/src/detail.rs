@@ -1,17 +1,16 @@
-//! The details of one container: the time span of its charts, and its means per minute (rollups). Does no I/O.
+//! The details of one container: the time range of its charts, and its one-minute rollups. Does no I/O.
 //!
-//! The charts of the last five minutes use the samples that the model keeps anyway. Longer spans use the records under
-//! `rollup/1m`, which hold means per minute. These records are fetched only for the container that is shown, and
-//! dropped afterwards.
+//! The charts of the last five minutes use the samples that the model keeps anyway. Longer ranges use the rollups under
+//! `rollup/1m`, which are fetched only for the container that is shown, and dropped afterwards.
 
 use aklight_client::Message;
 use ratatui::crossterm::event::KeyCode;
 
 use super::container::ContainerEvent;
-use super::record::{ContainerKey, JsonPayload, ROLLUP, TopicSubject};
+use super::record::{ContainerKey, JsonPayload, ROLLUP_PREFIX, TopicSubject};
 use super::series::{ROLLUPS_MAX, Series};
 
-/// The time span of the charts.
+/// The time range of the charts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum TimeRange {
     /// Five minutes, drawn from individual samples.
@@ -23,7 +22,7 @@ pub enum TimeRange {
     Day,
 }
 
-/// The spans, shortest first.
+/// The ranges, shortest first.
 pub const TIME_RANGES: [TimeRange; 4] =
     [TimeRange::Minutes5, TimeRange::Hour, TimeRange::Hours6, TimeRange::Day];
 
@@ -37,7 +36,7 @@ impl TimeRange {
         }
     }
 
-    /// Returns the short label of the span on the screen, such as `5m`.
+    /// Returns the short label of the range on the screen, such as `5m`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Minutes5 => "5m",
@@ -48,7 +47,7 @@ impl TimeRange {
     }
 }
 
-/// The mean values of one metric for each minute.
+/// The one-minute rollups of one metric.
 #[derive(Debug)]
 pub struct RollupSeries {
     pub series: Series,
@@ -79,7 +78,7 @@ impl RollupSeries {
     }
 }
 
-/// The mean values per minute of a metric with two directions, such as received and sent bytes.
+/// The rollups of a metric with two directions, such as received and sent bytes.
 #[derive(Debug, Default)]
 pub struct RxTxSeries {
     /// Received or read bytes per second.
@@ -106,7 +105,7 @@ impl RxTxSeries {
 #[derive(Debug, Default)]
 pub struct ContainerDetail {
     pub key: ContainerKey,
-    pub span: TimeRange,
+    pub range: TimeRange,
     /// The position of the selected event, counted from the newest; `None` until the user selects one.
     pub event: Option<usize>,
     /// Whether the container's past records have been fetched from the broker.
@@ -127,23 +126,23 @@ impl ContainerDetail {
         Self { key, ..Self::default() }
     }
 
-    /// Adds the means of one minute (a rollup), if they belong to this container.
+    /// Adds a rollup, if it belongs to this container.
     pub fn apply_rollup(&mut self, message: &Message) {
-        let Some(topic) = message.topic.as_str().strip_prefix(ROLLUP) else { return };
+        let Some(topic) = message.topic.as_str().strip_prefix(ROLLUP_PREFIX) else { return };
         let Some(TopicSubject::Container { key, metric }) = TopicSubject::from_topic(topic) else {
             return;
         };
         let Some(payload) = JsonPayload::from_message(message).filter(|_| key == self.key) else {
             return;
         };
-        let minutes = match metric {
+        let rollups = match metric {
             "cpu" => &mut self.cpu,
             "memory" => &mut self.memory,
             "network" => return self.network.add(&payload, "rx_bytes_s", "tx_bytes_s"),
             "disk" => return self.disk.add(&payload, "read_bytes_s", "written_bytes_s"),
             _ => return,
         };
-        minutes.add(payload.ts(), payload.amount("value"), payload.amount("count"));
+        rollups.add(payload.ts(), payload.amount("value"), payload.amount("count"));
     }
 
     /// Returns the position of the selected event. If the user has selected no event, the default is the newest event
@@ -155,15 +154,15 @@ impl ContainerDetail {
         selected_index.min(events.len().saturating_sub(1))
     }
 
-    /// Handles the keys that change the time span of the charts. Other keys are ignored.
+    /// Handles the keys that change the time range of the charts. Other keys are ignored.
     pub fn press(&mut self, code: KeyCode) {
-        let at = TIME_RANGES.iter().position(|span| *span == self.span).unwrap_or(0);
-        let to = match code {
-            KeyCode::Char('t' | '+') => (at + 1) % TIME_RANGES.len(),
-            KeyCode::Char('T' | '-') => (at + TIME_RANGES.len() - 1) % TIME_RANGES.len(),
-            _ => at,
+        let index = TIME_RANGES.iter().position(|range| *range == self.range).unwrap_or(0);
+        let next = match code {
+            KeyCode::Char('t' | '+') => (index + 1) % TIME_RANGES.len(),
+            KeyCode::Char('T' | '-') => (index + TIME_RANGES.len() - 1) % TIME_RANGES.len(),
+            _ => index,
         };
-        self.span = TIME_RANGES[to];
+        self.range = TIME_RANGES[next];
     }
 }
 
@@ -175,11 +174,11 @@ mod tests {
 
     #[test]
     fn two_rollups_of_a_minute_are_weighted_by_sample_count() {
-        let mut minutes = RollupSeries::default();
-        minutes.add(60_000, 10.0, 30.0);
-        minutes.add(120_000, 10.0, 45.0);
-        minutes.add(120_000, 50.0, 15.0);
-        let found: Vec<_> = minutes.series.iter().collect();
+        let mut rollups = RollupSeries::default();
+        rollups.add(60_000, 10.0, 30.0);
+        rollups.add(120_000, 10.0, 45.0);
+        rollups.add(120_000, 50.0, 15.0);
+        let found: Vec<_> = rollups.series.iter().collect();
         assert_eq!(found, [(60_000, 10.0), (120_000, 20.0)]);
     }
 
@@ -201,7 +200,7 @@ mod tests {
         add(r#"{"ts":120000,"value":5,"count":60,"read_bytes_s":3,"written_bytes_s":2}"#);
         let RxTxSeries { inbound, outbound, combined } = &detail.disk;
         let shown =
-            [inbound, outbound, combined].map(|minutes| minutes.series.iter().collect::<Vec<_>>());
+            [inbound, outbound, combined].map(|rollups| rollups.series.iter().collect::<Vec<_>>());
         assert_eq!(shown, [[(120_000, 3.0)], [(120_000, 2.0)], [(60_000, 5.0)]]);
     }
 }

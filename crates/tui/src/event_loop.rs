@@ -1,8 +1,8 @@
 //! The event loop: waits for records, replies, keys, signals and time, passes them to the [`App`], and draws when
 //! something has changed.
 //!
-//! Invariants: at most ten frames a second are drawn, and none if nothing has changed. At most [`REQUESTS_MAX`]
-//! requests are in progress. Keys that have not been handled yet wait in a short queue.
+//! Invariants: at most ten frames a second are drawn, and none if nothing has changed. At most [`IN_FLIGHT_MAX`]
+//! requests are in flight. Keys that have not been handled yet wait in a short queue.
 
 use std::time::Duration;
 use std::{io, thread};
@@ -35,19 +35,18 @@ const PATTERNS: [&str; 6] = [
 
 /// The minimum time between two frames. A higher frame rate would not be noticeable, and would
 /// overload a slow connection to the terminal.
-const FRAME_MS: u64 = 100;
+const FRAME_INTERVAL_MS: u64 = 100;
 
 /// The interval between screen updates when no event arrives. Updates are needed even then, because the shown durations
 /// grow and containers without new samples must be marked as stale.
-const TICK: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum number of requests in progress. Each one has a connection. Above the limit, the user is asked to try
+/// The maximum number of requests in flight. Each one has a connection. Above the limit, the user is asked to try
 /// again.
-const REQUESTS_MAX: usize = 8;
+const IN_FLIGHT_MAX: usize = 8;
 
-/// The maximum number of key presses that wait to be handled. Nobody types that far ahead of the
-/// program.
-const KEYS_MAX: usize = 64;
+/// The maximum number of unhandled key presses.
+const KEY_QUEUE_CAPACITY: usize = 64;
 
 /// Shows the containers until the user ends the program. Returns the exit code.
 pub async fn run(
@@ -64,20 +63,20 @@ pub async fn run(
     let mut signals = Signals::new()?;
     let mut screen = Screen::enter().context("the terminal cannot be switched to full screen")?;
     let mut keys = spawn_input_thread()?;
-    let mut ticks = interval(TICK);
+    let mut ticks = interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut frames = FrameScheduler {
         interval_ms: u64::try_from(refresh_interval.as_millis())?,
         drawn_ms: 0,
-        due: None,
+        next_frame_ms: None,
     };
-    frames.schedule(FRAME_MS);
+    frames.schedule(FRAME_INTERVAL_MS);
     loop {
         app.set_clock(clock.wall_ms());
         let wait = frames.wait(clock.monotonic_ms());
         tokio::select! {
             () = sleep(wait.unwrap_or_default()), if wait.is_some() => {
-                frames.drawn(clock.monotonic_ms());
+                frames.record_frame(clock.monotonic_ms());
                 if screen.draw(|frame| draw(&mut app, theme, frame)).is_err() {
                     // The terminal has been closed.
                     return Ok(EXIT_SUCCESS);
@@ -98,10 +97,10 @@ pub async fn run(
                 if let Some(request) = app.on_response(response.context("a request to the broker failed")?) {
                     requests.submit(request, &mut app);
                 }
-                frames.schedule(FRAME_MS);
+                frames.schedule(FRAME_INTERVAL_MS);
             }
             event = keys.recv() => {
-                let Some(event) = event else { bail!("the terminal's keys cannot be read any more") };
+                let Some(event) = event else { bail!("the terminal's input is closed") };
                 let effect = match event {
                     Event::Key(key) if key.is_press() => app.press(key),
                     _ => None,
@@ -112,17 +111,17 @@ pub async fn run(
                     Some(KeyEffect::Request(request)) => requests.submit(request, &mut app),
                     None => {}
                 }
-                frames.schedule(FRAME_MS);
+                frames.schedule(FRAME_INTERVAL_MS);
             }
             () = suspend_signal.recv() => {
                 screen.suspend(&suspend_signal)?;
-                frames.schedule(FRAME_MS);
+                frames.schedule(FRAME_INTERVAL_MS);
             }
             event = signals.recv() => match event {
                 SignalEvent::Exit(code) => return Ok(code),
                 SignalEvent::Continued => {
                     screen.reenter()?;
-                    frames.schedule(FRAME_MS);
+                    frames.schedule(FRAME_INTERVAL_MS);
                 }
             },
             _ = ticks.tick() => {
@@ -139,24 +138,24 @@ pub async fn run(
 struct FrameScheduler {
     interval_ms: u64,
     drawn_ms: u64,
-    due: Option<u64>,
+    next_frame_ms: Option<u64>,
 }
 
 impl FrameScheduler {
     /// Schedules a redraw because something has changed. The frame is drawn as soon as possible, but at least
     /// `after_ms` after the previous frame.
     fn schedule(&mut self, after_ms: u64) {
-        let at = self.drawn_ms + after_ms.max(FRAME_MS);
-        self.due = Some(self.due.map_or(at, |due| due.min(at)));
+        let earliest_ms = self.drawn_ms + after_ms.max(FRAME_INTERVAL_MS);
+        self.next_frame_ms = Some(self.next_frame_ms.map_or(earliest_ms, |ms| ms.min(earliest_ms)));
     }
 
     /// Returns how long to wait for the next frame, or `None` if no redraw is scheduled.
     fn wait(&self, now_ms: u64) -> Option<Duration> {
-        self.due.map(|due| Duration::from_millis(due.saturating_sub(now_ms)))
+        self.next_frame_ms.map(|ms| Duration::from_millis(ms.saturating_sub(now_ms)))
     }
 
-    fn drawn(&mut self, now_ms: u64) {
-        *self = Self { drawn_ms: now_ms, due: None, ..*self };
+    fn record_frame(&mut self, now_ms: u64) {
+        *self = Self { drawn_ms: now_ms, next_frame_ms: None, ..*self };
     }
 }
 
@@ -168,7 +167,7 @@ struct PendingRequests {
 
 impl PendingRequests {
     fn submit(&mut self, request: BrokerRequest, app: &mut App) {
-        if self.in_flight.len() >= REQUESTS_MAX {
+        if self.in_flight.len() >= IN_FLIGHT_MAX {
             let text = "the broker has not responded yet: try again shortly";
             return app.show_message(text.to_owned(), true);
         }
@@ -215,7 +214,7 @@ impl Signals {
 /// Starts a thread that reads key presses and resize events from the terminal. A separate thread is
 /// needed because reading blocks. The thread ends with the process.
 fn spawn_input_thread() -> io::Result<mpsc::Receiver<Event>> {
-    let (sender, keys) = mpsc::channel(KEYS_MAX);
+    let (sender, keys) = mpsc::channel(KEY_QUEUE_CAPACITY);
     thread::Builder::new().name("keys".to_owned()).spawn(move || {
         while let Ok(event) = event::read() {
             if sender.blocking_send(event).is_err() {

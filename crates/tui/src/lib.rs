@@ -92,7 +92,7 @@ fn parse_filter(text: &str) -> Result<RowFilter, String> {
 fn parse_interval(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(interval) if (INTERVAL_RANGE[0]..=INTERVAL_RANGE[1]).contains(&interval) => Ok(interval),
-        Ok(_) => Err("from 100ms to 60s".to_owned()),
+        Ok(_) => Err("must be from 100ms to 60s".to_owned()),
         Err(error) => Err(format!("{error}: write 500ms or 2s")),
     }
 }
@@ -112,7 +112,7 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::from(EXIT_USAGE));
     }
     screen::block_sigtstp()?;
-    let end = block_on(async {
+    let exit_code = block_on(async {
         // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
         // would keep trying to connect instead of reporting the error.
         let config = args.http.brokers.config().await?;
@@ -122,7 +122,7 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         let requester = RequestSender { config, http: args.http.clone() };
         event_loop::run(app, Theme::new(!no_color()), requester, args.interval).await
     })?;
-    Ok(ExitCode::from(end))
+    Ok(ExitCode::from(exit_code))
 }
 
 /// Returns the user's name, which is stored with each action on an alert.

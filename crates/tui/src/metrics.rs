@@ -11,15 +11,15 @@ use super::series::{SAMPLES_MAX, Series};
 /// The maximum number of rows in the list. The user can find further metrics with a search.
 const ROWS_MAX: usize = 200;
 
-/// The time span of the chart.
-pub const CHART_MS: u64 = 900_000;
+/// The time range of the chart.
+pub const CHART_RANGE_MS: u64 = 900_000;
 
 /// The maximum length of typed text, in bytes.
 const INPUT_BYTES_MAX: usize = 200;
 
 /// A new rule's name includes at most this many bytes of the metric's name, because a rule's name is limited to 64
 /// bytes.
-const RULE_BYTES_MAX: usize = 48;
+const RULE_PREFIX_BYTES_MAX: usize = 48;
 
 #[derive(Debug, Default)]
 pub struct MetricsPage {
@@ -95,18 +95,20 @@ impl MetricsQuery {
 impl MetricRow {
     /// Returns the URL path that requests this metric's recent values for the chart.
     pub fn chart_path(&self, now_ms: u64) -> String {
-        let (topic, from_ms) =
-            (utf8_percent_encode(&self.topic, NON_ALPHANUMERIC), now_ms.saturating_sub(CHART_MS));
+        let (topic, from_ms) = (
+            utf8_percent_encode(&self.topic, NON_ALPHANUMERIC),
+            now_ms.saturating_sub(CHART_RANGE_MS),
+        );
         format!("/api/history?match={topic}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}")
     }
 
     /// Returns the prefix for the names of this metric's alert rules. The web UI uses the same prefix.
-    fn rule(&self) -> String {
+    fn rule_prefix(&self) -> String {
         let Some([.., hash]) = series::parts(&self.topic) else {
             return self.name.replace('/', "-");
         };
         let name = self.name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-        format!("{name:.RULE_BYTES_MAX$}-{hash:.6}")
+        format!("{name:.RULE_PREFIX_BYTES_MAX$}-{hash:.6}")
     }
 }
 
@@ -126,7 +128,7 @@ impl MetricList {
                 labels: labels.join(" "),
                 value: payload["value"].as_f64().or(payload.as_f64()),
                 unit,
-                interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_MS),
+                interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_RANGE_MS),
             })
         };
         let rows = response["records"].as_array().into_iter().flatten().filter_map(row).collect();
@@ -159,8 +161,10 @@ impl MetricsPage {
 
     pub fn press(&mut self, code: KeyCode) -> Option<MetricsEffect> {
         let text = match (&mut self.typing, code) {
-            (None, KeyCode::Char('/')) => return self.begin(InputMode::Search),
-            (None, KeyCode::Char('a')) => return self.begin(InputMode::Limit("> ".to_owned())),
+            (None, KeyCode::Char('/')) => return self.start_input(InputMode::Search),
+            (None, KeyCode::Char('a')) => {
+                return self.start_input(InputMode::Limit("> ".to_owned()));
+            }
             (None | Some(InputMode::Search), KeyCode::Esc) => {
                 (self.typing, self.query.search) = (None, String::new());
                 return Some(MetricsEffect::Load);
@@ -181,7 +185,7 @@ impl MetricsPage {
         None
     }
 
-    fn begin(&mut self, typing: InputMode) -> Option<MetricsEffect> {
+    fn start_input(&mut self, typing: InputMode) -> Option<MetricsEffect> {
         // A step of 0 pins the selection to the current row. The first row may change while the user types, and a new
         // rule must apply to the row that was shown.
         self.move_selection(0);
@@ -203,7 +207,8 @@ impl MetricsPage {
         let Some((sign, direction, number)) = limit else {
             return MetricsEffect::ShowError("write a limit as in > 90 or < 0.5");
         };
-        let (rule, fire) = (format!("{}-{direction}", row.rule()), format!("{sign} {number}"));
+        let (rule, fire) =
+            (format!("{}-{direction}", row.rule_prefix()), format!("{sign} {number}"));
         let record =
             json!({ "action": "add_rule", "rule": rule, "match": row.topic, "fire": fire });
         MetricsEffect::AddRule(format!("{rule}: {fire}"), record)

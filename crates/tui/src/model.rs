@@ -3,10 +3,10 @@
 //!
 //! The clocks of hosts may be wrong. A record that arrives live is assumed to have been measured just now, unless
 //! its producer marks it as late. The difference between the record's timestamp and the current time is therefore the
-//! error of the host's clock. All timestamps from that host are corrected by this difference.
+//! host's clock skew. All timestamps from that host are corrected by this difference.
 //!
 //! Invariant: memory is bounded, because the number of hosts, containers and alerts is limited. Above the limit, the
-//! model first drops the entries that are no longer shown, such as removed containers. Next it drops ended containers,
+//! model first drops the entries that are no longer shown, such as removed containers. Next it drops exited containers,
 //! because they may far outnumber the running ones. Among equal candidates, it drops those that have been stale the
 //! longest.
 
@@ -32,9 +32,8 @@ const CONTAINERS_MAX: usize = 2000;
 /// The maximum number of alerts that are kept in memory.
 const ALERTS_MAX: usize = 1000;
 
-/// The largest difference between a sample's timestamp and the broker's time that is not treated as a
-/// clock error. It allows for small inaccuracies of the clocks, and for the time that a sample takes to
-/// arrive.
+/// The largest difference between a sample's timestamp and the broker's time that does not count as clock skew. It
+/// allows for small inaccuracies of the clocks, and for the time that a sample takes to arrive.
 const CLOCK_TOLERANCE_MS: u64 = 10_000;
 
 /// How a record was received.
@@ -71,7 +70,7 @@ impl MonitoredState {
     /// Samples are added before the descriptions of containers, because containers without samples are the first to be
     /// dropped when there are too many.
     pub fn apply_stored(&mut self, messages: &[Message], now_ms: u64) {
-        let of_container =
+        let container_of =
             |message: &Message| match TopicSubject::from_topic(message.topic.as_str()) {
                 Some(TopicSubject::Info(key)) => Some((key, true)),
                 Some(TopicSubject::Container { key, .. }) => Some((key, false)),
@@ -80,7 +79,7 @@ impl MonitoredState {
         let mut removed = BTreeMap::new();
         for message in messages {
             if let (Some((key, true)), Some(info)) =
-                (of_container(message), JsonPayload::from_message(message))
+                (container_of(message), JsonPayload::from_message(message))
                 && !info.flag("value")
             {
                 removed.insert(key, info.ts());
@@ -90,11 +89,11 @@ impl MonitoredState {
             .iter()
             .filter(|message| {
                 let removed_ms =
-                    of_container(message).and_then(|(key, _)| removed.get(&key).copied());
+                    container_of(message).and_then(|(key, _)| removed.get(&key).copied());
                 let ts_ms = JsonPayload::from_message(message).map_or(0, |payload| payload.ts());
                 removed_ms.is_none_or(|removed_ms| ts_ms > removed_ms)
             })
-            .partition(|message| matches!(of_container(message), Some((_, true))));
+            .partition(|message| matches!(container_of(message), Some((_, true))));
         for message in samples.into_iter().chain(infos) {
             self.apply(message, RecordSource::Stored, now_ms);
         }
@@ -119,11 +118,11 @@ impl MonitoredState {
             if source == RecordSource::Live && is_sample && !payload.flag("late") {
                 self.update_clock_skew(producer, payload.ts(), now_ms);
             }
-            let ts_ms = payload.ts().saturating_add_signed(self.clock_behind_ms(producer));
+            let ts_ms = payload.ts().saturating_add_signed(self.clock_lag_ms(producer));
             let is_ahead = ts_ms > now_ms.saturating_add(CLOCK_TOLERANCE_MS);
             payload.set_ts(if is_ahead { now_ms } else { ts_ms });
         }
-        let seen_ms = match source {
+        let arrival_ms = match source {
             RecordSource::Live => now_ms,
             RecordSource::Stored => payload.ts().min(now_ms),
         };
@@ -141,30 +140,30 @@ impl MonitoredState {
             TopicSubject::HostInfo(producer) if !payload.flag("value") => self.forget(producer),
             TopicSubject::HostInfo(_) => return false,
             TopicSubject::Host { producer, metric } => {
-                self.host(producer).apply(metric, &payload, seen_ms);
+                self.host_entry(producer).apply(metric, &payload, arrival_ms);
             }
             TopicSubject::Container { key, metric } => {
-                self.container(key, now_ms).apply(metric, &payload, seen_ms);
+                self.container_entry(key, now_ms).apply(metric, &payload, arrival_ms);
             }
-            TopicSubject::Info(key) => self.container(key, now_ms).apply_info(&payload),
-            TopicSubject::Event(key) => self.container(key, now_ms).apply_event(&payload),
+            TopicSubject::Info(key) => self.container_entry(key, now_ms).apply_info(&payload),
+            TopicSubject::Event(key) => self.container_entry(key, now_ms).apply_event(&payload),
             TopicSubject::Alert => self.apply_alert(message.topic.as_str(), &payload),
         }
         true
     }
 
-    /// Returns the consumers, and whether each one is working. Consumers that a user has removed are left out.
+    /// Returns the consumers, and whether each one is active. Consumers that a user has removed are left out.
     pub fn consumer_statuses(&self, now_ms: u64) -> impl Iterator<Item = ConsumerStatus> {
         let statuses = self.consumers.values().filter(|(_, consumer)| !consumer.forgotten);
         statuses.map(move |(last_seen_ms, consumer)| {
-            let seen_recently = now_ms.saturating_sub(*last_seen_ms) <= STALE_AFTER_MS;
-            consumer.clone().with_liveness(seen_recently)
+            let has_heartbeat = now_ms.saturating_sub(*last_seen_ms) <= STALE_AFTER_MS;
+            consumer.clone().with_liveness(has_heartbeat)
         })
     }
 
     /// Returns the number of milliseconds by which a producer's clock is behind the broker's; 0 if the clock
     /// is correct.
-    pub fn clock_behind_ms(&self, producer: &str) -> i64 {
+    pub fn clock_lag_ms(&self, producer: &str) -> i64 {
         self.clock_skews.get(producer).copied().unwrap_or_default()
     }
 
@@ -185,12 +184,15 @@ impl MonitoredState {
     }
 
     /// Returns the containers that are shown.
-    pub fn shown(&self, now_ms: u64) -> impl Iterator<Item = (&ContainerKey, &Container)> {
+    pub fn visible_containers(
+        &self,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (&ContainerKey, &Container)> {
         self.containers.iter().filter(move |(_, container)| container.is_shown(now_ms))
     }
 
     /// Returns the number of firing alerts of each container that has any.
-    pub fn firing(&self) -> BTreeMap<ContainerKey, usize> {
+    pub fn firing_counts(&self) -> BTreeMap<ContainerKey, usize> {
         let mut firing = BTreeMap::new();
         for alert in self.alerts.values().filter(|alert| alert.is_firing()) {
             if let Some(TopicSubject::Container { key, .. }) =
@@ -202,18 +204,18 @@ impl MonitoredState {
         firing
     }
 
-    fn host(&mut self, producer: &str) -> &mut MonitoredHost {
+    fn host_entry(&mut self, producer: &str) -> &mut MonitoredHost {
         if !self.hosts.contains_key(producer) {
-            let rank = |host: &MonitoredHost| (true, true, host.usage.seen_ms);
+            let rank = |host: &MonitoredHost| (true, true, host.usage.arrival_ms);
             self.omitted += evict(&mut self.hosts, HOSTS_MAX, rank);
         }
         self.hosts.entry(producer.to_owned()).or_default()
     }
 
-    fn container(&mut self, key: ContainerKey, now_ms: u64) -> &mut Container {
+    fn container_entry(&mut self, key: ContainerKey, now_ms: u64) -> &mut Container {
         if !self.containers.contains_key(&key) {
             let rank = |container: &Container| {
-                (container.is_shown(now_ms), container.is_running(), container.usage.seen_ms)
+                (container.is_shown(now_ms), container.is_running(), container.usage.arrival_ms)
             };
             self.omitted += evict(&mut self.containers, CONTAINERS_MAX, rank);
         }
@@ -240,16 +242,17 @@ impl MonitoredState {
 /// `rank` returns the tuple (is shown, is running, arrival time of the newest sample). Returns how many of the dropped
 /// entries were shown.
 fn evict<K: Clone + Ord, V>(
-    all: &mut BTreeMap<K, V>,
+    entries: &mut BTreeMap<K, V>,
     capacity: usize,
     rank: impl Fn(&V) -> (bool, bool, u64),
 ) -> usize {
-    if all.len() < 2 * capacity {
+    if entries.len() < 2 * capacity {
         return 0;
     }
-    let mut ranked: Vec<_> = all.iter().map(|(key, entry)| (rank(entry), key.clone())).collect();
+    let mut ranked: Vec<_> =
+        entries.iter().map(|(key, entry)| (rank(entry), key.clone())).collect();
     ranked.sort_unstable_by(|a, b| b.cmp(a));
     let evicted = ranked.split_off(capacity);
-    evicted.iter().for_each(|(_, key)| drop(all.remove(key)));
+    evicted.iter().for_each(|(_, key)| drop(entries.remove(key)));
     evicted.iter().filter(|((is_shown, ..), _)| *is_shown).count()
 }

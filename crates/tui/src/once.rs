@@ -23,7 +23,7 @@ use super::sync_clock;
 
 /// How long to listen for live samples. This is enough for one sample, because producers measure every
 /// second.
-const LISTEN: Duration = Duration::from_millis(1500);
+const LISTEN_DURATION: Duration = Duration::from_millis(1500);
 
 /// The headings of the table.
 const HEADER: [&str; 11] = [
@@ -59,14 +59,14 @@ pub async fn print(
             }
         };
         // `listen` never ends by itself, so the timeout always ends it.
-        let _ = timeout(LISTEN, listen).await;
+        let _ = timeout(LISTEN_DURATION, listen).await;
     }
     app.sort = SortOrder { column: SortColumn::Name, reversed: false };
     let rows = app.rows();
-    let clock = |row: &ContainerRow<'_>| app.model.clock_behind_ms(&row.key.producer);
+    let clock_lag = |row: &ContainerRow<'_>| app.model.clock_lag_ms(&row.key.producer);
     let mut output = Output::new(output);
-    let cells: Vec<Vec<String>> = rows.iter().map(|row| row_cells(row, clock(row))).collect();
-    let values: Vec<Value> = rows.iter().map(|row| row_json(row, clock(row))).collect();
+    let cells: Vec<Vec<String>> = rows.iter().map(|row| row_cells(row, clock_lag(row))).collect();
+    let values: Vec<Value> = rows.iter().map(|row| row_json(row, clock_lag(row))).collect();
     output.table(&HEADER, &cells, &values.into())?;
     if rows.is_empty() && output.format() == Format::Table {
         anstream::eprintln!(
@@ -76,16 +76,18 @@ pub async fn print(
     Ok(())
 }
 
-fn row_cells(row: &ContainerRow<'_>, clock_behind_ms: i64) -> Vec<String> {
+fn row_cells(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Vec<String> {
     let usage = &row.container.usage;
     let running =
         |text: Option<String>| text.filter(|_| row.is_running()).unwrap_or_else(|| "-".to_owned());
-    let pair = |flow: &Throughput| format!("{} / {}", bytes(flow.inbound), bytes(flow.outbound));
+    let pair = |throughput: &Throughput| {
+        format!("{} / {}", bytes(throughput.inbound), bytes(throughput.outbound))
+    };
     let memory = usage.memory.get();
     vec![
         row.name.clone(),
         row.key.producer.clone(),
-        [row.status.clone(), clock_skew(clock_behind_ms)].join(" ").trim_end().to_owned(),
+        [row.status.clone(), clock_skew(clock_lag_ms)].join(" ").trim_end().to_owned(),
         running(usage.cpu.get().map(|cpu| format!("{}%", percent(cpu.percent)))),
         running(memory.map(|m| format!("{} / {}", bytes(m.bytes), bytes(m.limit_bytes)))),
         running(memory.map(|memory| format!("{}%", percent(memory.percent)))),
@@ -98,7 +100,7 @@ fn row_cells(row: &ContainerRow<'_>, clock_behind_ms: i64) -> Vec<String> {
 }
 
 /// Returns a container as JSON. Measured values are null if they are unknown or the container does not run.
-fn row_json(row: &ContainerRow<'_>, clock_behind_ms: i64) -> Value {
+fn row_json(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Value {
     let container = row.container;
     let usage = &container.usage;
     let state = container.state.get();
@@ -117,16 +119,16 @@ fn row_json(row: &ContainerRow<'_>, clock_behind_ms: i64) -> Value {
         "exit_code": state.map(|state| state.exit_code),
         "oom_killed": state.map(|state| state.oom_killed),
         "silent": row.stale,
-        "clock_behind_seconds": clock_behind_ms / 1000,
+        "clock_behind_seconds": clock_lag_ms / 1000,
         "alerts_firing": row.alerts,
         "cpu_percent": cpu.map(|cpu| cpu.percent),
         "memory_percent": memory.map(|memory| memory.percent),
         "memory_bytes": memory.map(|memory| memory.bytes),
         "memory_limit_bytes": memory.map(|memory| memory.limit_bytes),
-        "rx_bytes_s": network.map(|flow| flow.inbound),
-        "tx_bytes_s": network.map(|flow| flow.outbound),
-        "read_bytes_s": disk.map(|flow| flow.inbound),
-        "written_bytes_s": disk.map(|flow| flow.outbound),
+        "rx_bytes_s": network.map(|throughput| throughput.inbound),
+        "tx_bytes_s": network.map(|throughput| throughput.outbound),
+        "read_bytes_s": disk.map(|throughput| throughput.inbound),
+        "written_bytes_s": disk.map(|throughput| throughput.outbound),
         "restarts": container.restarts.get(),
         "uptime_seconds": row.uptime_ms.map(|ms| ms / 1000),
     });
@@ -135,7 +137,7 @@ fn row_json(row: &ContainerRow<'_>, clock_behind_ms: i64) -> Value {
     {
         let number = container.number(metric).filter(|_| row.is_running());
         value[metric.name()] = match number {
-            Some(whole) if whole.fract() == 0.0 => json!(whole as u64),
+            Some(integer) if integer.fract() == 0.0 => json!(integer as u64),
             number => json!(number),
         };
     }

@@ -8,8 +8,8 @@ use aklight_cli_support::output::printable;
 use aklight_client::Message;
 use serde_json::Value;
 
-/// The topic prefix of one-minute rollups (means per minute). It is followed by the topic name of the samples.
-pub const ROLLUP: &str = "rollup/1m/";
+/// The topic prefix of one-minute rollups. It is followed by the topic name of the samples.
+pub const ROLLUP_PREFIX: &str = "rollup/1m/";
 
 /// Identifies a container by the producer that measures it and by its name. Both are spelled as in topic names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,13 +107,13 @@ impl JsonPayload {
         self.ts_ms
     }
 
-    /// Replaces the time of the measurement with `ts_ms`, which is corrected for the error of the host's clock.
+    /// Replaces the time of the measurement with `ts_ms`, which is corrected for the host's clock skew.
     pub fn set_ts(&mut self, ts_ms: u64) {
         self.ts_ms = ts_ms;
     }
 
     /// Returns the timestamp in a field other than `ts`, such as `started`. Like `ts`, it is corrected for
-    /// the error of the host's clock. Returns 0 if the field is missing.
+    /// the host's clock skew. Returns 0 if the field is missing.
     pub fn timestamp(&self, field: &str) -> u64 {
         match self.count(field) {
             0 => 0,
@@ -134,7 +134,7 @@ impl JsonPayload {
         self.number(field).unwrap_or(0.0).max(0.0)
     }
 
-    /// Returns a field as a whole number that is not negative; 0 if there is none.
+    /// Returns a field as an unsigned integer; 0 if there is none.
     pub fn count(&self, field: &str) -> u64 {
         let value = self.fields.get(field);
         value.and_then(Value::as_u64).unwrap_or_else(|| self.amount(field) as u64)

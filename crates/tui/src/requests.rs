@@ -1,8 +1,8 @@
 //! The requests that `aklight top` sends to a broker in addition to its subscription. They fetch stored
 //! records, read the state of the cluster, the queues or the jobs, or store a user's action on an alert.
 //!
-//! Each request has a connection of its own, so that a slow one does not delay the others. If the broker
-//! cannot be reached, the request fails, and the caller repeats it if it still needs the reply.
+//! Each request has its own connection, so that a slow one does not delay the others. If the broker
+//! cannot be reached, the request fails, and the caller retries it if it still needs the reply.
 
 use aklight_cli_support::http::HttpArgs;
 use aklight_client::{Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message};
@@ -15,20 +15,19 @@ use aklight_protocol::worker::{REPORT_TTL_MS, REPORTS_PATTERN};
 
 use super::alert::AlertAction;
 use super::metrics::{MetricList, MetricsQuery};
-use super::record::{ContainerKey, JsonPayload, ROLLUP, TopicSubject};
+use super::record::{ContainerKey, JsonPayload, ROLLUP_PREFIX, TopicSubject};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// The maximum number of records that are fetched from a partition for one pattern. If there are more, the newest ones
 /// are not fetched, and a chart has a gap before the live records.
 const RECORDS_MAX: usize = 20_000;
 
-/// The time span of history that is fetched for the small charts in the list of containers.
-const LIST_MS: u64 = 120_000;
+/// The time range of history that is fetched for the sparklines in the list of containers.
+const SPARKLINE_RANGE_MS: u64 = 120_000;
 
-/// The time spans of the charts of a container: `MINUTES_MS` for charts of single samples, and `DAY_MS` for charts of
-/// means per minute (rollups).
-const MINUTES_MS: u64 = 300_000;
-const DAY_MS: u64 = 86_400_000;
+/// The time ranges of samples and of rollups that are fetched for the charts of a container.
+const SAMPLE_RANGE_MS: u64 = 300_000;
+const ROLLUP_RANGE_MS: u64 = 86_400_000;
 
 /// A request to a broker.
 #[derive(Debug, Clone)]
@@ -37,7 +36,7 @@ pub enum BrokerRequest {
     LatestRecords,
     /// The CPU samples of the last minutes, of all hosts and containers.
     RecentCpu,
-    /// The samples and events of a container, and its means per minute (rollups).
+    /// The samples and events of a container, and its rollups.
     ContainerHistory(ContainerKey),
     /// The brokers of the cluster, and the leader of each partition.
     Cluster,
@@ -56,7 +55,7 @@ pub enum BrokerRequest {
 pub enum BrokerResponse {
     /// The stored records that `BrokerRequest::LatestRecords` or `BrokerRequest::RecentCpu` requested.
     Stored(Vec<Message>),
-    /// A container, its samples and events, and its one-minute averages (rollups).
+    /// A container, its samples and events, and its rollups.
     ContainerHistory(ContainerKey, Vec<Message>, Vec<Message>),
     Cluster(Box<ClusterSnapshot>),
     Queues(QueuesSnapshot),
@@ -99,26 +98,27 @@ impl RequestSender {
                 BrokerResponse::Stored(latest_records(&mut client).await?)
             }
             BrokerRequest::RecentCpu => {
-                let mut found = Vec::new();
+                let mut records = Vec::new();
                 for pattern in ["metrics/docker/+/cpu", "metrics/docker/+/+/cpu"] {
-                    let from_ms = now_ms.saturating_sub(LIST_MS);
-                    found.extend(fetch_since(&mut client, pattern, from_ms).await?);
+                    let from_ms = now_ms.saturating_sub(SPARKLINE_RANGE_MS);
+                    records.extend(fetch_since(&mut client, pattern, from_ms).await?);
                 }
-                BrokerResponse::Stored(found)
+                BrokerResponse::Stored(records)
             }
             BrokerRequest::ContainerHistory(key) => {
-                container_history(&mut client, key, now_ms).await?
+                fetch_container_history(&mut client, key, now_ms).await?
             }
             BrokerRequest::Cluster => {
                 let info = client.cluster().await?;
-                let view = self.view(&info).await;
+                let view = self.fetch_cluster_view(&info).await;
                 BrokerResponse::Cluster(Box::new(ClusterSnapshot { info, view, at_ms: now_ms }))
             }
-            BrokerRequest::Queues => BrokerResponse::Queues(self.queues(now_ms).await?),
-            BrokerRequest::Jobs => BrokerResponse::Jobs(jobs(&mut client).await?),
-            BrokerRequest::Metrics(query) => {
-                BrokerResponse::Metrics(query.search.clone(), self.metrics(query, now_ms).await?)
-            }
+            BrokerRequest::Queues => BrokerResponse::Queues(self.fetch_queues(now_ms).await?),
+            BrokerRequest::Jobs => BrokerResponse::Jobs(fetch_jobs(&mut client).await?),
+            BrokerRequest::Metrics(query) => BrokerResponse::Metrics(
+                query.search.clone(),
+                self.fetch_metrics(query, now_ms).await?,
+            ),
             BrokerRequest::Time => BrokerResponse::Time(client.time_ms().await?),
             BrokerRequest::AlertAction(action, label, record) => {
                 client.produce("actions/alerts", b"alerts", record.as_bytes()).await?;
@@ -131,7 +131,7 @@ impl RequestSender {
     }
 
     /// Requests the queues, and the recent reports of their workers.
-    async fn queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
+    async fn fetch_queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
         let mut http = self.http.polling();
         let queues = http.get("/messages/queues").await?;
         let (pattern, from) =
@@ -142,7 +142,7 @@ impl RequestSender {
         Ok(QueuesSnapshot::new(&queues, reports.as_ref().ok())?)
     }
 
-    async fn metrics(&self, query: &MetricsQuery, now_ms: u64) -> anyhow::Result<MetricList> {
+    async fn fetch_metrics(&self, query: &MetricsQuery, now_ms: u64) -> anyhow::Result<MetricList> {
         let mut http = self.http.polling();
         let mut listing = MetricList::new(&http.get(&query.path()).await?);
         if let Some(row) = listing.rows.get(listing.selected_index(query)) {
@@ -153,37 +153,37 @@ impl RequestSender {
 
     /// Returns the cluster state that a broker reports over HTTP. Returns `None` if the state is about
     /// another cluster than `info`, which happens if the user gave the wrong HTTP addresses.
-    async fn view(&self, info: &ClusterInfo) -> Option<ClusterView> {
+    async fn fetch_cluster_view(&self, info: &ClusterInfo) -> Option<ClusterView> {
         let view: ClusterView =
             serde_json::from_value(self.http.polling().get("/cluster").await.ok()?).ok()?;
         let is_member = |BrokerView { id, address, .. }: &BrokerView| {
             info.brokers.iter().any(|broker| broker.id.get() == *id && broker.address == *address)
         };
-        let same = view.brokers.iter().all(is_member);
-        same.then_some(view)
+        let is_same_cluster = view.brokers.iter().all(is_member);
+        is_same_cluster.then_some(view)
     }
 }
 
 /// Returns the newest record of each topic that `aklight top` shows. If a user has removed a host
-/// with `aklight forget`, its records are left out, except for the record that marks it as forgotten.
+/// with `aklight forget`, its records are left out, except for its tombstone.
 pub async fn latest_records(client: &mut Client) -> Result<Vec<Message>, ClientError> {
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     for pattern in ["info/docker/#", "metrics/docker/#", "alerts/#", "consumers/+"] {
         if let Ok(pattern) = Pattern::new(pattern) {
-            found.extend(client.last(&pattern).await?);
+            records.extend(client.last(&pattern).await?);
         }
     }
-    let forgotten = RemovedHosts::from_records(found.iter());
-    found.retain(|message| {
+    let forgotten = RemovedHosts::from_records(records.iter());
+    records.retain(|message| {
         let topic = message.topic.as_str();
         let is_tombstone =
             matches!(TopicSubject::from_topic(topic), Some(TopicSubject::HostInfo(_)));
         is_tombstone == forgotten.covers(topic)
     });
-    Ok(found)
+    Ok(records)
 }
 
-async fn jobs(client: &mut Client) -> anyhow::Result<JobsSnapshot> {
+async fn fetch_jobs(client: &mut Client) -> anyhow::Result<JobsSnapshot> {
     let now_ms = client.time_ms().await?;
     let statuses = client.last(&Pattern::new(&format!("{STATUS}/+"))?).await?;
     let leases = match client.last(&Pattern::new(SERVER)?).await {
@@ -194,19 +194,19 @@ async fn jobs(client: &mut Client) -> anyhow::Result<JobsSnapshot> {
     Ok(JobsSnapshot::new(&statuses, leases.as_deref(), now_ms))
 }
 
-async fn container_history(
+async fn fetch_container_history(
     client: &mut Client,
     key: &ContainerKey,
     now_ms: u64,
 ) -> Result<BrokerResponse, ClientError> {
     let ContainerKey { producer, container } = key;
-    let minutes = now_ms.saturating_sub(MINUTES_MS);
-    let day = now_ms.saturating_sub(DAY_MS);
+    let samples_from_ms = now_ms.saturating_sub(SAMPLE_RANGE_MS);
+    let day_ago_ms = now_ms.saturating_sub(ROLLUP_RANGE_MS);
     let samples = format!("metrics/docker/{producer}/{container}/#");
-    let mut stored = fetch_since(client, &samples, minutes).await?;
+    let mut stored = fetch_since(client, &samples, samples_from_ms).await?;
     let events = format!("events/docker/{producer}/{container}");
-    stored.extend(fetch_since(client, &events, day).await?);
-    let rollups = fetch_since(client, &format!("{ROLLUP}{samples}"), day).await?;
+    stored.extend(fetch_since(client, &events, day_ago_ms).await?);
+    let rollups = fetch_since(client, &format!("{ROLLUP_PREFIX}{samples}"), day_ago_ms).await?;
     Ok(BrokerResponse::ContainerHistory(key.clone(), stored, rollups))
 }
 
@@ -217,24 +217,24 @@ async fn fetch_since(
     pattern: &str,
     from_ms: u64,
 ) -> Result<Vec<Message>, ClientError> {
-    let mut found = Vec::new();
-    let Ok(pattern) = Pattern::new(pattern) else { return Ok(found) };
+    let mut records = Vec::new();
+    let Ok(pattern) = Pattern::new(pattern) else { return Ok(records) };
     for partition in client.cluster().await?.partitions {
         let ts = |message: &Message| JsonPayload::from_message(message).map(|payload| payload.ts());
         let mut offset = client.offset_for_time(&pattern, &partition, from_ms, ts).await?;
-        let full = found.len() + RECORDS_MAX;
-        while offset < partition.end && found.len() < full {
+        let len_max = records.len() + RECORDS_MAX;
+        while offset < partition.end && records.len() < len_max {
             let (pattern, partition) = (pattern.clone(), Some(partition.id));
             let max = FETCH_RECORDS_DEFAULT;
             let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
             let response = client.fetch(&request).await?;
             let next = response.next.iter().map(|(_, next)| *next).find(|next| *next > offset);
-            found.extend(response.messages);
+            records.extend(response.messages);
             match next {
                 Some(next) => offset = next,
                 None => break,
             }
         }
     }
-    Ok(found)
+    Ok(records)
 }

@@ -11,9 +11,9 @@ use super::container::Container;
 use super::model::MonitoredState;
 use super::record::ContainerKey;
 
-/// Whether a displayed status, such as a container's state, is good or bad.
+/// The severity of a displayed status, such as a container's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Tone {
+pub enum StatusLevel {
     Bad,
     Warn,
     Good,
@@ -28,8 +28,8 @@ pub struct ContainerRow<'a> {
     pub name: String,
     /// The status, in one or two words.
     pub status: String,
-    pub tone: Tone,
-    /// Whether no sample arrived lately.
+    pub level: StatusLevel,
+    /// Whether the newest sample is stale.
     pub stale: bool,
     /// The number of firing alerts about the container.
     pub alerts: usize,
@@ -44,13 +44,13 @@ impl<'a> ContainerRow<'a> {
         alerts: usize,
         now_ms: u64,
     ) -> Self {
-        let (status, tone) = status(container, now_ms);
+        let (status, level) = status(container, now_ms);
         Self {
             key,
             container,
             name: key.name(),
             status,
-            tone,
+            level,
             stale: container.usage.stale_ms(now_ms).is_some(),
             alerts,
             uptime_ms: container.uptime_ms(now_ms),
@@ -73,28 +73,28 @@ impl<'a> ContainerRow<'a> {
     }
 }
 
-/// Returns the status of a container in one or two words, and whether it is good or bad.
-pub fn status(container: &Container, now_ms: u64) -> (String, Tone) {
+/// Returns the status of a container in one or two words, and its level.
+pub fn status(container: &Container, now_ms: u64) -> (String, StatusLevel) {
     if let Some(ms) = container.usage.stale_ms(now_ms) {
-        return (format!("stale {}", compact::duration(ms)), Tone::Neutral);
+        return (format!("stale {}", compact::duration(ms)), StatusLevel::Neutral);
     }
-    let Some(state) = container.state.get() else { return ("?".to_owned(), Tone::Neutral) };
-    let (label, tone) = match (state.name.as_str(), state.health.as_str()) {
-        ("running", "unhealthy") => ("unhealthy", Tone::Bad),
-        ("running", "healthy") => ("healthy", Tone::Good),
-        ("running", "starting") => ("starting", Tone::Warn),
-        ("running", _) => ("running", Tone::Good),
-        ("restarting", _) => ("restarting", Tone::Bad),
-        ("paused", _) => ("paused", Tone::Warn),
-        ("dead", _) => ("dead", Tone::Bad),
-        (_, _) if state.oom_killed => ("oom-killed", Tone::Bad),
+    let Some(state) = container.state.get() else { return ("?".to_owned(), StatusLevel::Neutral) };
+    let (label, level) = match (state.name.as_str(), state.health.as_str()) {
+        ("running", "unhealthy") => ("unhealthy", StatusLevel::Bad),
+        ("running", "healthy") => ("healthy", StatusLevel::Good),
+        ("running", "starting") => ("starting", StatusLevel::Warn),
+        ("running", _) => ("running", StatusLevel::Good),
+        ("restarting", _) => ("restarting", StatusLevel::Bad),
+        ("paused", _) => ("paused", StatusLevel::Warn),
+        ("dead", _) => ("dead", StatusLevel::Bad),
+        (_, _) if state.oom_killed => ("oom-killed", StatusLevel::Bad),
         ("exited", _) => {
-            let tone = if state.failed { Tone::Bad } else { Tone::Neutral };
-            return (format!("exited {}", state.exit_code), tone);
+            let level = if state.failed { StatusLevel::Bad } else { StatusLevel::Neutral };
+            return (format!("exited {}", state.exit_code), level);
         }
-        (other, _) => (other, Tone::Neutral),
+        (other, _) => (other, StatusLevel::Neutral),
     };
-    (label.to_owned(), tone)
+    (label.to_owned(), level)
 }
 
 /// The column by which the list is sorted.
@@ -142,9 +142,9 @@ pub struct SortOrder {
 impl SortOrder {
     /// Sorts by the next column, or by the previous one.
     pub fn step(self, back: bool) -> Self {
-        let at = COLUMNS.iter().position(|column| *column == self.column).unwrap_or(0);
+        let index = COLUMNS.iter().position(|column| *column == self.column).unwrap_or(0);
         let step = if back { COLUMNS.len() - 1 } else { 1 };
-        Self { column: COLUMNS[(at + step) % COLUMNS.len()], reversed: false }
+        Self { column: COLUMNS[(index + step) % COLUMNS.len()], reversed: false }
     }
 
     /// Sorts by a column. If the list is already sorted by it, the order is reversed.
@@ -161,14 +161,14 @@ impl SortOrder {
         let by = |value: fn(&ContainerRow<'_>) -> f64| value(b).total_cmp(&value(a));
         let order = match self.column {
             SortColumn::Name => Ordering::Equal,
-            SortColumn::State => (a.tone, &a.status).cmp(&(b.tone, &b.status)),
-            SortColumn::Cpu => by(|row| live(row, |c| c.usage.cpu.get().map(|cpu| cpu.percent))),
-            SortColumn::Memory => by(|row| live(row, |c| c.usage.memory.get().map(|m| m.bytes))),
+            SortColumn::State => (a.level, &a.status).cmp(&(b.level, &b.status)),
+            SortColumn::Cpu => by(|row| current(row, |c| c.usage.cpu.get().map(|cpu| cpu.percent))),
+            SortColumn::Memory => by(|row| current(row, |c| c.usage.memory.get().map(|m| m.bytes))),
             SortColumn::Network => {
-                by(|row| live(row, |c| c.usage.network.get().map(|f| f.total())))
+                by(|row| current(row, |c| c.usage.network.get().map(|f| f.total())))
             }
-            SortColumn::Disk => by(|row| live(row, |c| c.usage.disk.get().map(|f| f.total()))),
-            SortColumn::Pids => by(|row| live(row, |c| c.number(Metric::Pids))),
+            SortColumn::Disk => by(|row| current(row, |c| c.usage.disk.get().map(|f| f.total()))),
+            SortColumn::Pids => by(|row| current(row, |c| c.number(Metric::Pids))),
             SortColumn::Restarts => {
                 by(|row| row.container.restarts.get().map_or(0.0, |n| *n as f64))
             }
@@ -187,7 +187,7 @@ impl SortOrder {
 
 /// Returns the measurement that `value` selects from the row's container. If the container is not running or the
 /// measurement is unknown, returns -1, which is lower than any real value.
-fn live(row: &ContainerRow<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
+fn current(row: &ContainerRow<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
     if row.is_running() { value(row.container).unwrap_or(-1.0) } else { -1.0 }
 }
 
@@ -261,10 +261,10 @@ pub fn rows<'a>(
     sort: SortOrder,
     now_ms: u64,
 ) -> Vec<ContainerRow<'a>> {
-    let firing = model.firing();
+    let firing = model.firing_counts();
     let alerts = |key| firing.get(key).copied().unwrap_or_default();
     let mut rows: Vec<ContainerRow<'a>> = model
-        .shown(now_ms)
+        .visible_containers(now_ms)
         .map(|(key, container)| ContainerRow::new(key, container, alerts(key), now_ms))
         .filter(|row| filter.matches(row))
         .collect();

@@ -90,7 +90,7 @@ fn show_cursor() {
     let _ = execute!(stdout(), Show);
 }
 
-/// Receives SIGTSTP, the signal that asks the process to suspend itself. The signal is blocked, and a
+/// Receives SIGTSTP. The signal is blocked, and a
 /// separate thread reads it.
 pub struct SuspendSignal {
     signals: SigSet,
@@ -162,10 +162,15 @@ mod tests {
             .output()
             .expect("script is part of util-linux");
         let text = String::from_utf8_lossy(&output.stdout);
-        let at = |part: &str| text.find(part).unwrap_or_else(|| panic!("no {part:?} in {text:?}"));
-        assert!(at("\x1b[?1049h") < at("drawn") && at("drawn") < at("\x1b[?1049l"), "{text}");
-        assert!(at("\x1b[?1049l") < at("on purpose"), "{text}");
-        assert!(at("\x1b[?1049l") < text.rfind("\x1b[?25h").expect("shown"), "{text}");
+        let position =
+            |part: &str| text.find(part).unwrap_or_else(|| panic!("no {part:?} in {text:?}"));
+        assert!(
+            position("\x1b[?1049h") < position("drawn")
+                && position("drawn") < position("\x1b[?1049l"),
+            "{text}"
+        );
+        assert!(position("\x1b[?1049l") < position("on purpose"), "{text}");
+        assert!(position("\x1b[?1049l") < text.rfind("\x1b[?25h").expect("shown"), "{text}");
         assert_eq!(text.matches("\x1b[?1049l").count(), 1, "{text}");
         let modes: Vec<&str> = text.lines().filter(|line| line.matches(':').count() > 20).collect();
         assert!(modes.len() == 2 && modes[0] == modes[1], "{modes:?}");

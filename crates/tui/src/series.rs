@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 /// The maximum number of samples in a series. At one sample a second, this covers five minutes.
 pub const SAMPLES_MAX: usize = 300;
 
-/// The maximum number of values in a series of means per minute (rollups). This covers one day.
+/// The maximum number of values in a series of one-minute rollups. This covers one day.
 pub const ROLLUPS_MAX: usize = 1440;
 
 /// The samples of one measured quantity, the oldest first.
@@ -53,12 +53,12 @@ impl Series {
         let mut peaks = vec![None; count];
         let last = until_ms / span_ms;
         for (ts, value) in self.samples.iter().rev() {
-            let Some(back) = last.checked_sub(ts / span_ms) else { continue };
-            let back = usize::try_from(back).unwrap_or(usize::MAX);
-            if back >= count {
+            let Some(steps_back) = last.checked_sub(ts / span_ms) else { continue };
+            let steps_back = usize::try_from(steps_back).unwrap_or(usize::MAX);
+            if steps_back >= count {
                 break;
             }
-            let peak: &mut Option<f64> = &mut peaks[count - 1 - back];
+            let peak: &mut Option<f64> = &mut peaks[count - 1 - steps_back];
             *peak = Some(peak.map_or(*value, |peak_so_far| peak_so_far.max(*value)));
         }
         peaks

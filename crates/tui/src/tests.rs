@@ -80,8 +80,8 @@ fn running(name: &str, cpu: f64, bytes: u64) -> Vec<Message> {
     ]
 }
 
-/// Returns the records of a container that has ended.
-fn ended(name: &str, exit_code: i64, oom_killed: bool) -> Vec<Message> {
+/// Returns the records of a container that has exited.
+fn exited(name: &str, exit_code: i64, oom_killed: bool) -> Vec<Message> {
     let topic = |metric: &str| format!("metrics/docker/web/{name}/{metric}");
     let state = json!({ "value": 0, "state": "exited", "health": "none", "exit_code": exit_code,
                         "oom_killed": oom_killed, "failed": i32::from(exit_code != 0) });
@@ -104,12 +104,12 @@ fn host() -> Vec<Message> {
 }
 
 fn alert(state: &str, fields: &Value) -> Message {
-    let all = json!({
+    let defaults = json!({
         "state": state, "rule": "memory-high", "topic": "metrics/docker/web/db/memory",
         "severity": "critical", "value": 97.3, "unit": "percent", "limit": "> 90",
         "since": NOW_MS - 240_000, "consumer": "c", "text": "db on web: memory use is 97.3 %, limit > 90, for 30s",
     });
-    record("alerts/memory-high/metrics/docker/web/db/memory", 3, &with_fields(all, fields))
+    record("alerts/memory-high/metrics/docker/web/db/memory", 3, &with_fields(defaults, fields))
 }
 
 /// Returns an app that shows a host with three containers.
@@ -119,7 +119,7 @@ fn sample_app() -> App {
         host(),
         running("db", 12.5, 255 << 20),
         running("api", 49.9, 100 << 20),
-        ended("batch", 137, true),
+        exited("batch", 137, true),
     ]
     .concat();
     messages.push(alert("firing", &json!({})));
@@ -179,11 +179,11 @@ fn assert_shows(app: &mut App, columns: u16, parts: &[&str]) {
     assert!(parts.iter().all(|part| shown.contains(part)), "{parts:?}:\n{shown}");
 }
 
-fn check(app: &mut App, expect: &str) {
+fn assert_screen(app: &mut App, expected: &str) {
     let lines = screen(app, 80, 24);
     let shown = lines.join("\n");
-    let expect = expect.trim_start_matches('\n').trim_end();
-    assert_eq!(shown.trim_end(), expect, "\n--- shown:\n{shown}\n--- expected:\n{expect}");
+    let expected = expected.trim_start_matches('\n').trim_end();
+    assert_eq!(shown.trim_end(), expected, "\n--- shown:\n{shown}\n--- expected:\n{expected}");
 }
 
 fn names(app: &App) -> Vec<String> {
@@ -191,8 +191,8 @@ fn names(app: &App) -> Vec<String> {
 }
 
 #[test]
-fn the_list_shows_each_container_as_it_is() {
-    check(&mut sample_app(), include_str!("tests/list.txt"));
+fn the_list_shows_the_state_of_each_container() {
+    assert_screen(&mut sample_app(), include_str!("tests/list.txt"));
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn a_host_with_clock_skew_is_not_stale() {
     // clock is wrong.
     let late = json!({ "ts": NOW_MS - 600_000, "value": 42, "cpus": 4, "late": true });
     app.on_event(ConsumerEvent::Message(message("metrics/docker/web/cpu", &late)));
-    assert_eq!(app.model.clock_behind_ms("web"), 0);
+    assert_eq!(app.model.clock_lag_ms("web"), 0);
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn the_local_clock_may_be_skewed() {
     app.tick(NOW_MS + 2_000);
     let row = &app.rows()[0];
     assert!(!row.stale, "{}", row.status);
-    assert_eq!(app.model.clock_behind_ms("web"), 0);
+    assert_eq!(app.model.clock_lag_ms("web"), 0);
 }
 
 #[test]
@@ -254,14 +254,14 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
         let percent = if second > 30 { 40 } else { 10 };
         record("metrics/docker/web/db/cpu", second * 4, &json!({ "value": percent, "cpus": 4 }))
     });
-    let climb: Vec<u64> = (0..60).map(|n| n * 100 / 60).collect();
-    let died = json!({ "event": "die", "exit_code": 137, "oom_killed": true, "failed": 1,
-                       "last_cpu": vec![10; 60], "last_memory": climb });
+    let ramp: Vec<u64> = (0..60).map(|n| n * 100 / 60).collect();
+    let die_event = json!({ "event": "die", "exit_code": 137, "oom_killed": true, "failed": 1,
+                       "last_cpu": vec![10; 60], "last_memory": ramp });
     let mut stored: Vec<Message> = samples.collect();
-    stored.push(record("events/docker/web/db", 200, &died));
+    stored.push(record("events/docker/web/db", 200, &die_event));
     stored.push(record("events/docker/web/db", 190, &json!({ "event": "start" })));
     app.on_response(BrokerResponse::ContainerHistory(key, stored, Vec::new()));
-    check(&mut app, include_str!("tests/container.txt"));
+    assert_screen(&mut app, include_str!("tests/container.txt"));
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn alerts_show_acknowledgements_and_mutes() {
     let resolved = json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it is running again" });
     store(&mut app, vec![record("alerts/stopped/metrics/docker/web/batch/state", 600, &resolved)]);
     press(&mut app, "2");
-    check(&mut app, include_str!("tests/alerts.txt"));
+    assert_screen(&mut app, include_str!("tests/alerts.txt"));
     store(&mut app, vec![alert("firing", &json!({ "acknowledged_by": "bob@laptop" }))]);
     assert_shows(&mut app, 80, &["● acked", "acknowledged by bob@laptop"]);
     store(&mut app, vec![alert("firing", &json!({ "muted_until": NOW_MS + 1_800_000 }))]);
@@ -322,14 +322,14 @@ fn an_alert_action_produces_a_record() {
         ("m", json!({ "action": "mute", "until": NOW_MS + 3_600_000 })),
         ("u", json!({ "action": "unmute" })),
     ] {
-        let expect = with_fields(common.clone(), &fields);
-        let Some(KeyEffect::Request(BrokerRequest::AlertAction(action, about, record))) =
+        let expected = with_fields(common.clone(), &fields);
+        let Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record))) =
             press(&mut app, keys)
         else {
             panic!("{keys} does nothing");
         };
-        assert_eq!(serde_json::from_str::<Value>(&record).expect("json"), expect);
-        app.on_response(BrokerResponse::ActionStored(action, about));
+        assert_eq!(serde_json::from_str::<Value>(&record).expect("json"), expected);
+        app.on_response(BrokerResponse::ActionStored(action, label));
         let shown = screen(&mut app, 80, 24);
         assert!(shown[23].contains("memory-high of web/db memory"), "{shown:?}");
     }
@@ -356,7 +356,7 @@ fn the_cluster_page_works_without_http() {
     assert!(matches!(press(&mut app, "3"), Some(KeyEffect::Request(BrokerRequest::Cluster))));
     app.on_response(members(1_000, NOW_MS));
     app.on_response(members(1_900, NOW_MS + 2_000));
-    check(&mut app, include_str!("tests/cluster.txt"));
+    assert_screen(&mut app, include_str!("tests/cluster.txt"));
 }
 
 fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> Value {
@@ -375,9 +375,9 @@ fn show_queues(app: &mut App, queues: &[Value], reports: &[Value]) {
 
 #[test]
 fn queues_are_shown_with_their_workers() {
-    let report = |names: &str, breaker: &str, reason: Option<&str>, ended: bool| {
+    let report = |names: &str, breaker: &str, reason: Option<&str>, exited: bool| {
         let payload = json!({ "ts": 0, "breaker": breaker, "jobs": 4, "running": 2, "done": 917,
-                              "failed": reason.map_or(0, |_| 5), "reason": reason, "ended": ended });
+                              "failed": reason.map_or(0, |_| 5), "reason": reason, "ended": exited });
         json!({ "topic": format!("workers/{names}"), "payload": payload })
     };
     let mut app = sample_app();
@@ -396,7 +396,7 @@ fn queues_are_shown_with_their_workers() {
         report("jobs/odd", "ajar", None, false),
     ];
     show_queues(&mut app, &queues, &reports);
-    check(&mut app, include_str!("tests/queues.txt"));
+    assert_screen(&mut app, include_str!("tests/queues.txt"));
     assert!(matches!(app.tick(NOW_MS + 2_000), Some(BrokerRequest::Queues)));
 }
 
@@ -457,8 +457,9 @@ fn jobs_are_shown_with_their_server_or_without_one() {
     };
     shows(JobsSnapshot::new(&[], Some(&[]), NOW_MS), &["aklight job run"]);
     let row = "words ● running 5/6 7 1200 3 2 5s ago";
-    let all = ["Jobs 1", row, "words: no disk", "aklight job dead-letters words", "w1 87 1/4 90 5"];
-    shows(JobsSnapshot::new(&statuses, Some(&leases), NOW_MS), &all);
+    let parts =
+        ["Jobs 1", row, "words: no disk", "aklight job dead-letters words", "w1 87 1/4 90 5"];
+    shows(JobsSnapshot::new(&statuses, Some(&leases), NOW_MS), &parts);
     shows(
         JobsSnapshot::new(&statuses, Some(&leases), NOW_MS + 15_000),
         &["● no server", "No server running"],
@@ -482,7 +483,7 @@ fn many_queues_can_be_scrolled() {
 #[test]
 fn the_list_is_sorted_by_any_column_both_ways() {
     let mut app = sample_app();
-    let expect = [
+    let expected = [
         ("", "api db batch"),
         ("r", "batch db api"),
         ("n", "api batch db"),
@@ -492,7 +493,7 @@ fn the_list_is_sorted_by_any_column_both_ways() {
         ("nsS", "api batch db"),
         ("s", "batch api db"),
     ];
-    for (keys, expected_names) in expect {
+    for (keys, expected_names) in expected {
         press(&mut app, keys);
         assert_eq!(names(&app).join(" "), expected_names, "{keys}: {:?}", app.sort);
     }
@@ -501,7 +502,7 @@ fn the_list_is_sorted_by_any_column_both_ways() {
 #[test]
 fn the_list_is_filtered_by_a_part_of_a_name_or_by_a_pattern() {
     let mut app = sample_app();
-    let expect = [
+    let expected = [
         ("/DB", "db"),
         ("⎋/ba", "batch"),
         ("⎋", "api db batch"),
@@ -514,7 +515,7 @@ fn the_list_is_filtered_by_a_part_of_a_name_or_by_a_pattern() {
         ("⎋/metrics/docker/+/+/pids", "api db batch"),
         ("⎋/db+", "api db batch"),
     ];
-    for (keys, expected_names) in expect {
+    for (keys, expected_names) in expected {
         press(&mut app, keys);
         assert_eq!(names(&app).join(" "), expected_names, "{keys}");
     }
@@ -545,8 +546,8 @@ fn a_late_sample_does_not_change_the_current_value() {
 #[test]
 fn late_samples_do_not_resurrect_a_removed_container() {
     let mut app = sample_app();
-    let gone = record("info/docker/web/db", 0, &json!({ "value": 0 }));
-    app.on_event(ConsumerEvent::Message(gone));
+    let tombstone = record("info/docker/web/db", 0, &json!({ "value": 0 }));
+    app.on_event(ConsumerEvent::Message(tombstone));
     assert_eq!(names(&app), ["api", "batch"]);
     let late_sample = record("metrics/docker/web/db/cpu", 1, &json!({ "value": 5 }));
     app.on_event(ConsumerEvent::Message(late_sample));
@@ -637,7 +638,7 @@ fn a_small_terminal_shows_the_minimum_size() {
 }
 
 #[test]
-fn no_page_of_any_size_panics() {
+fn pages_do_not_panic_at_various_sizes() {
     let mut app = sample_app();
     for keys in ["", "?", "x⏎", "t", "⎋2", "3", "/long filter⏎"] {
         press(&mut app, keys);
@@ -648,7 +649,7 @@ fn no_page_of_any_size_panics() {
 }
 
 #[test]
-fn ctrl_c_ends_with_130_and_q_with_0_but_not_while_one_types() {
+fn ctrl_c_exits_with_130_and_q_with_0_except_while_typing() {
     let mut app = sample_app();
     press(&mut app, "/");
     assert!(press(&mut app, "q").is_none());
@@ -708,9 +709,10 @@ fn running_containers_are_listed_despite_churn() {
 fn exited_containers_do_not_evict_running_ones() {
     let mut app = app();
     store(&mut app, running("web", 1.0, 2));
-    let ended = json!({ "value": 0, "state": "exited" });
-    let all = (0..9000).map(|n| record(&format!("metrics/docker/web/job-{n}/state"), 1, &ended));
-    store(&mut app, all.collect());
+    let exited = json!({ "value": 0, "state": "exited" });
+    let records =
+        (0..9000).map(|n| record(&format!("metrics/docker/web/job-{n}/state"), 1, &exited));
+    store(&mut app, records.collect());
     assert!(names(&app).contains(&"web".to_owned()), "{} others", names(&app).len());
 }
 

@@ -84,7 +84,7 @@ def unexpected_errors(page, expected=()):
     """Returns the errors of a page so far, except those that contain one of the `expected` texts."""
     # Playwright delivers events only during a call.
     page.evaluate("0")
-    # Other tests start containers, which change the host's networks. The web UI repeats the aborted requests.
+    # Other tests start containers, which change the host's networks. The web UI retries the aborted requests.
     expected = [*expected, "net::ERR_NETWORK_CHANGED"]
     return [error for error in page.errors if not any(text in error for text in expected)]
 
@@ -142,8 +142,8 @@ def screenshot_views(context, url, directory, container_view, has_history=False)
         ):
             with context.browser.new_context(
                 storage_state=context.storage_state(), color_scheme=theme, **device
-            ) as own:
-                page = open_page(own, url + view)
+            ) as variant_context:
+                page = open_page(variant_context, url + view)
                 expect_connection(page, "live")
                 expect(page.locator(".plot path.line" if has_charts else "main .card:visible").first).to_be_attached()
                 # Rates need two samples.

@@ -18,7 +18,7 @@ from support.compose import Project, active_projects
 from support.receiver import Receiver
 from support.shell import Shell
 
-# For each Dockerfile, the image that takes the place of its stage `build`.
+# For each Dockerfile, the image that replaces its stage `build`.
 BUILD_IMAGES = {"Dockerfile": "aklight-e2e-build", "crates/jobs/Dockerfile": "aklight-e2e-jobs-build"}
 
 

@@ -19,13 +19,13 @@ class Connack(NamedTuple):
 
 
 class MqttClient:
-    """A client with a persistent session. While `fails_over` is true, it reconnects to the next broker.
+    """A client with a persistent session. While `failover_enabled` is true, it reconnects to the next broker.
 
     It records what it receives in `messages`, `connacks`, and `acks` (the reason codes for its own messages).
     """
 
     def __init__(self, broker, client_id, will=None, version=paho.MQTTv5, key=None):
-        self.broker, self.fails_over = broker, True
+        self.broker, self.failover_enabled = broker, True
         self.messages, self.connacks, self.acks = [], [], []
         self._subscribed = threading.Event()
         if version == paho.MQTTv5:
@@ -54,7 +54,7 @@ class MqttClient:
             self.connacks.append(Connack(time.monotonic(), flags.session_present))
 
     def _fail_over(self, *_):
-        if self.fails_over:
+        if self.failover_enabled:
             cluster = self.broker.cluster
             self.broker = cluster[self.broker.id % len(cluster.brokers) + 1]
             # The public setter refuses a change while Paho reconnects.

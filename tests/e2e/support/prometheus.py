@@ -61,7 +61,7 @@ def compare(reference_url, url, query, start, end, step=None):
         expected, actual = (api(server, path, query=query, **fields) for server in (reference_url, url))
         if expected["status"] != "success" or actual["status"] != "success":
             if expected.get("errorType") != actual.get("errorType"):
-                return Comparison(f"{path}: {expected!s:.200}, but here {actual!s:.200}", count, largest)
+                return Comparison(f"{path}: {expected!s:.200}, but got {actual!s:.200}", count, largest)
             continue
         expected, actual = _points(expected), _points(actual)
         for key in sorted(expected.keys() | actual.keys()):
@@ -71,7 +71,7 @@ def compare(reference_url, url, query, start, end, step=None):
                 if a and b:
                     deviation = abs(float(a) - float(b)) / max(abs(float(a)), abs(float(b)), 1e-300)
                 if not deviation < TOLERANCE:
-                    return Comparison(f"{key}: {a}, but here {b}", count, largest)
+                    return Comparison(f"{key}: {a}, but got {b}", count, largest)
                 largest = max(largest, deviation)
     return Comparison(None, count, largest)
 

@@ -16,7 +16,7 @@ class Request:
 
 
 class Receiver(ThreadingHTTPServer):
-    """An HTTP server in place of ntfy, a webhook and a heartbeat service, none of which a test can reach."""
+    """A fake of ntfy, a webhook and a heartbeat service, none of which a test can reach."""
 
     def __init__(self, address):
         super().__init__((address, 0), ReceiverHandler)

@@ -45,7 +45,7 @@ CONTAINERS = [
 ]
 
 
-def wave(spec, ts, amplitude=0.25):
+def variation(spec, ts, amplitude=0.25):
     """Returns a factor that varies with time. For the same container and time it is always the same."""
     seed = sum(map(ord, spec["name"]))
     slow = math.sin(ts / 47e3 + seed) + 0.6 * math.sin(ts / 13e3 + 2 * seed) + 0.4 * math.sin(ts / 3.1e6 + seed)
@@ -61,10 +61,10 @@ def samples(spec, ts):
         "restarts": dict(value=spec["restarts"], unit="count"),
     }
     if is_running:
-        cpu, cpus = spec["cpu"] * wave(spec, ts, 0.05 if spec["throttled"] else 0.25), spec["limit_cpus"] or 8
-        used, limit = int(spec["memory"] * MIB * wave(spec, ts, 0.03)), spec["limit_bytes"] or 16384 * MIB
-        tx, rx = spec["net"] * wave(spec, ts) * 0.7, spec["net"] * wave(spec, ts + 5000) * 0.3
-        read, written = spec["disk"] * wave(spec, ts, 0.6) * 0.2, spec["disk"] * wave(spec, ts + 9000, 0.8)
+        cpu, cpus = spec["cpu"] * variation(spec, ts, 0.05 if spec["throttled"] else 0.25), spec["limit_cpus"] or 8
+        used, limit = int(spec["memory"] * MIB * variation(spec, ts, 0.03)), spec["limit_bytes"] or 16384 * MIB
+        tx, rx = spec["net"] * variation(spec, ts) * 0.7, spec["net"] * variation(spec, ts + 5000) * 0.3
+        read, written = spec["disk"] * variation(spec, ts, 0.6) * 0.2, spec["disk"] * variation(spec, ts + 9000, 0.8)
         total = ts % 10**8
         network = dict(rx_bytes=total, tx_bytes=total * 2, rx_errors=0, tx_errors=0, rx_dropped=0, tx_dropped=0)
         disk = dict(read_bytes=total, written_bytes=total * 3)
@@ -74,14 +74,14 @@ def samples(spec, ts):
             "network": rate(rx_bytes_s=rx, tx_bytes_s=tx) | network,
             "disk": rate(read_bytes_s=read, written_bytes_s=written) | disk,
             "pids": dict(value=spec["pids"], unit="count", limit=512),
-            "throttling": percent(spec["throttled"] * wave(spec, ts, 0.1), throttled_us=total),
-            "pressure": percent(spec["throttled"] * 0.6 * wave(spec, ts, 0.3), cpu=0, memory=0, io=0),
+            "throttling": percent(spec["throttled"] * variation(spec, ts, 0.1), throttled_us=total),
+            "pressure": percent(spec["throttled"] * 0.6 * variation(spec, ts, 0.3), cpu=0, memory=0, io=0),
         }
     return {metric: {"ts": ts, **payload} for metric, payload in result.items()}
 
 
 def host_samples(ts):
-    cpu, memory, disk, network = (wave({"name": "host"}, ts, amplitude) for amplitude in (0.15, 0.01, 0.5, 0.25))
+    cpu, memory, disk, network = (variation({"name": "host"}, ts, amplitude) for amplitude in (0.15, 0.01, 0.5, 0.25))
     result = {
         "cpu": percent(186 * cpu, cpus=8, limit_cpus=8, limit_percent=23),
         "memory": percent(41.3 * memory, bytes=6766 * MIB, limit_bytes=16384 * MIB),
@@ -147,7 +147,7 @@ def records_at(ts, containers=CONTAINERS, producer=PRODUCER):
     return host + [record for spec in containers for record in container_records(spec, ts, producer)]
 
 
-def late(records):
+def as_late(records):
     """Marks records as late, as a producer does that could not send them when they were measured."""
     return [(topic, key, {**payload, "late": True}) for topic, key, payload in records]
 
@@ -167,7 +167,7 @@ def rollups(minutes, ts, containers=CONTAINERS):
 
 
 def monthly_rollups():
-    """Returns the records with the hours of the last 30 days, up to the last full hour."""
+    """Returns the hourly rollups of the last 30 days, up to the last full hour."""
     until = now_ms() // HOUR * HOUR
     starts = range(until - 720 * HOUR, until, HOUR)
     result = {}
@@ -189,7 +189,7 @@ def custom_metrics(minutes):
     """Returns records of custom metrics, one every ten seconds until now."""
     times = range(now_ms() - minutes * 60000, now_ms(), 10000)
     return [
-        (topic, topic, {"ts": ts, "value": round(mean * wave({"name": "orders"}, ts + mean)), "unit": unit})
+        (topic, topic, {"ts": ts, "value": round(mean * variation({"name": "orders"}, ts + mean)), "unit": unit})
         for ts in times
         for topic, mean, unit in (("metrics/shop/orders", 42, "orders"), ("metrics/shop/queue", 7, "jobs"))
     ]
@@ -267,9 +267,9 @@ def live_samples(broker, containers=CONTAINERS):
 
 
 def send_history(broker):
-    """Stores the hours of a month, a day of rollups, and five minutes of samples."""
+    """Stores a month of hourly rollups, a day of rollups, and five minutes of samples."""
     send(broker, monthly_rollups())
     minutes = range((now_ms() // 60000 - 24 * 60) * 60000, now_ms() - 120000, 60000)
-    send(broker, *(late(rollups(1, ts)) for ts in minutes))
-    send(broker, *(late(rollups(5, ts)) for ts in minutes[:-4] if ts % 300000 == 0))
-    send(broker, *(late(records_at(ts)) for ts in range(now_ms() - 300000, now_ms(), 1000)))
+    send(broker, *(as_late(rollups(1, ts)) for ts in minutes))
+    send(broker, *(as_late(rollups(5, ts)) for ts in minutes[:-4] if ts % 300000 == 0))
+    send(broker, *(as_late(records_at(ts)) for ts in range(now_ms() - 300000, now_ms(), 1000)))

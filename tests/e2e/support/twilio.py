@@ -1,4 +1,4 @@
-"""An HTTP server in place of Twilio's API, which can inject errors."""
+"""A fake of Twilio's API, which can inject errors."""
 
 import json
 import threading

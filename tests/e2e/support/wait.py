@@ -2,7 +2,7 @@
 
 import time
 
-# The default limit for a condition or a request, in seconds. It is long because tests share the machine.
+# The default limit for a condition or a request, in seconds. It is long because tests share the host.
 TIMEOUT = 90
 
 

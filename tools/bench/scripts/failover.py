@@ -25,14 +25,14 @@ def measure(cluster, round_number):
         for n in range(20):
             response = connection.request(f"PRODUCE|failover/before|k|{round_number}.{n}")
             assert response.startswith("ACK|"), response
-        killed, refused = time.monotonic(), 0
+        killed, rejected = time.monotonic(), 0
         leader.kill()
         while not connection.request(f"PRODUCE|failover/after|k|{round_number}").startswith("ACK|"):
-            refused += 1
+            rejected += 1
         milliseconds = (time.monotonic() - killed) * 1000
     print(
         f"{round_number:3}: broker {leader.id} killed, ACK through broker {survivor.id} after "
-        f"{milliseconds:6.0f} ms, {refused} refused",
+        f"{milliseconds:6.0f} ms, {rejected} rejected",
         flush=True,
     )
     leader.start()
@@ -48,7 +48,7 @@ def main():
     with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
         cluster = Cluster(processes, options.programs / "aklight", 3).start()
         results = sorted(measure(cluster, number) for number in range(1, options.rounds + 1))
-    median, p90 = (results[int(len(results) * share)] for share in (0.5, 0.9))
+    median, p90 = (results[int(len(results) * quantile)] for quantile in (0.5, 0.9))
     print(
         f"{len(results)} rounds: min {results[0]:.0f} ms, median {median:.0f} ms, "
         f"p90 {p90:.0f} ms, max {results[-1]:.0f} ms"

@@ -112,7 +112,7 @@ def measure_promql(broker, end_seconds):
             series = response.json()["data"]["result"]
             print(
                 f"PromQL, {hours} h in steps of {step} s, {query}: {statistics.median(times):.0f} ms, the first "
-                f"{times[0]:.0f} ms, {len(series)} series, {sum(len(each['values']) for each in series)} values"
+                f"{times[0]:.0f} ms, {len(series)} series, {sum(len(item['values']) for item in series)} values"
             )
 
 
@@ -136,7 +136,7 @@ def measure_charts(broker, container, end_ms):
         times, response = time_calls(REPEATS, broker.http, path)
         cpu_ms = (broker.process.cpu_seconds() - cpu_before) / REPEATS * 1000
         series = response.json()["series"]
-        steps, sources = max(len(each["points"]) for each in series), sorted({each["source"] for each in series})
+        steps, sources = max(len(item["points"]) for item in series), sorted({item["source"] for item in series})
         print(
             f"{title:<8}{statistics.median(times):>11.1f}{max(times):>12.1f}{cpu_ms:>8.1f}{ui_ms:>9.1f}{steps:>7}"
             f"{len(response.body) / 1000:>6.0f}   {', '.join(sources)}"

@@ -77,12 +77,16 @@ def main():
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         measured = dict(zip(paths, pool.map(lambda path: per_record(args.program, path), paths), strict=True))
 
-    changes = {path: now / baseline[path] - 1 if path in baseline else float("inf") for path, now in measured.items()}
+    changes = {
+        path: current / baseline[path] - 1 if path in baseline else float("inf") for path, current in measured.items()
+    }
     print(f"{'path':8} {'baseline':>8} {'now':>8}   instructions per record")
     for path, change in changes.items():
         print(f"{path:8} {baseline.get(path, '-'):>8} {measured[path]:>8} {change:+7.1%}")
     if args.write:
-        BASELINE.write_text(HEADER + "".join(f"{path} = {now}\n" for path, now in (baseline | measured).items()))
+        BASELINE.write_text(
+            HEADER + "".join(f"{path} = {current}\n" for path, current in (baseline | measured).items())
+        )
         print(f"written to {BASELINE}")
         return 0
     for path, change in changes.items():

@@ -29,7 +29,7 @@ IMAGE = "debian:bookworm-slim"
 WARM_UP_SECONDS = 15
 
 
-def read(pid, file):
+def read_proc(pid, file):
     """Returns a file of /proc/PID, or nothing if the process has exited."""
     try:
         return Path(f"/proc/{pid}/{file}").read_text()
@@ -38,7 +38,7 @@ def read(pid, file):
 
 
 def stat(pid):
-    return read(pid, "stat").rpartition(")")[2].split()
+    return read_proc(pid, "stat").rpartition(")")[2].split()
 
 
 def all_pids():
@@ -60,14 +60,14 @@ def cpu_seconds(pids, with_exited_children):
 
 
 def memory_mib(pids, file, field):
-    return sum(int(kib) for pid in pids for kib in re.findall(rf"(?m)^{field}:\s+(\d+)", read(pid, file))) / 1024
+    return sum(int(kib) for pid in pids for kib in re.findall(rf"(?m)^{field}:\s+(\d+)", read_proc(pid, file))) / 1024
 
 
 def cpu_percent(seconds, process=None, each_second=None):
     """Returns the CPU use of the engine and of a process with its descendants, in percent of one CPU."""
 
     def totals():
-        engine = [pid for pid in all_pids() if read(pid, "comm").strip() in ("dockerd", "containerd")]
+        engine = [pid for pid in all_pids() if read_proc(pid, "comm").strip() in ("dockerd", "containerd")]
         return cpu_seconds(engine, False), cpu_seconds(process_tree(process.pid), True) if process else 0
 
     def wait(seconds):

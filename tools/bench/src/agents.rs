@@ -30,7 +30,7 @@ use crate::systems::aklight::{Aklight, clear_aklight_env};
 use crate::systems::{Durability, SystemDriver as _};
 use crate::usage::{disk_bytes, process_tree};
 
-/// How often each monitoring agent, such as collectd, measures the host.
+/// How often each agent measures the host.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The plugins that collectd loads. `csv` writes the values, and the others measure them. AKLight's

@@ -16,7 +16,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll, ppoll};
 use nix::sys::time::TimeSpec;
 
 /// The size of a page, to which buffers are aligned.
-const PAGE: usize = 4_096;
+const PAGE_BYTES: usize = 4_096;
 
 /// The number of bytes that are collected for one write.
 pub const WRITE_BYTES: usize = 64 << 10;
@@ -30,8 +30,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The size of the buffer for a partly received response, in bytes. This is enough for two records of 64 KiB.
 const PARTIAL_BYTES_MAX: usize = 128 << 10;
 
-/// How long to wait for the response of a server, in milliseconds. After that, the bench treats the server as
-/// hung and gives up, so that an unattended run does not block forever.
+/// How long to wait for the response of a server, in milliseconds. After that, the bench treats the server as hung, so
+/// that an unattended run does not block forever.
 const DEFAULT_TIMEOUT_MS: u16 = 30_000;
 
 /// A connection to a server.
@@ -64,8 +64,8 @@ impl Connection {
     pub fn new(socket: TcpStream) -> io::Result<Self> {
         socket.set_nodelay(true)?;
         socket.set_nonblocking(true)?;
-        let input = vec![0; PARTIAL_BYTES_MAX + READ_BYTES + PAGE];
-        let read_at = PARTIAL_BYTES_MAX + input.as_ptr().align_offset(PAGE);
+        let input = vec![0; PARTIAL_BYTES_MAX + READ_BYTES + PAGE_BYTES];
+        let read_at = PARTIAL_BYTES_MAX + input.as_ptr().align_offset(PAGE_BYTES);
         let mut conn = Self {
             socket,
             out: Vec::new(),
@@ -75,7 +75,7 @@ impl Connection {
             partial_len: 0,
             timeout_ms: DEFAULT_TIMEOUT_MS,
         };
-        conn.out.reserve(2 * WRITE_BYTES + PAGE);
+        conn.out.reserve(2 * WRITE_BYTES + PAGE_BYTES);
         conn.reset_out();
         Ok(conn)
     }
@@ -89,32 +89,32 @@ impl Connection {
     /// # Errors
     /// When the peer has closed.
     pub fn flush(&mut self) -> Result<bool> {
-        let mut any = false;
+        let mut wrote = false;
         while self.sent < self.out.len() {
             match self.socket.write(&self.out[self.sent..]) {
                 Ok(bytes) => {
                     self.sent += bytes;
-                    any = true;
+                    wrote = true;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     self.discard_sent();
-                    return Ok(any);
+                    return Ok(wrote);
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error).context("writing to the peer"),
             }
         }
-        if any {
+        if wrote {
             self.reset_out();
         }
-        Ok(any)
+        Ok(wrote)
     }
 
     /// Reads once from the socket, and returns whether anything was read. `parse` is called with all unparsed
     /// input and with the output buffer for replies. It must return the number of bytes that it has parsed.
     ///
     /// # Errors
-    /// When the peer has closed, or `parse` refuses the input.
+    /// When the peer has closed, or `parse` rejects the input.
     pub fn receive(
         &mut self,
         parse: impl FnOnce(&[u8], &mut Vec<u8>) -> Result<usize>,
@@ -132,15 +132,15 @@ impl Connection {
             }
             Err(error) => return Err(error).context("reading from the peer"),
         };
-        let whole = self.read_at - self.partial_len..self.read_at + received;
-        let consumed = parse(&self.input[whole.clone()], &mut self.out)?;
-        let left = whole.start + consumed..whole.end;
+        let unparsed = self.read_at - self.partial_len..self.read_at + received;
+        let consumed = parse(&self.input[unparsed.clone()], &mut self.out)?;
+        let partial = unparsed.start + consumed..unparsed.end;
         ensure!(
-            left.len() <= PARTIAL_BYTES_MAX,
+            partial.len() <= PARTIAL_BYTES_MAX,
             "a response of more than {PARTIAL_BYTES_MAX} bytes"
         );
-        self.partial_len = left.len();
-        self.input.copy_within(left, self.read_at - self.partial_len);
+        self.partial_len = partial.len();
+        self.input.copy_within(partial, self.read_at - self.partial_len);
         Ok(true)
     }
 
@@ -158,15 +158,15 @@ impl Connection {
         wait_for(&mut [self.poll_fd()], self.timeout_ms)
     }
 
-    /// Sends a request and waits for its response. `done` gets all bytes received so far, and returns the length of the
-    /// response once it is complete.
+    /// Sends a request and waits for its response. `response_len` gets all bytes received so far, and returns the
+    /// length of the response once it is complete.
     ///
     /// # Errors
-    /// When the peer closes the connection or times out, or `done` rejects the response.
+    /// When the peer closes the connection or times out, or `response_len` rejects the response.
     pub fn round_trip(
         &mut self,
         request: &[u8],
-        mut done: impl FnMut(&[u8]) -> Result<Option<usize>>,
+        mut response_len: impl FnMut(&[u8]) -> Result<Option<usize>>,
     ) -> Result<()> {
         self.out.extend_from_slice(request);
         let mut is_complete = false;
@@ -174,7 +174,7 @@ impl Connection {
             self.flush()?;
             self.wait()?;
             self.receive(|bytes, _| {
-                let response = done(bytes)?;
+                let response = response_len(bytes)?;
                 is_complete = response.is_some();
                 Ok(response.unwrap_or(0))
             })?;
@@ -185,7 +185,7 @@ impl Connection {
     // Removes sent bytes from `out`. Without this, `out` would grow without limit if the peer never accepts all of it.
     fn discard_sent(&mut self) {
         if self.sent > SENT_BYTES_MAX {
-            let pad = self.out.as_ptr().align_offset(PAGE);
+            let pad = self.out.as_ptr().align_offset(PAGE_BYTES);
             self.out.drain(pad..self.sent);
             self.sent = pad;
         }
@@ -194,7 +194,7 @@ impl Connection {
     // Empties `out` and pads it, so that the next write begins at a page boundary.
     fn reset_out(&mut self) {
         self.out.clear();
-        let pad = self.out.as_ptr().align_offset(PAGE);
+        let pad = self.out.as_ptr().align_offset(PAGE_BYTES);
         self.out.resize(pad, 0);
         self.sent = pad;
     }
@@ -202,7 +202,7 @@ impl Connection {
 
 /// Returns `true` if the error means that the connection broke. Returns `false` for other errors, such as a
 /// wrong response from the peer.
-pub fn is_broken(error: &anyhow::Error) -> bool {
+pub fn is_io_error(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some()
 }
 

@@ -1,7 +1,7 @@
 //! Measures how long a sync takes on an otherwise idle disk. This is the disk on which the measured
 //! servers store their data.
 //!
-//! A directory on an in-memory file system is refused, because syncs would cost nothing there and all results
+//! A directory on an in-memory file system is rejected, because syncs would cost nothing there and all results
 //! would be wrong.
 
 use std::io::Write as _;
@@ -11,8 +11,8 @@ use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use serde::Serialize;
 
 use crate::clock::now_ns;
-use crate::sender::histogram;
-use crate::workloads::float;
+use crate::sender::new_histogram;
+use crate::workloads::to_f64;
 
 /// The data that is appended to the test file before each measured sync.
 const APPEND: [u8; 4_096] = [b'x'; 4_096];
@@ -40,13 +40,13 @@ pub fn measure() -> Result<SyncLatency> {
         "the temporary directory is in memory, where a sync costs nothing: set TMPDIR to a directory on \
          a disk"
     );
-    let mut latencies = histogram();
+    let mut latencies = new_histogram();
     for _ in 0..APPENDS {
         file.write_all(&APPEND)?;
         let begin_ns = now_ns();
         file.sync_data()?;
         latencies.saturating_record(now_ns() - begin_ns);
     }
-    let at = |quantile| float(latencies.value_at_quantile(quantile)) / 1e3;
-    Ok(SyncLatency { p50_us: at(0.5), p99_us: at(0.99) })
+    let quantile_us = |quantile| to_f64(latencies.value_at_quantile(quantile)) / 1e3;
+    Ok(SyncLatency { p50_us: quantile_us(0.5), p99_us: quantile_us(0.99) })
 }

@@ -65,7 +65,7 @@ impl SseParser {
             let event = &self.text[consumed..][..length];
             let mut lines = event.split(|byte| *byte == b'\n');
             match lines.find_map(|line| line.strip_prefix(b"event: ")) {
-                None => sink(number(event).context("a record that was never sent")?),
+                None => sink(parse_record_number(event).context("a record that was never sent")?),
                 Some(b"hello") => self.is_subscribed = true,
                 Some(b"alive") => {}
                 Some(_) => bail!("the broker sent {}", event.escape_ascii()),
@@ -77,7 +77,7 @@ impl SseParser {
     }
 }
 
-fn number(event: &[u8]) -> Option<u64> {
+fn parse_record_number(event: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"\"data\":\"";
     record_number(&event[memmem::find(event, FIELD)? + FIELD.len()..])
 }
@@ -96,12 +96,12 @@ mod tests {
         assert!(parse_response(b"HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").is_err());
     }
 
-    fn numbers(chunks: &[&str], step: usize) -> Result<Vec<u64>> {
+    fn parse_numbers(chunks: &[&str], step: usize) -> Result<Vec<u64>> {
         let mut input = String::from("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n");
         input.extend(chunks.iter().map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())));
         let (mut events, mut found) = (SseParser::default(), Vec::new());
-        for piece in input.as_bytes().chunks(step) {
-            events.parse(piece, &mut |number| found.push(number))?;
+        for chunk in input.as_bytes().chunks(step) {
+            events.parse(chunk, &mut |number| found.push(number))?;
         }
         assert!(events.is_subscribed);
         Ok(found)
@@ -113,14 +113,15 @@ mod tests {
     fn an_event_may_span_chunks() {
         let second = "00000001\"}\n\nid: 0:2\ndata: {\"data\":\"0000000000000002\"}\n\n";
         for step in [1_000, 7, 1] {
-            let found = numbers(&[HELLO, "id: 0:1\ndata: {\"data\":\"00000000", second], step);
+            let found =
+                parse_numbers(&[HELLO, "id: 0:1\ndata: {\"data\":\"00000000", second], step);
             assert_eq!(found.expect("parsed"), [1, 2]);
         }
     }
 
     #[test]
     fn a_gap_or_the_end_of_a_stream_is_an_error() {
-        assert!(numbers(&[HELLO, "event: gap\ndata: {}\n\n"], 7).is_err());
-        assert!(numbers(&[HELLO, ""], 7).is_err());
+        assert!(parse_numbers(&[HELLO, "event: gap\ndata: {}\n\n"], 7).is_err());
+        assert!(parse_numbers(&[HELLO, ""], 7).is_err());
     }
 }

@@ -77,7 +77,7 @@ impl Load {
         }));
         let tail_bytes = payload_bytes - NUMBER_BYTES;
         let tails_count = (TEXT_BYTES / tail_bytes.max(1)).clamp(1, TAILS_MAX);
-        let tails = text(tail_bytes * tails_count);
+        let tails = generate_text(tail_bytes * tails_count);
         Ok(Self { names, tails, tail_bytes, tails_count: tails_count as u64 })
     }
 
@@ -129,7 +129,8 @@ pub struct RecordEncoder {
 impl RecordEncoder {
     /// Calls `prefix` once with the name of each topic.
     pub fn new(load: &Arc<Load>, shard: LoadShard, prefix: impl Fn(&[u8]) -> Vec<u8>) -> Self {
-        let prefixes = PackedStrings::new((0..load.topics()).map(|at| prefix(load.topic(at))));
+        let prefixes =
+            PackedStrings::new((0..load.topics()).map(|index| prefix(load.topic(index))));
         Self { load: Arc::clone(load), shard, sent: 0, prefixes }
     }
 
@@ -162,15 +163,15 @@ pub fn record_number(payload: &[u8]) -> Option<u64> {
 fn put_number(n: u64, out: &mut Vec<u8>) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut digits = [0; NUMBER_BYTES];
-    for (at, byte) in n.to_be_bytes().into_iter().enumerate() {
-        digits[2 * at] = DIGITS[usize::from(byte >> 4)];
-        digits[2 * at + 1] = DIGITS[usize::from(byte & 15)];
+    for (index, byte) in n.to_be_bytes().into_iter().enumerate() {
+        digits[2 * index] = DIGITS[usize::from(byte >> 4)];
+        digits[2 * index + 1] = DIGITS[usize::from(byte & 15)];
     }
     out.extend_from_slice(&digits);
 }
 
 /// Generates text that looks like metrics, without bytes that any of the protocols would have to escape.
-fn text(bytes: usize) -> Vec<u8> {
+fn generate_text(bytes: usize) -> Vec<u8> {
     const NAMES: [&str; 6] = ["usage", "limit", "throttled", "rss_bytes", "rx", "tx"];
     let mut out = Vec::with_capacity(bytes + 32);
     // The generator is xorshift64. Its seed is fixed, so that every run has the same text. The seed must not

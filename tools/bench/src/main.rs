@@ -6,17 +6,17 @@
 //!
 //! The module `systems` has a small driver for each system. `sender` is the load generator, and `server` runs the
 //! processes that are measured. `workloads` has the measurements, each of which is a row of the report. `report` writes
-//! the report. `counts` counts instructions and allocations under `valgrind`.
+//! the report. `instruction_counts` counts instructions and allocations under `valgrind`.
 #![expect(clippy::disallowed_methods, reason = "measures real processes in real time")]
 
 mod agents;
 mod clock;
 mod connection;
-mod counts;
 mod disk;
 mod http;
+mod instruction_counts;
 mod load;
-mod order;
+mod order_checker;
 mod plan;
 mod port;
 mod programs;
@@ -29,7 +29,7 @@ mod server;
 mod sizes;
 mod stats;
 mod systems;
-mod tail;
+mod tail_latency;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -44,18 +44,18 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 
 use crate::agents::MonitoringAgent;
-use crate::counts::WorkloadCost;
+use crate::instruction_counts::WorkloadCost;
 use crate::load::Load;
 use crate::plan::{SystemSet, run_row};
 use crate::receiver::RecordReceiver;
 use crate::rows::{QUEUE_ROWS, ROWS, ReportRow};
-use crate::sender::{RecordSender, pipelined};
+use crate::sender::{RecordSender, send_pipelined};
 use crate::sizes::WorkloadSizes;
 use crate::systems::aklight::{AckMode, AklightFetcher, AklightPublisher, AklightSubscriber};
 use crate::systems::{Durability, LoadShard, ReadCodec, SystemDriver};
-use crate::tail::TailConfig;
-use crate::workloads::float;
+use crate::tail_latency::TailConfig;
 use crate::workloads::pubsub::PubSubClients;
+use crate::workloads::to_f64;
 
 /// Compare AKLight with similar systems on this host, or put load on a running broker
 #[derive(Parser)]
@@ -129,7 +129,7 @@ struct TailArgs {
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
 
-    /// Number of records a second [default: half of the highest rate, which is measured first]
+    /// Number of records per second [default: half of the highest rate, which is measured first]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
 
@@ -215,8 +215,8 @@ const COUNTED_RECORDS: u64 = 100_000;
 
 fn main() -> Result<()> {
     match Cli::parse().command {
-        Command::Load(args) => load(&args),
-        Command::Instructions(args) => instructions(&args),
+        Command::Load(args) => run_load(&args),
+        Command::Instructions(args) => run_instructions(&args),
         Command::Quick(args) => run(ROWS, &WorkloadSizes::QUICK, &args),
         Command::Full(args) => run(ROWS, &WorkloadSizes::FULL, &args),
         Command::Queue(args) => {
@@ -240,7 +240,7 @@ fn run_tail(args: &TailArgs) -> Result<()> {
     )]
     let seconds = (args.minutes * 60.0) as u64;
     ensure!(seconds >= 10, "the run must last at least ten seconds: --minutes 0.2");
-    let plan = TailConfig {
+    let config = TailConfig {
         seconds,
         rate: args.rate,
         durability: if args.cached { Durability::Cached } else { Durability::Synced },
@@ -250,31 +250,31 @@ fn run_tail(args: &TailArgs) -> Result<()> {
         window: WorkloadSizes::QUICK.window,
     };
     let sync = disk::measure()?;
-    let tail = tail::run(&program, plan)?;
+    let tail = tail_latency::run(&program, config)?;
     report::write_tail(&args.out, &tail, sync)?;
     eprintln!("{}", args.out.join("tail.md").display());
     Ok(())
 }
 
-fn load(args: &LoadArgs) -> Result<()> {
+fn run_load(args: &LoadArgs) -> Result<()> {
     let load = Arc::new(Load::new(args.topics, args.size)?);
     let acks = if args.cumulative { AckMode::Cumulative } else { AckMode::PerRecord };
     let senders = (0..args.connections).map(|first| {
-        let share = LoadShard { first, step: args.connections };
-        let publisher = AklightPublisher::new(&load, share, acks);
+        let shard = LoadShard { first, step: args.connections };
+        let publisher = AklightPublisher::new(&load, shard, acks);
         RecordSender::connect(args.broker, Box::new(publisher))
     });
     let mut senders = senders.collect::<Result<Vec<_>>>()?;
     let reader = |codec: Box<dyn ReadCodec>| RecordReceiver::connect(args.broker, codec);
     if args.follow {
-        let follower = reader(Box::<AklightSubscriber>::default())?;
+        let subscriber = reader(Box::<AklightSubscriber>::default())?;
         let sender = senders.pop().context("there is one connection")?;
-        PubSubClients::new(sender, vec![follower], args.window)?
+        PubSubClients::new(sender, vec![subscriber], args.window)?
             .run(args.records, f64::INFINITY)?;
         println!("the subscriber received each of {} records", args.records);
     } else {
-        let sent = pipelined(&mut senders, args.records, args.window, f64::INFINITY)?;
-        let records = float(sent.records);
+        let sent = send_pipelined(&mut senders, args.records, args.window, f64::INFINITY)?;
+        let records = to_f64(sent.records);
         println!(
             "{:.0} records/s ({} in {:.3} s), client {:.3} µs of CPU per record",
             records / sent.seconds,
@@ -289,7 +289,7 @@ fn load(args: &LoadArgs) -> Result<()> {
     Ok(())
 }
 
-fn instructions(args: &CountArgs) -> Result<()> {
+fn run_instructions(args: &CountArgs) -> Result<()> {
     let costs = measure_costs(args.aklight.as_deref(), args.records, &args.out)?;
     print!("{}", report::costs::table(&costs));
     Ok(())
@@ -297,18 +297,19 @@ fn instructions(args: &CountArgs) -> Result<()> {
 
 fn measure_costs(aklight: Option<&Path>, records: u64, out: &Path) -> Result<Vec<WorkloadCost>> {
     let aklight = programs::aklight(aklight)?;
-    counts::measure(&aklight, records, out, &mut |cost| eprintln!("{cost}"))
+    instruction_counts::measure(&aklight, records, out, &mut |cost| eprintln!("{cost}"))
 }
 
 fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
-    let all = systems::all(&program, args.require_auth);
+    let all_drivers = systems::all(&program, args.require_auth);
     let agents = agents::all(&program);
-    let has_prefix = |name: &str| args.systems.iter().any(|begin| name.starts_with(begin.as_str()));
+    let has_prefix =
+        |name: &str| args.systems.iter().any(|prefix| name.starts_with(prefix.as_str()));
     let has_row = |name: &str| rows.iter().any(|row| row.systems.contains(&name));
     let is_selected = |name: &str| has_row(name) && (args.systems.is_empty() || has_prefix(name));
     let drivers: Vec<&dyn SystemDriver> =
-        all.iter().map(AsRef::as_ref).filter(|driver| is_selected(driver.name())).collect();
+        all_drivers.iter().map(AsRef::as_ref).filter(|driver| is_selected(driver.name())).collect();
     let agents: Vec<&MonitoringAgent> =
         agents.iter().filter(|agent| is_selected(agent.name())).collect();
     let systems = SystemSet { drivers, agents };

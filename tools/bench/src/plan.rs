@@ -58,13 +58,13 @@ pub struct SystemSet<'a> {
 }
 
 /// A measured system, and the work that is repeated with it in each round.
-struct Participant<'a> {
+struct MeasuredSystem<'a> {
     name: &'static str,
     work: Box<dyn FnMut() -> Result<Vec<Measurement>> + 'a>,
     failures: u32,
 }
 
-impl<'a> Participant<'a> {
+impl<'a> MeasuredSystem<'a> {
     fn new(name: &'static str, work: impl FnMut() -> Result<Vec<Measurement>> + 'a) -> Self {
         Self { name, work: Box::new(work), failures: 0 }
     }
@@ -84,36 +84,43 @@ pub fn run_row(
     rounds: u32,
     on_result: &mut dyn FnMut(RoundResult),
 ) -> Result<()> {
-    let mut participants = participants(row, systems, sizes)?;
+    let mut measured = measured_systems(row, systems, sizes)?;
     for round in 0..rounds {
-        participants.retain_mut(|participant| {
+        measured.retain_mut(|system| {
             let begin_ns = now_ns();
-            let result = (participant.work)();
+            let result = (system.work)();
             let seconds = seconds_since(begin_ns);
-            participant.failures += u32::from(result.is_err());
+            system.failures += u32::from(result.is_err());
             let error = result.as_ref().err().map(|error| format!("{error:#}"));
             let measurements = result.unwrap_or_default();
-            let system = participant.name;
-            on_result(RoundResult { row: row.key, system, round, seconds, measurements, error });
-            participant.failures < FAILURES_MAX
+            let system_name = system.name;
+            on_result(RoundResult {
+                row: row.key,
+                system: system_name,
+                round,
+                seconds,
+                measurements,
+                error,
+            });
+            system.failures < FAILURES_MAX
         });
     }
     Ok(())
 }
 
-fn participants<'a>(
+fn measured_systems<'a>(
     row: &'static ReportRow,
     systems: &SystemSet<'a>,
     sizes: &'a WorkloadSizes,
-) -> Result<Vec<Participant<'a>>> {
+) -> Result<Vec<MeasuredSystem<'a>>> {
     let load = Arc::new(Load::new(sizes.topics, sizes.payload_bytes)?);
-    let is_in = |name: &str| row.systems.contains(&name);
+    let is_in_row = |name: &str| row.systems.contains(&name);
     Ok(match row.workload {
         Workload::Servers(work) => {
             let drivers = systems.drivers.iter().copied();
             let drivers =
-                drivers.filter(|driver| is_in(driver.name()) && driver.program().is_some());
-            let participant = |driver: &'a dyn SystemDriver| {
+                drivers.filter(|driver| is_in_row(driver.name()) && driver.program().is_some());
+            let to_system = |driver: &'a dyn SystemDriver| {
                 let load = Arc::clone(&load);
                 let (durability, low_latency) = (row.durability, row.low_latency);
                 let mut ctx = WorkloadContext {
@@ -125,7 +132,7 @@ fn participants<'a>(
                     servers: None,
                     stored: 0,
                 };
-                Participant::new(driver.name(), move || {
+                MeasuredSystem::new(driver.name(), move || {
                     let result = work(&mut ctx);
                     if result.is_err() {
                         // After a failure, the running servers are dropped, so that the next round starts new
@@ -135,16 +142,17 @@ fn participants<'a>(
                     result
                 })
             };
-            drivers.map(participant).collect()
+            drivers.map(to_system).collect()
         }
         Workload::Agents(work) => {
             let agents = systems.agents.iter().copied();
-            let agents = agents.filter(|agent| is_in(agent.name()) && agent.program().is_some());
-            let participant = |agent: &'a MonitoringAgent| {
+            let agents =
+                agents.filter(|agent| is_in_row(agent.name()) && agent.program().is_some());
+            let to_system = |agent: &'a MonitoringAgent| {
                 let mut agent_ctx = AgentContext::new(agent, sizes.agent_seconds);
-                Participant::new(agent.name(), move || work(&mut agent_ctx))
+                MeasuredSystem::new(agent.name(), move || work(&mut agent_ctx))
             };
-            agents.map(participant).collect()
+            agents.map(to_system).collect()
         }
     })
 }

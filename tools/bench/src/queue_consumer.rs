@@ -1,7 +1,7 @@
 //! The worker of the load generator: a connection that receives the messages of a queue and acknowledges them.
 //!
-//! The payloads are numbered from 0. Each message must have the next number, so a message that is lost, repeated or out
-//! of order ends the measurement with an error.
+//! The payloads are numbered from 0. Each message must have the next number, so a message that is lost, duplicated or
+//! out of order ends the measurement with an error.
 
 use std::net::SocketAddr;
 
@@ -14,15 +14,15 @@ use crate::systems::{BATCH_SIZE, WorkerCodec};
 /// A connection that receives and acknowledges messages.
 pub struct QueueConsumer {
     conn: Connection,
-    worker: Box<dyn WorkerCodec>,
+    codec: Box<dyn WorkerCodec>,
     received: u64,
 }
 
 impl QueueConsumer {
-    pub fn connect(address: SocketAddr, worker: Box<dyn WorkerCodec>) -> Result<Self> {
+    pub fn connect(address: SocketAddr, codec: Box<dyn WorkerCodec>) -> Result<Self> {
         let mut conn = Connection::connect(address)?;
-        worker.open(&mut conn)?;
-        Ok(Self { conn, worker, received: 0 })
+        codec.open(&mut conn)?;
+        Ok(Self { conn, codec, received: 0 })
     }
 
     /// Receives and acknowledges `messages` messages in batches. One write acknowledges a batch and requests the next
@@ -35,7 +35,7 @@ impl QueueConsumer {
         while self.received < end {
             self.request(BATCH_SIZE.min(end - self.received))?;
             self.await_messages()?;
-            self.worker.ack(&mut self.conn.out);
+            self.codec.ack(&mut self.conn.out);
         }
         self.await_responses()
     }
@@ -58,7 +58,7 @@ impl QueueConsumer {
     /// # Errors
     /// When the server has closed the connection.
     pub fn request(&mut self, count: u64) -> Result<()> {
-        self.worker.request(count, &mut self.conn.out);
+        self.codec.request(count, &mut self.conn.out);
         self.conn.flush().map(drop)
     }
 
@@ -66,9 +66,9 @@ impl QueueConsumer {
     ///
     /// # Errors
     /// When the server fails, or a message is not the next one.
-    pub fn complete(&mut self) -> Result<()> {
+    pub fn await_and_ack(&mut self) -> Result<()> {
         self.await_messages()?;
-        self.worker.ack(&mut self.conn.out);
+        self.codec.ack(&mut self.conn.out);
         self.await_responses()
     }
 
@@ -80,13 +80,13 @@ impl QueueConsumer {
     }
 
     fn await_responses(&mut self) -> Result<()> {
-        let Self { conn, worker, received } = self;
+        let Self { conn, codec, received } = self;
         conn.flush()?;
-        while !worker.is_idle() {
+        while !codec.is_idle() {
             conn.wait().with_context(|| format!("received {received} messages"))?;
             let mut error = None;
             conn.receive(|bytes, out| {
-                worker.parse(bytes, out, &mut |message| {
+                codec.parse(bytes, out, &mut |message| {
                     let number = record_number(message.payload);
                     if number != Some(*received) && error.is_none() {
                         error = Some(format!(

@@ -36,7 +36,7 @@ impl RecordReceiver {
     }
 
     /// Whether the received records are those numbered `0..records`, each exactly once.
-    pub fn has_each_once(&self, records: u64) -> bool {
+    pub fn received_each_once(&self, records: u64) -> bool {
         self.records == records && self.sum == records * records.saturating_sub(1) / 2
     }
 
@@ -49,7 +49,7 @@ impl RecordReceiver {
     /// next requests and acknowledgements. Returns whether anything was received.
     ///
     /// # Errors
-    /// When the peer refuses something, or sends a record that the bench did not send.
+    /// When the peer rejects a request, or sends a record that the bench did not send.
     pub fn receive(&mut self, sink: &mut dyn FnMut(u64, ReceivedRecord<'_>)) -> Result<bool> {
         let Self { conn, codec, records, sum } = self;
         let mut unknown_payload = None;
@@ -73,7 +73,7 @@ impl RecordReceiver {
     /// records.
     ///
     /// # Errors
-    /// When the peer refuses a request or times out.
+    /// When the peer rejects a request or times out.
     pub fn read_to_end(&mut self, sink: &mut dyn FnMut(u64, ReceivedRecord<'_>)) -> Result<()> {
         while !self.codec.is_finished() {
             if !self.receive(sink)? {
@@ -86,7 +86,7 @@ impl RecordReceiver {
     /// Reads until `records` records have been received in total.
     ///
     /// # Errors
-    /// When the server refuses a request or stops sending.
+    /// When the server rejects a request or stops sending.
     pub fn read_until(&mut self, records: u64) -> Result<()> {
         while self.records < records {
             if !self.receive(&mut |_, _| {})? {

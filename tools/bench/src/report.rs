@@ -7,7 +7,7 @@ mod number;
 mod results;
 mod svg;
 mod table;
-mod tail;
+mod tail_latency;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,12 @@ use anyhow::{Context, Result};
 use results::ResultSet;
 use serde::Serialize;
 
-use crate::counts::WorkloadCost;
 use crate::disk::SyncLatency;
+use crate::instruction_counts::WorkloadCost;
 use crate::plan::{RoundResult, SystemSet};
 use crate::rows;
 use crate::sizes::WorkloadSizes;
-use crate::tail::TailResults;
+use crate::tail_latency::TailResults;
 
 /// All results of a run, stored for later comparisons.
 #[derive(Serialize)]
@@ -73,7 +73,7 @@ pub fn write(
     let systems: Vec<_> = drivers.chain(agents).collect();
     let results = ResultSet::new(outcomes);
     let mut charts = Vec::new();
-    for row in rows::all().filter(|row| results.has(row.key)) {
+    for row in rows::all().filter(|row| results.has_row(row.key)) {
         let is_line = row.key.starts_with("scale-");
         let svg = if is_line {
             Some(line_chart::draw(row, &results))
@@ -95,15 +95,15 @@ pub fn write(
     save(&dir.join("results.json"), &serde_json::to_vec_pretty(&raw)?)
 }
 
-/// Writes the results of the latency measurement over several minutes (`crate::tail`) into a directory, as `tail.md`
+/// Writes the results of the tail latency run into a directory, as `tail.md`
 /// and `tail.svg`.
 ///
 /// # Errors
 /// When the directory cannot be written to.
 pub fn write_tail(dir: &Path, tail: &TailResults, sync: SyncLatency) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-    save(&dir.join("tail.svg"), tail::draw(tail).as_bytes())?;
-    let text = tail::write(tail, &HostInfo::detect(sync), "tail.svg");
+    save(&dir.join("tail.svg"), tail_latency::draw(tail).as_bytes())?;
+    let text = tail_latency::write(tail, &HostInfo::detect(sync), "tail.svg");
     save(&dir.join("tail.md"), text.as_bytes())
 }
 

@@ -15,8 +15,8 @@ use self::GoalTarget::{Absolute, Best, Times};
 use crate::systems::Durability::{self, Cached, Synced};
 use crate::workloads::agent::AgentContext;
 use crate::workloads::{
-    MESSAGE_CPU, Measurement, WorkloadContext, agent, failover, fanout, footprint, ingest, kill,
-    live, queue, readback, scaling, single, slow, sqs, sse,
+    MESSAGE_CPU, Measurement, WorkloadContext, agent, crash_recovery, delivery_latency, failover,
+    fanout, footprint, ingest, queue, readback, round_trip, scaling, slow_subscriber, sqs, sse,
 };
 
 /// A row of the report: one kind of work, which is measured with several systems.
@@ -104,11 +104,11 @@ const CUMULATIVE: &str = "aklight cumulative";
 const ONE_PARTITION: &str = "aklight one partition";
 const MQTT: &str = "aklight mqtt qos 1";
 const KAFKA: &str = "aklight kafka";
-const STREAMS: &str = "redis streams";
-const STREAM: &str = "redis stream";
-const PUBSUB: &str = "redis pub/sub";
+const REDIS_STREAMS: &str = "redis streams";
+const REDIS_STREAM: &str = "redis stream";
+const REDIS_PUBSUB: &str = "redis pub/sub";
 const JETSTREAM: &str = "nats jetstream";
-const CORE: &str = "nats core";
+const NATS_CORE: &str = "nats core";
 const QOS_0: &str = "mosquitto qos 0";
 const QOS_1: &str = "mosquitto qos 1";
 const PRODUCER: &str = "aklight producer";
@@ -116,7 +116,8 @@ const COLLECTD: &str = "collectd";
 const NODE_EXPORTER: &str = "node exporter";
 
 /// The names of the systems that can push records to subscribers.
-const LIVE: &[&str] = &[AKLIGHT, MQTT, KAFKA, STREAM, PUBSUB, JETSTREAM, CORE, QOS_0, QOS_1];
+const PUSH_SYSTEMS: &[&str] =
+    &[AKLIGHT, MQTT, KAFKA, REDIS_STREAM, REDIS_PUBSUB, JETSTREAM, NATS_CORE, QOS_0, QOS_1];
 
 /// Returns the rows of all scenarios, in the order of the report.
 pub fn all() -> impl Iterator<Item = &'static ReportRow> {
@@ -129,60 +130,63 @@ pub const ROWS: &[ReportRow] = &[
         "ingest-synced",
         "ingest, fsync before ACK",
         Synced,
-        &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, STREAMS],
+        &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, REDIS_STREAMS],
         |ctx| ingest::run(ctx, 1),
         &[
-            goal(AKLIGHT, "records", Times(12.0, STREAMS)),
-            // The goal is 3 times the rate of Iggy (another message broker) with fsync. Iggy reaches 6 times
+            goal(AKLIGHT, "records", Times(12.0, REDIS_STREAMS)),
+            // The goal is 3 times the rate of Iggy with fsync. Iggy reaches 6 times
             // the rate of Redis with `appendfsync always`, so the goal is 18 times the rate of Redis.
-            goal(CUMULATIVE, "records", Times(18.0, STREAMS)),
+            goal(CUMULATIVE, "records", Times(18.0, REDIS_STREAMS)),
         ],
     ),
     row(
         "ingest-cached",
         "ingest, page cache",
         Cached,
-        &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
+        &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, REDIS_STREAMS, JETSTREAM, QOS_1],
         |ctx| ingest::run(ctx, 1),
         &[
-            // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy reaches 6.2
-            // times the rate of Redis (`STREAMS`), so the goal is 1.5 × 6.2 = 9.3 times the rate of Redis.
-            goal(AKLIGHT, "records", Times(9.3, STREAMS)),
-            goal(CUMULATIVE, "records", Times(15.0, STREAMS)),
+            // The goal is 1.5 times the rate of Iggy in write-through mode. Iggy reaches 6.2
+            // times the rate of Redis (`REDIS_STREAMS`), so the goal is 1.5 × 6.2 = 9.3 times the rate of Redis.
+            goal(AKLIGHT, "records", Times(9.3, REDIS_STREAMS)),
+            goal(CUMULATIVE, "records", Times(15.0, REDIS_STREAMS)),
         ],
     ),
     row(
         "single-cached",
         "one record in flight, page cache",
         Cached,
-        &[AKLIGHT, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
-        |ctx| single::run(ctx, 1),
+        &[AKLIGHT, MQTT, KAFKA, REDIS_STREAMS, JETSTREAM, QOS_1],
+        |ctx| round_trip::run(ctx, 1),
         &[goal(AKLIGHT, "p50", Best(0.95)), goal(AKLIGHT, "p99", Best(1.0))],
     ),
     row(
         "single-synced",
         "one record in flight, fsync",
         Synced,
-        &[AKLIGHT, STREAMS],
-        |ctx| single::run(ctx, 1),
-        &[goal(AKLIGHT, "p50", Times(1.0, STREAMS)), goal(AKLIGHT, "p99", Times(1.0, STREAMS))],
+        &[AKLIGHT, REDIS_STREAMS],
+        |ctx| round_trip::run(ctx, 1),
+        &[
+            goal(AKLIGHT, "p50", Times(1.0, REDIS_STREAMS)),
+            goal(AKLIGHT, "p99", Times(1.0, REDIS_STREAMS)),
+        ],
     ),
     row(
         "read-all",
         "read everything back",
         Cached,
-        &[AKLIGHT, KAFKA, STREAMS, JETSTREAM],
-        readback::all,
-        // The goal is to be 1.5 times as fast as Iggy, another message broker. With 10,000 records in each poll, Iggy
-        // is 5.1 times as fast as Redis. So the goal is 7.6 times the rate of Redis (`STREAMS`).
-        &[goal(AKLIGHT, "records", Times(7.6, STREAMS))],
+        &[AKLIGHT, KAFKA, REDIS_STREAMS, JETSTREAM],
+        readback::read_all,
+        // The goal is to be 1.5 times as fast as Iggy. With 10,000 records in each poll, Iggy
+        // is 5.1 times as fast as Redis. So the goal is 7.6 times the rate of Redis (`REDIS_STREAMS`).
+        &[goal(AKLIGHT, "records", Times(7.6, REDIS_STREAMS))],
     ),
     row(
         "read-topic",
         "read one topic of 1,000",
         Cached,
-        &[AKLIGHT, STREAMS, JETSTREAM],
-        readback::topic,
+        &[AKLIGHT, REDIS_STREAMS, JETSTREAM],
+        readback::read_topic,
         &[goal(AKLIGHT, "time", Absolute(2.5))],
     ),
     row(
@@ -190,24 +194,27 @@ pub const ROWS: &[ReportRow] = &[
         "read a quarter of the records by wildcard",
         Cached,
         &[AKLIGHT, JETSTREAM],
-        readback::quarter,
+        readback::read_quarter,
         &[goal(AKLIGHT, "records", Times(10.0, JETSTREAM))],
     ),
     row(
         "live",
         "live at 10,000/s",
         Cached,
-        LIVE,
-        live::one_subscriber,
-        &[goal(AKLIGHT, "p50", Times(1.0, PUBSUB)), goal(AKLIGHT, "p99", Times(1.0, PUBSUB))],
+        PUSH_SYSTEMS,
+        delivery_latency::run,
+        &[
+            goal(AKLIGHT, "p50", Times(1.0, REDIS_PUBSUB)),
+            goal(AKLIGHT, "p99", Times(1.0, REDIS_PUBSUB)),
+        ],
     )
     .with_low_latency(),
     row(
         "live-synced",
         "live at 10,000/s, fsync",
         Synced,
-        &[AKLIGHT, STREAM],
-        live::one_subscriber,
+        &[AKLIGHT, REDIS_STREAM],
+        delivery_latency::run,
         &[],
     )
     .with_low_latency(),
@@ -215,15 +222,15 @@ pub const ROWS: &[ReportRow] = &[
         "fanout-10",
         "one producer, 10 subscribers",
         Cached,
-        LIVE,
+        PUSH_SYSTEMS,
         |ctx| fanout::run(ctx, 10),
-        &[goal(AKLIGHT, "deliveries", Times(1.5, PUBSUB))],
+        &[goal(AKLIGHT, "deliveries", Times(1.5, REDIS_PUBSUB))],
     ),
     row(
         "fanout-100",
         "one producer, 100 subscribers",
         Cached,
-        LIVE,
+        PUSH_SYSTEMS,
         |ctx| fanout::run(ctx, 100),
         &[],
     )
@@ -232,38 +239,38 @@ pub const ROWS: &[ReportRow] = &[
         "slow-reader",
         "9 of 10 subscribers, one stops reading",
         Cached,
-        &[AKLIGHT, STREAM, PUBSUB, JETSTREAM, CORE],
-        slow::one_stops,
+        &[AKLIGHT, REDIS_STREAM, REDIS_PUBSUB, JETSTREAM, NATS_CORE],
+        slow_subscriber::run,
         &[],
     ),
     row(
         "footprint",
         "memory, disk, start",
         Cached,
-        &[AKLIGHT, STREAMS, JETSTREAM, QOS_1],
-        footprint::server,
+        &[AKLIGHT, REDIS_STREAMS, JETSTREAM, QOS_1],
+        footprint::run,
         &[
             goal(AKLIGHT, "start", Absolute(15.0)),
             goal(AKLIGHT, "memory idle", Absolute(24.0)),
             goal(AKLIGHT, "memory after", Absolute(32.0)),
-            goal(AKLIGHT, "disk a record", Absolute(132.0)),
-            goal(AKLIGHT, "back after kill", Absolute(30.0)),
+            goal(AKLIGHT, "disk per record", Absolute(132.0)),
+            goal(AKLIGHT, "recovery time", Absolute(30.0)),
         ],
     ),
     row(
         "kill-synced",
         "kill -9 in the middle of ingest, fsync before ACK",
         Synced,
-        &[AKLIGHT, CUMULATIVE, STREAMS],
-        kill::during_ingest,
+        &[AKLIGHT, CUMULATIVE, REDIS_STREAMS],
+        crash_recovery::during_ingest,
         &[goal(AKLIGHT, "lost", Absolute(0.0)), goal(CUMULATIVE, "lost", Absolute(0.0))],
     ),
     row(
         "kill-cached",
         "kill -9 in the middle of ingest, page cache",
         Cached,
-        &[AKLIGHT, CUMULATIVE, STREAMS],
-        kill::during_ingest,
+        &[AKLIGHT, CUMULATIVE, REDIS_STREAMS],
+        crash_recovery::during_ingest,
         &[goal(AKLIGHT, "lost", Absolute(0.0)), goal(CUMULATIVE, "lost", Absolute(0.0))],
     ),
     // In the rows with three brokers, AKLight syncs each record before the acknowledgement. NATS 2.9 cannot do that.
@@ -280,7 +287,7 @@ pub const ROWS: &[ReportRow] = &[
         "three brokers, fsync, one record in flight",
         Synced,
         &[AKLIGHT, JETSTREAM],
-        |ctx| single::run(ctx, 3),
+        |ctx| round_trip::run(ctx, 3),
         &[goal(AKLIGHT, "p50", Times(1.5, JETSTREAM))],
     ),
     row(
@@ -289,7 +296,7 @@ pub const ROWS: &[ReportRow] = &[
         Synced,
         &[ONE_PARTITION, JETSTREAM],
         failover::downtime,
-        &[goal(ONE_PARTITION, "silence", Times(0.2, JETSTREAM))],
+        &[goal(ONE_PARTITION, "downtime", Times(0.2, JETSTREAM))],
     ),
     ReportRow {
         key: "agent",
@@ -311,20 +318,20 @@ pub const ROWS: &[ReportRow] = &[
 ];
 
 /// The names of the systems that have a work queue.
-const QUEUES: &[&str] = &[AKLIGHT, STREAMS, JETSTREAM, "rabbitmq quorum"];
+const QUEUE_SYSTEMS: &[&str] = &[AKLIGHT, REDIS_STREAMS, JETSTREAM, "rabbitmq quorum"];
 
 /// The goals for a cluster. They apply to the total CPU time of all three brokers.
-const CLUSTER: &[Goal] =
-    &[goal(AKLIGHT, "CPU to send", Absolute(5.0)), goal(AKLIGHT, "CPU to finish", Absolute(5.0))];
+const CLUSTER_GOALS: &[Goal] =
+    &[goal(AKLIGHT, "CPU to send", Absolute(5.0)), goal(AKLIGHT, "CPU to ack", Absolute(5.0))];
 
-const MEMORY: &[Goal] = &[
-    goal(AKLIGHT, "a waiting message", Absolute(8.0)),
-    goal(AKLIGHT, "more in flight", Absolute(64.0)),
+const MEMORY_GOALS: &[Goal] = &[
+    goal(AKLIGHT, "per waiting message", Absolute(8.0)),
+    goal(AKLIGHT, "extra per in-flight message", Absolute(64.0)),
 ];
 
 /// The goals for server-sent events. The goal for memory is 128 MiB, which is 134.2 MB.
-const SSE: &[Goal] =
-    &[goal(AKLIGHT, "memory", Absolute(134.2)), goal(AKLIGHT, "CPU an event", Absolute(25.0))];
+const SSE_GOALS: &[Goal] =
+    &[goal(AKLIGHT, "memory", Absolute(134.2)), goal(AKLIGHT, "CPU per event", Absolute(25.0))];
 
 /// The rows of the run `queue`: work queues, server-sent events and SQS. All servers sync before they acknowledge,
 /// except NATS 2.9, which cannot do that.
@@ -333,21 +340,21 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         "queue-send",
         "send",
         Synced,
-        QUEUES,
+        QUEUE_SYSTEMS,
         queue::send,
         &[
-            goal(AKLIGHT, "messages", Times(5.0, STREAMS)),
+            goal(AKLIGHT, "messages", Times(5.0, REDIS_STREAMS)),
             goal(AKLIGHT, MESSAGE_CPU, Absolute(1.0)),
         ],
     ),
     row(
         "queue-receive",
-        "receive and finish",
+        "receive and ack",
         Synced,
-        QUEUES,
+        QUEUE_SYSTEMS,
         queue::receive,
         &[
-            goal(AKLIGHT, "messages", Times(5.0, STREAMS)),
+            goal(AKLIGHT, "messages", Times(5.0, REDIS_STREAMS)),
             goal(AKLIGHT, "messages", Absolute(500_000.0)),
             goal(AKLIGHT, MESSAGE_CPU, Absolute(1.5)),
         ],
@@ -358,7 +365,7 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         Synced,
         &[AKLIGHT],
         |ctx| queue::cluster(ctx, 0),
-        CLUSTER,
+        CLUSTER_GOALS,
     ),
     row(
         "queue-cluster-follower",
@@ -366,15 +373,15 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         Synced,
         &[AKLIGHT],
         |ctx| queue::cluster(ctx, 1),
-        CLUSTER,
+        CLUSTER_GOALS,
     ),
     row(
         "queue-single",
-        "send, receive and finish one at a time",
+        "send, receive and ack one at a time",
         Synced,
-        QUEUES,
-        queue::single,
-        &[goal(AKLIGHT, "p50", Times(0.7, STREAMS))],
+        QUEUE_SYSTEMS,
+        queue::round_trip,
+        &[goal(AKLIGHT, "p50", Times(0.7, REDIS_STREAMS))],
     ),
     row(
         "queue-memory",
@@ -382,7 +389,7 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         Synced,
         &[AKLIGHT],
         |ctx| queue::memory(ctx, false),
-        MEMORY,
+        MEMORY_GOALS,
     ),
     row(
         "queue-memory-groups",
@@ -390,24 +397,24 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         Synced,
         &[AKLIGHT],
         |ctx| queue::memory(ctx, true),
-        MEMORY,
+        MEMORY_GOALS,
     ),
-    row("sse", "SSE clients of one topic", Synced, &[AKLIGHT], |ctx| sse::run(ctx, 1), SSE),
+    row("sse", "SSE clients of one topic", Synced, &[AKLIGHT], |ctx| sse::run(ctx, 1), SSE_GOALS),
     row(
         "sse-topics",
         "SSE clients, a topic each",
         Synced,
         &[AKLIGHT],
         |ctx| sse::run(ctx, ctx.sizes.sse_clients),
-        SSE,
+        SSE_GOALS,
     )
     .full_only(),
     row(
         "sqs",
-        "SQS, ten messages a request",
+        "SQS, ten messages per request",
         Synced,
         &[AKLIGHT],
-        sqs::batches,
-        &[goal(AKLIGHT, "requests a core", Absolute(10_000.0))],
+        sqs::run,
+        &[goal(AKLIGHT, "requests per core", Absolute(10_000.0))],
     ),
 ];

@@ -1,5 +1,5 @@
-//! The load generator: one thread that sends records and reads acknowledgements. The number of
-//! unacknowledged records is limited, and this limit is called the window.
+//! The load generator: one thread that sends records and reads acknowledgements. The window limits the number of
+//! unacknowledged records.
 //!
 //! When the window is full, sending pauses until a quarter of the window is free. Otherwise the bench would
 //! send one record for each acknowledgement that arrives, which no good client does.
@@ -94,7 +94,7 @@ impl RecordSender {
     /// Sends one record and sleeps until it is acknowledged.
     ///
     /// # Errors
-    /// When the peer refuses the record, closes the connection or times out.
+    /// When the peer rejects the record, closes the connection or times out.
     pub fn send_one(&mut self) -> Result<()> {
         self.publish();
         self.conn.flush()?;
@@ -109,7 +109,7 @@ impl RecordSender {
     /// Reads the available responses. Returns whether there were any.
     ///
     /// # Errors
-    /// When the peer refuses a record.
+    /// When the peer rejects a record.
     pub fn receive(&mut self) -> Result<bool> {
         let Self { conn, publisher, acknowledged, sent, .. } = self;
         conn.receive(|bytes, out| {
@@ -141,7 +141,7 @@ impl RecordSender {
     /// most `window` records unacknowledged. Returns whether anything was sent or received.
     ///
     /// # Errors
-    /// When the peer refuses a record, or has closed the connection.
+    /// When the peer rejects a record, or has closed the connection.
     pub fn pump(&mut self, window: u64) -> Result<bool> {
         self.fill(window);
         let flushed = self.conn.flush()?;
@@ -152,12 +152,12 @@ impl RecordSender {
     // or the buffer for one write is full.
     fn fill(&mut self, window: u64) {
         let capacity = window - self.in_flight();
-        let left = self.target - self.sent;
-        self.filling |= capacity >= left.min(window.div_ceil(4));
+        let remaining = self.target - self.sent;
+        self.filling |= capacity >= remaining.min(window.div_ceil(4));
         if !self.filling {
             return;
         }
-        for _ in 0..capacity.min(left) {
+        for _ in 0..capacity.min(remaining) {
             if self.is_buffer_full() {
                 return;
             }
@@ -171,8 +171,8 @@ impl RecordSender {
 /// `seconds_max` passes first.
 ///
 /// # Errors
-/// When a server refuses a record, closes the connection or stops responding.
-pub fn pipelined(
+/// When a server rejects a record, closes the connection or stops responding.
+pub fn send_pipelined(
     senders: &mut [RecordSender],
     records: u64,
     window: u64,
@@ -181,8 +181,8 @@ pub fn pipelined(
     let before: u64 = senders.iter().map(|sender| sender.acknowledged).sum();
     let count = senders.len() as u64;
     ensure!(count > 0 && window > 0, "use at least one connection and a window of 1");
-    for (at, sender) in (0..).zip(senders.iter_mut()) {
-        sender.set_remaining(records / count + u64::from(at < records % count));
+    for (index, sender) in (0..).zip(senders.iter_mut()) {
+        sender.set_remaining(records / count + u64::from(index < records % count));
     }
     let (begin_ns, cpu_before, mut timed_out) = (now_ns(), own_cpu_seconds(), false);
     loop {
@@ -209,7 +209,7 @@ pub fn pipelined(
 }
 
 /// Creates a histogram of nanoseconds with a precision of three digits.
-pub fn histogram() -> Histogram<u64> {
+pub fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1_000, 120_000_000_000, 3).expect("the bounds are valid")
 }
 
@@ -217,12 +217,12 @@ pub fn histogram() -> Histogram<u64> {
 /// histogram of the latencies.
 ///
 /// # Errors
-/// When the server refuses a record, closes the connection or stops responding.
-pub fn one_in_flight(
+/// When the server rejects a record, closes the connection or stops responding.
+pub fn send_sequentially(
     sender: &mut RecordSender,
     seconds: f64,
 ) -> Result<(SendStats, Histogram<u64>)> {
-    let mut latencies = histogram();
+    let mut latencies = new_histogram();
     let (begin_ns, cpu_before) = (now_ns(), own_cpu_seconds());
     while seconds_since(begin_ns) < seconds {
         let sent_ns = now_ns();

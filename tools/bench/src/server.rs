@@ -42,11 +42,11 @@ pub struct ServerGroup<'a> {
     durability: Durability,
     low_latency: bool,
     /// How long the first start of all servers took, in seconds.
-    pub started_seconds: f64,
+    pub startup_seconds: f64,
     dir: TempDir,
     members: Vec<ServerAddresses>,
     children: Vec<Option<Child>>,
-    companions: Vec<Child>,
+    sidecars: Vec<Child>,
     _ports: Vec<ReservedPort>,
 }
 
@@ -75,31 +75,31 @@ impl<'a> ServerGroup<'a> {
         };
         let members = ports.chunks(3).map(member).collect();
         let children = (0..count).map(|_| None).collect();
-        let started_seconds = 0.0;
+        let startup_seconds = 0.0;
         let mut servers = Self {
             driver,
             program,
             durability,
             low_latency,
-            started_seconds,
+            startup_seconds,
             dir,
             members,
             children,
-            companions: Vec::new(),
+            sidecars: Vec::new(),
             _ports: ports,
         };
         let begin_ns = now_ns();
         for number in 0..count {
-            if let Some(command) = driver.companion(servers.members[number]) {
+            if let Some(command) = driver.sidecar(servers.members[number]) {
                 let log = File::create(servers.dir.path().join(format!("companion-{number}.log")))?;
-                servers.companions.push(spawn(command, log).context("starting a companion")?);
+                servers.sidecars.push(spawn(command, log).context("starting a sidecar")?);
             }
             servers.spawn(number)?;
         }
         for number in 0..count {
             servers.await_ready(number)?;
         }
-        servers.started_seconds = seconds_since(begin_ns);
+        servers.startup_seconds = seconds_since(begin_ns);
         driver
             .prepare(servers.address(0), count)
             .with_context(|| format!("preparing {}", driver.name()))?;
@@ -234,7 +234,7 @@ impl<'a> ServerGroup<'a> {
 impl Drop for ServerGroup<'_> {
     fn drop(&mut self) {
         // SIGKILL is safe here, because the data is deleted with its directory anyway.
-        for mut child in self.children.drain(..).flatten().chain(self.companions.drain(..)) {
+        for mut child in self.children.drain(..).flatten().chain(self.sidecars.drain(..)) {
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -23,7 +23,7 @@ pub struct WorkloadSizes {
     pub live_seconds: u64,
     /// How long a subscriber pauses when the effects of a slow subscriber are measured.
     pub slow_seconds: f64,
-    /// How long a monitoring agent (such as collectd) is measured in a round.
+    /// How long a monitoring agent is measured in a round.
     pub agent_seconds: f64,
     /// The number of messages that wait in a queue when their memory is measured.
     pub waiting_messages: u64,

@@ -1,19 +1,18 @@
-//! Computes medians and spreads of measured figures, and ratios between two systems.
+//! Computes the median, minimum and maximum of measured figures, and ratios between two systems.
 //!
 //! A ratio is computed within each round, from two figures that were measured a few seconds apart. The result is the
 //! median of these ratios. This removes the drift of the host's speed, which a ratio of two medians would contain.
 
 /// The median, minimum and maximum of a figure over all rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Spread {
-    /// The middle value, or the mean of the two middle values.
+pub struct RoundSummary {
     pub median: f64,
     pub min: f64,
     pub max: f64,
 }
 
 /// Returns the median, minimum and maximum of `values`, or `None` for an empty list.
-pub fn spread(values: &[f64]) -> Option<Spread> {
+pub fn summarize(values: &[f64]) -> Option<RoundSummary> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let (min, max) = (*sorted.first()?, *sorted.last()?);
@@ -23,7 +22,7 @@ pub fn spread(values: &[f64]) -> Option<Spread> {
     } else {
         f64::midpoint(sorted[middle - 1], sorted[middle])
     };
-    Some(Spread { median, min, max })
+    Some(RoundSummary { median, min, max })
 }
 
 /// Divides each figure in `own` by the figure of the same benchmark round in `other`. Both lists hold pairs of round
@@ -31,7 +30,7 @@ pub fn spread(values: &[f64]) -> Option<Spread> {
 pub fn ratios(own: &[(u32, f64)], other: &[(u32, f64)]) -> Vec<f64> {
     own.iter()
         .filter_map(|(round, value)| {
-            let (_, base) = other.iter().find(|(of, _)| of == round)?;
+            let (_, base) = other.iter().find(|(other_round, _)| other_round == round)?;
             (*base > 0.0).then(|| value / base)
         })
         .collect()
@@ -43,9 +42,12 @@ mod tests {
 
     #[test]
     fn median_of_odd_and_even_counts() {
-        assert_eq!(spread(&[]), None);
-        assert_eq!(spread(&[3.0, 1.0, 9.0]), Some(Spread { median: 3.0, min: 1.0, max: 9.0 }));
-        assert_eq!(spread(&[4.0, 2.0]), Some(Spread { median: 3.0, min: 2.0, max: 4.0 }));
+        assert_eq!(summarize(&[]), None);
+        assert_eq!(
+            summarize(&[3.0, 1.0, 9.0]),
+            Some(RoundSummary { median: 3.0, min: 1.0, max: 9.0 })
+        );
+        assert_eq!(summarize(&[4.0, 2.0]), Some(RoundSummary { median: 3.0, min: 2.0, max: 4.0 }));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! pipelined as the system's best client would pipeline them. The code that starts a system's server is in
 //! the same file as its codec.
 //!
-//! Each method that reads a response fails if the server refuses the request.
+//! Each method that reads a response fails if the server rejects the request.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ pub trait PublishCodec {
     /// expects a reply, appends it to `out`. Returns the number of parsed bytes; the rest is passed again later.
     ///
     /// # Errors
-    /// When the server refuses something, or sends a wrong acknowledgement.
+    /// When the server rejects a request, or sends a wrong acknowledgement.
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, acked: &mut u64) -> Result<usize>;
 
     /// Makes the publisher remember the partition and offset of each record that is acknowledged after this
@@ -95,13 +95,13 @@ pub struct ReceivedRecord<'a> {
     pub payload: &'a [u8],
     /// The bytes that the server sent before the record's payload. [`SystemDriver::parse_position`] can parse the
     /// record's partition, offset and topic from them.
-    pub head: &'a [u8],
+    pub header: &'a [u8],
 }
 
 impl<'a> ReceivedRecord<'a> {
     /// Creates a received record with only a payload, for servers that do not report where a record is stored.
     pub fn from_payload(payload: &'a [u8]) -> Self {
-        Self { payload, head: &[] }
+        Self { payload, header: &[] }
     }
 }
 
@@ -258,7 +258,7 @@ pub trait SystemDriver: Sync {
     fn command(&self, program: &Path, config: &ServerConfig<'_>) -> Result<Command>;
 
     /// Returns the command of a process that must run alongside the server. That process is not measured.
-    fn companion(&self, _own: ServerAddresses) -> Option<Command> {
+    fn sidecar(&self, _own: ServerAddresses) -> Option<Command> {
         None
     }
 
@@ -285,7 +285,7 @@ pub trait SystemDriver: Sync {
 
     /// Parses the bytes before a record's payload, and returns the record's partition, offset and topic.
     /// Returns `None` if the server does not send this information.
-    fn parse_position<'a>(&self, _head: &'a [u8]) -> Option<(RecordPosition, &'a [u8])> {
+    fn parse_position<'a>(&self, _header: &'a [u8]) -> Option<(RecordPosition, &'a [u8])> {
         None
     }
 
@@ -301,11 +301,12 @@ pub trait SystemDriver: Sync {
 
 /// Returns all configurations of all measured systems, AKLight first. Systems whose program is missing are included.
 pub fn all(aklight: &Path, require_auth: bool) -> Vec<Box<dyn SystemDriver>> {
-    let own = |kind| aklight::Aklight { kind, require_auth, ..aklight::Aklight::new(aklight) };
+    let with_mode =
+        |kind| aklight::Aklight { kind, require_auth, ..aklight::Aklight::new(aklight) };
     vec![
-        Box::new(own(aklight::AklightMode::PerRecord)),
-        Box::new(own(aklight::AklightMode::Cumulative)),
-        Box::new(own(aklight::AklightMode::OnePartition)),
+        Box::new(with_mode(aklight::AklightMode::PerRecord)),
+        Box::new(with_mode(aklight::AklightMode::Cumulative)),
+        Box::new(with_mode(aklight::AklightMode::OnePartition)),
         Box::new(listeners::AklightListener::new(aklight, listeners::ListenerProtocol::Mqtt)),
         Box::new(listeners::AklightListener::new(aklight, listeners::ListenerProtocol::Kafka)),
         Box::new(redis::Redis::Streams),

@@ -19,13 +19,13 @@ use crate::load::Load;
 use crate::plan::{RoundResult, SystemSet, run_row};
 use crate::receiver::RecordReceiver;
 use crate::rows;
-use crate::sender::{RecordSender, SendStats, pipelined};
+use crate::sender::{RecordSender, SendStats, send_pipelined};
 use crate::server::ServerGroup;
 use crate::sizes::WorkloadSizes;
 use crate::systems::aklight::{Aklight, AklightMode};
 use crate::systems::listeners::{AklightListener, ListenerProtocol};
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
-use crate::tail::{self, TailConfig};
+use crate::tail_latency::{self, TailConfig};
 
 /// The number of records in each test: several times the limit on unacknowledged records, and few enough for a debug
 /// build of the broker.
@@ -66,17 +66,18 @@ fn aklight(kind: AklightMode) -> Aklight {
 }
 
 /// Runs the benchmark `key` (a row of the report) once against AKLight, and returns the results.
-fn outcomes(key: &str) -> Vec<RoundResult> {
+fn run_once(key: &str) -> Vec<RoundResult> {
     let row = rows::all().find(|row| row.key == key).expect("a row of that name");
-    let (own, cumulative) = (aklight(AklightMode::PerRecord), aklight(AklightMode::Cumulative));
+    let (per_record, cumulative) =
+        (aklight(AklightMode::PerRecord), aklight(AklightMode::Cumulative));
     let agent = MonitoringAgent::Producer(aklight(AklightMode::PerRecord));
     let [mqtt, kafka] = [ListenerProtocol::Mqtt, ListenerProtocol::Kafka]
         .map(|it| AklightListener::new(program(), it));
     let systems =
-        SystemSet { drivers: vec![&own, &cumulative, &mqtt, &kafka], agents: vec![&agent] };
+        SystemSet { drivers: vec![&per_record, &cumulative, &mqtt, &kafka], agents: vec![&agent] };
     let mut outcomes = Vec::new();
     run_row(row, &systems, &SIZES, 1, &mut |outcome| outcomes.push(outcome)).expect("it runs");
-    assert!(!outcomes.is_empty(), "{key} is nothing for AKLight");
+    assert!(!outcomes.is_empty(), "{key} does not measure AKLight");
     for outcome in &outcomes {
         assert_eq!(outcome.error, None, "{key}, {}", outcome.system);
     }
@@ -89,13 +90,14 @@ fn value(outcome: &RoundResult, name: &str) -> f64 {
 }
 
 #[test]
-fn what_is_sent_is_acknowledged_and_read_again() {
+fn sent_records_are_acknowledged_and_read_back() {
     for kind in [AklightMode::PerRecord, AklightMode::Cumulative] {
         let (driver, load) = (aklight(kind), Arc::new(Load::new(8, 100).expect("a load")));
         let servers = ServerGroup::start(&driver, Durability::Synced, false, 1).expect("a broker");
         let publisher = driver.publisher(&load, LoadShard::ALL);
         let sender = RecordSender::connect(servers.address(0), publisher).expect("connected");
-        let sent = pipelined(&mut [sender], RECORDS, 256, f64::INFINITY).expect("acknowledged");
+        let sent =
+            send_pipelined(&mut [sender], RECORDS, 256, f64::INFINITY).expect("acknowledged");
         assert_eq!(sent.records, RECORDS);
         let codec = driver.read_codec(&load, ReadSelection::All).expect("a codec");
         let mut receiver = RecordReceiver::connect(servers.address(0), codec).expect("connected");
@@ -107,72 +109,83 @@ fn what_is_sent_is_acknowledged_and_read_again() {
 
 #[test]
 fn records_are_ingested() {
-    for outcome in outcomes("ingest-cached") {
+    for outcome in run_once("ingest-cached") {
         assert!(value(&outcome, "records") > 0.0);
     }
 }
 
 #[test]
-fn all_and_some_are_read_back() {
+fn the_read_back_workloads_complete() {
     for row in ["read-all", "read-quarter", "read-topic"] {
-        outcomes(row);
+        run_once(row);
     }
 }
 
 #[test]
-fn records_are_followed_live() {
-    let live = &outcomes("live")[0];
+fn delivery_latency_is_measured() {
+    let live = &run_once("live")[0];
     assert!(value(live, "p50") > 0.0 && value(live, "max") >= value(live, "p99"));
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_kills() {
+fn no_acknowledged_record_is_lost_after_sigkill() {
     for row in ["kill-synced", "kill-cached"] {
-        for outcome in outcomes(row) {
-            let of = |name| value(&outcome, name);
-            assert!(of("lost") == 0.0, "{row}, {}: {} lost", outcome.system, of("lost"));
+        for outcome in run_once(row) {
+            let value_of = |name| value(&outcome, name);
+            assert!(
+                value_of("lost") == 0.0,
+                "{row}, {}: {} lost",
+                outcome.system,
+                value_of("lost")
+            );
             // The server is killed three times, and at least 750 more records (a quarter of 3,000) are acknowledged
             // before each kill.
-            assert!(of("acknowledged") >= 2_250.0, "{}", of("acknowledged"));
-            assert!(of("found") >= of("acknowledged") && of("sent") >= of("found"));
+            assert!(value_of("acknowledged") >= 2_250.0, "{}", value_of("acknowledged"));
+            assert!(
+                value_of("found") >= value_of("acknowledged")
+                    && value_of("sent") >= value_of("found")
+            );
         }
     }
 }
 
 #[test]
 fn a_slow_subscriber_catches_up() {
-    let slow = &outcomes("slow-reader")[0];
-    assert!(value(slow, "slow one missed") == 0.0 && value(slow, "slow one cut off") == 0.0);
+    let slow = &run_once("slow-reader")[0];
+    assert!(
+        value(slow, "slow subscriber missed") == 0.0
+            && value(slow, "slow subscriber disconnected") == 0.0
+    );
     assert!(value(slow, "deliveries") > 0.0);
 }
 
 #[test]
 fn the_producer_is_measured_as_an_agent() {
-    let agent = &outcomes("agent")[0];
+    let agent = &run_once("agent")[0];
     assert!(value(agent, "memory, PSS") > 0.1 && value(agent, "CPU") > 0.0);
 }
 
 #[test]
-fn a_queue_delivers_what_was_sent() {
+fn the_queue_workloads_complete() {
     for (row, name) in [
         ("queue-send", "messages"),
         ("queue-receive", "messages"),
-        ("queue-cluster-follower", "finished"),
+        ("queue-cluster-follower", "acked"),
         ("queue-single", "p50"),
         ("queue-memory-groups", "memory"),
     ] {
-        assert!(value(&outcomes(row)[0], name) > 0.0, "{row}");
+        assert!(value(&run_once(row)[0], name) > 0.0, "{row}");
     }
 }
 
 #[test]
-fn every_client_gets_every_event() {
-    assert!(value(&outcomes("sse")[0], "late, p50") > 0.0);
+fn the_sse_workload_completes() {
+    assert!(value(&run_once("sse")[0], "latency, p50") > 0.0);
 }
 
 #[test]
-fn sqs_delivers_what_was_sent() {
-    assert!(value(&outcomes("sqs")[0], "requests a core") > 0.0);
+fn the_sqs_workload_completes() {
+    assert!(value(&run_once("sqs")[0], "requests per core") > 0.0);
 }
 
 #[test]
@@ -186,7 +199,7 @@ fn the_tail_latency_run_receives_every_record() {
         payload_bytes: 100,
         window: 256,
     };
-    let tail = tail::run(program(), config).expect("the run completes");
+    let tail = tail_latency::run(program(), config).expect("the run completes");
     assert_eq!((tail.records, tail.acks.len(), tail.deliveries.len()), (10_000, 10_000, 10_000));
     assert!(tail.pause_seconds == 1 && tail.lag > 0 && !tail.seconds.is_empty());
 }
@@ -212,7 +225,7 @@ fn fake_server(offset: fn(u64) -> u64) -> SocketAddr {
 fn send_to(server: SocketAddr) -> Result<SendStats> {
     let load = Arc::new(Load::new(8, 100)?);
     let publisher = Aklight::new(Path::new("none")).publisher(&load, LoadShard::ALL);
-    pipelined(&mut [RecordSender::connect(server, publisher)?], 1_000, 64, f64::INFINITY)
+    send_pipelined(&mut [RecordSender::connect(server, publisher)?], 1_000, 64, f64::INFINITY)
 }
 
 #[test]
@@ -220,6 +233,6 @@ fn one_wrong_offset_is_an_error() {
     let valid = send_to(fake_server(|index| index)).expect("nothing is wrong");
     assert_eq!(valid.records, 1_000);
     let invalid = send_to(fake_server(|index| if index == 700 { 7 } else { index }));
-    let message = format!("{:#}", invalid.expect_err("offset 7 came twice"));
+    let message = format!("{:#}", invalid.expect_err("offset 7 is a duplicate"));
     assert!(message.contains("offset 7 of partition 0, but 700 was expected"), "{message}");
 }

@@ -25,9 +25,9 @@ impl CpuTime {
             threads_ns: threads_ns(*pid).unwrap_or(0),
             process_ns: process_ns(*pid).unwrap_or(0),
         });
-        times.fold(Self::default(), |sum, one| Self {
-            threads_ns: sum.threads_ns + one.threads_ns,
-            process_ns: sum.process_ns + one.process_ns,
+        times.fold(Self::default(), |sum, time| Self {
+            threads_ns: sum.threads_ns + time.threads_ns,
+            process_ns: sum.process_ns + time.process_ns,
         })
     }
 
@@ -83,9 +83,9 @@ impl MemoryUsage {
         pids.iter().fold(Self::default(), |sum, pid| {
             let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
             Self {
-                resident: sum.resident + kilobytes(&text, "VmRSS:"),
-                peak: sum.peak + kilobytes(&text, "VmHWM:"),
-                anonymous: sum.anonymous + kilobytes(&text, "RssAnon:"),
+                resident: sum.resident + status_field_bytes(&text, "VmRSS:"),
+                peak: sum.peak + status_field_bytes(&text, "VmHWM:"),
+                anonymous: sum.anonymous + status_field_bytes(&text, "RssAnon:"),
             }
         })
     }
@@ -97,7 +97,7 @@ impl MemoryUsage {
 pub fn proportional_bytes(pids: &[u32]) -> u64 {
     let pss_bytes = |pid: &u32| {
         let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
-        kilobytes(&text, "Pss:")
+        status_field_bytes(&text, "Pss:")
     };
     pids.iter().map(pss_bytes).sum()
 }
@@ -107,10 +107,10 @@ pub fn process_tree(root: u32) -> Vec<u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().filter_map(Result::ok);
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let parents: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent(pid)?))).collect();
-    let (mut found, mut at) = (vec![root], 0);
-    while let Some(current) = found.get(at).copied() {
+    let (mut found, mut index) = (vec![root], 0);
+    while let Some(current) = found.get(index).copied() {
         found.extend(parents.iter().filter(|(_, parent)| *parent == current).map(|(pid, _)| *pid));
-        at += 1;
+        index += 1;
     }
     found
 }
@@ -120,7 +120,7 @@ fn parent(pid: u32) -> Option<u32> {
     text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
-fn kilobytes(status: &str, name: &str) -> u64 {
+fn status_field_bytes(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(first_number).unwrap_or(0) * 1_024
 }

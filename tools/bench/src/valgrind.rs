@@ -58,16 +58,16 @@ impl ValgrindTool {
     /// When the log contains no count.
     pub fn total(self, log: &Path) -> Result<u64> {
         let text = fs::read_to_string(log).with_context(|| format!("reading {}", log.display()))?;
-        let total = self.find(&text);
+        let total = self.parse_total(&text);
         total.with_context(|| format!("valgrind reported no count; its output:\n{text}"))
     }
 
-    fn find(self, text: &str) -> Option<u64> {
-        let mark = match self {
+    fn parse_total(self, text: &str) -> Option<u64> {
+        let label = match self {
             Self::Instructions => "Collected : ",
             Self::Allocations => "total heap usage: ",
         };
-        let rest = text.lines().find_map(|line| Some(line.split_once(mark)?.1))?;
+        let rest = text.lines().find_map(|line| Some(line.split_once(label)?.1))?;
         rest.split(' ').next()?.replace(',', "").parse().ok()
     }
 }
@@ -86,9 +86,9 @@ mod tests {
     #[test]
     fn valgrind_output_is_parsed() {
         let instructions = "==7== Events    : Ir\n==7== Collected : 123456789\n";
-        assert_eq!(ValgrindTool::Instructions.find(instructions), Some(123_456_789));
+        assert_eq!(ValgrindTool::Instructions.parse_total(instructions), Some(123_456_789));
         let heap = "==7==   total heap usage: 1,027 allocs, 1,020 frees, 9,876 bytes allocated\n";
-        assert_eq!(ValgrindTool::Allocations.find(heap), Some(1_027));
-        assert_eq!(ValgrindTool::Allocations.find(instructions), None);
+        assert_eq!(ValgrindTool::Allocations.parse_total(heap), Some(1_027));
+        assert_eq!(ValgrindTool::Allocations.parse_total(instructions), None);
     }
 }

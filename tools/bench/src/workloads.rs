@@ -4,18 +4,18 @@
 //! A workload returns the figures of one round. It fails if the measured system fails or loses a record.
 
 pub mod agent;
+pub mod crash_recovery;
+pub mod delivery_latency;
 pub mod failover;
 pub mod fanout;
 pub mod footprint;
 pub mod ingest;
-pub mod kill;
-pub mod live;
 pub mod pubsub;
 pub mod queue;
 pub mod readback;
+pub mod round_trip;
 pub mod scaling;
-pub mod single;
-pub mod slow;
+pub mod slow_subscriber;
 pub mod sqs;
 pub mod sse;
 
@@ -71,7 +71,7 @@ impl Unit {
 
     /// Whether a figure meets its goal.
     pub fn meets_goal(self, value: f64, goal: f64) -> bool {
-        if self.more_is_better() { value >= goal } else { value <= goal }
+        if self.higher_is_better() { value >= goal } else { value <= goal }
     }
 
     /// Whether two systems can be compared by the ratio of their figures in this unit.
@@ -85,7 +85,7 @@ impl Unit {
         !matches!(self, Self::Lost | Self::Records | Self::Times)
     }
 
-    pub fn more_is_better(self) -> bool {
+    pub fn higher_is_better(self) -> bool {
         self == Self::PerSecond
     }
 }
@@ -103,14 +103,14 @@ pub fn measure(name: &'static str, value: f64, unit: Unit) -> Measurement {
 }
 
 pub fn megabytes(name: &'static str, bytes: u64) -> Measurement {
-    measure(name, float(bytes) / 1e6, Unit::Megabytes)
+    measure(name, to_f64(bytes) / 1e6, Unit::Megabytes)
 }
 
-pub const SERVER_CPU: &str = "server CPU a record";
-pub const CLIENT_CPU: &str = "client CPU a record";
+pub const SERVER_CPU: &str = "server CPU per record";
+pub const CLIENT_CPU: &str = "client CPU per record";
 /// The name of the figure for the server's CPU time per message. Rows that have a goal for this time use this
 /// name, so that the report shows the figure on a line of its own.
-pub const MESSAGE_CPU: &str = "CPU a message";
+pub const MESSAGE_CPU: &str = "CPU per message";
 pub const PEAK_MEMORY: &str = "peak memory";
 
 /// The state of one system during one measurement (a row of the report). It is kept between the rounds of the
@@ -152,7 +152,7 @@ impl<'a> WorkloadContext<'a> {
 /// Returns three figures: the server's CPU time per record (counted since `before`), the client's
 /// CPU time per record, and the server's peak memory.
 pub fn costs(servers: &ServerGroup<'_>, before: &CpuTime, sent: &SendStats) -> [Measurement; 3] {
-    let records = float(sent.records).max(1.0);
+    let records = to_f64(sent.records).max(1.0);
     let server = servers.cpu().seconds_since(before);
     [
         measure(SERVER_CPU, server * 1e6 / records, Unit::Micros),
@@ -164,11 +164,11 @@ pub fn costs(servers: &ServerGroup<'_>, before: &CpuTime, sent: &SendStats) -> [
 /// Returns the 50th, 99th and 99.9th percentile of a histogram of nanoseconds.
 pub fn percentiles(latencies: &hdrhistogram::Histogram<u64>) -> [Measurement; 3] {
     [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)].map(|(name, quantile)| {
-        measure(name, float(latencies.value_at_quantile(quantile)) / 1e3, Unit::Micros)
+        measure(name, to_f64(latencies.value_at_quantile(quantile)) / 1e3, Unit::Micros)
     })
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts of a run are far below 2^53")]
-pub fn float(count: u64) -> f64 {
+pub fn to_f64(count: u64) -> f64 {
     count as f64
 }

@@ -24,12 +24,11 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 pub struct TestBroker {
     pub id: BrokerId,
     /// The directory of the broker. If the broker has a disk of its own, the disk is mounted here.
-    pub home: PathBuf,
-    /// The directory for the data of the broker, inside `home`.
-    pub data: PathBuf,
-    /// The address for the line protocol.
-    pub line: SocketAddr,
-    pub http: SocketAddr,
+    pub dir: PathBuf,
+    /// The directory for the data of the broker, inside `dir`.
+    pub data_dir: PathBuf,
+    pub line_address: SocketAddr,
+    pub http_address: SocketAddr,
     pub process: ChildProcess,
 }
 
@@ -44,10 +43,10 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
         (1..).zip(&peer_addresses).map(|(id, peer)| format!("{id}@{peer}")).collect();
     let mut brokers = Vec::new();
     for (id, peer) in (1_u64..).zip(&peer_addresses) {
-        let home = dir.join(format!("broker{id}"));
-        fs::create_dir_all(&home)
-            .with_context(|| format!("{} cannot be created", home.display()))?;
-        let data = home.join("data");
+        let broker_dir = dir.join(format!("broker{id}"));
+        fs::create_dir_all(&broker_dir)
+            .with_context(|| format!("{} cannot be created", broker_dir.display()))?;
+        let data = broker_dir.join("data");
         let port = ports::reserve_with_offsets(&[HTTP_PORT_OFFSET]).context("no port is free")?;
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let (line, http) = (local(port), local(port + HTTP_PORT_OFFSET));
@@ -65,14 +64,21 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
             args.push("--allow-faults".to_owned());
         }
         let process = ChildProcess::new(dir, format!("broker{id}"), None, args);
-        brokers.push(TestBroker { id: BrokerId(id), home, data, line, http, process });
+        brokers.push(TestBroker {
+            id: BrokerId(id),
+            dir: broker_dir,
+            data_dir: data,
+            line_address: line,
+            http_address: http,
+            process,
+        });
     }
     Ok(brokers)
 }
 
 impl TestBroker {
     pub fn disk_bytes(&self) -> u64 {
-        disk_bytes(&self.data)
+        disk_bytes(&self.data_dir)
     }
 }
 

@@ -1,5 +1,4 @@
-//! Sends records with AKLight's own client, [`Producer`], which switches to another broker
-//! automatically.
+//! Sends records with AKLight's own client, [`Producer`], which fails over automatically.
 //!
 //! The producers in `producers.rs` use the protocol directly, so that the oracle sees every reply. They do not test the
 //! client library that real programs use, so this module does. The library must neither lose nor duplicate a record.
@@ -23,7 +22,7 @@ use super::context::{ChaosContext, RunStage};
 use super::producers::{encode_fields, random_key, random_topic};
 use super::recorder::SendAttempt;
 
-/// The interval at which the producer sends the records that are due.
+/// The interval at which the producer sends the next records.
 const TICK: Duration = Duration::from_millis(20);
 
 /// The maximum number of records in flight. The producers in `producers.rs` have the same limit.
@@ -65,16 +64,16 @@ async fn produce(
     let mut rng = SmallRng::seed_from_u64(context.seed ^ u64::from(number) << 32);
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut due = 0.0;
+    let mut send_budget = 0.0;
     while !(context.has_reached(RunStage::Draining) && in_flight.is_empty()) {
         tokio::select! {
             _ = tick.tick() => {
-                due += records_per_second * TICK.as_secs_f64();
-                while due >= 1.0 {
-                    due -= 1.0;
+                send_budget += records_per_second * TICK.as_secs_f64();
+                while send_budget >= 1.0 {
+                    send_budget -= 1.0;
                     if in_flight.len() < IN_FLIGHT_MAX && !context.has_reached(RunStage::Draining) {
-                        let (record, receipt) = send(context, producer, number, &mut rng).await;
-                        in_flight.spawn(record_outcome(context.clone(), record, receipt));
+                        let (record, delivery) = send(context, producer, number, &mut rng).await;
+                        in_flight.spawn(record_outcome(context.clone(), record, delivery));
                     }
                 }
             }
@@ -94,12 +93,12 @@ async fn send(
     let connection = context.recorder.next_connection_id();
     let record = context.recorder.record_send(SendAttempt { connection, key, topic, sequence });
     let (key, payload) = encode_fields(key, record);
-    let receipt = producer.enqueue(&context.recorder.topic(topic), &key, &payload).await;
-    (record, receipt)
+    let delivery = producer.enqueue(&context.recorder.topic(topic), &key, &payload).await;
+    (record, delivery)
 }
 
-async fn record_outcome(context: ChaosContext, record: RecordId, receipt: DeliveryHandle) {
-    let outcome = match receipt.wait().await {
+async fn record_outcome(context: ChaosContext, record: RecordId, delivery: DeliveryHandle) {
+    let outcome = match delivery.wait().await {
         Ok(metadata) => ProduceOutcome::Acked(metadata.partition, metadata.offset),
         Err(error) if error.is_retryable() => return,
         Err(error) => {

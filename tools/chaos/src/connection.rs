@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long opening a connection may take. The limit is short, because on loopback and in a container's
+/// The connect timeout. It is short, because on loopback and in a container's
 /// network a connection opens at once or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,8 +35,7 @@ pub struct LineConnection {
 }
 
 impl LineConnection {
-    /// Connects to a broker. The connection is given up if the broker is silent for `reply_timeout` while a reply is
-    /// expected.
+    /// Connects to a broker. The connection fails if a reply takes longer than `reply_timeout`.
     ///
     /// # Errors
     /// The reason why there is no connection, as readable text.
@@ -85,7 +84,7 @@ impl LineConnection {
         }
     }
 
-    /// Reads from or writes to the socket once. Safe to be cancelled.
+    /// Reads from or writes to the socket once. Cancel safe.
     ///
     /// # Errors
     /// The reason why the connection was lost.
@@ -105,10 +104,10 @@ impl LineConnection {
         Ok(())
     }
 
-    /// Checks whether a reply is overdue. Must be called regularly while a reply is expected.
+    /// Checks the reply timeout. Must be called regularly while a reply is expected.
     ///
     /// # Errors
-    /// When the reply is overdue.
+    /// When the timeout has expired.
     pub fn check_timeout(&self) -> Result<(), String> {
         let waited_ms = self.clock.monotonic_ms().saturating_sub(self.last_activity_ms);
         if waited_ms >= self.timeout_ms {
@@ -120,7 +119,7 @@ impl LineConnection {
     /// Sends a command and passes each line of the reply to `on_reply`, until `on_reply` returns true.
     ///
     /// # Errors
-    /// When the connection is lost or silent, or when the broker does not follow the protocol.
+    /// When the connection is lost or times out, or when the broker does not follow the protocol.
     pub async fn request(
         &mut self,
         command: &Command<'_>,
@@ -164,20 +163,20 @@ impl LineConnection {
     /// Requests the first offset, the end offset and the leader of each partition.
     ///
     /// # Errors
-    /// Fails in the same cases as [`LineConnection::request`], or when the broker refuses the request.
+    /// Fails in the same cases as [`LineConnection::request`], or when the broker rejects the request.
     pub async fn partitions(&mut self) -> Result<Vec<PartitionInfo>, String> {
-        let mut found = Vec::new();
+        let mut partitions = Vec::new();
         self.request(&Command::Cluster, |reply| match reply {
             Reply::Broker { .. } => Ok(false),
             Reply::Partition { id, leader, start, end } => {
-                found.push(PartitionInfo { id, leader, start, end });
+                partitions.push(PartitionInfo { id, leader, start, end });
                 Ok(false)
             }
             Reply::End { .. } => Ok(true),
             other => Err(format!("unexpected reply to CLUSTER: {other:?}")),
         })
         .await?;
-        Ok(found)
+        Ok(partitions)
     }
 }
 

@@ -30,13 +30,13 @@ const SESSION_MS: std::ops::Range<u64> = 2_000..20_000;
 const REPLY_TIMEOUT_MS: std::ops::Range<u64> = 3_000..10_000;
 
 /// The longest pause between two connections.
-const PAUSE_MS_MAX: u64 = 500;
+const RECONNECT_DELAY_MS_MAX: u64 = 500;
 
 /// How often a consumer checks whether it must acknowledge records or close its connection.
 const TICK: Duration = Duration::from_millis(50);
 
 /// The token that is sent with every PING. One token is enough, because a connection never has more than
-/// one unanswered PING.
+/// one outstanding PING.
 const TOKEN: &[u8] = b"acks";
 
 /// For each partition, the highest offset that a consumer has received.
@@ -48,7 +48,7 @@ pub struct ConsumerTask {
     number: u32,
     topics: TopicSet,
     /// How long the consumer collects records before it acknowledges them.
-    acks_every_ms: std::ops::Range<u64>,
+    ack_interval_ms: std::ops::Range<u64>,
     rng: SmallRng,
     broker: usize,
     progress: watch::Sender<ConsumedOffsets>,
@@ -71,12 +71,12 @@ impl ConsumerTask {
         context: ChaosContext,
         number: u32,
         topics: TopicSet,
-        acks_every_ms: std::ops::Range<u64>,
+        ack_interval_ms: std::ops::Range<u64>,
     ) -> (Self, watch::Receiver<ConsumedOffsets>) {
         let rng = SmallRng::seed_from_u64(context.seed ^ u64::from(number) << 40);
         let broker = usize::try_from(number).unwrap_or(0) % context.addresses.len();
         let (progress, receiver) = watch::channel(ConsumedOffsets::new());
-        (Self { context, number, topics, acks_every_ms, rng, broker, progress }, receiver)
+        (Self { context, number, topics, ack_interval_ms, rng, broker, progress }, receiver)
     }
 
     /// Connects to one broker after another until the run is over.
@@ -94,7 +94,7 @@ impl ConsumerTask {
                 tracing::debug!(consumer = self.number, %reason, "the connection ended");
             }
             self.broker = (self.broker + 1) % self.context.addresses.len();
-            sleep(Duration::from_millis(self.rng.random_range(0..PAUSE_MS_MAX))).await;
+            sleep(Duration::from_millis(self.rng.random_range(0..RECONNECT_DELAY_MS_MAX))).await;
         }
     }
 
@@ -108,7 +108,7 @@ impl ConsumerTask {
         conn.enqueue(&Command::Subscribe { pattern: pattern.as_str() });
         let mut session = ConsumerSession::default();
         let mut tick = interval(TICK);
-        let mut acks_at_ms = 0;
+        let mut next_ack_ms = 0;
         loop {
             while let Some(line) = conn.next_line()? {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
@@ -123,9 +123,9 @@ impl ConsumerTask {
                     }
                     if session.acks_in_flight.is_some() || !session.subscribed {
                         conn.check_timeout()?;
-                    } else if now_ms >= acks_at_ms {
+                    } else if now_ms >= next_ack_ms {
                         self.acknowledge(&mut conn, &mut session);
-                        acks_at_ms = now_ms + self.rng.random_range(self.acks_every_ms.clone());
+                        next_ack_ms = now_ms + self.rng.random_range(self.ack_interval_ms.clone());
                     }
                 }
             }
@@ -148,12 +148,14 @@ impl ConsumerTask {
 
     fn handle_reply(&self, reply: &Reply<'_>, session: &mut ConsumerSession) -> Result<(), String> {
         let (recorder, consumer) = (&self.context.recorder, self.number);
-        if let (Some(seen), Reply::Message { topic, .. }) = (recorder.parse_record(reply), reply) {
-            recorder.observe(&Event::Delivered { consumer, seen });
-            session.unacked.insert(seen.partition, ((*topic).to_owned(), seen.offset));
+        if let (Some(observed), Reply::Message { topic, .. }) =
+            (recorder.parse_record(reply), reply)
+        {
+            recorder.observe(&Event::Delivered { consumer, observed });
+            session.unacked.insert(observed.partition, ((*topic).to_owned(), observed.offset));
             self.progress.send_modify(|progress| {
-                let highest = progress.entry(seen.partition).or_insert(seen.offset);
-                *highest = (*highest).max(seen.offset);
+                let highest = progress.entry(observed.partition).or_insert(observed.offset);
+                *highest = (*highest).max(observed.offset);
             });
             return Ok(());
         }
@@ -164,7 +166,7 @@ impl ConsumerTask {
                     recorder.observe(&Event::Confirmed { consumer, partition, upto });
                 }
             }
-            // The broker has refused an acknowledgement or the subscription with a temporary error. The consumer
+            // The broker has rejected an acknowledgement or the subscription with a temporary error. The consumer
             // tries again on its next connection.
             Reply::Err(error) if error.code.is_retryable() => return Err(error.to_string()),
             Reply::Err(error) => {

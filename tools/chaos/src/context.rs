@@ -58,6 +58,6 @@ impl ChaosContext {
     /// Waits until the run has reached the stage.
     pub async fn wait_for(&mut self, stage: RunStage) {
         // An error means that the channel's sender was dropped, which happens only after the run is over.
-        let _ = self.stage.wait_for(|now| *now >= stage).await;
+        let _ = self.stage.wait_for(|current| *current >= stage).await;
     }
 }

@@ -1,10 +1,10 @@
-//! Ends a run of `aklight-chaos`. This module first waits until the repaired cluster has settled: all
+//! Ends a run of `aklight-chaos`. This module first waits until the healed cluster has converged: all
 //! clients are served, and all brokers hold the same records. It then reads these records, and compares
 //! them with the replies that clients received.
 //!
 //! ```text
 //!  healed ─► producers get their last replies ─► a new record in each partition ─► consumers reach it
-//!         ─► all brokers report the same end offsets ─► settled ─► every broker is read from start to end
+//!         ─► all brokers report the same end offsets ─► converged ─► every broker is read from start to end
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::connection::{LineConnection, parse_ack};
 use super::consumers::ConsumedOffsets;
 use super::context::{ChaosContext, RunStage};
 use super::producers::encode_fields;
-use super::recorder::{SETTLE_MAX_S, SendAttempt, TopicSet};
+use super::recorder::{CONVERGENCE_TIMEOUT_S, SendAttempt, TopicSet};
 use super::report::Timeline;
 
 /// How long a broker may take to respond while no fault is active.
@@ -41,7 +41,7 @@ pub type ConsumerProgress = (TopicSet, watch::Receiver<ConsumedOffsets>);
 
 /// Called after all faults have ended. Waits until the cluster has responded to all clients and all brokers report the
 /// same end offsets. Reports an error if this takes too long.
-pub async fn settle(
+pub async fn wait_for_convergence(
     context: &ChaosContext,
     stage: &watch::Sender<RunStage>,
     producers: &mut JoinSet<()>,
@@ -54,7 +54,7 @@ pub async fn settle(
     let steps = async {
         while producers.join_next().await.is_some() {}
         "acknowledgements of new records".clone_into(&mut waiting_for);
-        let probes = probe(context).await;
+        let probes = write_probes(context).await;
         "consumers to catch up".clone_into(&mut waiting_for);
         for (topics, progress) in consumers {
             wait_for_catch_up(*topics, progress.clone(), &probes).await;
@@ -65,9 +65,10 @@ pub async fn settle(
         }
         context.recorder.observe(&Event::Converged { at_us: context.clock.monotonic_us() });
     };
-    let settled = timeout(Duration::from_secs(SETTLE_MAX_S), steps).await;
-    if settled.is_err() {
-        let text = format!("{SETTLE_MAX_S} s after the repair: still waiting for {waiting_for}");
+    let converged = timeout(Duration::from_secs(CONVERGENCE_TIMEOUT_S), steps).await;
+    if converged.is_err() {
+        let text =
+            format!("{CONVERGENCE_TIMEOUT_S} s after the repair: still waiting for {waiting_for}");
         timeline.event(&text);
         context.recorder.record_error(text);
     }
@@ -76,13 +77,13 @@ pub async fn settle(
 
 type ProbeOffsets = BTreeMap<(PartitionId, bool), Offset>;
 
-/// Appends two marker records (probes) to each partition, and returns their offsets. One has an even-numbered topic and
+/// Appends two probe records to each partition, and returns their offsets. One has an even-numbered topic and
 /// one an odd-numbered topic, because a consumer may subscribe to only one of these two sets.
-async fn probe(context: &ChaosContext) -> ProbeOffsets {
+async fn write_probes(context: &ChaosContext) -> ProbeOffsets {
     let mut probes = ProbeOffsets::new();
     let mut broker = 0;
     loop {
-        match probe_at(context, broker, &mut probes).await {
+        match write_probes_at(context, broker, &mut probes).await {
             Ok(()) => return probes,
             Err(reason) => tracing::debug!(%reason, "the probe failed, trying the next broker"),
         }
@@ -91,7 +92,7 @@ async fn probe(context: &ChaosContext) -> ProbeOffsets {
     }
 }
 
-async fn probe_at(
+async fn write_probes_at(
     context: &ChaosContext,
     broker: usize,
     probes: &mut ProbeOffsets,
@@ -121,7 +122,7 @@ async fn probe_at(
     Ok(())
 }
 
-/// Waits until a consumer has received the marker records (probes) that were written to its topics at the end of the
+/// Waits until a consumer has received the probe records that were written to its topics at the end of the
 /// run. The consumer has then also received all earlier records.
 async fn wait_for_catch_up(
     topics: TopicSet,
@@ -129,27 +130,26 @@ async fn wait_for_catch_up(
     probes: &ProbeOffsets,
 ) {
     let has_caught_up = |progress: &ConsumedOffsets| {
-        probes
-            .iter()
-            .filter(|((_, odd), _)| topics.contains(u16::from(*odd)))
-            .all(|((partition, _), probe)| progress.get(partition).is_some_and(|at| at >= probe))
+        probes.iter().filter(|((_, odd), _)| topics.contains(u16::from(*odd))).all(
+            |((partition, _), probe)| progress.get(partition).is_some_and(|offset| offset >= probe),
+        )
     };
     // An error means that the consumer has ended. The consumer reports the reason itself.
     let _ = progress.wait_for(has_caught_up).await;
 }
 
 async fn end_offsets_agree(context: &ChaosContext) -> bool {
-    let mut all: Vec<Vec<(PartitionId, Offset)>> = Vec::new();
+    let mut end_offsets: Vec<Vec<(PartitionId, Offset)>> = Vec::new();
     for address in context.addresses.iter() {
         match partitions(context, address).await {
-            Ok(found) => all.push(found.iter().map(|p| (p.id, p.end)).collect()),
+            Ok(found) => end_offsets.push(found.iter().map(|p| (p.id, p.end)).collect()),
             Err(reason) => {
                 tracing::debug!(%reason, "a broker did not report where its partitions end");
                 return false;
             }
         }
     }
-    all.windows(2).all(|pair| pair[0] == pair[1])
+    end_offsets.windows(2).all(|pair| pair[0] == pair[1])
 }
 
 async fn partitions(context: &ChaosContext, address: &str) -> Result<Vec<PartitionInfo>, String> {
@@ -159,7 +159,7 @@ async fn partitions(context: &ChaosContext, address: &str) -> Result<Vec<Partiti
 /// Reads every replica of every partition, and reports the records to the oracle, which compares them with the
 /// replies that clients received. Returns the number of records that each broker holds.
 pub async fn read_replicas(context: &ChaosContext) -> Vec<u64> {
-    let mut all = Vec::new();
+    let mut counts = Vec::new();
     for (n, address) in context.addresses.iter().enumerate() {
         let broker = BrokerId(n as u64 + 1);
         let mut records = 0;
@@ -167,9 +167,9 @@ pub async fn read_replicas(context: &ChaosContext) -> Vec<u64> {
             let text = format!("broker{broker} cannot be read at the end: {reason}");
             context.recorder.record_error(text);
         }
-        all.push(records);
+        counts.push(records);
     }
-    all
+    counts
 }
 
 async fn read_replica(
@@ -180,16 +180,18 @@ async fn read_replica(
 ) -> Result<(), String> {
     let mut conn = LineConnection::open(address, REPLY_TIMEOUT, &context.clock).await?;
     for PartitionInfo { id, start, end, .. } in conn.partitions().await? {
-        let (mut all, end) = fetch(context, &mut conn, "#", id, start..end).await?;
+        let (mut fetched, end) = fetch(context, &mut conn, "#", id, start..end).await?;
         // The pattern `#` does not match the topics of queues.
         let (queue_records, _) = fetch(context, &mut conn, "$queue/#", id, start..end).await?;
         if !queue_records.is_empty() {
-            all.extend(queue_records.into_iter().filter(|seen| seen.offset < end));
-            all.sort_by_key(|seen| seen.offset);
+            fetched.extend(queue_records.into_iter().filter(|observed| observed.offset < end));
+            fetched.sort_by_key(|observed| observed.offset);
         }
-        *records += all.len() as u64;
+        *records += fetched.len() as u64;
         context.recorder.observe(&Event::ReplicaStart { broker, partition: id, start });
-        all.into_iter().for_each(|seen| context.recorder.observe(&Event::Stored { broker, seen }));
+        fetched
+            .into_iter()
+            .for_each(|observed| context.recorder.observe(&Event::Stored { broker, observed }));
         context.recorder.observe(&Event::ReplicaEnd { broker, partition: id, end });
     }
     Ok(())
@@ -204,14 +206,14 @@ async fn fetch(
     id: PartitionId,
     offsets: Range<Offset>,
 ) -> Result<(Vec<ObservedRecord>, Offset), String> {
-    let (mut all, mut at) = (Vec::new(), offsets.start);
-    while at < offsets.end {
+    let (mut fetched, mut offset) = (Vec::new(), offsets.start);
+    while offset < offsets.end {
         let (partition, max) = (Some(id), FETCH_BATCH_RECORDS);
         let mut next = None;
-        let command = Command::Fetch { pattern, offset: at, partition, max, wait_ms: 0 };
+        let command = Command::Fetch { pattern, offset, partition, max, wait_ms: 0 };
         conn.request(&command, |reply| {
-            if let Some(seen) = context.recorder.parse_record(&reply) {
-                all.push(seen);
+            if let Some(observed) = context.recorder.parse_record(&reply) {
+                fetched.push(observed);
                 return Ok(false);
             }
             match reply {
@@ -219,14 +221,14 @@ async fn fetch(
                     next = next_offsets.unwrap_or_default().into_iter().find(|(p, _)| *p == id);
                     Ok(true)
                 }
-                other => Err(format!("FETCH at offset {at} of partition {id}: {other:?}")),
+                other => Err(format!("FETCH at offset {offset} of partition {id}: {other:?}")),
             }
         })
         .await?;
-        at = match next {
-            Some((_, next)) if next > at => next,
-            _ => return Err(format!("FETCH does not get past offset {at} of partition {id}")),
+        offset = match next {
+            Some((_, next)) if next > offset => next,
+            _ => return Err(format!("FETCH does not get past offset {offset} of partition {id}")),
         };
     }
-    Ok((all, at))
+    Ok((fetched, offset))
 }

@@ -3,7 +3,7 @@
 //! A client runs `aklight sql` and `aklight job run` alternately, as a user would. The output of a query is compared
 //! with the expected result at once. Each job writes to its client's topic. At the end, that topic must hold each
 //! result row of the client's jobs exactly once, and no other rows. A query or job during which two servers were killed
-//! fails, and the client repeats it.
+//! fails, and the client retries it.
 
 use std::cell::Cell;
 use std::fs;
@@ -30,9 +30,9 @@ use super::{ChaosRun, STARTUP_TIMEOUT, ShutdownSignals};
 
 const CLIENTS: [&str; 4] = ["ada", "bob", "cy", "di"];
 
-/// `QUIET_MS` is how long all processes run before the next kill. `DOWNTIME_MS` is how long a killed process stays
-/// down.
-const QUIET_MS: Range<u64> = 1_000..5_000;
+/// `KILL_INTERVAL_MS` is how long all processes run before the next kill. `DOWNTIME_MS` is how long a killed process
+/// stays down.
+const KILL_INTERVAL_MS: Range<u64> = 1_000..5_000;
 const DOWNTIME_MS: Range<u64> = 0..3_000;
 
 /// The time after which a command counts as hung. A command needs less than a minute, even if several kills interrupt
@@ -61,7 +61,7 @@ pub async fn run(
     program: &Path,
     mut rng: SmallRng,
 ) -> anyhow::Result<(ExitCode, bool)> {
-    let addresses: Vec<_> = brokers.iter().map(|broker| broker.line.to_string()).collect();
+    let addresses: Vec<_> = brokers.iter().map(|broker| broker.line_address.to_string()).collect();
     let list = addresses.join(",");
     let mut processes: Vec<_> = brokers.into_iter().map(|broker| broker.process).collect();
     processes.iter_mut().try_for_each(ChildProcess::start)?;
@@ -125,7 +125,7 @@ impl JobsTest<'_> {
         let clients = CLIENTS.map(|name| self.client(name, SmallRng::from_rng(&mut rng)));
         let killer = async {
             let exit = tokio::select! {
-                Err(error) = self.kill_at_random(processes, &mut rng) => return Err(error),
+                Err(error) = self.kill_random_processes(processes, &mut rng) => return Err(error),
                 () = sleep(Duration::from_millis(self.chaos.duration_ms)) => EXIT_SUCCESS,
                 exit = signals.next() => exit,
             };
@@ -143,23 +143,26 @@ impl JobsTest<'_> {
         Ok(exit)
     }
 
-    /// Kills one or two processes and starts them again, without end.
-    async fn kill_at_random(
+    /// Kills one or two processes and restarts them, in a loop.
+    async fn kill_random_processes(
         &self,
-        all: &mut [ChildProcess],
+        processes: &mut [ChildProcess],
         rng: &mut SmallRng,
     ) -> anyhow::Result<()> {
         loop {
-            sleep(Duration::from_millis(rng.random_range(QUIET_MS))).await;
-            all.iter_mut().try_for_each(ChildProcess::check).map_err(|reason| anyhow!(reason))?;
+            sleep(Duration::from_millis(rng.random_range(KILL_INTERVAL_MS))).await;
+            processes
+                .iter_mut()
+                .try_for_each(ChildProcess::check)
+                .map_err(|reason| anyhow!(reason))?;
             let count = rng.random_range(1..=2);
-            for victim in index::sample(rng, all.len(), count) {
-                self.chaos.timeline.event(&format!("kill -9    {}", all[victim].name));
-                all[victim].kill();
+            for victim in index::sample(rng, processes.len(), count) {
+                self.chaos.timeline.event(&format!("kill -9    {}", processes[victim].name));
+                processes[victim].kill();
                 self.kills.update(|kills| kills + 1);
             }
             sleep(Duration::from_millis(rng.random_range(DOWNTIME_MS))).await;
-            all.iter_mut().try_for_each(ChildProcess::start)?;
+            processes.iter_mut().try_for_each(ChildProcess::start)?;
         }
     }
 
@@ -210,8 +213,8 @@ impl JobsTest<'_> {
 
     /// Runs `aklight` with these arguments, and returns its output. The output is also kept in the file `NAME.log`.
     async fn command(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
-        let all = args.iter().map(|&arg| arg.to_owned()).chain(self.flags.clone()).collect();
-        let mut process = ChildProcess::new(self.dir, name.to_owned(), None, all);
+        let full_args = args.iter().map(|&arg| arg.to_owned()).chain(self.flags.clone()).collect();
+        let mut process = ChildProcess::new(self.dir, name.to_owned(), None, full_args);
         fs::write(&process.log_path, "")?;
         process.start()?;
         let ended = async {
@@ -236,18 +239,19 @@ fn topic(client: &str) -> String {
     format!("chaos/answers/{client}")
 }
 
-/// Fails unless both lists hold the same rows, in any order. Repeated rows must be repeated equally often.
-fn compare(mut found: Vec<String>, mut expected: Vec<String>) -> anyhow::Result<()> {
-    found.sort();
+/// Fails unless both lists hold the same rows, in any order. Duplicates count.
+fn compare(mut actual: Vec<String>, mut expected: Vec<String>) -> anyhow::Result<()> {
+    actual.sort();
     expected.sort();
-    let same =
-        found.iter().zip(&expected).take_while(|(found, expected)| found == expected).count();
-    let row = |rows: &[String]| rows.get(same).cloned().unwrap_or_else(|| "no row".to_owned());
-    let (found_len, expected_len) = (found.len(), expected.len());
+    let common_len =
+        actual.iter().zip(&expected).take_while(|(actual, expected)| actual == expected).count();
+    let row =
+        |rows: &[String]| rows.get(common_len).cloned().unwrap_or_else(|| "no row".to_owned());
+    let (actual_len, expected_len) = (actual.len(), expected.len());
     ensure!(
-        found == expected,
-        "{found_len} rows for {expected_len}, and {} instead of {}",
-        row(&found),
+        actual == expected,
+        "{actual_len} rows for {expected_len}, and {} instead of {}",
+        row(&actual),
         row(&expected)
     );
     Ok(())
@@ -260,7 +264,8 @@ mod tests {
     #[test]
     fn a_missing_duplicate_or_foreign_row_is_reported() {
         let rows = |text: &str| text.split(' ').map(str::to_owned).collect();
-        let outcome = |found| compare(rows(found), rows("a b")).map_err(|error| error.to_string());
+        let outcome =
+            |actual| compare(rows(actual), rows("a b")).map_err(|error| error.to_string());
         assert_eq!(outcome("b a"), Ok(()));
         assert_eq!(outcome("a"), Err("1 rows for 2, and no row instead of b".to_owned()));
         assert_eq!(outcome("a b a"), Err("3 rows for 2, and a instead of b".to_owned()));

@@ -1,13 +1,13 @@
 //! `aklight-chaos`: injects faults into a cluster under load, and checks that it loses no data.
 //!
 //! The command creates a cluster on this host, sends records to it, and causes faults in an order
-//! that a random seed determines. Then the command repairs the cluster, and checks that each broker's
+//! that a random seed determines. Then the command heals the faults, and checks that each broker's
 //! records match the replies that clients received. It also compares the brokers' directories with each
 //! other. With `--against`, the command only sends records to an existing cluster and checks them, while
 //! another tool injects the faults.
 //!
 //! ```text
-//!  producers, client_workload ─records─► brokers ─records, offsets─► consumers, watch, final_check
+//!  producers, client_workload ─records─► brokers ─records, offsets─► consumers, cluster_poller, final_check
 //!                                           ▲
 //!                                           └── nemesis (kill -9, SIGSTOP, isolation, full disks …)
 //!
@@ -16,12 +16,12 @@
 //!
 //! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] is the test data.
 //!
-//! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk.
+//! The modules: [`brokers`] runs each broker as a [`process`], [`nemesis`] injects faults, and [`disk`] is a small disk.
 //! [`producers`], [`client_workload`] and [`consumers`] create the load. `client_workload` uses AKLight's client
 //! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers. It is not
-//! used with `--against`, because its queue would remain in the user's cluster. [`watch`] observes the brokers.
+//! used with `--against`, because its queue would remain in the user's cluster. [`cluster_poller`] polls the brokers.
 //! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
-//! repeated records. [`final_check`] waits until the repaired cluster has settled and reads it, and [`report`] prints
+//! duplicated records. [`final_check`] waits until the healed cluster has converged and reads it, and [`report`] prints
 //! the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
@@ -32,6 +32,7 @@
 
 mod brokers;
 mod client_workload;
+mod cluster_poller;
 mod connection;
 mod consumers;
 mod context;
@@ -45,7 +46,6 @@ mod queue;
 mod recorder;
 mod report;
 mod sales;
-mod watch;
 
 use std::fs;
 use std::path::PathBuf;
@@ -72,6 +72,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::brokers::TestBroker;
+use self::cluster_poller::ChaosHttpClient;
 use self::consumers::ConsumerTask;
 use self::context::{ChaosContext, RunStage};
 use self::disk::SmallDisk;
@@ -80,7 +81,6 @@ use self::nemesis::Nemesis;
 use self::producers::ProducerTask;
 use self::recorder::{HistoryRecorder, TopicSet};
 use self::report::{ChaosReport, Timeline};
-use self::watch::ChaosHttpClient;
 
 /// How long a new cluster may take until it serves clients.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -126,7 +126,7 @@ struct ChaosArgs {
     #[arg(long)]
     keep: bool,
     /// Load and check these running brokers, without causing any faults
-    #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses,
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = parse_addresses,
           conflicts_with_all = ["brokers", "dir", "keep"])]
     against: Option<BrokerAddresses>,
     /// Test SQL and jobs: four clients run queries while brokers, jobs servers and workers are killed
@@ -140,7 +140,7 @@ struct ChaosArgs {
 #[derive(Debug, Clone)]
 struct BrokerAddresses(Vec<String>);
 
-fn addresses(list: &str) -> Result<BrokerAddresses, String> {
+fn parse_addresses(list: &str) -> Result<BrokerAddresses, String> {
     parse_brokers(list).map(BrokerAddresses).map_err(|error| error.to_string())
 }
 
@@ -156,7 +156,7 @@ fn main() -> ExitCode {
     })
 }
 
-/// Breaks the cluster, repairs it, and checks it.
+/// Injects faults, heals them, and checks the cluster.
 fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let seed = args.seed.unwrap_or_else(|| clock.wall_us() % 1_000_000);
@@ -205,34 +205,34 @@ fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitC
     Ok(exit)
 }
 
-/// Breaks the brokers under a load of records. Returns the exit code, and whether no error was found.
+/// Injects faults under a load of records. Returns the exit code, and whether no error was found.
 fn run_record_workload(
     chaos: &ChaosRun,
     brokers: Vec<TestBroker>,
     rng: SmallRng,
     keep: bool,
 ) -> anyhow::Result<(ExitCode, bool)> {
-    let small = small_disk(chaos, &brokers);
+    let small_disk = mount_small_disk(chaos, &brokers);
     let (http, clock, timeline) =
         (ChaosHttpClient::new()?, chaos.clock.clone(), chaos.timeline.clone());
-    let mut nemesis = Nemesis::new(brokers, small, http, clock, timeline, rng);
+    let mut nemesis = Nemesis::new(brokers, small_disk, http, clock, timeline, rng);
     let (exit, is_clean) = block_on(chaos.run_with_nemesis(&mut nemesis))?;
     if let Some(victim) = nemesis.small_disk_broker().filter(|_| keep || !is_clean) {
         // The files of the small disk are copied for later inspection, because dropping `nemesis` unmounts it.
-        let home = &nemesis.brokers[victim].home;
-        disk::copy(home, &home.with_extension("disk"))
-            .with_context(|| format!("{} cannot be copied", home.display()))?;
+        let broker_dir = &nemesis.brokers[victim].dir;
+        disk::copy_dir(broker_dir, &broker_dir.with_extension("disk"))
+            .with_context(|| format!("{} cannot be copied", broker_dir.display()))?;
     }
     Ok((exit, is_clean))
 }
 
 /// Gives the last broker a small disk that can be filled, if this process may mount one.
-fn small_disk(chaos: &ChaosRun, brokers: &[TestBroker]) -> Option<(usize, SmallDisk)> {
+fn mount_small_disk(chaos: &ChaosRun, brokers: &[TestBroker]) -> Option<(usize, SmallDisk)> {
     let victim = brokers.len().checked_sub(1)?;
     let per_second = chaos.records_per_second + queue::RECORDS_PER_SECOND_MAX;
     let records = chaos.duration_ms as f64 / 1000.0 * per_second;
     let bytes = SMALL_DISK_BYTES + records as u64 * RECORD_BYTES;
-    match SmallDisk::mount(&brokers[victim].home, bytes) {
+    match SmallDisk::mount(&brokers[victim].dir, bytes) {
         Ok(disk) => {
             let (name, mib) = (brokers[victim].id, bytes >> 20);
             chaos
@@ -279,7 +279,8 @@ impl ChaosRun {
             return Ok((ExitCode::FAILURE, false));
         }
         self.timeline.event("the cluster is ready; starting the load");
-        let addresses = nemesis.brokers.iter().map(|broker| broker.line.to_string()).collect();
+        let addresses =
+            nemesis.brokers.iter().map(|broker| broker.line_address.to_string()).collect();
         let mut workload = self.start_workload(addresses, ChaosHttpClient::new()?);
         queue::start(&workload.context, &mut workload.producers);
         let recorder = Arc::clone(&workload.context.recorder);
@@ -318,9 +319,9 @@ impl ChaosRun {
         Ok(self.finish(workload, recorder, &report, exit))
     }
 
-    /// Checks that the directories of the brokers are undamaged and hold the same records.
+    /// Checks that the directories of the brokers are not corrupt and hold the same records.
     fn check_data_dirs(&self, nemesis: &Nemesis, recorder: &HistoryRecorder) {
-        let dirs: Vec<_> = nemesis.brokers.iter().map(|broker| broker.data.clone()).collect();
+        let dirs: Vec<_> = nemesis.brokers.iter().map(|broker| broker.data_dir.clone()).collect();
         let mut findings = Findings::default();
         match log_check::check(&dirs, &mut findings) {
             Ok(CheckStats { batches, compared, .. }) => self.timeline.event(&format!(
@@ -399,16 +400,20 @@ impl ChaosRun {
             (TopicSet::Even, 1_000..4_000),
             (TopicSet::Odd, 500..6_000),
         ];
-        for (number, (topics, acks_every_ms)) in (1..).zip(profiles) {
+        for (number, (topics, ack_interval_ms)) in (1..).zip(profiles) {
             let (task, progress) =
-                ConsumerTask::new(context.clone(), number, topics, acks_every_ms);
+                ConsumerTask::new(context.clone(), number, topics, ack_interval_ms);
             background.spawn(task.run());
             consumers.push((topics, progress));
         }
         for number in 0..count {
-            background.spawn(watch::poll_end_offsets(context.clone(), number));
+            background.spawn(cluster_poller::poll_end_offsets(context.clone(), number));
         }
-        background.spawn(watch::poll_leaders(context.clone(), self.timeline.clone(), http));
+        background.spawn(cluster_poller::poll_leaders(
+            context.clone(),
+            self.timeline.clone(),
+            http,
+        ));
         Workload { context, stage, producers, consumers, background }
     }
 
@@ -416,7 +421,8 @@ impl ChaosRun {
     /// returns how many records each broker holds.
     async fn final_check(&self, workload: &mut Workload) -> Vec<u64> {
         let Workload { context, stage, producers, consumers, .. } = workload;
-        final_check::settle(context, stage, producers, consumers, &self.timeline).await;
+        final_check::wait_for_convergence(context, stage, producers, consumers, &self.timeline)
+            .await;
         self.timeline.event("reading every replica from start to end");
         final_check::read_replicas(context).await
     }

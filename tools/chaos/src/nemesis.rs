@@ -1,11 +1,11 @@
 //! Injects one fault after another. The seed chooses the faults, and each is healed before the next.
 //!
-//! Invariant: every fault can be repaired. In a cluster of several brokers, at most one broker is broken at a time. The
+//! Invariant: every fault can be healed. In a cluster of several brokers, at most one broker is faulty at a time. The
 //! only exception is a fault that kills all brokers at once with SIGKILL. That fault leaves their disks intact.
-//! [`Nemesis::heal`] repairs everything from any state, even when a fault was interrupted halfway.
+//! [`Nemesis::heal`] heals everything from any state, even when a fault was interrupted halfway.
 //!
-//! Two kinds of faults are tested elsewhere: the simulation cuts single connections and loses packets, and
-//! `tests/e2e/test_compose_chaos.py` cuts the network of containers.
+//! Two kinds of faults are tested elsewhere: the simulation resets single connections and drops packets, and
+//! `tests/e2e/test_compose_chaos.py` partitions the network of containers.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
 
 use super::brokers::TestBroker;
+use super::cluster_poller::ChaosHttpClient;
 use super::connection::LineConnection;
 use super::disk::SmallDisk;
 use super::report::Timeline;
-use super::watch::ChaosHttpClient;
 
 /// How long a broker is paused. This is long enough for an election: if the paused broker leads a partition, the other
 /// brokers elect a new leader in well under two seconds.
@@ -30,18 +30,18 @@ const PAUSE_MS: std::ops::Range<u64> = 3_000..6_000;
 const FAULT_MS: std::ops::Range<u64> = 3_000..8_000;
 
 /// How long a disk is full. This is usually long enough for the current log segment to become full.
-const FULL_MS: std::ops::Range<u64> = 5_000..20_000;
+const DISK_FULL_MS: std::ops::Range<u64> = 5_000..20_000;
 
 /// How long a killed broker stays stopped before it is started again.
 const DOWNTIME_MS: std::ops::Range<u64> = 0..3_000;
 
 /// How long the cluster runs without a fault before the next fault.
-const QUIET_MS: std::ops::Range<u64> = 500..3_000;
+const FAULT_INTERVAL_MS: std::ops::Range<u64> = 500..3_000;
 
 /// How long a slow broker delays each message to another broker, in milliseconds.
-const SLOW_MS: std::ops::Range<u64> = 20..400;
+const PEER_DELAY_MS: std::ops::Range<u64> = 20..400;
 
-/// How long it may take until all brokers respond after a fault is repaired. Even on a busy host, this
+/// How long it may take until all brokers respond after a fault is healed. Even on a busy host, this
 /// is enough for an election and a restart. A restarting broker must read the end of each log.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -80,7 +80,7 @@ pub struct FaultCounts {
     pub full_disks: u64,
 }
 
-/// Breaks and repairs the brokers of a run.
+/// Injects and heals the faults of a run.
 pub struct Nemesis {
     pub brokers: Vec<TestBroker>,
     pub fault_counts: FaultCounts,
@@ -108,30 +108,30 @@ impl Nemesis {
         Self { brokers, fault_counts, small_disk, simulating: None, http, clock, timeline, rng }
     }
 
-    /// Breaks and repairs the cluster until `until_ms` on the clock.
+    /// Injects and heals faults until `until_ms` on the clock.
     ///
     /// # Errors
-    /// When a fault was repaired, but the brokers still do not respond.
+    /// When a fault was healed, but the brokers still do not respond.
     pub async fn run(&mut self, until_ms: u64) -> Result<(), String> {
         loop {
-            let quiet_ms = self.rng.random_range(QUIET_MS);
+            let quiet_ms = self.rng.random_range(FAULT_INTERVAL_MS);
             self.wait_ms(quiet_ms).await?;
             if self.clock.monotonic_ms() >= until_ms {
                 return Ok(());
             }
-            let fault = self.choose();
+            let fault = self.choose_fault();
             self.inject(fault).await?;
             self.heal_and_wait(RECOVERY_TIMEOUT).await?;
         }
     }
 
-    /// Repairs every fault, and waits at most `limit` until all brokers serve.
+    /// Heals every fault, and waits at most `limit` until all brokers serve.
     pub async fn heal_and_wait(&mut self, limit: Duration) -> Result<(), String> {
         self.heal().await?;
         self.wait_until_serving(limit).await
     }
 
-    fn choose(&mut self) -> FaultKind {
+    fn choose_fault(&mut self) -> FaultKind {
         let mut faults =
             vec![FaultKind::Kill, FaultKind::Kill, FaultKind::Restart, FaultKind::Pause];
         if self.brokers.len() > 1 {
@@ -191,7 +191,7 @@ impl Nemesis {
             }
             FaultKind::Slow => {
                 self.fault_counts.slowdowns += 1;
-                let slow_ms = self.rng.random_range(SLOW_MS);
+                let slow_ms = self.rng.random_range(PEER_DELAY_MS);
                 self.simulate(victim, "slow", Some(slow_ms)).await
             }
             FaultKind::FullDisk => self.fill_disk().await,
@@ -224,10 +224,11 @@ impl Nemesis {
     ) -> Result<(), String> {
         let broker = &self.brokers[victim];
         let duration_ms = self.rng.random_range(FAULT_MS);
-        let by = ms.map_or_else(String::new, |ms| format!(" by {ms} ms"));
-        self.timeline.event(&format!("{fault:<10} broker{}{by} for {duration_ms} ms", broker.id));
+        let delay_text = ms.map_or_else(String::new, |ms| format!(" by {ms} ms"));
+        self.timeline
+            .event(&format!("{fault:<10} broker{}{delay_text} for {duration_ms} ms", broker.id));
         self.simulating = Some(victim);
-        self.http.fault(broker.id, &broker.http.to_string(), fault, ms).await?;
+        self.http.set_fault(broker.id, &broker.http_address.to_string(), fault, ms).await?;
         self.wait_ms(duration_ms).await
     }
 
@@ -239,7 +240,7 @@ impl Nemesis {
     async fn fill_disk(&mut self) -> Result<(), String> {
         let Some((victim, disk)) = &self.small_disk else { return Ok(()) };
         self.fault_counts.full_disks += 1;
-        let duration_ms = self.rng.random_range(FULL_MS);
+        let duration_ms = self.rng.random_range(DISK_FULL_MS);
         let filled = disk.fill()? >> 20;
         let name = self.brokers[*victim].id;
         self.timeline.event(&format!(
@@ -248,7 +249,7 @@ impl Nemesis {
         self.wait_ms(duration_ms).await
     }
 
-    /// Repairs every fault, from any state.
+    /// Heals every fault, from any state.
     ///
     /// # Errors
     /// When a broker cannot be started, or does not end its simulated failure.
@@ -264,7 +265,10 @@ impl Nemesis {
         let broker = &self.brokers[simulating];
         let mut result = Ok(());
         for _ in 0..CLEAR_FAULT_ATTEMPTS_MAX {
-            result = self.http.fault(broker.id, &broker.http.to_string(), "alive", None).await;
+            result = self
+                .http
+                .set_fault(broker.id, &broker.http_address.to_string(), "alive", None)
+                .await;
             if result.is_ok() {
                 self.simulating = None;
                 break;
@@ -274,11 +278,11 @@ impl Nemesis {
         result
     }
 
-    fn start(&mut self, number: usize) -> Result<(), String> {
-        self.brokers[number].process.start().map_err(|error| format!("{error:#}"))
+    fn start(&mut self, index: usize) -> Result<(), String> {
+        self.brokers[index].process.start().map_err(|error| format!("{error:#}"))
     }
 
-    /// Sleeps, and then checks that no broker has ended by itself.
+    /// Sleeps, and then checks that no broker has exited unexpectedly.
     async fn wait_ms(&mut self, ms: u64) -> Result<(), String> {
         sleep(Duration::from_millis(ms)).await;
         self.check_processes()
@@ -294,19 +298,19 @@ impl Nemesis {
     /// The broker that does not respond or knows no leader, and the reason.
     async fn wait_until_serving(&mut self, limit: Duration) -> Result<(), String> {
         let started_ms = self.clock.monotonic_ms();
-        let mut number = 0;
+        let mut index = 0;
         let mut reason = String::new();
-        while number < self.brokers.len() {
+        while index < self.brokers.len() {
             self.check_processes()?;
             let waited_ms = self.clock.monotonic_ms() - started_ms;
             if Duration::from_millis(waited_ms) > limit {
-                let name = self.brokers[number].id;
+                let name = self.brokers[index].id;
                 return Err(format!("broker{name} does not serve after {waited_ms} ms: {reason}"));
             }
-            let address = self.brokers[number].line.to_string();
+            let address = self.brokers[index].line_address.to_string();
             match timeout(CHECK_TIMEOUT, check_serving(&address, &self.clock)).await {
                 Ok(Ok(())) => {
-                    number += 1;
+                    index += 1;
                     continue;
                 }
                 Ok(Err(error)) => reason = error,

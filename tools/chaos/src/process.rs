@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 /// How long a process may take to shut down. `docker stop` allows the same time in the project's compose file.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The interval between checks whether a process has ended.
+/// The interval between checks whether a process has exited.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A child process that can be started, killed and started again.
@@ -29,7 +29,7 @@ pub struct ChildProcess {
     program: Option<PathBuf>,
     args: Vec<String>,
     child: Option<Child>,
-    /// Whether the process was asked to end and may still be running.
+    /// Whether the process was sent SIGTERM and may still be running.
     is_stopping: bool,
 }
 
@@ -70,14 +70,14 @@ impl ChildProcess {
         Ok(())
     }
 
-    /// Returns the exit status if the process has ended without being asked to.
+    /// Returns the exit status if the process has exited unexpectedly.
     pub fn try_exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         self.child = None;
         Some(status)
     }
 
-    /// Fails if the process has ended without being asked to.
+    /// Fails if the process has exited unexpectedly.
     pub fn check(&mut self) -> Result<(), String> {
         let Some(status) = self.try_exit_status() else { return Ok(()) };
         Err(format!(

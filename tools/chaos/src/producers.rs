@@ -1,11 +1,11 @@
 //! The producers that put load on the cluster. They report the outcome of each record exactly as the broker reported
 //! it.
 //!
-//! Plain producers send a record once: it is acknowledged, it is refused, or its outcome is unknown. Producers with
-//! PRODUCE_ONCE repeat a record under the same sequence number until a broker has replied to it, over any number of
-//! connections. They must therefore neither lose nor duplicate a record. Both kinds pipeline their requests, and go to
-//! another broker after a lost connection. Each connection has its own time limit for replies, so that some connections
-//! survive the pause of a broker and others do not.
+//! Plain producers send a record once: it is acknowledged, it is rejected, or its outcome is unknown. Idempotent
+//! producers (PRODUCE_ONCE) retry a record under the same sequence number until a broker has replied to it, over any
+//! number of connections. They must therefore neither lose nor duplicate a record. Both kinds pipeline their requests,
+//! and fail over after a lost connection. Each connection has its own reply timeout, so that some
+//! connections survive the pause of a broker and others do not.
 //!
 //! ```text
 //!                      ┌─ ACK ──────────────────────────► Acked
@@ -13,8 +13,8 @@
 //!                      └─ connection lost, or no reply ─► Unknown
 //! ```
 //!
-//! On each new connection, a producer with PRODUCE_ONCE first repeats the records that no broker has acknowledged or
-//! permanently refused. After a temporary ERR, a producer waits for the outstanding replies before it opens the next
+//! On each new connection, an idempotent producer first retries the records that no broker has acknowledged or
+//! permanently rejected. After a temporary ERR, a producer waits for the outstanding replies before it opens the next
 //! connection.
 //!
 //! Invariant: `in_flight` holds the requests without a reply on the current connection, in order.
@@ -32,23 +32,23 @@ use super::connection::LineConnection;
 use super::context::{ChaosContext, RunStage};
 use super::recorder::{SendAttempt, TOPICS};
 
-/// How often a producer sends the records that are due.
+/// How often a producer sends the next records.
 const TICK: Duration = Duration::from_millis(20);
 
 /// The maximum number of in-flight records of one producer. The limit keeps a producer from flooding a
-/// broker that hangs. It is well below the number that the protocol allows for the command PRODUCE_ONCE.
+/// broker that hangs. It is well below the number that the protocol allows for PRODUCE_ONCE.
 const IN_FLIGHT_MAX: usize = 512;
 
 /// The number of different keys that one producer uses. About a quarter of its records are sent without
 /// a key.
 const KEYS: u32 = 12;
 
-/// The range, in milliseconds, from which each connection's time limit for replies is chosen.
+/// The range, in milliseconds, from which each connection's reply timeout is chosen.
 const REPLY_TIMEOUT_MS: std::ops::Range<u64> = 2_000..10_000;
 
 /// The longest pause between two attempts to connect. It is short, because real clients switch to another broker at
 /// once. It is not zero, because connecting to a closed port in a tight loop would test nothing.
-const PAUSE_MS_MAX: u64 = 400;
+const RECONNECT_DELAY_MS_MAX: u64 = 400;
 
 /// One producer. This state is kept from one connection to the next.
 pub struct ProducerTask {
@@ -94,30 +94,30 @@ impl ProducerTask {
     pub async fn run(mut self) {
         let mut context = self.context.clone();
         tokio::select! {
-            () = self.connections() => {}
+            () = self.run_connections() => {}
             () = context.wait_for(RunStage::Finished) => {}
         }
-        let left = self.unacked.len();
-        if left > 0 {
+        let unacked_count = self.unacked.len();
+        if unacked_count > 0 {
             let text = format!(
-                "producer {} got no reply for {left} records that it sent with PRODUCE_ONCE",
+                "producer {} got no reply for {unacked_count} records that it sent with PRODUCE_ONCE",
                 self.number
             );
             self.context.recorder.record_error(text);
         }
     }
 
-    async fn connections(&mut self) {
+    async fn run_connections(&mut self) {
         while !(self.context.has_reached(RunStage::Draining) && self.unacked.is_empty()) {
-            if let Err(reason) = self.connection().await {
+            if let Err(reason) = self.connect_and_run().await {
                 tracing::debug!(producer = self.number, %reason, "the connection ended");
             }
             self.broker = (self.broker + 1) % self.context.addresses.len();
-            sleep(Duration::from_millis(self.rng.random_range(0..PAUSE_MS_MAX))).await;
+            sleep(Duration::from_millis(self.rng.random_range(0..RECONNECT_DELAY_MS_MAX))).await;
         }
     }
 
-    async fn connection(&mut self) -> Result<(), String> {
+    async fn connect_and_run(&mut self) -> Result<(), String> {
         let timeout = Duration::from_millis(self.rng.random_range(REPLY_TIMEOUT_MS));
         let address = self.context.addresses[self.broker].clone();
         let mut conn = LineConnection::open(&address, timeout, &self.context.clock).await?;
@@ -129,8 +129,8 @@ impl ProducerTask {
         let connection = self.context.recorder.next_connection_id();
         let mut in_flight = VecDeque::new();
         let ended = self.run_connection(&mut conn, connection, &mut in_flight).await;
-        // The connection has ended, so the outcome of the in-flight records is unknown for now. A producer
-        // that uses the command PRODUCE_ONCE sends them again and learns their outcome later.
+        // The connection has ended, so the outcome of the in-flight records is unknown for now. An idempotent producer
+        // retries them and learns their outcome later.
         in_flight.iter().for_each(|in_flight: &InFlightRequest| {
             self.record_outcome(in_flight, ProduceOutcome::Unknown)
         });
@@ -149,7 +149,7 @@ impl ProducerTask {
         }
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut due, mut disconnecting) = (0.0, false);
+        let (mut send_budget, mut disconnecting) = (0.0, false);
         loop {
             while let Some(line) = conn.next_line()? {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
@@ -167,9 +167,9 @@ impl ProducerTask {
                     if !in_flight.is_empty() {
                         conn.check_timeout()?;
                     }
-                    due += self.records_per_second * TICK.as_secs_f64();
-                    while due >= 1.0 {
-                        due -= 1.0;
+                    send_budget += self.records_per_second * TICK.as_secs_f64();
+                    while send_budget >= 1.0 {
+                        send_budget -= 1.0;
                         if !disconnecting && in_flight.len() < IN_FLIGHT_MAX {
                             if in_flight.is_empty() {
                                 conn.start_reply_timer();
@@ -221,19 +221,19 @@ impl ProducerTask {
         in_flight.push_back(InFlightRequest { record, sequence });
     }
 
-    /// Handles the reply to the oldest request. Returns true if the producer should go to another broker.
+    /// Handles the reply to the oldest request. Returns true if the producer should fail over.
     fn handle_reply(
         &mut self,
         reply: &Reply<'_>,
         in_flight: &mut VecDeque<InFlightRequest>,
     ) -> Result<bool, String> {
-        let Some(first) = in_flight.pop_front() else {
+        let Some(oldest) = in_flight.pop_front() else {
             return Err(format!("the broker sent an unexpected reply: {reply:?}"));
         };
         match reply {
             Reply::Ack { offset, partition, .. } => {
-                self.record_outcome(&first, ProduceOutcome::Acked(*partition, *offset));
-                if let Some(sequence) = first.sequence {
+                self.record_outcome(&oldest, ProduceOutcome::Acked(*partition, *offset));
+                if let Some(sequence) = oldest.sequence {
                     self.unacked.remove(&sequence);
                 }
                 Ok(false)
@@ -243,19 +243,19 @@ impl ProducerTask {
                     ErrorCode::Unavailable | ErrorCode::Internal => ProduceOutcome::Unknown,
                     _ => ProduceOutcome::Refused,
                 };
-                self.record_outcome(&first, outcome);
+                self.record_outcome(&oldest, outcome);
                 if error.code.is_retryable() {
                     return Ok(true);
                 }
                 let text = format!("producer {} got a permanent error: {error}", self.number);
                 self.context.recorder.record_error(text.clone());
-                if let Some(sequence) = first.sequence {
+                if let Some(sequence) = oldest.sequence {
                     self.unacked.remove(&sequence);
                 }
                 Err(text)
             }
             other => {
-                in_flight.push_front(first);
+                in_flight.push_front(oldest);
                 Err(format!("unexpected reply to PRODUCE: {other:?}"))
             }
         }

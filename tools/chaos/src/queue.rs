@@ -1,9 +1,9 @@
 //! The sender and the workers of the run's queue. They report what they see to the oracle, which checks that no message
 //! is lost, is redelivered while it is in flight, or overtakes an earlier message of its group.
 //!
-//! The sender repeats each message with PRODUCE_ONCE until it is acknowledged. Most messages are finished at once. Now
-//! and then a worker is slow, and may miss its visibility timeout. Workers always return a "poison" message to the
-//! queue as failed, so it must become a dead letter, which another worker finishes.
+//! The sender retries each message with PRODUCE_ONCE until it is acknowledged. Most messages are acked at once.
+//! Occasionally a worker is slow, and may miss its visibility timeout. Workers always nack a poison message, so it must
+//! become a dead letter, which another worker acks.
 //!
 //! A message's payload is its number, and its group is a number or empty.
 
@@ -20,9 +20,9 @@ use tokio::time::sleep;
 use super::connection::{LineConnection, parse_ack};
 use super::context::{ChaosContext, RunStage};
 use super::producers::encode_fields;
-use super::recorder::{SETTLE_MAX_S, number};
+use super::recorder::{CONVERGENCE_TIMEOUT_S, parse_number};
 
-/// The queue test writes at most this many records a second: twenty messages, and a few state records for each.
+/// The queue test writes at most this many records per second: twenty messages, and a few state records for each.
 pub const RECORDS_PER_SECOND_MAX: f64 = 80.0;
 
 /// The number of workers of the queue. An additional worker takes the dead letters.
@@ -41,7 +41,7 @@ const VISIBILITY_TIMEOUT_MS: u32 = 1000;
 const RECEIVE_MAX: u32 = 10;
 
 /// After receiving messages, a worker pauses with a probability of 1 in this number.
-const SLOW_ONCE_IN: u32 = 30;
+const STALL_ONE_IN: u32 = 30;
 
 /// How long a worker waits for a message, and how long a client pauses between two messages or two connections.
 const PAUSE_MS: u32 = 50;
@@ -50,11 +50,11 @@ const PAUSE: Duration = Duration::from_millis(PAUSE_MS as u64);
 /// How long a client waits for a reply. A broker replies within 5 s.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long workers wait for the last messages after all faults are repaired. It is shorter than the time limit for
+/// How long workers wait for the last messages after all faults are healed. It is shorter than the time limit for
 /// recovery, so that the run still ends normally and the oracle can name the missing messages.
-const DRAIN_MAX: Duration = Duration::from_secs(SETTLE_MAX_S * 3 / 4);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(CONVERGENCE_TIMEOUT_S * 3 / 4);
 
-/// Starts the sender and the workers. They end when the load has ended and every message is finished.
+/// Starts the sender and the workers. They end when the load has ended and every message is acked.
 pub fn start(context: &ChaosContext, tasks: &mut JoinSet<()>) {
     let client = |number: u64, suffix| QueueTestClient {
         context: context.clone(),
@@ -119,7 +119,7 @@ impl QueueSender {
         let (id, mode) = (&self.client.queue, ProducerMode::PerRecord);
         let topic = format!("{TOPIC_PREFIX}{id}");
         request_ok(conn, &Command::RegisterProducer { id, mode }).await?;
-        while let Some((message, group)) = self.pending.or_else(|| self.next()) {
+        while let Some((message, group)) = self.pending.or_else(|| self.next_message()) {
             self.pending = Some((message, group));
             let (key, payload) = encode_fields(group, RecordId(message));
             let (sequence, key, payload) = (message + 1, key.into(), payload.into());
@@ -133,7 +133,7 @@ impl QueueSender {
     }
 
     /// Returns the number and the group of a new message, or `None` if the load has ended.
-    fn next(&mut self) -> Option<(u64, u32)> {
+    fn next_message(&mut self) -> Option<(u64, u32)> {
         let client = &mut self.client;
         if client.context.has_reached(RunStage::Draining) {
             return None;
@@ -168,7 +168,7 @@ impl QueueWorker {
         };
         let deadline = async {
             context.wait_for(RunStage::Draining).await;
-            sleep(DRAIN_MAX).await;
+            sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
             () = connections => {}
@@ -179,9 +179,9 @@ impl QueueWorker {
     async fn run_connection(&mut self, conn: &mut LineConnection) -> Result<(), String> {
         let connection = self.client.context.recorder.next_connection_id();
         loop {
-            while let Some(task) = self.tasks.last().copied() {
+            while let Some(received) = self.tasks.last().copied() {
                 let requested_us = self.client.now_us();
-                self.process(conn, task).await?;
+                self.process(conn, received).await?;
                 self.client.record(QueueClientEvent::ConnectionAlive { connection, requested_us });
                 self.tasks.pop();
             }
@@ -192,7 +192,7 @@ impl QueueWorker {
                 if is_draining && counts.finished == counts.sent {
                     return Ok(());
                 }
-            } else if !is_draining && self.client.rng.random_ratio(1, SLOW_ONCE_IN) {
+            } else if !is_draining && self.client.rng.random_ratio(1, STALL_ONE_IN) {
                 let slow_ms = self.client.rng.random_range(0..VISIBILITY_TIMEOUT_MS * 3 / 2);
                 sleep(Duration::from_millis(slow_ms.into())).await;
             }
@@ -208,19 +208,26 @@ impl QueueWorker {
             Command::Receive { queue, max: RECEIVE_MAX, wait_ms: PAUSE_MS, visibility_timeout_ms };
         conn.request(&command, |reply| match reply {
             Reply::Task { receipt: Receipt { id, attempt, .. }, group, payload, .. } => {
-                let message = number(&payload).unwrap_or(u64::MAX);
-                let group = number(&group).and_then(|n| n.try_into().ok()).unwrap_or(u32::MAX);
-                let is_dead = *is_dead_letter;
-                let task = ReceivedMessage { message, queue: 0, is_dead, group, id, attempt };
+                let message = parse_number(&payload).unwrap_or(u64::MAX);
+                let group =
+                    parse_number(&group).and_then(|n| n.try_into().ok()).unwrap_or(u32::MAX);
+                let received = ReceivedMessage {
+                    message,
+                    queue: 0,
+                    is_dead_letter: *is_dead_letter,
+                    group,
+                    id,
+                    attempt,
+                };
                 let at_us = client.now_us();
                 client.record(QueueClientEvent::Received {
-                    task,
+                    received,
                     connection,
                     requested_us,
                     visibility_timeout_us,
                     at_us,
                 });
-                tasks.push(task);
+                tasks.push(received);
                 Ok(false)
             }
             Reply::End { .. } => Ok(true),
@@ -229,22 +236,22 @@ impl QueueWorker {
         .await
     }
 
-    /// Finishes a message, or returns it if it is a poison message.
+    /// Acks a message, or nacks it if it is a poison message.
     async fn process(
         &self,
         conn: &mut LineConnection,
-        task: ReceivedMessage,
+        received: ReceivedMessage,
     ) -> Result<(), String> {
         let client = &self.client;
-        let (queue, receipt) = (&client.queue, Receipt::new(task.id, task.attempt));
-        if !task.is_dead && task.message.is_multiple_of(POISON_EVERY) {
-            client.record(QueueClientEvent::NackSent { task, at_us: client.now_us() });
+        let (queue, receipt) = (&client.queue, Receipt::new(received.id, received.attempt));
+        if !received.is_dead_letter && received.message.is_multiple_of(POISON_EVERY) {
+            client.record(QueueClientEvent::NackSent { received, at_us: client.now_us() });
             let reason = b"poison"[..].into();
             request_ok(conn, &Command::Return { queue, receipt, delay_ms: 0, reason }).await?;
         } else {
-            client.record(QueueClientEvent::AckSent { task, at_us: client.now_us() });
+            client.record(QueueClientEvent::AckSent { received, at_us: client.now_us() });
             if request_ok(conn, &Command::Done { queue, receipts: vec![receipt] }).await? {
-                client.record(QueueClientEvent::AckConfirmed { task, at_us: client.now_us() });
+                client.record(QueueClientEvent::AckConfirmed { received, at_us: client.now_us() });
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Collects the observations of all clients, and passes them to the oracle, which finds lost, changed and repeated
+//! Collects the observations of all clients, and passes them to the oracle, which finds lost, changed and duplicated
 //! records. Also provides the counts for the report at the end.
 //!
 //! All clients share one [`HistoryRecorder`]. It numbers records in the order in which they are first sent. All
@@ -26,13 +26,13 @@ pub const TOPICS: u16 = 16;
 /// The maximum time, in seconds, that the cluster may take to recover after the last fault. By then, the cluster must
 /// serve all clients, and all brokers must hold the same records. The time allows for an election or two and a restart
 /// of every broker. It also allows for a client's timeout (10 s) and its wait between attempts (5 s).
-pub const SETTLE_MAX_S: u64 = 60;
+pub const CONVERGENCE_TIMEOUT_S: u64 = 60;
 
 /// How long brokers keep records. They run with the default of `--retention`, which is seven days.
 const RETENTION_US: u64 = 7 * 24 * 3600 * 1_000_000;
 
 const LIMITS: TimeLimits =
-    TimeLimits { converge_us_max: SETTLE_MAX_S * 1_000_000, retention_us: RETENTION_US };
+    TimeLimits { converge_us_max: CONVERGENCE_TIMEOUT_S * 1_000_000, retention_us: RETENTION_US };
 
 /// Placeholders for the key number and the topic number. They are reported for a record that does not
 /// belong to this run.
@@ -82,8 +82,7 @@ pub struct AckGap {
     pub ended_us: u64,
 }
 
-/// Collects the observations of all clients, and passes them to the oracle, which finds lost and changed records. Also
-/// provides the counts for the report.
+/// Records the history of a run for the oracle.
 pub struct HistoryRecorder {
     run_id: String,
     clock: SharedClock,
@@ -100,7 +99,7 @@ struct RecorderState {
     /// The latest observed term of each partition and of the metadata. A term begins with the election of a leader.
     terms: BTreeMap<u32, Term>,
     elections: u64,
-    /// Errors that cannot be found by comparing records, such as a broker that ended by itself.
+    /// Errors that cannot be found by comparing records, such as a broker that exited unexpectedly.
     errors: Vec<String>,
 }
 
@@ -134,8 +133,8 @@ impl HistoryRecorder {
 
     /// Returns the name of the topic with this number.
     pub fn topic(&self, topic: u16) -> String {
-        let half = if topic.is_multiple_of(2) { "even" } else { "odd" };
-        format!("chaos/{}/{half}/{topic}", self.run_id)
+        let parity = if topic.is_multiple_of(2) { "even" } else { "odd" };
+        format!("chaos/{}/{parity}/{topic}", self.run_id)
     }
 
     /// Returns the pattern to which a consumer subscribes.
@@ -162,13 +161,13 @@ impl HistoryRecorder {
         let mut state = self.state();
         let record = RecordId(state.next_record);
         state.next_record += 1;
-        state.oracle.observe(&sent(record, attempt));
+        state.oracle.observe(&sent_event(record, attempt));
         record
     }
 
     /// Reports that a record is about to be sent again, with the same record id.
     pub fn record_resend(&self, record: RecordId, attempt: SendAttempt) {
-        self.observe(&sent(record, attempt));
+        self.observe(&sent_event(record, attempt));
     }
 
     /// Reports the outcome of a record, which is unknown if no reply arrived.
@@ -205,7 +204,7 @@ impl HistoryRecorder {
         if is_new {
             state.terms.insert(group, term);
         }
-        // The first leader of a group is not counted, because it was elected before anything was broken.
+        // The first leader of a group is not counted, because it was elected before the first fault.
         state.elections += u64::from(is_new && before.is_some());
         is_new
     }
@@ -214,12 +213,12 @@ impl HistoryRecorder {
         self.state().elections
     }
 
-    /// Returns how many messages of the queue were sent, received and finished so far.
+    /// Returns how many messages of the queue were sent, received and acked so far.
     pub fn queue_counts(&self) -> QueueCounts {
         self.state().oracle.queue_counts()
     }
 
-    /// Adds an error that cannot be found by comparing records, such as a broker that ended by itself.
+    /// Adds an error that cannot be found by comparing records, such as a broker that exited unexpectedly.
     pub fn record_error(&self, text: String) {
         self.state().errors.push(text);
     }
@@ -248,8 +247,8 @@ impl HistoryRecorder {
             return None;
         };
         let (partition, offset) = (*partition, *offset);
-        let ours = self.topic_number(topic).zip(number(key)).zip(number(payload));
-        let seen = match ours {
+        let numbers = self.topic_number(topic).zip(parse_number(key)).zip(parse_number(payload));
+        let observed = match numbers {
             Some(((topic, key), record)) => {
                 let record = RecordId(record);
                 let key = u32::try_from(key).unwrap_or(FOREIGN_KEY);
@@ -260,7 +259,7 @@ impl HistoryRecorder {
                 ObservedRecord { partition, offset, record, key: FOREIGN_KEY, topic: FOREIGN_TOPIC }
             }
         };
-        Some(seen)
+        Some(observed)
     }
 
     fn topic_number(&self, topic: &str) -> Option<u16> {
@@ -269,13 +268,13 @@ impl HistoryRecorder {
     }
 }
 
-fn sent(record: RecordId, attempt: SendAttempt) -> Event {
+fn sent_event(record: RecordId, attempt: SendAttempt) -> Event {
     let SendAttempt { connection, key, topic, sequence } = attempt;
     Event::Sent { record, connection, key, topic, sequence }
 }
 
 /// Parses a key or a payload of this run, which is a number. An empty field counts as 0.
-pub fn number(field: &[u8]) -> Option<u64> {
+pub fn parse_number(field: &[u8]) -> Option<u64> {
     match field {
         b"" => Some(0),
         digits => std::str::from_utf8(digits).ok()?.parse().ok(),
@@ -308,9 +307,9 @@ mod tests {
     fn a_record_is_identified_by_topic_key_and_payload() {
         let recorder = HistoryRecorder::new("r1", SystemClock::shared());
         let topic = recorder.topic(3);
-        let seen = recorder.parse_record(&message(&topic, b"12", b"99")).expect("a record");
-        assert_eq!((seen.record, seen.key, seen.topic), (RecordId(99), 12, 3));
-        assert_eq!((seen.partition, seen.offset), (PartitionId(1), Offset(4)));
+        let observed = recorder.parse_record(&message(&topic, b"12", b"99")).expect("a record");
+        assert_eq!((observed.record, observed.key, observed.topic), (RecordId(99), 12, 3));
+        assert_eq!((observed.partition, observed.offset), (PartitionId(1), Offset(4)));
         let keyless = recorder.parse_record(&message(&topic, b"", b"1")).expect("a record");
         assert_eq!(keyless.key, 0);
         assert!(recorder.pattern(TopicSet::Odd).expect("a pattern").matches(&topic));

@@ -76,7 +76,7 @@ impl ChaosReport {
         timeline.line(&format!("lost         {at_least}{lost}"));
         timeline.line(&format!(
             "duplicated   {at_least}{}",
-            count_violations(&[Rule::StoredOnce, Rule::DeadLetterOnce])
+            count_violations(&[Rule::NoDuplicates, Rule::DeadLetterOnce])
         ));
         for text in &errors {
             timeline.line(&format!("ERROR        {text}"));

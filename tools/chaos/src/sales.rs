@@ -37,8 +37,12 @@ pub struct TestQuery {
 
 impl Sales {
     pub fn new(rng: &mut impl Rng) -> Self {
-        let mut below = |end| rng.random_range(0..end);
-        let sale = |_| Sale { store: below(STORES), user: below(USERS), cents: below(CENTS_MAX) };
+        let mut random_below = |end| rng.random_range(0..end);
+        let sale = |_| Sale {
+            store: random_below(STORES),
+            user: random_below(USERS),
+            cents: random_below(CENTS_MAX),
+        };
         Self((0..SALES).map(sale).collect())
     }
 
@@ -59,15 +63,15 @@ impl Sales {
     /// Generates a random query with its result: a filter, sums, or a ranking.
     pub fn random_query(&self, tag: &str, rng: &mut impl Rng) -> TestQuery {
         let first = rng.random_range(0..SALES / 2);
-        let (sales, selected_index) = (format!("sales WHERE id >= {first}"), &self.0[first..]);
+        let (sales, selected) = (format!("sales WHERE id >= {first}"), &self.0[first..]);
         let (sql, rows) = match rng.random_range(0..3) {
             0 => (
                 format!("SELECT id, cents FROM {sales} AND cents >= {CENTS_LARGE}"),
-                large(first, selected_index),
+                large_sales(first, selected),
             ),
             1 => (
                 format!("SELECT store, count(*), sum(cents) FROM {sales} GROUP BY 1"),
-                sums(selected_index),
+                sums_by_store(selected),
             ),
             _ => {
                 let counts =
@@ -75,7 +79,7 @@ impl Sales {
                 let rank = "row_number() OVER (PARTITION BY store ORDER BY n DESC, buyer) AS place";
                 (
                     format!("SELECT * FROM (SELECT *, {rank} FROM ({counts})) WHERE place <= 3"),
-                    top_buyers(selected_index),
+                    top_buyers(selected),
                 )
             }
         };
@@ -85,12 +89,12 @@ impl Sales {
     }
 }
 
-fn large(first: usize, sales: &[Sale]) -> Vec<String> {
+fn large_sales(first: usize, sales: &[Sale]) -> Vec<String> {
     let large = (first..).zip(sales).filter(|(_, sale)| sale.cents >= CENTS_LARGE);
     large.map(|(id, sale)| format!("{id},{}", sale.cents)).collect()
 }
 
-fn sums(sales: &[Sale]) -> Vec<String> {
+fn sums_by_store(sales: &[Sale]) -> Vec<String> {
     let mut sums = BTreeMap::<_, (u64, u64)>::new();
     for sale in sales {
         let (count, cents) = sums.entry(sale.store).or_default();

@@ -17,7 +17,7 @@ fn command(args: &[&str]) -> Command {
 }
 
 /// Starts `aklight-chaos` with one broker, whose data is in this directory.
-fn chaos(dir: &Path, minutes: &str, flags: &[&str]) -> RunningProcess {
+fn start_chaos(dir: &Path, minutes: &str, flags: &[&str]) -> RunningProcess {
     let dir = format!("--dir={}", dir.display());
     let mut args = vec!["--brokers=1", "--records-per-second=300", &dir];
     args.extend(["--minutes", minutes]);
@@ -25,10 +25,10 @@ fn chaos(dir: &Path, minutes: &str, flags: &[&str]) -> RunningProcess {
     RunningProcess::start(command(&args))
 }
 
-/// Returns the number before `word` in the line that begins with `head`.
-fn parse_count(seen: &[String], head: &str, word: &str) -> u64 {
-    let line = seen.iter().find(|line| line.starts_with(head));
-    let line = line.unwrap_or_else(|| panic!("no {head}: {}", seen.join("\n")));
+/// Returns the number before `word` in the line that begins with `prefix`.
+fn parse_count(lines: &[String], prefix: &str, word: &str) -> u64 {
+    let line = lines.iter().find(|line| line.starts_with(prefix));
+    let line = line.unwrap_or_else(|| panic!("no {prefix}: {}", lines.join("\n")));
     let before = line.split(&format!(" {word}")).next().expect("the word");
     before.rsplit(' ').next().and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("{line}"))
 }
@@ -37,48 +37,48 @@ fn parse_count(seen: &[String], head: &str, word: &str) -> u64 {
 fn a_run_with_faults_loses_no_data_and_cleans_up() {
     let parent = tempfile::tempdir().expect("a directory");
     let dir = parent.path().join("chaos");
-    let mut chaos = chaos(&dir, "0.1", &["--seed=3"]);
+    let mut chaos = start_chaos(&dir, "0.1", &["--seed=3"]);
     chaos.wait_for(&["starting the load"]);
     let processes = children(chaos.child.id());
     assert_eq!(processes.len(), 1, "{processes:?}");
     let status = chaos.wait();
-    let output = chaos.seen.join("\n");
+    let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(0), "{output}");
     assert!(output.contains("seed 3") && output.contains("no violations found"), "{output}");
     assert!(output.contains("lost         0\nduplicated   0"), "{output}");
-    let acked = parse_count(&chaos.seen, "records", "acknowledged");
+    let acked = parse_count(&chaos.stdout_lines, "records", "acknowledged");
     assert!(acked > 100, "{output}");
-    let messages = parse_count(&chaos.seen, "queue", "messages");
-    assert_eq!(parse_count(&chaos.seen, "queue", "finished"), messages, "{output}");
-    assert!(parse_count(&chaos.seen, "replicas", "records,") >= acked, "{output}");
+    let messages = parse_count(&chaos.stdout_lines, "queue", "messages");
+    assert_eq!(parse_count(&chaos.stdout_lines, "queue", "finished"), messages, "{output}");
+    assert!(parse_count(&chaos.stdout_lines, "replicas", "records,") >= acked, "{output}");
     assert!(!is_alive(processes[0].0) && !dir.exists(), "{output}");
 }
 
 #[test]
-fn ctrl_c_heals_checks_and_leaves_nothing_behind() {
+fn sigint_ends_the_faults_verifies_and_cleans_up() {
     let parent = tempfile::tempdir().expect("a directory");
     let dir = parent.path().join("chaos");
-    let mut chaos = chaos(&dir, "60", &[]);
+    let mut chaos = start_chaos(&dir, "60", &[]);
     // `aklight-chaos` prints the broker's name when it injects a fault. The test waits for this name, so
     // that SIGINT arrives during the first fault.
     chaos.wait_for(&["starting the load"]);
     chaos.wait_for(&["broker1"]);
     chaos.signal(Signal::SIGINT);
     let status = chaos.wait();
-    let output = chaos.seen.join("\n");
+    let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(130), "{output}");
     assert!(output.contains("no violations found") && !dir.exists(), "{output}");
     assert!(children(chaos.child.id()).is_empty());
 }
 
 #[test]
-fn no_broker_outlives_a_killed_chaos() {
+fn brokers_exit_when_the_chaos_process_is_killed() {
     let parent = tempfile::tempdir().expect("a directory");
-    let mut chaos = chaos(&parent.path().join("chaos"), "60", &[]);
+    let mut chaos = start_chaos(&parent.path().join("chaos"), "60", &[]);
     chaos.wait_for(&["starting the load"]);
     let broker = children(chaos.child.id())[0].0;
     chaos.signal(Signal::SIGKILL);
-    wait_within(LONG_TIMEOUT, "the broker is gone", || !is_alive(broker));
+    wait_within(LONG_TIMEOUT, "the broker exits", || !is_alive(broker));
 }
 
 #[test]
@@ -107,14 +107,14 @@ fn data_loss_is_detected() {
     drop(first);
     let _second = broker("second");
     let status = chaos.wait();
-    let output = chaos.seen.join("\n");
+    let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(1), "{output}");
     assert!(output.contains("VIOLATION    committed records never change"), "{output}");
     assert!(!output.contains("no violations found"), "{output}");
 }
 
 #[test]
-fn an_existing_directory_is_refused() {
+fn an_existing_directory_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let output =
         command(&["--dir", &dir.path().display().to_string()]).output().expect("it starts");

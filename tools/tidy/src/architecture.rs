@@ -1,10 +1,10 @@
 //! The rules of ARCHITECTURE.md that apply inside a crate. Those between crates are in `deny.toml`, and those about
 //! clocks, files and the environment in `clippy.toml`.
 
-use crate::source::{product_files, read};
+use crate::source::{production_files, read};
 
 /// The modules of the store, from the lowest layer to the highest. A module may use lower layers only. Modules that are
-/// not listed, such as `config` and `error`, may be used by all.
+/// not listed, such as `config` and `error`, may be used by any layer.
 const STORE_LAYERS: [&[&str]; 9] = [
     &["replication"],
     &["partition"],
@@ -20,7 +20,7 @@ const STORE_LAYERS: [&[&str]; 9] = [
 /// Asserts that, of the files below `dir`, only those below one of `allowed` contain `fragment`.
 #[track_caller]
 fn assert_confined(fragment: &str, dir: &str, allowed: &[&str]) {
-    let files = product_files().into_iter().filter(|file| !file.path.starts_with("tools/tidy/"));
+    let files = production_files().into_iter().filter(|file| !file.path.starts_with("tools/tidy/"));
     let users = files.filter(|file| file.path.starts_with(dir) && file.has_code(fragment));
     let (inside, outside): (Vec<_>, Vec<_>) = users
         .map(|file| file.path)
@@ -30,7 +30,7 @@ fn assert_confined(fragment: &str, dir: &str, allowed: &[&str]) {
 }
 
 #[test]
-fn libraries_stay_behind_their_modules() {
+fn libraries_are_confined_to_their_modules() {
     assert_confined("openraft::", "", &["crates/store/src/replication/"]);
     assert_confined("use tonic::", "", &["broker/src/peer/"]);
     assert_confined("axum::", "", &["crates/http/"]);
@@ -61,7 +61,7 @@ fn the_sql_engine_stays_in_its_own_workspace() {
 #[test]
 fn modules_of_the_store_use_lower_layers_only() {
     let mut violations = Vec::new();
-    for file in product_files() {
+    for file in production_files() {
         let Some(path) = file.path.strip_prefix("crates/store/src/") else { continue };
         let module = path.split(['/', '.']).next().unwrap_or_default();
         let layers = STORE_LAYERS.iter().skip_while(|layer| !layer.contains(&module));
@@ -85,10 +85,10 @@ fn only_the_authenticator_of_the_broker_creates_principals() {
 /// Everything that concerns records, consumers or accounts must be a method of `StoreHandle`, which has a `Principal`
 /// and checks its permissions.
 #[test]
-fn the_store_does_nothing_for_a_client_without_a_principal() {
+fn client_operations_require_a_principal() {
     let allowed = "authenticate authenticator handle log_in redeem_login_link addresses blocking_executor cluster_name \
                    events fault is_removed partitions readiness_failures shutdown_reason stats status stopping write_paths";
-    let files = product_files();
+    let files = production_files();
     let files = files.iter().filter(|file| file.path.starts_with("crates/store/"));
     let blocks = files.flat_map(|file| file.text.split("\nimpl Store {\n").skip(1));
     let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "}"));

@@ -7,4 +7,4 @@ mod architecture;
 mod repository;
 mod serialized_names;
 mod source;
-mod terms;
+mod terminology;

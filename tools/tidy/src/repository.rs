@@ -1,13 +1,13 @@
 //! Rules for the files of the repository.
 
-use crate::source::{product_files, read};
+use crate::source::{production_files, read};
 
 /// The maximum number of lines of a file before its tests. A longer file usually has two responsibilities.
 const FILE_LINES_MAX: usize = 1000;
 
 #[test]
 fn modules_are_documented_and_not_too_long() {
-    for file in product_files() {
+    for file in production_files() {
         assert!(file.text.starts_with("//!"), "{} has no module documentation", file.path);
         let lines = file.before_tests().lines().count();
         assert!(lines <= FILE_LINES_MAX, "{} has {lines} lines before its tests", file.path);

@@ -14,7 +14,7 @@ use syn::punctuated::Punctuated;
 use syn::visit::{self, Visit};
 use syn::{Attribute, Expr, ExprLit, Fields, Ident, Lit, Meta, Token};
 
-use crate::source::{is_test_only, product_files, read, root};
+use crate::source::{is_test_only, production_files, read, root};
 
 const SNAPSHOT: &str = "tests/fixtures/serialized-names.txt";
 
@@ -144,7 +144,7 @@ impl Visit<'_> for FormatCollector {
 fn serialized_names_match_the_snapshot() {
     let mut collector = FormatCollector::default();
     // Parsing all files would take ten times as long.
-    for file in product_files().iter().filter(|file| file.text.contains("erialize")) {
+    for file in production_files().iter().filter(|file| file.text.contains("erialize")) {
         collector.path.clone_from(&file.path);
         collector.visit_file(&file.parse());
     }

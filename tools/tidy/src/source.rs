@@ -44,7 +44,7 @@ pub fn read(path: &str) -> String {
 }
 
 /// Returns all files with one of these extensions, sorted by path.
-pub fn files_with(extensions: &[&str]) -> Vec<SourceFile> {
+pub fn files_with_extensions(extensions: &[&str]) -> Vec<SourceFile> {
     let mut files = Vec::new();
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
@@ -65,8 +65,8 @@ pub fn files_with(extensions: &[&str]) -> Vec<SourceFile> {
 }
 
 /// Returns the Rust files that are compiled into libraries and programs, as opposed to tests and examples.
-pub fn product_files() -> Vec<SourceFile> {
-    let mut files = files_with(&[".rs"]);
+pub fn production_files() -> Vec<SourceFile> {
+    let mut files = files_with_extensions(&[".rs"]);
     files.retain(|file| file.path.contains("/src/") && !file.path.ends_with("/tests.rs"));
     files
 }

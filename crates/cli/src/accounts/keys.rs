@@ -9,7 +9,9 @@ use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use super::{CommonArgs, NameArgs, PermissionArgs, SetArgs, collection_path, list, remove, set};
+use super::{
+    CommonArgs, NameArgs, PermissionArgs, SetAccountArgs, collection_path, list, remove, set,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,7 +42,7 @@ enum KeysCommand {
     /// Print a key as ID.SECRET
     Show(NameArgs),
     /// Replace all permissions of a key, or change some of its limits
-    Set(SetArgs),
+    Set(SetAccountArgs),
     /// Give a key a new secret, and print it as ID.SECRET; the old one is refused at once
     Renew(NameArgs),
     /// Delete a key, and close its connections; the built-in keys producer and consumer cannot be deleted
@@ -61,13 +63,13 @@ pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
         None => list(Key, &args.list).await,
         Some(KeysCommand::List(args)) => list(Key, args).await,
         Some(KeysCommand::Add(AddArgs { key, grants })) => {
-            let mut fields = grants.fields(Map::new());
+            let mut fields = grants.to_request(Map::new());
             fields["id"] = key.name.clone().into();
-            let http = key.common.http.any();
+            let http = key.common.http.any_broker();
             print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
         }
         Some(KeysCommand::Show(key)) => {
-            print(key, &key.common.http.any().get(&key.path(Key)).await?)
+            print(key, &key.common.http.any_broker().get(&key.path(Key)).await?)
         }
         Some(KeysCommand::Set(args)) => set(Key, args).await,
         Some(KeysCommand::Renew(key)) => {

@@ -54,10 +54,10 @@ struct PermissionArgs {
     #[arg(long, alias = "machine", value_name = "ID",
           value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
     host: Vec<String>,
-    /// The maximum number of HTTP requests and protocol lines in a second, at each broker; 0 for no limit
+    /// The maximum number of HTTP requests and protocol lines per second and broker; 0 for no limit
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u32>,
-    /// How much the account may send in a second, at each broker, as in 1MiB; 0 for no limit
+    /// How much the account may send per second and broker, as in 1MiB; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     bytes_per_second: Option<u32>,
     /// The maximum number of connections to each broker; 0 for no limit
@@ -69,7 +69,7 @@ struct PermissionArgs {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["role", "permission", "host", "requests_per_second", "bytes_per_second", "connections"]))]
-struct SetArgs {
+struct SetAccountArgs {
     #[command(flatten)]
     account: NameArgs,
     #[command(flatten)]
@@ -81,7 +81,8 @@ pub fn parse_name(text: &str) -> Result<String, String> {
     let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
     is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
-        "a name begins with a letter or digit, and has only letters, digits and the signs . _ - @".to_owned()
+        "a name must begin with a letter or digit, and contain only letters, digits and . _ - @"
+            .to_owned()
     })
 }
 
@@ -98,7 +99,7 @@ fn parse_permission(text: &str) -> Result<String, String> {
 impl PermissionArgs {
     /// Returns the request fields that these flags set. `limits` holds the account's current limits. They are sent
     /// again, because a request replaces all limits.
-    fn fields(&self, mut limits: Map<String, Value>) -> Value {
+    fn to_request(&self, mut limits: Map<String, Value>) -> Value {
         for (name, limit) in [
             ("requests_per_second", self.requests_per_second),
             ("bytes_per_second", self.bytes_per_second),
@@ -132,13 +133,18 @@ impl NameArgs {
 
     /// Changes the account, and returns it.
     async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
-        self.common.http.any().mutate(Method::PATCH, &self.path(kind), Some(fields)).await
+        self.common.http.any_broker().mutate(Method::PATCH, &self.path(kind), Some(fields)).await
     }
 }
 
 impl CommonArgs {
     /// Prints the broker's `response` if the output format is JSON, and a table of `accounts` otherwise.
-    fn table(&self, kind: AccountKind, accounts: &[Value], response: &Value) -> anyhow::Result<()> {
+    fn print_table(
+        &self,
+        kind: AccountKind,
+        accounts: &[Value],
+        response: &Value,
+    ) -> anyhow::Result<()> {
         let header: &[&str] = match kind {
             AccountKind::User => &["NAME", "PERMISSIONS", "LIMITS", "PASSWORD"],
             AccountKind::Key => &["ID", "PERMISSIONS", "LIMITS", "NOTE"],
@@ -146,14 +152,14 @@ impl CommonArgs {
         let row = |account: &Value| {
             let limits = account["limits"].as_object().into_iter().flatten();
             let limits = limits.map(|(name, limit)| format!("{limit} {}", name.replace('_', " ")));
-            let last = match kind {
+            let note = match kind {
                 AccountKind::User if account["has_password"] == true => "yes",
                 AccountKind::User => "no",
                 AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
                 AccountKind::Key => "-",
             };
             let name = printable_str(&account["name"]);
-            vec![name, permissions(account), joined(limits), last.to_owned()]
+            vec![name, format_permissions(account), join_or_dash(limits), note.to_owned()]
         };
         let rows: Vec<_> = accounts.iter().map(row).collect();
         Ok(Output::new(&self.output).table(header, &rows, response)?)
@@ -161,35 +167,40 @@ impl CommonArgs {
 }
 
 async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
-    let accounts = args.http.any().get(&collection_path(kind)).await?;
-    args.table(kind, elements(&accounts), &accounts)
+    let accounts = args.http.any_broker().get(&collection_path(kind)).await?;
+    args.print_table(kind, elements(&accounts), &accounts)
 }
 
-async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow::Result<()> {
+async fn set(
+    kind: AccountKind,
+    SetAccountArgs { account, grants }: &SetAccountArgs,
+) -> anyhow::Result<()> {
     // The list is read instead of the one account, because the response for one key includes its secret.
-    let all = account.common.http.any().get(&collection_path(kind)).await?;
-    let old = elements(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
-        let (kind, name) = (kind.name(), &account.name);
-        format!("there is no {kind} {name} that you may change: see `aklight {kind}s`")
-    })?;
-    let fields = grants.fields(old["limits"].as_object().cloned().unwrap_or_default());
+    let accounts = account.common.http.any_broker().get(&collection_path(kind)).await?;
+    let old =
+        elements(&accounts).iter().find(|old| old["name"] == account.name).with_context(|| {
+            let (kind, name) = (kind.name(), &account.name);
+            format!("there is no {kind} {name} that you may change: see `aklight {kind}s`")
+        })?;
+    let fields = grants.to_request(old["limits"].as_object().cloned().unwrap_or_default());
     let changed = account.patch(kind, &fields).await?;
-    account.common.table(kind, std::slice::from_ref(&changed), &changed)
+    account.common.print_table(kind, std::slice::from_ref(&changed), &changed)
 }
 
 async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
-    let response = args.common.http.any().mutate(Method::DELETE, &args.path(kind), None).await?;
+    let response =
+        args.common.http.any_broker().mutate(Method::DELETE, &args.path(kind), None).await?;
     args.common.output.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
 }
 
-fn permissions(account: &Value) -> String {
+fn format_permissions(account: &Value) -> String {
     let permissions = account.get("permissions").unwrap_or(&account["rights"]);
-    joined(elements(permissions).iter().map(printable_str))
+    join_or_dash(elements(permissions).iter().map(printable_str))
 }
 
-fn joined(parts: impl Iterator<Item = String>) -> String {
+fn join_or_dash(parts: impl Iterator<Item = String>) -> String {
     parts
         .map(|part| printable(part.as_bytes()))
-        .reduce(|all, part| all + ", " + &part)
+        .reduce(|text, part| text + ", " + &part)
         .unwrap_or_else(|| "-".to_owned())
 }

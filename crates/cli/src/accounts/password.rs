@@ -1,4 +1,4 @@
-//! Reads a new password: from a terminal twice and without an echo, or else from the first line of standard input.
+//! Reads a new password: from a terminal twice and without echo, or else from the first line of standard input.
 //!
 //! A password is never an argument, because other users of the host can read arguments, and shells store them.
 
@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use rpassword::{Config, ConfigBuilder, prompt_password_with_config};
 
 /// The maximum number of bytes that are read from a pipe. This is more than the longest password that a broker accepts.
-const BYTES_MAX: u64 = 4096;
+const INPUT_BYTES_MAX: u64 = 4096;
 
 /// Reads the new password of the user `name`.
 pub fn read(name: &str) -> anyhow::Result<String> {
@@ -21,7 +21,7 @@ pub fn read(name: &str) -> anyhow::Result<String> {
         );
         return Ok(password);
     }
-    let line = io::stdin().lock().take(BYTES_MAX).lines().next();
+    let line = io::stdin().lock().take(INPUT_BYTES_MAX).lines().next();
     let line =
         line.context("standard input is empty: write the password there, or use a terminal")?;
     line.context("the password cannot be read")

@@ -8,12 +8,12 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::{
-    CommonArgs, NameArgs, PermissionArgs, SetArgs, list, parse_name, password, permissions, remove,
-    set,
+    CommonArgs, NameArgs, PermissionArgs, SetAccountArgs, format_permissions, list, parse_name,
+    password, remove, set,
 };
 use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
 
-const SESSIONS: &str = "/auth/sessions";
+const SESSIONS_PATH: &str = "/auth/sessions";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,7 +40,7 @@ enum UsersCommand {
     /// Create a user, by default a viewer, and print a login link unless the user gets a password
     Add(AddArgs),
     /// Replace all permissions of a user, or change some of the limits
-    Set(SetArgs),
+    Set(SetAccountArgs),
     /// Set a user's password, from the terminal or the first line of standard input; this ends the user's sessions
     Password(NameArgs),
     /// Delete a user, and end the user's sessions
@@ -72,15 +72,15 @@ struct LogoutArgs {
     #[arg(value_parser = parse_name, required_unless_present = "session")]
     name: Option<String>,
     /// The id of one session, as `aklight users sessions` shows it
-    #[arg(long, value_name = "ID", conflicts_with = "name", allow_hyphen_values = true, value_parser = session)]
+    #[arg(long, value_name = "ID", conflicts_with = "name", allow_hyphen_values = true, value_parser = parse_session_id)]
     session: Option<String>,
     #[command(flatten)]
     common: CommonArgs,
 }
 
-fn session(text: &str) -> Result<String, &'static str> {
+fn parse_session_id(text: &str) -> Result<String, &'static str> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-    is_valid.then(|| text.to_owned()).ok_or("an id has only letters, digits and the signs _ -")
+    is_valid.then(|| text.to_owned()).ok_or("an id must contain only letters, digits, _ and -")
 }
 
 pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
@@ -95,7 +95,7 @@ pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
             user.common.output.print(&changed, &format!("The password of {} is set.", user.name))
         }
         Some(UsersCommand::Remove(user)) => remove(User, user).await,
-        Some(UsersCommand::Sessions(args)) => sessions(args).await,
+        Some(UsersCommand::Sessions(args)) => list_sessions(args).await,
         Some(UsersCommand::Logout(args)) => logout(args).await,
         Some(UsersCommand::LoginLink(args)) => login_link::print(args).await,
     }
@@ -103,15 +103,17 @@ pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
 
 async fn add(AddArgs { with_password, link, user, grants }: &AddArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = user;
-    let mut fields = grants.fields(Map::new());
+    let mut fields = grants.to_request(Map::new());
     fields["username"] = name.clone().into();
     if *with_password {
         fields["password"] = password::read(name)?.into();
     }
-    let http = common.http.any();
+    let http = common.http.any_broker();
     let mut account = http.mutate(Method::POST, "/auth/register", Some(&fields)).await?;
-    let added =
-        format!("The user {name} is added, with the permissions: {}.", permissions(&account));
+    let added = format!(
+        "The user {name} is added, with the permissions: {}.",
+        format_permissions(&account)
+    );
     if *with_password {
         return common.output.print(&account, &added);
     }
@@ -125,8 +127,8 @@ async fn add(AddArgs { with_password, link, user, grants }: &AddArgs) -> anyhow:
     common.output.print(&account, &link)
 }
 
-async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
-    let sessions = args.http.any().get(SESSIONS).await?;
+async fn list_sessions(args: &CommonArgs) -> anyhow::Result<()> {
+    let sessions = args.http.any_broker().get(SESSIONS_PATH).await?;
     let time = |seconds: &Value| {
         let ms = seconds.as_u64().map(|seconds| seconds.saturating_mul(1000));
         ms.and_then(format_local_time).unwrap_or_default()
@@ -141,14 +143,15 @@ async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
 }
 
 async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Result<()> {
-    let mut http = common.http.any();
+    let mut http = common.http.any_broker();
     let mut ids: Vec<_> = session.iter().cloned().collect();
     match name.as_deref() {
         // The account `root` cannot be changed, so its sessions are ended one by one.
         Some(ROOT) => {
-            let all = http.get(SESSIONS).await?;
-            let own = elements(&all).iter().filter(|session| session["name"] == ROOT);
-            ids.extend(own.map(|session| printable_str(&session["id"])));
+            let sessions = http.get(SESSIONS_PATH).await?;
+            let root_sessions =
+                elements(&sessions).iter().filter(|session| session["name"] == ROOT);
+            ids.extend(root_sessions.map(|session| printable_str(&session["id"])));
             anyhow::ensure!(!ids.is_empty(), "root has no session that you may see");
         }
         Some(name) => {
@@ -158,7 +161,7 @@ async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Re
         None => {}
     }
     for id in ids {
-        http.mutate(Method::DELETE, &format!("{SESSIONS}/{id}"), None).await?;
+        http.mutate(Method::DELETE, &format!("{SESSIONS_PATH}/{id}"), None).await?;
     }
     let done = match name {
         Some(name) => format!("All sessions of {name} are ended."),

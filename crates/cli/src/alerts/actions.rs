@@ -54,12 +54,14 @@ pub struct MuteArgs {
 
 /// The longest duration of a mute. A user who wants to silence a rule forever should switch the rule off
 /// instead.
-const MUTE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+const MUTE_DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 fn parse_mute_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
-        Ok(time) if time <= MUTE_MAX => Ok(time),
-        Ok(_) => Err("at most ten years: to silence a rule permanently, disable it".to_owned()),
+        Ok(time) if time <= MUTE_DURATION_MAX => Ok(time),
+        Ok(_) => {
+            Err("must be at most ten years: to silence a rule permanently, disable it".to_owned())
+        }
         Err(error) => Err(format!("{error}: write 30m or 2h")),
     }
 }
@@ -74,18 +76,23 @@ pub fn mute(args: &MuteArgs) -> anyhow::Result<()> {
     let for_ms = u64::try_from(args.duration.as_millis()).unwrap_or(u64::MAX);
     let until = SystemClock::new().wall_ms().saturating_add(for_ms);
     let extra_fields = json!({ "until": until, "reason": args.reason });
-    let done = format!("muted until {}", format_time(until));
-    block_on(submit(&args.action, "mute", extra_fields, &done))
+    let confirmation = format!("muted until {}", format_time(until));
+    block_on(submit(&args.action, "mute", extra_fields, &confirmation))
 }
 
 pub fn unmute(args: &ActionArgs) -> anyhow::Result<()> {
     block_on(submit(args, "unmute", json!({}), "no longer muted"))
 }
 
-/// Stores an action, and prints `done`. `extra` holds the fields that only this action has.
-async fn submit(args: &ActionArgs, action: &str, extra: Value, done: &str) -> anyhow::Result<()> {
+/// Stores an action, and prints `confirmation`. `extra` holds the fields that only this action has.
+async fn submit(
+    args: &ActionArgs,
+    action: &str,
+    extra: Value,
+    confirmation: &str,
+) -> anyhow::Result<()> {
     let mut client = args.brokers.connect().await?;
-    let pattern = pattern(&mut client, args).await?;
+    let pattern = resolve_pattern(&mut client, args).await?;
     let consumers = fetch_consumers(&mut client).await?;
     match action {
         "unmute" => check_mute(&consumers, &args.rule, &pattern)?,
@@ -110,28 +117,28 @@ async fn submit(args: &ActionArgs, action: &str, extra: Value, done: &str) -> an
         ALL_RULES => "every rule".to_owned(),
         rule => format!("the rule {rule}"),
     };
-    anstream::println!("{done}: {rule} for {pattern}");
+    anstream::println!("{confirmation}: {rule} for {pattern}");
     Ok(())
 }
 
 /// Returns the pattern for the topics or the container that the user named. Fails if they do not exist.
-async fn pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Result<Pattern> {
+async fn resolve_pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Result<Pattern> {
     let Some(name) = &args.container else {
         if client.topics(&args.pattern).await?.is_empty() {
             bail!("no topic matches {}: `aklight topics` lists all topics", args.pattern);
         }
         return Ok(args.pattern.clone());
     };
-    let names = containers(client).await?;
+    let names = fetch_container_names(client).await?;
     if !names.contains(name) {
         let escaped = printable(name.as_bytes());
-        bail!("no container is called '{escaped}'{}", suggestion(name, &names));
+        bail!("no container is named '{escaped}'{}", suggestion(name, &names));
     }
     Ok(Pattern::new(&format!("metrics/docker/+/{name}/#"))?)
 }
 
 /// Returns the names of all containers that are measured.
-async fn containers(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {
+async fn fetch_container_names(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {
     let topics = client.topics(&Pattern::new("metrics/docker/+/+/+")?).await?;
     let name =
         |topic: &aklight_common::Topic| Some(container_of(topic)?.rsplit_once('/')?.1.to_owned());
@@ -158,10 +165,10 @@ async fn check_rule(
         return Ok(());
     }
     let escaped = printable(rule.as_bytes());
-    if containers(client).await?.contains(rule) {
-        bail!("no rule is called '{escaped}', but a container is: write --container {escaped}");
+    if fetch_container_names(client).await?.contains(rule) {
+        bail!("no rule is named '{escaped}', but a container is: write --container {escaped}");
     }
-    bail!("no rule is called '{escaped}'{}", suggestion(rule, &rules));
+    bail!("no rule is named '{escaped}'{}", suggestion(rule, &rules));
 }
 
 /// Whether a matching alert is firing.

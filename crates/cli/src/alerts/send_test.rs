@@ -1,8 +1,8 @@
 //! `aklight alerts test`: sends a test notification through every notification channel, and shows the
 //! results.
 //!
-//! The consumers send the messages, so the test uses the same channels as real alerts. A channel may
-//! also be configured for this command only. The command then sends that test message itself, and
+//! The consumers send the notifications, so the test uses the same channels as real alerts. A channel may
+//! also be configured for this command only. The command then sends that test notification itself, and
 //! reports that no consumer uses the channel.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use aklight_consumer::rules::Channel;
 use clap::Args;
 use serde_json::{Value, json};
 
-/// How long the command waits until the messages are delivered. The time is long, because a mail server
+/// The timeout is long, because a mail server
 /// may scan a message for viruses first.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,27 +42,27 @@ pub struct SendTestArgs {
     channels: ChannelArgs,
 }
 
-/// Sends the test messages and shows their results. The exit code is 1 in any of these cases:
+/// Sends the test notifications and shows their results. The exit code is 1 in any of these cases:
 ///
-/// - A message did not arrive.
+/// - A notification was not delivered.
 /// - No consumer is running.
 /// - A channel is configured for this command, but no consumer uses it.
 /// - The consumers only print alerts in their own logs.
 pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     let (mut results, consumers) = block_on(async {
         let mut client = args.brokers.connect().await?;
-        let consumers = active_consumers(&mut client).await?;
+        let consumers = wait_for_consumers(&mut client).await?;
         let results = match consumers.is_empty() {
             true => Vec::new(),
             false => request_tests(&mut client, &consumers, &args.by).await?,
         };
         Ok((results, consumers))
     })?;
-    let has = |channel: Channel| {
+    let has_consumer = |channel: Channel| {
         let name = channel.as_str();
         consumers.iter().any(|it| it.channels().any(|configured| configured == name))
     };
-    let local_results = test_channels(&args.channels, &args.by, |channel| !has(channel))?;
+    let local_results = test_channels(&args.channels, &args.by, |channel| !has_consumer(channel))?;
     let missing: Vec<_> = local_results.iter().map(|result| result.channel.as_str()).collect();
     let local_json = local_results.iter().map(|ChannelTestResult { channel, to, error }| {
         json!({
@@ -101,7 +101,7 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the consumers that are running. If there are none, waits for a while, in case one is just starting.
-async fn active_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
+async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
     let clock = SystemClock::new();
     let mut has_logged = false;
     loop {
@@ -126,26 +126,26 @@ async fn request_tests(
     by: &str,
 ) -> anyhow::Result<Vec<Value>> {
     let clock = SystemClock::new();
-    let before = deliveries(client).await?;
+    let before = fetch_deliveries(client).await?;
     let record = json!({
         "ts": clock.wall_ms(), "action": "test", "rule": ALL_RULES, "match": "#", "by": by,
     });
     client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
-    // The channel `console` is not counted, because no test message is sent to it.
+    // The channel `console` is not counted, because no test notification is sent to it.
     let external_channels =
         |consumer: &ConsumerStatus| consumer.channels().filter(|name| *name != "console").count();
     let expected: usize = consumers.iter().map(external_channels).sum();
     let start_ms = clock.monotonic_ms();
     loop {
-        let mut messages = deliveries(client).await?;
+        let mut messages = fetch_deliveries(client).await?;
         messages.retain(|id, _| !before.contains_key(id));
         let is_final = |record: &Value| record["status"] != "queued";
         let waited = Duration::from_millis(clock.monotonic_ms().saturating_sub(start_ms));
-        let all = messages.len() >= expected && messages.values().all(is_final);
-        if all || waited > DELIVERY_TIMEOUT {
+        let is_complete = messages.len() >= expected && messages.values().all(is_final);
+        if is_complete || waited > DELIVERY_TIMEOUT {
             let mut results: Vec<_> = messages.into_values().collect();
-            for waiting in results.iter_mut().filter(|result| result["status"] == "queued") {
-                waiting["reason"] = json!("no response yet, still retrying: is the address right?");
+            for queued in results.iter_mut().filter(|result| result["status"] == "queued") {
+                queued["reason"] = json!("no response yet, still retrying: is the address right?");
             }
             return Ok(results);
         }
@@ -153,8 +153,8 @@ async fn request_tests(
     }
 }
 
-/// Returns a map from the id of each test message to the newest record about its delivery.
-async fn deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, Value>> {
+/// Returns a map from the id of each test notification to the newest record about its delivery.
+async fn fetch_deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, Value>> {
     let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
     let read = |message: &Message| {
         let mut record: Value = serde_json::from_slice(&message.payload).ok()?;

@@ -4,7 +4,7 @@
 //! DIR/broker.json                 if DIR is the --data-dir of a broker
 //! DIR/data/broker.json            if DIR is the --dir of `aklight serve`
 //! DIR/data/broker1/broker.json …  if DIR is the --dir of `aklight up`
-//! DIR/offsets/                    the read positions, alerts and mutes of consumers
+//! DIR/offsets/                    the offsets, alerts and mutes of consumers
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -15,13 +15,13 @@ use aklight_store::data_dir::{BrokerIdentity, IDENTITY_FILE};
 use anyhow::Context;
 
 /// The name of the directory in which consumers store their state.
-pub const OFFSETS: &str = "offsets";
+pub const OFFSETS_DIR: &str = "offsets";
 
 /// The maximum depth of a broker's directory below `--dir`.
 const DEPTH_MAX: usize = 2;
 
 /// Returns the paths of the brokers' directories, sorted and relative to `dir`.
-pub fn brokers(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn broker_dirs(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     find_brokers(dir, Path::new(""), DEPTH_MAX, &mut found)?;
     Ok(found)
@@ -41,7 +41,7 @@ fn find_brokers(
     if depth == 0 {
         return Ok(());
     }
-    for name in names(&current)? {
+    for name in entry_names(&current)? {
         let is_candidate = name == "data" || name.starts_with("broker");
         if is_candidate && current.join(&name).is_dir() {
             find_brokers(dir, &relative.join(name), depth - 1, found)?;
@@ -51,7 +51,7 @@ fn find_brokers(
 }
 
 /// Reads the identity of the broker that owns the directory.
-pub fn identity(dir: &Path) -> anyhow::Result<BrokerIdentity> {
+pub fn read_identity(dir: &Path) -> anyhow::Result<BrokerIdentity> {
     let path = dir.join(IDENTITY_FILE);
     let text = fs::read(&path).with_context(|| format!("{} cannot be read", path.display()))?;
     serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))
@@ -64,7 +64,7 @@ pub fn is_running(dir: &Path) -> bool {
 }
 
 /// Returns the sorted names of a directory's entries. Returns an empty list if the directory does not exist.
-pub fn names(dir: &Path) -> io::Result<Vec<String>> {
+pub fn entry_names(dir: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,

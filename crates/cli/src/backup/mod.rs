@@ -3,18 +3,18 @@
 //! The file is a gzipped tar archive, so that it can be inspected without AKLight. It contains the
 //! brokers' directories below `--dir`, and the state files of the consumers ([`dirs`]). A broker that is
 //! not part of a cluster may run while it is copied ([`pack`]). A backup is checked before it is
-//! restored ([`unpack`]). Both commands report corrupt records and copy all others ([`inspection`]).
+//! restored ([`unpack`]). Both commands report corrupt records and copy all others ([`integrity`]).
 //!
 //! The directory `spool/` holds the records that producers could not send yet. It is not part of the
 //! backup, and a restore does not change it. A producer sends these records as soon as a broker accepts
 //! them.
 //!
-//! The cluster's secret and the files of keys are not part of the backup either, so a stolen backup gives no access to
+//! The cluster's secret and the key files are not part of the backup either, so a stolen backup gives no access to
 //! the cluster. Users, their password hashes and the permissions of keys are in the metadata, and are restored.
 #![expect(clippy::disallowed_methods, reason = "copies and restores real directories")]
 
 mod dirs;
-mod inspection;
+mod integrity;
 mod pack;
 mod unpack;
 
@@ -80,7 +80,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         }
         pack::pack(dir, BufWriter::new(io::stdout().lock()))?.0
     } else {
-        into_file(dir, &args.file)?
+        write_to_file(dir, &args.file)?
     };
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let BackupSummary { logs, bytes } = summary;
@@ -89,9 +89,9 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     anstream::eprintln!(
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
-    let inspection = inspection::inspect(dir, &dirs::brokers(dir)?)
+    let report = integrity::inspect(dir, &dirs::broker_dirs(dir)?)
         .context("the backup was written, but a restore would refuse it")?;
-    let heading = match inspection.has_corrupt_state {
+    let heading = match report.has_corrupt_state {
         true => {
             "The backup was written, but this data was already corrupt. It can be restored only into an empty directory:"
         }
@@ -99,7 +99,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
             "The backup was written, but this data was already corrupt. A restore brings back everything else:"
         }
     };
-    Ok(report_corruption(&inspection.corruption, heading))
+    Ok(report_corruption(&report.corruption, heading))
 }
 
 /// Prints the corruption under a heading, if there is any. Returns the exit code of the command.
@@ -113,24 +113,24 @@ fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
 }
 
 /// Writes a backup to a file. The file has a temporary name until it is complete and synced to the disk.
-fn into_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
+fn write_to_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
     if path.is_dir() {
         bail!("{0} is a directory: name a file in it, as {0}/aklight.tar.gz", path.display());
     }
-    let mut unfinished = path.as_os_str().to_owned();
-    unfinished.push(".unfinished");
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".unfinished");
     let write_error = || format!("{} cannot be written", path.display());
-    let file = File::create(&unfinished).with_context(write_error)?;
+    let file = File::create(&temp_path).with_context(write_error)?;
     let written = pack::pack(dir, BufWriter::new(file)).and_then(|(summary, buffer)| {
         let file = buffer.into_inner().map_err(io::IntoInnerError::into_error);
         file.and_then(|file| file.sync_all()).with_context(write_error)?;
-        fs::rename(&unfinished, path).with_context(write_error)?;
+        fs::rename(&temp_path, path).with_context(write_error)?;
         Ok(summary)
     });
     if written.is_err() {
         // A failure to remove the unfinished file is ignored, because the error that stopped the backup is
         // reported instead.
-        let _ = fs::remove_file(&unfinished);
+        let _ = fs::remove_file(&temp_path);
     }
     written
 }
@@ -144,16 +144,16 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         let open = File::open(&args.file);
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
-    let RestoreSummary { inspection, restored_access } = unpack::unpack(file, dir, args.replace)?;
+    let RestoreSummary { report, restored_access } = unpack::unpack(file, dir, args.replace)?;
     let mut out = anstream::stdout();
-    let (records, logs) = (inspection.records, inspection.logs);
+    let (records, logs) = (report.records, report.logs);
     writeln!(
         out,
         "restored {records} records in {logs} logs to {}: start AKLight again",
         dir.display()
     )?;
     let has_secret = |broker: &PathBuf| dir.join(broker).join(SECRET_FILE).exists();
-    if !dirs::brokers(dir)?.iter().all(has_secret) {
+    if !dirs::broker_dirs(dir)?.iter().all(has_secret) {
         writeln!(
             out,
             "A backup holds no {SECRET_FILE}. If the broker had one, put your copy back before the start. With \
@@ -169,7 +169,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         )?;
         restored_access.iter().try_for_each(|line| writeln!(out, "  {line}"))?;
     }
-    let heading = match inspection.has_corrupt_state {
+    let heading = match report.has_corrupt_state {
         true => {
             "This data is corrupt in the backup. If the broker does not start, its error says what to do:"
         }
@@ -177,5 +177,5 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             "This data is corrupt in the backup, and is missing. Everything else was restored:"
         }
     };
-    Ok(report_corruption(&inspection.corruption, heading))
+    Ok(report_corruption(&report.corruption, heading))
 }

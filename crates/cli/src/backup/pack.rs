@@ -21,11 +21,11 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, Header};
 
-use super::dirs::{OFFSETS, brokers, identity, is_running, names};
+use super::dirs::{OFFSETS_DIR, broker_dirs, entry_names, is_running, read_identity};
 
 /// The name of the file that records which log entries were acknowledged. If a log ends before the last acknowledged
 /// entry, it is treated as having lost entries.
-const COMMITTED: &str = "committed";
+const COMMITTED_FILE: &str = "committed";
 
 /// The names of a log's small state files. Their copies must be consistent with the segments and with each other.
 const STATE_FILES: [&str; 3] = ["vote", "purged", "checkpoint"];
@@ -48,7 +48,7 @@ pub struct BackupSummary {
 /// Writes a backup of `dir` to the writer, and returns the writer.
 pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W)> {
     let read_error = || format!("{} cannot be read", dir.display());
-    let brokers = brokers(dir).with_context(read_error)?;
+    let brokers = broker_dirs(dir).with_context(read_error)?;
     if brokers.is_empty() {
         bail!(
             "{} holds no records of a broker: name with --dir the directory that `aklight serve` or `aklight broker \
@@ -58,7 +58,7 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
     }
     for broker in &brokers {
         let broker_dir = dir.join(broker);
-        if is_running(&broker_dir) && !identity(&broker_dir)?.peers.is_empty() {
+        if is_running(&broker_dir) && !read_identity(&broker_dir)?.peers.is_empty() {
             bail!(
                 "the broker in {} belongs to a cluster: stop all of its brokers before you copy their directories. A \
                  broker that is lost needs no backup, because the others send its records to a new one",
@@ -69,8 +69,8 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
     // Fast compression is enough: sealed segments are already compressed, and the rest is mostly preallocated space.
     let archive = Builder::new(GzEncoder::new(writer, Compression::fast()));
     let mut backup = BackupWriter { dir, archive, summary: BackupSummary::default() };
-    // The positions of consumers are copied before the logs, so that no position lies past the end of a log.
-    backup.add_dir(Path::new(OFFSETS), |_| true)?;
+    // Consumer offsets are copied before the logs, so that no offset lies past the end of a log.
+    backup.add_dir(Path::new(OFFSETS_DIR), |_| true)?;
     for broker in brokers {
         backup.add_broker(&broker)?;
     }
@@ -89,7 +89,7 @@ struct BackupWriter<'a, W: Write> {
 impl<W: Write> BackupWriter<'_, W> {
     fn add_broker(&mut self, relative: &Path) -> anyhow::Result<()> {
         self.add_dir(relative, |name| name == IDENTITY_FILE)?;
-        for name in names(&self.dir.join(relative))? {
+        for name in entry_names(&self.dir.join(relative))? {
             let log = relative.join(&name);
             // The name is checked so that only logs are copied. The broker's directory may hold other entries, such as
             // `lost+found` if the directory is the root of a file system.
@@ -104,7 +104,7 @@ impl<W: Write> BackupWriter<'_, W> {
     /// Adds the files of a directory to the backup, if `filter` accepts their names. No file is copied
     /// half-written, because brokers and consumers always replace these files atomically.
     fn add_dir(&mut self, relative: &Path, filter: impl Fn(&str) -> bool) -> anyhow::Result<()> {
-        for name in names(&self.dir.join(relative))? {
+        for name in entry_names(&self.dir.join(relative))? {
             let path = relative.join(&name);
             let full_path = self.dir.join(&path);
             if filter(&name) && is_included(&name) && full_path.is_file() {
@@ -119,7 +119,7 @@ impl<W: Write> BackupWriter<'_, W> {
     fn add_log(&mut self, relative: &Path) -> anyhow::Result<()> {
         let read_error = || format!("{} cannot be read", self.dir.join(relative).display());
         let LogSnapshot { state_files, files } =
-            snapshot(&self.dir.join(relative)).with_context(read_error)?;
+            take_snapshot(&self.dir.join(relative)).with_context(read_error)?;
         for (name, bytes) in &state_files {
             let mut header = Header::new_gnu();
             header.set_mode(0o600);
@@ -154,11 +154,11 @@ impl<W: Write> BackupWriter<'_, W> {
 fn data_end(file: &File, size: u64) -> io::Result<u64> {
     let mut end = size;
     while end > 0 {
-        let begin = end.saturating_sub(CHUNK_BYTES);
-        let mut chunk = vec![0; usize::try_from(end - begin).map_err(io::Error::other)?];
+        let start = end.saturating_sub(CHUNK_BYTES);
+        let mut chunk = vec![0; usize::try_from(end - start).map_err(io::Error::other)?];
         let mut filled = 0;
         while filled < chunk.len() {
-            match file.read_at(&mut chunk[filled..], begin + filled as u64)? {
+            match file.read_at(&mut chunk[filled..], start + filled as u64)? {
                 // The file has become shorter, because the broker sealed the segment and released its preallocated
                 // space. The missing bytes count as zeros.
                 0 => break,
@@ -166,9 +166,9 @@ fn data_end(file: &File, size: u64) -> io::Result<u64> {
             }
         }
         if let Some(last) = chunk.iter().rposition(|byte| *byte != 0) {
-            return Ok(begin + last as u64 + 1);
+            return Ok(start + last as u64 + 1);
         }
-        end = begin;
+        end = start;
     }
     Ok(0)
 }
@@ -182,15 +182,15 @@ struct LogSnapshot {
     files: Vec<(String, File)>,
 }
 
-fn snapshot(log: &Path) -> io::Result<LogSnapshot> {
+fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
     for _ in 0..ATTEMPTS_MAX {
-        let mut state_files = vec![(COMMITTED, read(log, COMMITTED)?)];
+        let mut state_files = vec![(COMMITTED_FILE, read(log, COMMITTED_FILE)?)];
         for name in STATE_FILES {
             state_files.push((name, read(log, name)?));
         }
-        let Some(files) = open_all(log)? else { continue };
+        let Some(files) = open_segments(log)? else { continue };
         let mut is_stable = true;
-        for (name, bytes) in state_files.iter().filter(|(name, _)| *name != COMMITTED) {
+        for (name, bytes) in state_files.iter().filter(|(name, _)| *name != COMMITTED_FILE) {
             is_stable &= read(log, name)? == *bytes;
         }
         if is_stable {
@@ -211,10 +211,10 @@ fn read(log: &Path, name: &str) -> io::Result<Vec<u8>> {
 
 /// Opens the segments of a log and their auxiliary files. Returns `None` if a file was deleted before it
 /// could be opened.
-fn open_all(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
+fn open_segments(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
     let mut files = Vec::new();
-    for name in names(log)? {
-        if name == COMMITTED || STATE_FILES.contains(&name.as_str()) || !is_included(&name) {
+    for name in entry_names(log)? {
+        if name == COMMITTED_FILE || STATE_FILES.contains(&name.as_str()) || !is_included(&name) {
             continue;
         }
         match File::open(log.join(&name)) {
@@ -225,7 +225,7 @@ fn open_all(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
     Ok(Some(files))
 }
 
-/// Whether a file belongs in a backup. Lock files and unfinished files do not.
+/// Whether a file belongs in a backup. Lock files and temporary files do not.
 fn is_included(name: &str) -> bool {
     !matches!(name.rsplit('.').next(), Some("lock" | "new"))
 }

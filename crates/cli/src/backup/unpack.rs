@@ -1,9 +1,8 @@
 //! Restores a backup: unpacks it into a separate directory, checks it, and only then replaces the old data.
 //!
-//! A restored broker has forgotten everything since the backup, including its votes in elections and the
-//! entries that it confirmed. This is harmless for a single broker. But in a cluster the other brokers
-//! rely on these votes and confirmations, so a restore is refused while another broker of the cluster
-//! runs.
+//! A restored broker has lost all state since the backup, including its Raft votes and the entries that it
+//! acknowledged. This is harmless for a single broker. But in a cluster the other brokers rely on these votes and
+//! acknowledgements, so a restore is refused while another broker of the cluster runs.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,21 +18,21 @@ use flate2::read::GzDecoder;
 use nix::unistd::syncfs;
 use tar::Archive;
 
-use super::dirs::{OFFSETS, brokers, identity, names};
-use super::inspection::{IntegrityReport, accounts, inspect, restored_access};
+use super::dirs::{OFFSETS_DIR, broker_dirs, entry_names, read_identity};
+use super::integrity::{IntegrityReport, inspect, read_accounts, restored_access};
 
 /// The name of the temporary directory into which a backup is unpacked. It is created inside the target
 /// directory.
 const STAGING_DIR: &str = "restoring";
 
 /// The subdirectory that holds the old data until the restored files have replaced it.
-const REPLACED: &str = "replaced";
+const REPLACED_DIR: &str = "replaced";
 
 /// The contents of a restored backup.
 #[derive(Debug)]
 pub struct RestoreSummary {
     /// The size of the logs, and their corruption.
-    pub inspection: IntegrityReport,
+    pub report: IntegrityReport,
     /// The credentials that the restore makes valid, each with the command that revokes it.
     pub restored_access: BTreeSet<String>,
 }
@@ -41,20 +40,20 @@ pub struct RestoreSummary {
 /// Restores the backup into `dir`. If `replace` is set, the backup replaces the existing data.
 ///
 /// # Errors
-/// When a broker runs in `dir`, when `dir` contains data and `replace` is not set, when the archive is corrupt or was
-/// made of a directory with another layout, or when it would replace data and a broker may not start from it. Nothing
-/// is changed in these cases.
+/// When a broker runs in `dir`, when `dir` contains data and `replace` is not set, when the archive is corrupt or has
+/// another directory layout, or when it would replace data and a broker may not start from it. Nothing is changed in
+/// these cases.
 pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<RestoreSummary> {
     let write_error = || format!("{} cannot be written", dir.display());
     fs::create_dir_all(dir).with_context(write_error)?;
-    let (staging, replaced) = (dir.join(STAGING_DIR), dir.join(REPLACED));
+    let (staging, replaced) = (dir.join(STAGING_DIR), dir.join(REPLACED_DIR));
     if replaced.exists() {
         bail!(
             "an earlier restore was interrupted: {} holds the old data. Move it back, or delete it",
             replaced.display()
         );
     }
-    let old = brokers(dir).with_context(write_error)?;
+    let old = broker_dirs(dir).with_context(write_error)?;
     // The locks are held until the restore is complete, so that no broker can start in the meantime.
     let mut locks = Vec::new();
     for broker in &old {
@@ -65,7 +64,7 @@ pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Rest
         locks.push(lock);
     }
     let is_empty =
-        old.is_empty() && names(&dir.join(OFFSETS)).with_context(write_error)?.is_empty();
+        old.is_empty() && entry_names(&dir.join(OFFSETS_DIR)).with_context(write_error)?.is_empty();
     if !is_empty && !replace {
         bail!(
             "{} already holds data: choose another directory with --dir, or replace the data with --replace",
@@ -73,12 +72,12 @@ pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Rest
         );
     }
     let summary = unpack_to_staging(file, dir, &staging).and_then(|summary| {
-        let new = brokers(&staging)?;
-        if !old.is_empty() && summary.inspection.has_corrupt_state {
+        let new = broker_dirs(&staging)?;
+        if !old.is_empty() && summary.report.has_corrupt_state {
             bail!(
                 "a broker may not start from this backup, so nothing was changed. To get its intact records, restore \
                  it into an empty directory with --dir. Corrupt data:\n{}",
-                summary.inspection.corruption.lines().collect::<Vec<_>>().join("\n")
+                summary.report.corruption.lines().collect::<Vec<_>>().join("\n")
             );
         }
         if !old.is_empty() && old != new {
@@ -120,24 +119,22 @@ fn unpack_to_staging(
         // copy of a corrupt log.
         .and_then(|()| io::copy(&mut archive.into_inner(), &mut io::sink()))
         .context("the backup cannot be unpacked; nothing was changed")?;
-    let brokers = brokers(staging)?;
+    let brokers = broker_dirs(staging)?;
     if brokers.is_empty() {
         bail!("the file holds no records of a broker: name a file that `aklight backup` wrote");
     }
-    let mut summary = RestoreSummary {
-        inspection: inspect(staging, &brokers)?,
-        restored_access: BTreeSet::new(),
-    };
+    let mut summary =
+        RestoreSummary { report: inspect(staging, &brokers)?, restored_access: BTreeSet::new() };
     for broker in &brokers {
         let broker_dir = staging.join(broker);
         ensure_no_live_peers(&broker_dir)?;
-        match accounts(&broker_dir) {
+        match read_accounts(&broker_dir) {
             Ok(restored) => {
                 summary.restored_access.extend(restored_access(&restored, &dir.join(broker)))
             }
             Err(error) => {
-                summary.inspection.has_corrupt_state = true;
-                summary.inspection.corruption.add(format!("{error:#}"));
+                summary.report.has_corrupt_state = true;
+                summary.report.corruption.add(format!("{error:#}"));
             }
         }
     }
@@ -148,11 +145,11 @@ fn unpack_to_staging(
 
 /// Refuses to restore a broker while another broker of its cluster is running.
 fn ensure_no_live_peers(broker_dir: &Path) -> anyhow::Result<()> {
-    let identity = identity(broker_dir)?;
-    for (other, address) in &identity.peers {
+    let identity = read_identity(broker_dir)?;
+    for (peer, address) in &identity.peers {
         if is_listening(address) {
             bail!(
-                "broker {other} of the same cluster runs at {address}. It relies on records that broker {0} \
+                "broker {peer} of the same cluster runs at {address}. It relies on records that broker {0} \
                  acknowledged after this backup. To bring one broker back, let the others send it their \
                  records: aklight cluster replace {0} NEW@HOST:7090. To bring the whole cluster back, stop \
                  all brokers, restore each one from its own backup, and then start them",
@@ -168,13 +165,13 @@ fn ensure_no_live_peers(broker_dir: &Path) -> anyhow::Result<()> {
 /// programs. If a step fails, all files are moved back.
 fn swap_in(dir: &Path, staging: &Path, replaced: &Path, brokers: &[PathBuf]) -> anyhow::Result<()> {
     let mut moved = Vec::new();
-    let done = move_all(dir, staging, replaced, brokers, &mut moved);
-    let unmoved = if done.is_ok() { 0 } else { move_back(&moved) };
+    let result = move_all(dir, staging, replaced, brokers, &mut moved);
+    let unmoved = if result.is_ok() { 0 } else { move_back(&moved) };
     if unmoved == 0 {
         // An error is ignored here, because the next restore reports any files that remain in this directory.
         let _ = fs::remove_dir_all(replaced);
     }
-    done.with_context(|| match unmoved {
+    result.with_context(|| match unmoved {
         0 => format!("{} cannot be replaced; nothing was changed", dir.display()),
         _ => format!(
             "{} cannot be replaced, and {unmoved} files could not be moved back. If there are files in {}, move them back before you start AKLight, and then delete that directory",
@@ -214,12 +211,12 @@ fn move_all(
         moved.push((from, to));
         Ok::<_, io::Error>(())
     };
-    let dirs = brokers.iter().map(PathBuf::as_path).chain([Path::new(OFFSETS)]);
+    let dirs = brokers.iter().map(PathBuf::as_path).chain([Path::new(OFFSETS_DIR)]);
     for broker_dir in dirs.filter(|broker_dir| staging.join(broker_dir).is_dir()) {
         let (target, old_dir) = (dir.join(broker_dir), replaced.join(broker_dir));
         create_dir_like(dir, &target)?;
         fs::create_dir_all(&old_dir)?;
-        let is_broker = broker_dir != Path::new(OFFSETS);
+        let is_broker = broker_dir != Path::new(OFFSETS_DIR);
         // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it belongs
         // to the file system. The cluster's secret stays, because no backup holds it.
         let is_replaced = |name: &str| {
@@ -227,11 +224,11 @@ fn move_all(
                 || data_dir::is_expected_entry(name)
                     && !matches!(name, "lock" | "lost+found" | aklight_auth::SECRET_FILE)
         };
-        for name in names(&target)?.into_iter().filter(|name| is_replaced(name)) {
+        for name in entry_names(&target)?.into_iter().filter(|name| is_replaced(name)) {
             move_file(target.join(&name), old_dir.join(&name))?;
         }
         let new = staging.join(broker_dir);
-        for name in names(&new)?.into_iter().filter(|name| is_replaced(name)) {
+        for name in entry_names(&new)?.into_iter().filter(|name| is_replaced(name)) {
             move_file(new.join(&name), target.join(&name))?;
         }
         File::open(&target)?.sync_all()?;
@@ -251,7 +248,7 @@ fn chown_like(dir: &Path, path: &Path) -> anyhow::Result<()> {
     if !is_ours(path) && chown(path, Some(owner.uid()), Some(owner.gid())).is_err() {
         return Ok(());
     }
-    for name in names(path)? {
+    for name in entry_names(path)? {
         let inner = path.join(name);
         if inner.is_dir() {
             chown_like(dir, &inner)?;

@@ -1,7 +1,7 @@
 //! `aklight cluster`: shows the members and the state of the cluster, and changes its members.
 //!
-//! All requests go to a broker over HTTP. Any broker will do, because a broker that cannot handle a request itself
-//! forwards it to the right broker. [`status`] prints the state that a broker reports.
+//! All requests go to a broker over HTTP. Any broker can be used, because it forwards the requests that it cannot
+//! handle itself. [`status`] prints the state that a broker reports.
 
 mod status;
 
@@ -27,38 +27,38 @@ enum ClusterCommand {
     /// Add a broker to the cluster; then start it with --node-id ID, an empty directory, and --peers with a member and
     /// itself
     Add {
-        /// The broker's number and the address where other brokers reach it, as in 4@broker4:7090
-        #[arg(value_name = "ID@HOST:PORT", value_parser = new_member)]
+        /// The broker's id and the address where other brokers reach it, as in 4@broker4:7090
+        #[arg(value_name = "ID@HOST:PORT", value_parser = parse_new_member)]
         broker: NewMember,
         #[command(flatten)]
         http: HttpArgs,
     },
-    /// Remove a broker from the cluster permanently; its number is not used again
+    /// Remove a broker from the cluster permanently; its id is never reused
     Remove {
-        /// The broker's number
-        #[arg(value_name = "ID", value_parser = broker_id)]
+        /// The broker's id
+        #[arg(value_name = "ID", value_parser = parse_broker_id)]
         broker: u64,
         #[command(flatten)]
         http: HttpArgs,
     },
-    /// Replace a dead broker with a new one that has a new number and an empty directory
+    /// Replace a dead broker with a new one that has a new id and an empty directory
     Replace {
-        /// The number of the dead broker
-        #[arg(value_name = "DEAD_ID", value_parser = broker_id)]
+        /// The id of the dead broker
+        #[arg(value_name = "DEAD_ID", value_parser = parse_broker_id)]
         dead: u64,
-        /// The new broker's number and the address where other brokers reach it, as in 4@broker4:7090
-        #[arg(value_name = "ID@HOST:PORT", value_parser = new_member)]
+        /// The new broker's id and the address where other brokers reach it, as in 4@broker4:7090
+        #[arg(value_name = "ID@HOST:PORT", value_parser = parse_new_member)]
         broker: NewMember,
         #[command(flatten)]
         http: HttpArgs,
     },
     /// Make another broker the leader of a partition or of the metadata
     TransferLeader {
-        /// What the broker is to lead: metadata, or the number of a partition (0, or 'partition 0')
-        #[arg(value_parser = group)]
+        /// The Raft group: metadata, or the number of a partition (0, or 'partition 0')
+        #[arg(value_parser = parse_group)]
         group: String,
-        /// The number of the new leader
-        #[arg(value_name = "ID", value_parser = broker_id)]
+        /// The id of the new leader
+        #[arg(value_name = "ID", value_parser = parse_broker_id)]
         to: u64,
         #[command(flatten)]
         http: HttpArgs,
@@ -90,34 +90,34 @@ pub async fn run(args: &ClusterArgs) -> anyhow::Result<()> {
             ("/cluster/transfer-leader", json!({ "group": group, "to": to }), http)
         }
     };
-    let result = http.any().post(path, &request).await?;
+    let result = http.any_broker().post(path, &request).await?;
     anstream::println!("{result}");
     Ok(())
 }
 
 /// Parses a broker id, written as `2` or as `broker2`. The second form is the broker's name in containers and in
 /// `aklight up`.
-pub fn broker_id(text: &str) -> Result<u64, String> {
+pub fn parse_broker_id(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix("broker").unwrap_or(text);
     match digits.parse() {
         Ok(id) if id > 0 => Ok(id),
-        _ => Err("a broker has a number from 1: write 2 or broker2".to_owned()),
+        _ => Err("a broker id must be a positive integer: write 2 or broker2".to_owned()),
     }
 }
 
-fn new_member(text: &str) -> Result<NewMember, String> {
+fn parse_new_member(text: &str) -> Result<NewMember, String> {
     let invalid =
-        || "write the number and the address for other brokers, as in 4@broker4:7090".to_owned();
+        || "write the id and the address for other brokers, as in 4@broker4:7090".to_owned();
     let (id, peer) = text.split_once('@').ok_or_else(invalid)?;
     let (host, port) = peer.rsplit_once(':').ok_or_else(invalid)?;
     let port: u16 = port.parse().map_err(|_| invalid())?;
     if host.is_empty() || port == 0 {
         return Err(invalid());
     }
-    Ok(NewMember { id: broker_id(id)?, peer: peer.to_owned() })
+    Ok(NewMember { id: parse_broker_id(id)?, peer: peer.to_owned() })
 }
 
-fn group(text: &str) -> Result<String, String> {
+fn parse_group(text: &str) -> Result<String, String> {
     let number = text.strip_prefix("partition").map_or(text, |rest| rest.trim_matches([' ', '-']));
     match (text, number.parse::<u32>()) {
         ("metadata", _) => Ok("metadata".to_owned()),
@@ -132,26 +132,30 @@ mod tests {
 
     #[test]
     fn a_broker_id_may_have_the_broker_prefix() {
-        assert_eq!((broker_id("2"), broker_id("broker12")), (Ok(2), Ok(12)));
-        assert!(["0", "", "broker", "two", "-1"].iter().all(|text| broker_id(text).is_err()));
+        assert_eq!((parse_broker_id("2"), parse_broker_id("broker12")), (Ok(2), Ok(12)));
+        assert!(["0", "", "broker", "two", "-1"].iter().all(|text| parse_broker_id(text).is_err()));
     }
 
     #[test]
-    fn a_new_member_is_a_number_and_an_address() {
+    fn a_new_member_is_an_id_and_an_address() {
         let member = |id, peer: &str| Ok(NewMember { id, peer: peer.to_owned() });
-        assert_eq!(new_member("4@broker4:7090"), member(4, "broker4:7090"));
-        assert_eq!(new_member("broker4@[::1]:7090"), member(4, "[::1]:7090"));
+        assert_eq!(parse_new_member("4@broker4:7090"), member(4, "broker4:7090"));
+        assert_eq!(parse_new_member("broker4@[::1]:7090"), member(4, "[::1]:7090"));
         for invalid in ["4", "4@", "4@host", "4@host:0", "4@host:x", "4@:7090", "0@host:7090"] {
-            assert!(new_member(invalid).is_err(), "{invalid}");
+            assert!(parse_new_member(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn a_group_is_the_metadata_or_a_partition() {
         for text in ["0", "partition 0", "partition-0", "partition0"] {
-            assert_eq!(group(text).as_deref(), Ok("partition 0"));
+            assert_eq!(parse_group(text).as_deref(), Ok("partition 0"));
         }
-        assert_eq!(group("metadata").as_deref(), Ok("metadata"));
-        assert!(group("partition").is_err() && group("meta").is_err() && group("").is_err());
+        assert_eq!(parse_group("metadata").as_deref(), Ok("metadata"));
+        assert!(
+            parse_group("partition").is_err()
+                && parse_group("meta").is_err()
+                && parse_group("").is_err()
+        );
     }
 }

@@ -34,7 +34,7 @@ pub struct StatusArgs {
 
 /// Prints the state of the cluster.
 pub async fn run(args: &StatusArgs) -> anyhow::Result<()> {
-    let mut http = args.http.any();
+    let mut http = args.http.any_broker();
     let mut output = Output::new(&args.output);
     if args.watch {
         return watch(&mut http, &mut output).await;
@@ -42,7 +42,7 @@ pub async fn run(args: &StatusArgs) -> anyhow::Result<()> {
     let (value, view) = fetch_status(&mut http).await?;
     match output.format() {
         Format::Json => Ok(output.line(&format!("{value:#}"))?),
-        Format::Table => tables(&view, &mut output),
+        Format::Table => print_tables(&view, &mut output),
     }
 }
 
@@ -53,7 +53,7 @@ async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()
     loop {
         ticks.tick().await;
         let (value, view) = match fetch_status(http).await {
-            Ok(seen) => seen,
+            Ok(status) => status,
             Err(error) if login::is_login_error(&error) => return Err(error),
             Err(error) => {
                 anstream::eprintln!("{error:#}");
@@ -70,7 +70,7 @@ async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()
                         output.line(&format!("* {change}"))?;
                     }
                 }
-                tables(&view, output)?;
+                print_tables(&view, output)?;
             }
         }
         before = Some(view);
@@ -84,7 +84,7 @@ async fn fetch_status(http: &mut HttpSession) -> anyhow::Result<(Value, ClusterV
     Ok((value, view))
 }
 
-fn tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {
+fn print_tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {
     for (header, rows) in [brokers_table(view), groups_table(view)] {
         let header: Vec<&str> = header.iter().map(String::as_str).collect();
         output.table(&header, &rows, &Value::Null)?;

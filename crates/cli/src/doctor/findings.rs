@@ -1,4 +1,4 @@
-//! Derives findings about hosts, disks, consumers and notifications from a broker's responses. Does no input or output.
+//! Derives findings about hosts, disks, consumers and notifications from a broker's responses. Does no I/O.
 
 use aklight_app::format::format_time;
 use aklight_cli_support::consumer_status::{self, NO_CONSUMER_MESSAGE};
@@ -11,8 +11,8 @@ use serde_json::Value;
 /// records once a second.
 const STALE_AFTER_MS: u64 = 60_000;
 
-/// The smallest difference between two clocks that is reported.
-const CLOCK_SKEW_MS: u64 = 10_000;
+/// The clock skew above which a finding is reported.
+const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 
 /// How old the newest record of a disk may be before the disk counts as removed. A disk is measured at least once a
 /// minute.
@@ -28,13 +28,13 @@ pub struct Diagnostics {
     pub cluster: ClusterView,
     /// The response to `/auth/me`, which shows whether the broker runs with `--insecure`. Null if the request failed,
     /// as it does with an older broker.
-    pub me: Value,
+    pub current_user: Value,
     /// The local time when the broker was queried, in Unix milliseconds.
     pub requested_ms: u64,
     /// For each host, the newest record about the CPU and memory use of its producer.
     pub usage: Value,
     /// The newest records in which users marked hosts as removed (`aklight forget`).
-    pub infos: Value,
+    pub host_infos: Value,
     /// The newest record of each disk.
     pub disks: Value,
     /// The newest record of each consumer.
@@ -92,18 +92,18 @@ impl Finding {
 /// Examines a broker's responses to `aklight doctor`, and returns the findings. `version` is the version of this
 /// program.
 pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
-    let mut findings = brokers(&diagnostics.cluster, version);
-    findings.extend(insecure(&diagnostics.me));
-    findings.extend(clock(diagnostics));
-    findings.extend(hosts(&diagnostics.usage, &diagnostics.infos));
-    findings.extend(disks(&diagnostics.disks));
-    findings.extend(consumers(&diagnostics.consumers));
-    findings.extend(rule_warnings(&diagnostics.consumers));
-    findings.extend(notifications(&diagnostics.deliveries, &diagnostics.consumers));
+    let mut findings = check_brokers(&diagnostics.cluster, version);
+    findings.extend(check_insecure(&diagnostics.current_user));
+    findings.extend(check_clock(diagnostics));
+    findings.extend(check_hosts(&diagnostics.usage, &diagnostics.host_infos));
+    findings.extend(check_disks(&diagnostics.disks));
+    findings.extend(check_consumers(&diagnostics.consumers));
+    findings.extend(check_rules(&diagnostics.consumers));
+    findings.extend(check_deliveries(&diagnostics.deliveries, &diagnostics.consumers));
     findings
 }
 
-fn brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
+fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     let brokers = &cluster.brokers;
     let mut findings = Vec::new();
     for broker in brokers.iter().filter(|broker| broker.state != BrokerState::Alive) {
@@ -133,33 +133,33 @@ fn brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     findings
 }
 
-fn insecure(me: &Value) -> Option<Finding> {
+fn check_insecure(current_user: &Value) -> Option<Finding> {
     let text = "the broker runs with --insecure, so everybody who can connect can read and change everything: \
                 start it without this setting, and give its clients keys (`aklight keys`)";
-    (me["insecure"] == true).then(|| Finding::note("security", text.to_owned()))
+    (current_user["insecure"] == true).then(|| Finding::note("security", text.to_owned()))
 }
 
 /// Compares the local clock with the time in the broker's response.
-fn clock(diagnostics: &Diagnostics) -> Option<Finding> {
+fn check_clock(diagnostics: &Diagnostics) -> Option<Finding> {
     let remote = diagnostics.usage["now"].as_u64()?;
     let skew_ms = remote.abs_diff(diagnostics.requested_ms);
-    Some(if skew_ms < CLOCK_SKEW_MS {
+    Some(if skew_ms < CLOCK_SKEW_MAX_MS {
         Finding::ok("clock", "this host and the broker agree".to_owned())
     } else {
-        let side = if remote > diagnostics.requested_ms { "behind" } else { "ahead of" };
+        let direction = if remote > diagnostics.requested_ms { "behind" } else { "ahead of" };
         let text = format!(
-            "this host's clock is {} s {side} the broker's: set the wrong one (timedatectl set-ntp true)",
+            "this host's clock is {} s {direction} the broker's: set the wrong one (timedatectl set-ntp true)",
             skew_ms / 1000
         );
         Finding::problem("clock", text)
     })
 }
 
-fn hosts(usage: &Value, infos: &Value) -> Vec<Finding> {
+fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
     let now = usage["now"].as_u64().unwrap_or_default();
     let is_forgotten = |record: &&Value| {
-        let infos = elements(&infos["records"]).iter();
-        let mut matching = infos.filter(|info| topic_level(info, 2) == topic_level(record, 2));
+        let host_infos = elements(&host_infos["records"]).iter();
+        let mut matching = host_infos.filter(|info| topic_level(info, 2) == topic_level(record, 2));
         matching.any(|info| info["time"].as_u64() >= record["time"].as_u64())
     };
     let records: Vec<_> =
@@ -173,23 +173,23 @@ fn hosts(usage: &Value, infos: &Value) -> Vec<Finding> {
     for record in &records {
         let name = topic_level(record, 2);
         let (time, sample) = (stored_ms(record), &record["payload"]);
-        let is_silent = now.saturating_sub(time) > STALE_AFTER_MS;
+        let is_stale = now.saturating_sub(time) > STALE_AFTER_MS;
         let skew_ms = sample["ts"].as_u64().map_or(0, |ts| time.abs_diff(ts));
-        if is_silent {
+        if is_stale {
             let text = format!(
                 "{name} has sent nothing since {}: does its producer run, and reach the broker? If the host was \
                  decommissioned: aklight forget {name}",
                 format_time(time)
             );
             findings.push(Finding::problem("hosts", text));
-        } else if skew_ms > CLOCK_SKEW_MS && sample["late"] != true {
+        } else if skew_ms > CLOCK_SKEW_MAX_MS && sample["late"] != true {
             let text = format!(
                 "the clock of {name} is wrong by {} s: timedatectl set-ntp true",
                 skew_ms / 1000
             );
             findings.push(Finding::note("clock", text));
         }
-        if let (false, Some(error)) = (is_silent, sample["engine_error"].as_str()) {
+        if let (false, Some(error)) = (is_stale, sample["engine_error"].as_str()) {
             let text = format!("{name} reports no containers: {}", printable(error.as_bytes()));
             findings.push(Finding::problem("containers", text));
         }
@@ -202,9 +202,9 @@ fn hosts(usage: &Value, infos: &Value) -> Vec<Finding> {
     findings
 }
 
-fn disks(disks: &Value) -> Vec<Finding> {
+fn check_disks(disks: &Value) -> Vec<Finding> {
     // Disks without a recent record are skipped, because they have been removed.
-    let records: Vec<_> = recent(disks, DISK_STALE_AFTER_MS).collect();
+    let records: Vec<_> = recent_records(disks, DISK_STALE_AFTER_MS).collect();
     let full = records.iter().filter_map(|record| {
         let sample = &record["payload"];
         let percent = sample["fs_used_percent"].as_f64().filter(|it| *it >= DISK_FULL_PERCENT)?;
@@ -222,18 +222,18 @@ fn disks(disks: &Value) -> Vec<Finding> {
 
 /// Whether a consumer has just started, and has not evaluated a record yet. `consumers` holds their newest records.
 pub fn is_consumer_starting(consumers: &Value) -> bool {
-    working_consumers(consumers).any(|record| record["payload"]["evaluating"] == false)
+    active_consumers(consumers).any(|record| record["payload"]["evaluating"] == false)
 }
 
-fn consumers(consumers: &Value) -> Vec<Finding> {
+fn check_consumers(consumers: &Value) -> Vec<Finding> {
     let is_evaluating = |record: &&Value| record["payload"]["evaluating"] != false;
-    let working: Vec<_> = working_consumers(consumers).filter(is_evaluating).collect();
-    if working.is_empty() {
-        // A consumer records that it has ended. Without that record, it may well be running.
-        let silent = elements(&consumers["records"]).iter().filter(|record| {
+    let active: Vec<_> = active_consumers(consumers).filter(is_evaluating).collect();
+    if active.is_empty() {
+        // A consumer records that it has ended. Without that record, it may still be running.
+        let unresponsive = elements(&consumers["records"]).iter().filter(|record| {
             record["payload"]["state"] != "ended" && record["payload"]["state"] != "forgotten"
         });
-        let text = match silent.max_by_key(|record| record["time"].as_u64()) {
+        let text = match unresponsive.max_by_key(|record| record["time"].as_u64()) {
             None => NO_CONSUMER_MESSAGE.to_owned(),
             Some(record) => format!(
                 "alerting is down: {} has not evaluated rules since {}. It has crashed or hangs, or the broker \
@@ -256,12 +256,12 @@ fn consumers(consumers: &Value) -> Vec<Finding> {
         }
         Finding::ok("alerts", format!("{name} sends alerts to: {}", channels.join(", ")))
     };
-    working.into_iter().map(finding).collect()
+    active.into_iter().map(finding).collect()
 }
 
-/// Returns the warnings of the working consumers about rules that cannot fire.
-fn rule_warnings(consumers: &Value) -> Vec<Finding> {
-    let findings = working_consumers(consumers).flat_map(|record| {
+/// Returns the warnings of the active consumers about rules that cannot fire.
+fn check_rules(consumers: &Value) -> Vec<Finding> {
+    let findings = active_consumers(consumers).flat_map(|record| {
         elements(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
             let finding = if warning["error"] == true { Finding::problem } else { Finding::note };
             let text = printable_str(&warning["text"]);
@@ -271,7 +271,7 @@ fn rule_warnings(consumers: &Value) -> Vec<Finding> {
     findings.collect()
 }
 
-fn notifications(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
+fn check_deliveries(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
     // A channel that no consumer uses any more is ignored.
     let is_used = |record: &&Value| {
         elements(&consumers["records"]).iter().any(|consumer| {
@@ -301,18 +301,18 @@ fn stored_ms(record: &Value) -> u64 {
 }
 
 /// Returns the records in a response to `/api/last` that are at most `age_ms_max` old.
-fn recent(response: &Value, age_ms_max: u64) -> impl Iterator<Item = &Value> {
+fn recent_records(response: &Value, age_ms_max: u64) -> impl Iterator<Item = &Value> {
     let now = response["now"].as_u64().unwrap_or_default();
     let records = elements(&response["records"]).iter();
     records.filter(move |record| now.saturating_sub(stored_ms(record)) <= age_ms_max)
 }
 
-fn working_consumers(consumers: &Value) -> impl Iterator<Item = &Value> {
-    let records = recent(consumers, consumer_status::STALE_AFTER_MS);
+fn active_consumers(consumers: &Value) -> impl Iterator<Item = &Value> {
+    let records = recent_records(consumers, consumer_status::STALE_AFTER_MS);
     records.filter(|record| record["payload"]["state"] == "working")
 }
 
-/// Returns part `n` of a record's topic, whose parts are separated by slashes.
+/// Returns level `n` of a record's topic.
 fn topic_level(record: &Value, n: usize) -> String {
     let topic = record["topic"].as_str().unwrap_or_default();
     printable(topic.split('/').nth(n).unwrap_or_default().as_bytes())
@@ -329,7 +329,7 @@ mod tests {
     fn diagnostics() -> Diagnostics {
         let record = |topic: &str, payload: Value| json!({ "now": NOW, "records": [{ "topic": topic, "time": NOW - 900, "payload": payload }] });
         Diagnostics {
-            me: Value::Null,
+            current_user: Value::Null,
             cluster: serde_json::from_value(json!({
                 "version": "1.2.3",
                 "brokers": [{ "id": 1, "address": "h:7000", "state": "alive" }],
@@ -338,7 +338,7 @@ mod tests {
             .expect("a cluster"),
             requested_ms: NOW - 5,
             usage: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
-            infos: json!({ "now": NOW, "records": [] }),
+            host_infos: json!({ "now": NOW, "records": [] }),
             disks: record("metrics/docker/nas/disk", json!({ "fs_used_percent": 41.5 })),
             consumers: record(
                 "consumers/consumer1",
@@ -371,7 +371,9 @@ mod tests {
             (|it| it.requested_ms = NOW + 180_000, "180 s ahead of the broker's"),
             (|it| it.usage["records"] = json!([]), "no host is reporting"),
             (
-                |it| it.infos["records"] = json!([{ "topic": "info/docker/nas", "time": NOW }]),
+                |it| {
+                    it.host_infos["records"] = json!([{ "topic": "info/docker/nas", "time": NOW }])
+                },
                 "no host is reporting",
             ),
             (

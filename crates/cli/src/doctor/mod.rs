@@ -42,11 +42,12 @@ pub struct DoctorArgs {
 /// Runs the checks and prints the findings.
 pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     let findings = block_on(async {
-        let mut http = args.http.any();
+        let mut http = args.http.any_broker();
         Ok(match collect(&mut http).await {
             Ok(diagnostics) => {
-                let refusals = readiness::findings(&diagnostics.cluster, http.address()).await;
-                [refusals, examine(&diagnostics, env!("CARGO_PKG_VERSION"))].concat()
+                let readiness_findings =
+                    readiness::check(&diagnostics.cluster, http.address()).await;
+                [readiness_findings, examine(&diagnostics, env!("CARGO_PKG_VERSION"))].concat()
             }
             Err(error) if login::is_login_error(&error) => {
                 vec![
@@ -54,7 +55,7 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
                     Finding::problem("login", login::LOGIN_HINT.to_owned()),
                 ]
             }
-            Err(error) => without_broker(args, &error),
+            Err(error) => diagnose_unreachable(args, &error),
         })
     })?;
     let is_success = findings.iter().all(|finding| finding.level != FindingLevel::Problem);
@@ -68,7 +69,7 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
 
 async fn collect(http: &mut HttpSession) -> anyhow::Result<Diagnostics> {
     let cluster = serde_json::from_value(http.get("/cluster").await?)?;
-    let me = http.get("/auth/me").await.unwrap_or_default();
+    let current_user = http.get("/auth/me").await.unwrap_or_default();
     for _ in 0..CONSUMER_START_SECONDS {
         if !is_consumer_starting(&http.get("/api/last?match=consumers/%2B").await?) {
             break;
@@ -81,10 +82,10 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Diagnostics> {
     };
     Ok(Diagnostics {
         cluster,
-        me,
+        current_user,
         requested_ms,
         usage: last("metrics/docker/%2B/cost").await?,
-        infos: last("info/docker/%2B").await?,
+        host_infos: last("info/docker/%2B").await?,
         disks: last("metrics/docker/%2B/disk|metrics/docker/%2B/disk/fs/%2B").await?,
         consumers: last("consumers/%2B").await?,
         deliveries: last("deliveries/%2B/%2B").await?,
@@ -92,10 +93,10 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Diagnostics> {
 }
 
 /// Returns findings about why no broker responds.
-fn without_broker(args: &DoctorArgs, error: &anyhow::Error) -> Vec<Finding> {
+fn diagnose_unreachable(args: &DoctorArgs, error: &anyhow::Error) -> Vec<Finding> {
     let mut findings = vec![Finding::problem("broker", format!("{error:#}"))];
-    let lines = args.http.brokers.line_addresses();
-    let in_use = lines.iter().find(|address| is_listening(address));
+    let addresses = args.http.brokers.line_addresses();
+    let in_use = addresses.iter().find(|address| is_listening(address));
     findings.push(match in_use {
         Some(address) => Finding::problem(
             "port",

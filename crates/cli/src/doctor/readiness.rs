@@ -13,12 +13,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a finding for each reason why a live broker of `cluster` is not ready. `address` is the HTTP address at
 /// which `cluster` was received. The other brokers are contacted at the addresses that they advertise.
-pub async fn findings(cluster: &ClusterView, address: &str) -> Vec<Finding> {
+pub async fn check(cluster: &ClusterView, address: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     for broker in cluster.brokers.iter().filter(|broker| broker.state == BrokerState::Alive) {
         let id = broker.id;
         let address = if id == cluster.reported_by { address } else { &broker.http };
-        match reasons(address).await {
+        match fetch_reasons(address).await {
             Ok(reasons) => findings.extend(reasons.iter().map(|reason| {
                 Finding::problem("writes", format!("broker {id}: {reason}; see the broker's log"))
             })),
@@ -36,7 +36,7 @@ pub async fn findings(cluster: &ClusterView, address: &str) -> Vec<Finding> {
 
 /// Returns the reasons why a broker is not ready. The route needs neither a key nor TLS. Alerting is excluded, because
 /// the consumers' own records give a more precise finding.
-async fn reasons(address: &str) -> reqwest::Result<Vec<String>> {
+async fn fetch_reasons(address: &str) -> reqwest::Result<Vec<String>> {
     let client = Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build()?;
     let response = client.get(format!("http://{address}/readyz?exclude=alerting")).send().await?;
     if response.status() != StatusCode::SERVICE_UNAVAILABLE {

@@ -1,15 +1,15 @@
 //! `aklight job` and `aklight sql`: the clients of the program `aklight-jobs`.
 //!
 //! They write commands to the log and read the status from it (`aklight_protocol::jobs`), so they contain no SQL engine.
-//! `file` reads the description of a job, and `follow` waits for its result. `follow` runs the job in a child process
-//! if no jobs server is running.
+//! `job_file` parses the definition of a job. `client` waits for its result, and runs it in a child process if no jobs
+//! server is running.
 #![expect(
     clippy::disallowed_methods,
     reason = "reads the files of jobs and queries, and writes results"
 )]
 
-mod file;
-mod follow;
+mod client;
+mod job_file;
 pub mod sql;
 
 use std::io::Write;
@@ -28,7 +28,7 @@ use aklight_protocol::jobs::{
 };
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use follow::{JobsClient, check};
+use client::{JobsClient, ensure_success};
 use serde_json::json;
 
 #[derive(Debug, Args)]
@@ -100,7 +100,7 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
         let output = &mut Output::new(&common.output);
         match &args.command {
             Run { file, .. } => {
-                let job = prepare(&jobs, file::read(file)?).await?;
+                let job = prepare(&jobs, job_file::read(file)?).await?;
                 return submit(&jobs, JobAction::Run, &job, output).await;
             }
             Retry { name, .. } => {
@@ -113,7 +113,7 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
                 ensure!(status.dead > 0 || is_unfinished, "the job {name} has no dead letters");
                 return submit(&jobs, JobAction::Retry, &status.job, output).await;
             }
-            Status { name, .. } => show(&jobs, name.as_deref(), output).await?,
+            Status { name, .. } => print_status(&jobs, name.as_deref(), output).await?,
             DeadLetters { name, .. } => list_dead_letters(&jobs, name.as_deref(), output).await?,
             Stop { name, .. } => {
                 let status = find_by_name(&jobs, name).await?;
@@ -127,18 +127,18 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
 
 /// Sets the end of the job's input to the current end of the log.
 ///
-/// If an earlier job has the same description, it is resumed in two cases: it is continuous, or it was interrupted
+/// If an earlier job has the same definition, it is resumed in two cases: it is continuous, or it was interrupted
 /// while it published its output. Starting it from the beginning would write rows to the target twice.
 async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
     let journal = &jobs.journal;
-    let old = journal.jobs().await?.into_iter().find(|old| is_same(&old.job, &job));
-    let ends = journal.ends().await?;
+    let old = journal.jobs().await?.into_iter().find(|old| has_same_definition(&old.job, &job));
+    let ends = journal.end_offsets().await?;
     if let Some(old) = old
         && let Some(commit) = journal.last_commit(&old.job).await?
         && (job.every_ms.is_some() || commit.run > old.runs)
     {
-        match journal.staged(&[commit.output, commit.retained].concat()).await {
-            Err(JournalError::Gone(_)) => {}
+        match journal.read_staged(&[commit.output, commit.retained].concat()).await {
+            Err(JournalError::Deleted(_)) => {}
             read => return Ok(read.map(|_| Job { id: old.job.id, ends, ..job })?),
         }
     }
@@ -146,7 +146,7 @@ async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
 }
 
 /// Whether two jobs compute the same output for the same target.
-fn is_same(old: &Job, job: &Job) -> bool {
+fn has_same_definition(old: &Job, job: &Job) -> bool {
     (&old.name, &old.work, &old.into, old.format, old.every_ms.is_some())
         == (&job.name, &job.work, &job.into, job.format, job.every_ms.is_some())
 }
@@ -154,10 +154,10 @@ fn is_same(old: &Job, job: &Job) -> bool {
 /// Returns the status of the job that a file describes. Of the job's definition, only the id and the end of the input
 /// are taken from the log.
 async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<JobStatus> {
-    let job = file::read(path)?;
+    let job = job_file::read(path)?;
     let status = find_by_name(jobs, job.name.as_deref().unwrap_or_default()).await?;
     ensure!(
-        is_same(&status.job, &job),
+        has_same_definition(&status.job, &job),
         "the job in the log differs from {0}: start it again with `aklight job run {0}`",
         path.display()
     );
@@ -174,11 +174,11 @@ async fn submit(
     let Some(status) = jobs.execute(action, job).await? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
-    check(&status)?;
+    ensure_success(&status)?;
     let name = job.name.as_deref().unwrap_or_default();
     match (&job.into, output.format()) {
         (OutputTarget::Client, _) => {
-            let rows = jobs.journal.staged(&status.output).await?;
+            let rows = jobs.journal.read_staged(&status.output).await?;
             std::io::stdout().write_all(&rows).map_err(OutputError::from)?;
         }
         (_, Format::Json) => output.line(&json!(status).to_string())?,
@@ -198,24 +198,24 @@ async fn submit(
 }
 
 async fn find_by_name(jobs: &JobsClient<'_>, name: &str) -> anyhow::Result<JobStatus> {
-    let mut all = jobs.journal.jobs().await?.into_iter();
-    let status = all.find(|status| status.job.name.as_deref() == Some(name));
-    status.with_context(|| format!("no job is called {name}: `aklight job status` lists the jobs"))
+    let mut statuses = jobs.journal.jobs().await?.into_iter();
+    let status = statuses.find(|status| status.job.name.as_deref() == Some(name));
+    status.with_context(|| format!("no job is named {name}: `aklight job status` lists the jobs"))
 }
 
-async fn select(jobs: &JobsClient<'_>, name: Option<&str>) -> anyhow::Result<Vec<JobStatus>> {
+async fn select_jobs(jobs: &JobsClient<'_>, name: Option<&str>) -> anyhow::Result<Vec<JobStatus>> {
     match name {
         Some(name) => Ok(vec![find_by_name(jobs, name).await?]),
         None => Ok(jobs.journal.jobs().await?),
     }
 }
 
-async fn show(
+async fn print_status(
     jobs: &JobsClient<'_>,
     name: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (all, server) = (select(jobs, name).await?, jobs.journal.server().await?);
+    let (statuses, server) = (select_jobs(jobs, name).await?, jobs.journal.active_lease().await?);
     let mut queries = if name.is_none() { jobs.journal.queries().await? } else { Vec::new() };
     queries.retain(|query| {
         let has_crashed =
@@ -232,8 +232,8 @@ async fn show(
         cells.iter().chain(&counts).chain(&last_cells).map(|it| printable(it.as_bytes())).collect()
     };
     let header = ["JOB", "STATE", "TASKS", "RUNS", "ROWS", "RETRIES", "DEAD", "COMPLETED", "ERROR"];
-    let json = json!({"jobs": all, "queries": queries, "server": server});
-    output.table(&header, &all.iter().chain(&queries).map(row).collect::<Vec<_>>(), &json)?;
+    let json = json!({"jobs": statuses, "queries": queries, "server": server});
+    output.table(&header, &statuses.iter().chain(&queries).map(row).collect::<Vec<_>>(), &json)?;
     if output.format() == Format::Json {
         return Ok(());
     }
@@ -259,7 +259,8 @@ async fn list_dead_letters(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (mut rows, mut dead_letters) = (Vec::new(), Vec::new());
-    for JobStatus { job, .. } in select(jobs, name).await?.into_iter().filter(|it| it.dead > 0) {
+    for JobStatus { job, .. } in select_jobs(jobs, name).await?.into_iter().filter(|it| it.dead > 0)
+    {
         let commits = unretried(jobs.journal.commits(&job).await?);
         for dead_letter in commits.into_iter().flat_map(|commit| commit.dead) {
             let name = job.name.clone().unwrap_or_default();

@@ -19,7 +19,7 @@ use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 
-use super::follow::{JobsClient, check};
+use super::client::{JobsClient, ensure_success};
 
 #[derive(Debug, Args)]
 pub struct SqlArgs {
@@ -53,7 +53,7 @@ enum SqlOutput {
     Table,
     /// CSV with a header
     Csv,
-    /// One JSON object a row
+    /// One JSON object per row
     Json,
 }
 
@@ -62,7 +62,12 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
     let job = Job {
         id: Job::new_id(None),
         name: None,
-        work: Computation::Sql { sql: args.text()?, from: None, last: None, verify: args.verify },
+        work: Computation::Sql {
+            sql: args.read_sql()?,
+            from: None,
+            last: None,
+            verify: args.verify,
+        },
         into: OutputTarget::Client,
         format: args.format(),
         every_ms: None,
@@ -70,7 +75,7 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
         dir: current_dir()?,
     };
     let code = match &args.parquet {
-        Some(path) => into_file(path, |file| block_on(execute(args, job, Some(file))))?,
+        Some(path) => write_to_file(path, |file| block_on(execute(args, job, Some(file))))?,
         None => block_on(execute(args, job, None))?,
     };
     if args.verify && code == ExitCode::SUCCESS {
@@ -80,16 +85,16 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Replaces the file `path` with the output of the function `write`. After a failure, the old file is kept.
-fn into_file(
+fn write_to_file(
     path: &Path,
     write: impl FnOnce(File) -> anyhow::Result<ExitCode>,
 ) -> anyhow::Result<ExitCode> {
-    let partial = path.with_added_extension("partial");
+    let temp_path = path.with_added_extension("partial");
     let write_error = || format!("{} cannot be written", path.display());
-    let written = write(File::create(&partial).with_context(write_error)?);
+    let written = write(File::create(&temp_path).with_context(write_error)?);
     match written {
-        Ok(code) if code == ExitCode::SUCCESS => std::fs::rename(&partial, path),
-        _ => std::fs::remove_file(&partial),
+        Ok(code) if code == ExitCode::SUCCESS => std::fs::rename(&temp_path, path),
+        _ => std::fs::remove_file(&temp_path),
     }
     .with_context(write_error)?;
     written
@@ -97,13 +102,13 @@ fn into_file(
 
 async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Result<ExitCode> {
     let jobs = JobsClient::new(args.brokers.config().await?, &args.program);
-    if !args.local && matches!(jobs.journal.server().await, Ok(Some(_))) {
-        job.ends = jobs.journal.ends().await?;
+    if !args.local && matches!(jobs.journal.active_lease().await, Ok(Some(_))) {
+        job.ends = jobs.journal.end_offsets().await?;
         match jobs.execute(JobAction::Run, &job).await {
             Ok(None) => return Ok(ExitCode::from(EXIT_INTERRUPTED)),
             Ok(Some(status)) => {
-                check(&status)?;
-                let output = jobs.journal.staged(&status.output).await?;
+                ensure_success(&status)?;
+                let output = jobs.journal.read_staged(&status.output).await?;
                 match file {
                     Some(mut file) => file.write_all(&output),
                     None => std::io::stdout().write_all(&output),
@@ -118,7 +123,10 @@ async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Re
     let exit_status =
         jobs.spawn_local(&job, None, file.map_or_else(Stdio::inherit, Stdio::from))?.0.wait()?;
     // If the child process failed, it has printed its own error. Only its death by a signal must be reported here.
-    ensure!(exit_status.code().is_some(), "aklight-jobs has ended before the query: {exit_status}");
+    ensure!(
+        exit_status.code().is_some(),
+        "aklight-jobs exited before the end of the query: {exit_status}"
+    );
     Ok(if exit_status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -128,7 +136,7 @@ fn is_forbidden(error: &anyhow::Error) -> bool {
 }
 
 impl SqlArgs {
-    fn text(&self) -> anyhow::Result<String> {
+    fn read_sql(&self) -> anyhow::Result<String> {
         if let Some(sql) = &self.sql {
             return Ok(sql.clone());
         }

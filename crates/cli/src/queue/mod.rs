@@ -23,7 +23,7 @@ Examples:
   aklight queue stats
   aklight queue redrive jobs.dead";
 
-const QUEUES: &str = "/messages/queues";
+const QUEUES_PATH: &str = "/messages/queues";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -34,7 +34,7 @@ pub struct QueueArgs {
 
 #[derive(Debug, Subcommand)]
 enum QueueCommand {
-    /// Create a queue with settings of its own; other queues are created by their first message
+    /// Create a queue with custom settings; other queues are created by their first message
     Create(CreateArgs),
     /// Send a message, or one for each line of standard input
     Send(send::SendArgs),
@@ -66,13 +66,13 @@ struct CreateArgs {
     #[command(flatten)]
     name: NameArgs,
     /// The visibility timeout: how long a received message is hidden from other workers; 30s by default
-    #[arg(long, alias = "hold", value_name = "DURATION", value_parser = milliseconds)]
+    #[arg(long, alias = "hold", value_name = "DURATION", value_parser = parse_duration_ms)]
     visibility_timeout: Option<u64>,
     /// How long each message waits before it is delivered
-    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     delay: Option<u64>,
     /// The time after which a message is deleted, unless it is in flight; never by default
-    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     ttl: Option<u64>,
     /// The number of attempts before a message becomes a dead letter; 5 by default, 0 for no limit
     #[arg(long, value_name = "N")]
@@ -101,10 +101,10 @@ struct RedriveArgs {
     to: Option<QueueName>,
 }
 
-fn milliseconds(text: &str) -> Result<u64, String> {
+fn parse_duration_ms(text: &str) -> Result<u64, String> {
     let time =
         humantime::parse_duration(text).map_err(|error| format!("{error}: write 500ms or 10s"))?;
-    u64::try_from(time.as_millis()).map_err(|_| "this time is too long".to_owned())
+    u64::try_from(time.as_millis()).map_err(|_| "the duration is too long".to_owned())
 }
 
 pub async fn run(args: &QueueArgs) -> anyhow::Result<()> {
@@ -132,7 +132,10 @@ impl NameArgs {
         action: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        self.http.any().mutate(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
+        self.http
+            .any_broker()
+            .mutate(method, &format!("{QUEUES_PATH}/{}{action}", self.queue), body)
+            .await
     }
 }
 
@@ -148,7 +151,8 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     ];
     let fields: Map<_, _> =
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
-    let response = name.http.any().mutate(Method::POST, QUEUES, Some(&fields.into())).await?;
+    let response =
+        name.http.any_broker().mutate(Method::POST, QUEUES_PATH, Some(&fields.into())).await?;
     name.output.print(&response, &format!("The queue {} is created.", name.queue))
 }
 
@@ -157,7 +161,7 @@ async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
     let response = name.request(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
     let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
     // An error in reading the counts is ignored, because the redrive has already succeeded.
-    let view = name.http.any().get(&format!("{QUEUES}/{queue}")).await;
+    let view = name.http.any_broker().get(&format!("{QUEUES_PATH}/{queue}")).await;
     let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
     if let Some(QueueView { counts, settings, .. }) = view {
         if counts.in_flight > 0 {
@@ -172,7 +176,7 @@ async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
 }
 
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
-    let response = args.http.any().get(QUEUES).await?;
+    let response = args.http.any_broker().get(QUEUES_PATH).await?;
     let mut views = Vec::<QueueView>::deserialize(&response["queues"])
         .context("the broker's response contains no list of queues")?;
     if let Some(queue) = &args.queue {

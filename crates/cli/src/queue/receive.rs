@@ -15,7 +15,7 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::milliseconds;
+use super::parse_duration_ms;
 use crate::fetch;
 
 #[derive(Debug, Args)]
@@ -29,11 +29,12 @@ pub(super) struct ReceiveArgs {
     /// How long to wait for the first message
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = fetch::parse_wait)]
     wait: Duration,
-    /// Do not acknowledge the messages; they come back after the visibility timeout, which counts as a failed attempt
+    /// Do not acknowledge the messages; they are redelivered after the visibility timeout, which counts as a failed
+    /// attempt
     #[arg(long, alias = "keep")]
     no_ack: bool,
     /// The visibility timeout for --no-ack; that of the queue by default
-    #[arg(long, alias = "hold", value_name = "DURATION", requires = "no_ack", value_parser = milliseconds)]
+    #[arg(long, alias = "hold", value_name = "DURATION", requires = "no_ack", value_parser = parse_duration_ms)]
     visibility_timeout: Option<u64>,
     #[command(flatten)]
     http: HttpArgs,
@@ -51,7 +52,7 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
             args.visibility_timeout.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
         let path =
             format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
-        let response = args.http.any().receive(&path, args.wait).await?;
+        let response = args.http.any_broker().receive(&path, args.wait).await?;
         let messages = response["messages"]
             .as_array()
             .context("the broker's response contains no messages")?;

@@ -1,7 +1,7 @@
 //! `aklight queue send`: sends one message from the command line, or one for each line of standard input.
 //!
-//! Each message is stored exactly once, even if a broker dies meanwhile: the producer repeats it under the same
-//! sequence number. The producer would retry for ever, so this command sets a time limit.
+//! Each message is stored exactly once, even if a broker dies meanwhile: the producer is idempotent. It would retry
+//! indefinitely, so this command sets a timeout.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use clap::Args;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::milliseconds;
+use super::parse_duration_ms;
 use crate::produce::{self, BATCH_LINES_MAX};
 
 /// How long a message may wait for its acknowledgement. It is enough to find another broker, and for an election.
@@ -27,20 +27,20 @@ pub(super) struct SendArgs {
     queue: QueueName,
     /// The message; if it is - or left out, each line of standard input becomes a message
     message: Option<String>,
-    /// The group: its messages are delivered in order, each when the one before is finished
+    /// The message group: its messages are delivered in order, one at a time
     #[arg(long)]
     group: Option<String>,
     /// How long the message waits before it is delivered
-    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     delay: Option<u64>,
     /// The time after which the message is deleted, unless it is in flight
-    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     ttl: Option<u64>,
     /// The message is dropped if one with this id was sent in the last five minutes
     #[arg(long, value_name = "ID")]
     dedup: Option<String>,
     /// An attribute of the message; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = produce::header)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = produce::parse_header)]
     header: Vec<(String, String)>,
     #[command(flatten)]
     brokers: BrokerListArgs,

@@ -42,14 +42,14 @@ impl Console {
         }
         let colour = Color::Ansi(COLOURS[n % COLOURS.len()]);
         let style = Style::new().fg_color(Some(colour));
-        let head = format!("{style}{name:<width$} | {style:#}", width = self.width);
-        let bytes = [head.as_bytes(), line, b"\n"].concat();
+        let prefix = format!("{style}{name:<width$} | {style:#}", width = self.width);
+        let bytes = [prefix.as_bytes(), line, b"\n"].concat();
         // A closed terminal or pipe stays closed, but a full disk may get space again.
         let written = self.stream.write_all(&bytes).and_then(|()| self.stream.flush());
         self.closed = written.is_err_and(|error| error.kind() != std::io::ErrorKind::StorageFull);
     }
 
-    /// Whether nobody can read the output any more.
+    /// Whether standard output is closed.
     pub fn is_closed(&self) -> bool {
         self.closed
     }
@@ -58,29 +58,29 @@ impl Console {
 /// Splits the output of a process into lines.
 #[derive(Debug, Default)]
 pub struct LineSplitter {
-    rest: Vec<u8>,
+    partial: Vec<u8>,
 }
 
 impl LineSplitter {
     /// Adds bytes, and calls `on_line` for each line that these bytes complete.
     pub fn push(&mut self, bytes: &[u8], mut on_line: impl FnMut(&[u8])) {
         for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
-            self.rest.extend_from_slice(chunk);
-            if self.rest.ends_with(b"\n") {
-                on_line(self.rest.trim_ascii_end());
-                self.rest.clear();
-            } else if self.rest.len() > LINE_BYTES_MAX {
-                on_line(&self.rest);
-                self.rest.clear();
+            self.partial.extend_from_slice(chunk);
+            if self.partial.ends_with(b"\n") {
+                on_line(self.partial.trim_ascii_end());
+                self.partial.clear();
+            } else if self.partial.len() > LINE_BYTES_MAX {
+                on_line(&self.partial);
+                self.partial.clear();
             }
         }
     }
 
     /// Passes the last line to `on_line` if it has no line end. Called when the output has ended.
     pub fn finish(&mut self, on_line: impl FnOnce(&[u8])) {
-        if !self.rest.is_empty() {
-            on_line(&self.rest);
-            self.rest.clear();
+        if !self.partial.is_empty() {
+            on_line(&self.partial);
+            self.partial.clear();
         }
     }
 }
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn an_overlong_line_is_split() {
-        let endless = vec![b'x'; LINE_BYTES_MAX];
-        assert_eq!(split(&[&endless, b"y", b"z\n"]).len(), 2);
+        let overlong = vec![b'x'; LINE_BYTES_MAX];
+        assert_eq!(split(&[&overlong, b"y", b"z\n"]).len(), 2);
     }
 }

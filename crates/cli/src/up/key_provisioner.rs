@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use aklight_auth::{ROOT, Secrets};
+use aklight_auth::{ClusterSecrets, ROOT};
 use anyhow::Context;
 
 use super::path_arg;
@@ -20,7 +20,7 @@ pub struct KeyProvisioner {
     /// Whether the key `root` is written too, for the jobs server and its workers.
     pub has_jobs: bool,
     /// The secrets from which the keys were last derived.
-    written: Option<Secrets>,
+    written: Option<ClusterSecrets>,
     /// The last failure, so that it is reported only once.
     last_error: Option<String>,
 }
@@ -67,7 +67,7 @@ impl KeyProvisioner {
 
     fn write(&mut self) -> anyhow::Result<Vec<String>> {
         let missing = || format!("{} does not exist", self.secret_file.display());
-        let secrets = Secrets::read(&self.secret_file)?.with_context(missing)?;
+        let secrets = ClusterSecrets::read(&self.secret_file)?.with_context(missing)?;
         if self.written.as_ref() == Some(&secrets) {
             return Ok(Vec::new());
         }

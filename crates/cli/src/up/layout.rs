@@ -1,4 +1,4 @@
-//! Which brokers `up` runs, with their numbers, ports and directories.
+//! Which brokers `up` runs, with their ids, ports and directories.
 //!
 //! ```text
 //!            port for clients  for HTTP  for other brokers  for Kafka  for MQTT  directory
@@ -87,13 +87,13 @@ impl ClusterLayout {
             return Ok(Self { brokers: vec![spec(1, data)], note, ..Self::default() });
         }
         let broker_dir = |id: usize| data.join(format!("broker{id}"));
-        let highest =
+        let highest_id =
             (1..=BROKERS_MAX).rev().find(|id| broker_dir(*id).join(IDENTITY_FILE).exists());
-        let count = match highest {
+        let count = match highest_id {
             // A cluster has an odd number of brokers. So if the last directory is `broker2`, then `broker3` is missing.
             // It is started without its data anyway, because it then reports an error with instructions.
-            Some(highest) => {
-                let existing = highest + usize::from(highest % 2 == 0);
+            Some(highest_id) => {
+                let existing = highest_id + usize::from(highest_id % 2 == 0);
                 ensure_same_count(&data, existing, requested)?;
                 existing
             }
@@ -118,7 +118,7 @@ impl ClusterLayout {
                 match TcpListener::bind(address) {
                     Ok(listener) => listeners.push(listener),
                     Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => bail!(
-                        "port {}, which broker{} would need, is taken: does another `aklight up` \
+                        "port {}, which broker{} would need, is in use: does another `aklight up` \
                          run? End it, or choose other ports with --port",
                         address.port(),
                         broker.id
@@ -142,7 +142,7 @@ impl ClusterLayout {
         if let Some(in_use) = addresses.iter().find(|address| TcpListener::bind(address).is_err()) {
             let port = in_use.port();
             self.listener_notes.push(format!(
-                "{protocol} is not served, because port {port} is taken: see --{flag}-port"
+                "{protocol} is not served, because port {port} is in use: see --{flag}-port"
             ));
             return;
         }
@@ -189,11 +189,15 @@ impl ClusterLayout {
 
 impl BrokerSpec {
     fn new(id: usize, port: u16, data: PathBuf) -> Self {
-        let above = u16::try_from(id - 1).unwrap_or(u16::MAX);
-        let at = |step: u16| {
-            SocketAddr::from((Ipv4Addr::LOCALHOST, port.saturating_add(above).saturating_add(step)))
+        let index = u16::try_from(id - 1).unwrap_or(u16::MAX);
+        let address_at = |offset: u16| {
+            SocketAddr::from((
+                Ipv4Addr::LOCALHOST,
+                port.saturating_add(index).saturating_add(offset),
+            ))
         };
-        let (line, http, peer) = (at(0), at(HTTP_PORT_OFFSET), at(PEER_PORT_OFFSET));
+        let (line, http, peer) =
+            (address_at(0), address_at(HTTP_PORT_OFFSET), address_at(PEER_PORT_OFFSET));
         Self { id, line, http, peer, data, listener_flags: Vec::new() }
     }
 
@@ -258,7 +262,7 @@ mod tests {
         assert_eq!(brokers(&["broker1", "broker2"], None), Ok(3), "the third directory is lost");
         assert_eq!(brokers(&["broker1"], None), Ok(1));
         let old = dir_with(&[""]);
-        let layout = ClusterLayout::new(old.path(), 7000, None).expect("goes on");
+        let layout = ClusterLayout::new(old.path(), 7000, None).expect("a layout");
         assert!(layout.note.expect("a note").contains("a cluster of one broker"));
         assert_eq!(layout.brokers[0].data, old.path().join("data"));
     }

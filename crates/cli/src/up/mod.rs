@@ -6,7 +6,7 @@
 //! names, and a process that dies is restarted. Ctrl-C ends the processes in an order in which no data is lost: the
 //! consumer, the producers, the brokers.
 //!
-//! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints the output of
+//! [`layout`] decides which brokers run and where, [`service`] manages one process, [`console`] prints the output of
 //! all of them, and [`supervisor`] is the loop that keeps them running. [`key_provisioner`] gives clients their keys if
 //! authentication is required. Unlike docker-compose, `up` does not support features such as resource limits and
 //! networks. It cannot add brokers to a cluster either. `aklight cluster add` adds a broker that was started manually.
@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use aklight_app::logging::{LogArgs, LogFormat};
 use aklight_app::settings::state_dir;
 use aklight_app::{atomic_file, file_mode};
-use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, ROOT, SECRET_FILE, Secrets};
+use aklight_auth::{CONSUMER_KEY, ClusterSecrets, PRODUCER_KEY, ROOT, SECRET_FILE};
 use aklight_cli_support::jobs_program::JobsProgramArgs;
 use aklight_producer::apps::ScrapeArg;
 use anyhow::Context;
@@ -115,14 +115,14 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Some(rules) => rules.clone(),
         None => demo_rules(&args.dir)?,
     };
-    // The rules are checked now, because a consumer that cannot start would be restarted for ever.
+    // The rules are checked now, because a consumer that cannot start would be restarted indefinitely.
     aklight_consumer::load_rules(&rules)?;
-    let mut services = services(args, &layout, &rules);
+    let mut services = core_services(args, &layout, &rules);
     services.extend(job_services(args, &layout)?);
     add_log_flags(&mut services, log);
     let secret_file = args.dir.join(SECRET_FILE);
     if args.require_auth {
-        Secrets::read_or_create(&secret_file)?;
+        ClusterSecrets::read_or_create(&secret_file)?;
     }
     let mut keys = args.require_auth.then(|| KeyProvisioner::new(secret_file, &args.dir));
     keys.iter_mut().for_each(|keys| keys.has_jobs = args.workers.is_some());
@@ -142,7 +142,7 @@ fn demo_rules(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(file)
 }
 
-fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<ChildService> {
+fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<ChildService> {
     let in_dir = |name: &str| path_arg(&args.dir.join(name));
     let brokers = ["--brokers".to_owned(), layout.client_addresses()];
     let mut services = Vec::new();
@@ -184,15 +184,15 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Chi
         "the ports of workers require no login, so every user of this host could bypass --require-auth: use --workers 0"
     );
     let program = args.program.find()?;
-    let mut shared = vec![format!("--brokers={}", layout.client_addresses())];
+    let mut common_args = vec![format!("--brokers={}", layout.client_addresses())];
     for dir in args.programs.iter().chain(&args.files) {
         anyhow::ensure!(dir.is_dir(), "{} is not a directory", dir.display());
     }
-    shared.extend(args.programs.iter().map(|dir| format!("--programs={}", path_arg(dir))));
+    common_args.extend(args.programs.iter().map(|dir| format!("--programs={}", path_arg(dir))));
     let service = |role: &str, name: &str| {
         let command = vec![role.to_owned(), format!("--id={name}")];
         let mut service = ChildService::new(name, STAGE_CONSUMERS, command);
-        service.add_args(shared.clone());
+        service.add_args(common_args.clone());
         service.program = Some(program.clone());
         service
     };

@@ -157,7 +157,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
 fn has_channel() -> bool {
     let command = ChannelArgs::augment_args(clap::Command::new("consumer"));
     let matches = command.try_get_matches_from(["consumer"]);
-    matches.and_then(|it| ChannelArgs::from_arg_matches(&it)).is_ok_and(|it| it.is_any_set())
+    matches.and_then(|it| ChannelArgs::from_arg_matches(&it)).is_ok_and(|it| it.is_any_configured())
 }
 
 /// Returns the address that local processes must connect to in order to reach a server that listens on

@@ -1,6 +1,6 @@
-//! Manages one child process of `aklight up`: starts it, reads its output, ends it, and plans its restart.
+//! Manages one child process of `aklight up`: starts it, reads its output, stops it, and schedules its restart.
 //!
-//! The child is in a process group of its own. Ctrl-C in the terminal therefore reaches only `up`, which ends the
+//! The child has its own process group. Ctrl-C in the terminal therefore reaches only `up`, which ends the
 //! processes in order. If `up` dies unexpectedly, the kernel ends the child.
 
 use std::io::{self, ErrorKind, Read};
@@ -18,8 +18,8 @@ use nix::unistd::Pid;
 
 use super::console::LineSplitter;
 
-/// How long to wait before a dead process is restarted. The wait is half a second at first, so that a single failure is
-/// hardly noticed. It is ten seconds at most, so that the process is back soon after a lasting problem is solved.
+/// The restart backoff. It starts low, so that a single failure is hardly noticed, and is capped, so that the process
+/// recovers soon after a lasting problem is solved.
 const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(500))
     .with_max_delay(Duration::from_secs(10))
@@ -44,13 +44,13 @@ pub struct ChildService {
     pub stdin: Option<OwnedFd>,
     args: Vec<String>,
     running: Option<RunningProcess>,
-    due_ms: Option<u64>,
+    start_at_ms: Option<u64>,
     restart_delays: ExponentialBackoff,
 }
 
 struct RunningProcess {
     child: Child,
-    since_ms: u64,
+    started_ms: u64,
     stdout: Pipe<ChildStdout>,
     stderr: Pipe<ChildStderr>,
 }
@@ -72,7 +72,7 @@ impl ChildService {
             stdin: None,
             args,
             running: None,
-            due_ms: None,
+            start_at_ms: None,
             restart_delays: BACKOFF.build(),
         }
     }
@@ -87,12 +87,12 @@ impl ChildService {
     }
 
     pub fn schedule_start(&mut self, now_ms: u64) {
-        self.due_ms = Some(now_ms);
+        self.start_at_ms = Some(now_ms);
     }
 
-    /// Returns when the process is to be started, if a start is planned.
-    pub fn due_ms(&self) -> Option<u64> {
-        self.due_ms
+    /// Returns when the process is to be started, if a start is scheduled.
+    pub fn start_at_ms(&self) -> Option<u64> {
+        self.start_at_ms
     }
 
     pub fn is_running(&self) -> bool {
@@ -101,11 +101,11 @@ impl ChildService {
 
     /// Returns for how long the current process has run, or 0 if none runs.
     pub fn uptime_ms(&self, now_ms: u64) -> u64 {
-        self.running.as_ref().map_or(0, |running| now_ms.saturating_sub(running.since_ms))
+        self.running.as_ref().map_or(0, |running| now_ms.saturating_sub(running.started_ms))
     }
 
     pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
-        self.due_ms = None;
+        self.start_at_ms = None;
         let mut command = match &self.program {
             // The jobs server and its workers pass their environment to the programs of users.
             Some(program) => {
@@ -131,15 +131,15 @@ impl ChildService {
             .spawn()?;
         let stdout = Pipe::new(child.stdout.take())?;
         let stderr = Pipe::new(child.stderr.take())?;
-        self.running = Some(RunningProcess { child, since_ms: now_ms, stdout, stderr });
+        self.running = Some(RunningProcess { child, started_ms: now_ms, stdout, stderr });
         Ok(())
     }
 
-    /// Calls `line` for each line that the process has written and that has not been passed on yet.
-    pub fn drain_output(&mut self, mut line: impl FnMut(&[u8])) {
+    /// Calls `on_line` for each line that the process has written and that has not been passed on yet.
+    pub fn drain_output(&mut self, mut on_line: impl FnMut(&[u8])) {
         if let Some(running) = &mut self.running {
-            running.stdout.drain(&mut line);
-            running.stderr.drain(&mut line);
+            running.stdout.drain(&mut on_line);
+            running.stderr.drain(&mut on_line);
         }
     }
 
@@ -151,30 +151,30 @@ impl ChildService {
         stdout.map(AsFd::as_fd).into_iter().chain(stderr.map(AsFd::as_fd))
     }
 
-    /// Returns how the process ended, if it has ended. Its last lines are passed to `line` first.
-    pub fn reap(&mut self, mut line: impl FnMut(&[u8])) -> Option<ExitReason> {
+    /// Returns the exit reason, if the process has exited. Its last lines are passed to `on_line` first.
+    pub fn reap(&mut self, mut on_line: impl FnMut(&[u8])) -> Option<ExitReason> {
         let running = self.running.as_mut()?;
         let status = running.child.try_wait().ok()??;
-        self.drain_output(&mut line);
+        self.drain_output(&mut on_line);
         let mut running = self.running.take()?;
-        running.stdout.lines.finish(&mut line);
-        running.stderr.lines.finish(&mut line);
-        Some(ExitReason { status, since_ms: running.since_ms })
+        running.stdout.lines.finish(&mut on_line);
+        running.stderr.lines.finish(&mut on_line);
+        Some(ExitReason { status, started_ms: running.started_ms })
     }
 
     /// Schedules a restart after the process has ended. Returns the delay until the restart.
-    pub fn plan_restart(&mut self, exit_reason: &ExitReason, now_ms: u64) -> Duration {
-        if now_ms.saturating_sub(exit_reason.since_ms) >= HEALTHY_AFTER_MS {
+    pub fn schedule_restart(&mut self, exit_reason: &ExitReason, now_ms: u64) -> Duration {
+        if now_ms.saturating_sub(exit_reason.started_ms) >= HEALTHY_AFTER_MS {
             self.restart_delays = BACKOFF.build();
         }
-        let wait = self.restart_delays.next().unwrap_or_default();
-        self.due_ms = Some(now_ms + u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
-        wait
+        let delay = self.restart_delays.next().unwrap_or_default();
+        self.start_at_ms = Some(now_ms + u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
+        delay
     }
 
     /// Sends a signal to the process, and cancels its restart if one is scheduled.
     pub fn signal_stop(&mut self, signal: Signal) {
-        self.due_ms = None;
+        self.start_at_ms = None;
         if let Some(running) = &self.running
             && let Ok(pid) = i32::try_from(running.child.id())
         {
@@ -187,7 +187,7 @@ impl ChildService {
 /// How a process ended.
 pub struct ExitReason {
     status: ExitStatus,
-    since_ms: u64,
+    started_ms: u64,
 }
 
 impl ExitReason {
@@ -220,12 +220,12 @@ impl<R: Read + AsFd> Pipe<R> {
     }
 
     /// Reads the bytes that are available, without waiting for more.
-    fn drain(&mut self, line: &mut impl FnMut(&[u8])) {
+    fn drain(&mut self, on_line: &mut impl FnMut(&[u8])) {
         let mut chunk = [0_u8; CHUNK_BYTES];
         while let Some(reader) = &mut self.reader {
             match reader.read(&mut chunk) {
                 Ok(0) => self.reader = None,
-                Ok(read) => self.lines.push(&chunk[..read], &mut *line),
+                Ok(read) => self.lines.push(&chunk[..read], &mut *on_line),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(_) => self.reader = None,
@@ -241,18 +241,18 @@ mod tests {
     #[test]
     fn backoff_grows_and_resets_after_a_healthy_run() {
         let mut service = ChildService::new("x", 0, Vec::new());
-        let exit_reason = ExitReason { status: ExitStatus::from_raw(9), since_ms: 0 };
-        let waits: Vec<u128> =
-            (0..6).map(|_| service.plan_restart(&exit_reason, 100).as_millis()).collect();
-        assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 10_000]);
-        assert_eq!(service.plan_restart(&exit_reason, HEALTHY_AFTER_MS).as_millis(), 500);
-        assert_eq!(service.due_ms(), Some(HEALTHY_AFTER_MS + 500));
+        let exit_reason = ExitReason { status: ExitStatus::from_raw(9), started_ms: 0 };
+        let delays: Vec<u128> =
+            (0..6).map(|_| service.schedule_restart(&exit_reason, 100).as_millis()).collect();
+        assert_eq!(delays, [500, 1000, 2000, 4000, 8000, 10_000]);
+        assert_eq!(service.schedule_restart(&exit_reason, HEALTHY_AFTER_MS).as_millis(), 500);
+        assert_eq!(service.start_at_ms(), Some(HEALTHY_AFTER_MS + 500));
     }
 
     #[test]
     fn an_exit_reason_is_displayed_as_text() {
         let display =
-            |raw| ExitReason { status: ExitStatus::from_raw(raw), since_ms: 0 }.to_string();
+            |raw| ExitReason { status: ExitStatus::from_raw(raw), started_ms: 0 }.to_string();
         assert_eq!(display(9), "was killed by SIGKILL");
         assert_eq!(display(1 << 8), "ended with exit code 1");
     }

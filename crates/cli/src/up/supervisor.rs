@@ -13,7 +13,7 @@
 //! would probably die again.
 //!
 //! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
-//! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_MS`].
+//! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_PERIOD_MS`].
 //!
 //! The consumer's watchdog runs in this process, so that it also reports a consumer that is suspended or killed.
 //! `aklight serve` runs unattended. If it has a notification channel, a failure of the broker, the producer or the
@@ -49,27 +49,27 @@ use super::service::{ChildService, ExitReason};
 use super::{STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS};
 
 /// The name that is printed with the messages of `up` itself.
-const OWN_NAME: &str = "up";
+const SUPERVISOR_NAME: &str = "up";
 
 /// The part of a login link that precedes its token.
-const LOGIN_MARK: &[u8] = b"#login=";
+const LOGIN_LINK_MARKER: &[u8] = b"#login=";
 
 /// How long a process may take to end after SIGTERM. `docker stop` allows the same time.
-const GRACE_MS: u64 = 10_000;
+const GRACE_PERIOD_MS: u64 = 10_000;
 
 /// How long further signals are ignored after the first one. One press of Ctrl-C can arrive twice, from the terminal
 /// and from the program that runs `up`.
 const SIGNAL_DEBOUNCE_MS: u64 = 1_000;
 
 /// How often the starting brokers are probed for readiness.
-const PROBE_EVERY_MS: u64 = 100;
+const PROBE_INTERVAL_MS: u64 = 100;
 
 /// How long a broker may take to respond to a probe. On loopback, a reply comes at once or not at all.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The interval between messages that `up` is still waiting for the brokers. The wait
 /// can be long, because a broker with a large log takes time to read it.
-const STILL_WAITING_MS: u64 = 10_000;
+const WAIT_LOG_INTERVAL_MS: u64 = 10_000;
 
 /// A producer that has run for this long has accepted its settings and its spool.
 const STARTED_AFTER_MS: u64 = 5_000;
@@ -98,7 +98,7 @@ pub struct Supervisor {
     phase: SupervisorPhase,
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     force_kill_from_ms: u64,
-    exit: u8,
+    exit_code: u8,
     /// The index of the consumer in `services`, and its watchdog.
     watchdog: Option<(usize, SupervisorWatchdog)>,
     /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
@@ -130,9 +130,12 @@ impl Supervisor {
             clock: SystemClock::new(),
             signals,
             console: Console::new(width),
-            phase: SupervisorPhase::Starting { next_probe_ms: 0, next_log_ms: STILL_WAITING_MS },
+            phase: SupervisorPhase::Starting {
+                next_probe_ms: 0,
+                next_log_ms: WAIT_LOG_INTERVAL_MS,
+            },
             force_kill_from_ms: 0,
-            exit: EXIT_SUCCESS,
+            exit_code: EXIT_SUCCESS,
             watchdog,
             keeps_consumer: false,
         })
@@ -150,12 +153,12 @@ impl Supervisor {
             self.handle_signals(now_ms);
             self.forward_output();
             self.reap(now_ms);
-            self.start_due(now_ms);
+            self.start_scheduled(now_ms);
             if self.console.is_closed() && !self.keeps_consumer && !self.is_stopping() {
                 self.stop(EXIT_SUCCESS, now_ms);
             }
             if self.advance(now_ms) {
-                return Ok(ExitCode::from(self.exit));
+                return Ok(ExitCode::from(self.exit_code));
             }
             self.sleep(now_ms);
         }
@@ -166,13 +169,13 @@ impl Supervisor {
     }
 
     fn log(&mut self, text: &str) {
-        self.console.line(self.services.len(), OWN_NAME, text.as_bytes());
+        self.console.line(self.services.len(), SUPERVISOR_NAME, text.as_bytes());
     }
 
     fn handle_signals(&mut self, now_ms: u64) {
         while let Ok(Some(info)) = self.signals.read_signal() {
             let signal = i32::try_from(info.ssi_signo).ok().and_then(|n| Signal::try_from(n).ok());
-            let exit = match signal {
+            let exit_code = match signal {
                 Some(Signal::SIGINT) => EXIT_INTERRUPTED,
                 Some(Signal::SIGTERM | Signal::SIGHUP) => EXIT_SUCCESS,
                 // The signal is SIGCHLD, so a child has ended. Nothing is done here, because `reap` checks all
@@ -187,7 +190,7 @@ impl Supervisor {
                 self.services.iter_mut().for_each(|service| service.signal_stop(Signal::SIGKILL));
             } else {
                 self.log("stopping the consumer, the producers, the brokers (second signal: kill)");
-                self.stop(exit, now_ms);
+                self.stop(exit_code, now_ms);
             }
         }
     }
@@ -198,7 +201,8 @@ impl Supervisor {
             service.drain_output(|line| {
                 // An empty line is printed before and after a login link, so that it stands out among the startup
                 // messages.
-                let has_link = line.windows(LOGIN_MARK.len()).any(|part| part == LOGIN_MARK);
+                let has_link =
+                    line.windows(LOGIN_LINK_MARKER.len()).any(|part| part == LOGIN_LINK_MARKER);
                 let lines: &[&[u8]] = if has_link { &[b"", line, b""] } else { &[line] };
                 for line in lines {
                     self.console.line(n, &name, line);
@@ -238,11 +242,11 @@ impl Supervisor {
                 && exit_reason.code().is_some()
             {
                 let error = format!(
-                    "nothing measures this host, because {name} {exit_reason}: see the log"
+                    "this host is not monitored, because {name} {exit_reason}: see the log"
                 );
                 watchdog.set_producer_error(Some(error));
             }
-            let wait = self.services[n].plan_restart(exit_reason, now_ms);
+            let wait = self.services[n].schedule_restart(exit_reason, now_ms);
             let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
             self.report_failure(n, &text);
         }
@@ -266,10 +270,10 @@ impl Supervisor {
         self.layout.brokers.len() / 2 + 1
     }
 
-    fn start_due(&mut self, now_ms: u64) {
+    fn start_scheduled(&mut self, now_ms: u64) {
         for n in 0..self.services.len() {
             let service = &mut self.services[n];
-            if service.due_ms().is_some_and(|due_ms| due_ms <= now_ms)
+            if service.start_at_ms().is_some_and(|start_at_ms| start_at_ms <= now_ms)
                 && let Err(error) = service.start(now_ms)
             {
                 let text = format!("{} cannot be started ({error}); trying again", service.name);
@@ -281,8 +285,8 @@ impl Supervisor {
 
     /// Starts the shutdown of all processes. The consumer is ended first, so that the brokers still receive its
     /// acknowledgements.
-    fn stop(&mut self, exit: u8, now_ms: u64) {
-        self.exit = exit;
+    fn stop(&mut self, exit_code: u8, now_ms: u64) {
+        self.exit_code = exit_code;
         self.force_kill_from_ms = now_ms + SIGNAL_DEBOUNCE_MS;
         for service in self.services.iter_mut().filter(|service| !service.is_running()) {
             service.signal_stop(Signal::SIGTERM);
@@ -291,7 +295,7 @@ impl Supervisor {
     }
 
     fn begin_stage(&mut self, stage: u8, now_ms: u64) {
-        self.phase = SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
+        self.phase = SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_PERIOD_MS };
         self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGTERM));
     }
 
@@ -299,7 +303,7 @@ impl Supervisor {
         self.services.iter_mut().filter(move |service| service.stage == stage)
     }
 
-    /// Goes on to the next phase when the current one is finished. Returns true when all processes have ended.
+    /// Advances to the next phase when the current one is finished. Returns true when all processes have ended.
     fn advance(&mut self, now_ms: u64) -> bool {
         match self.phase {
             SupervisorPhase::Starting { next_probe_ms, next_log_ms } => {
@@ -326,7 +330,7 @@ impl Supervisor {
                 } else if now_ms >= deadline_ms {
                     self.log("some processes did not stop in time: killing them");
                     self.phase =
-                        SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
+                        SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_PERIOD_MS };
                     self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGKILL));
                 }
                 false
@@ -359,7 +363,7 @@ impl Supervisor {
         }
         if now_ms >= next_log_ms {
             self.log("still waiting for the brokers");
-            next_log_ms = now_ms + STILL_WAITING_MS;
+            next_log_ms = now_ms + WAIT_LOG_INTERVAL_MS;
             if self.keeps_consumer {
                 self.refresh_keys();
                 let stopped = self.in_stage(STAGE_CONSUMERS).filter(|it| !it.is_running());
@@ -367,7 +371,7 @@ impl Supervisor {
             }
         }
         self.phase =
-            SupervisorPhase::Starting { next_probe_ms: now_ms + PROBE_EVERY_MS, next_log_ms };
+            SupervisorPhase::Starting { next_probe_ms: now_ms + PROBE_INTERVAL_MS, next_log_ms };
     }
 
     fn refresh_keys(&mut self) {
@@ -376,15 +380,16 @@ impl Supervisor {
         }
     }
 
-    /// Sleeps until a process writes or ends, a signal arrives, or something is due.
+    /// Sleeps until a process writes or ends, a signal arrives, or a timer expires.
     fn sleep(&self, now_ms: u64) {
         let phase_ms = match self.phase {
             SupervisorPhase::Starting { next_probe_ms, .. } => next_probe_ms,
             SupervisorPhase::Running => now_ms + SLEEP_MS_MAX,
             SupervisorPhase::Stopping { deadline_ms, .. } => deadline_ms,
         };
-        let due_ms = self.services.iter().filter_map(ChildService::due_ms).fold(phase_ms, u64::min);
-        let sleep_ms = due_ms.saturating_sub(now_ms).min(SLEEP_MS_MAX);
+        let wake_ms =
+            self.services.iter().filter_map(ChildService::start_at_ms).fold(phase_ms, u64::min);
+        let sleep_ms = wake_ms.saturating_sub(now_ms).min(SLEEP_MS_MAX);
         let fds = [self.signals.as_fd()]
             .into_iter()
             .chain(self.services.iter().flat_map(ChildService::fds));

@@ -1,10 +1,10 @@
 //! Compares the records that running brokers serve, offset by offset.
 //!
-//! Each broker is read with FETCH on a connection of its own, one page at a time. All brokers are read at the same
-//! pace, so that memory stays small. In each partition, only the range of offsets that all brokers have is compared.
-//! Records that one broker has not received yet, or has already deleted, are therefore not reported as differences.
-//! Records at the same offset must be equal in topic, key and payload. Within the compared range, a record that only
-//! some of the brokers have is an error too.
+//! Each broker is read with FETCH on its own connection, one page at a time. All brokers are read in lockstep, so that
+//! memory stays small. In each partition, only the range of offsets that all brokers have is compared. Records that one
+//! broker has not received yet, or has already deleted, are therefore not reported as differences. Records at the same
+//! offset must be equal in topic, key and payload. Within the compared range, a record that only some of the brokers
+//! have is an error too.
 //!
 //! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers, such as votes
 //! and blank entries; `log_check` compares those in the data directories. The second kind is topics that begin
@@ -47,11 +47,11 @@ pub async fn compare(
         clients.push((client, cluster));
     }
     let mut stats = CompareStats::default();
-    let mut all: Vec<PartitionId> =
+    let mut partitions: Vec<PartitionId> =
         clients.iter().flat_map(|(_, cluster)| &cluster.partitions).map(|p| p.id).collect();
-    all.sort_unstable();
-    all.dedup();
-    for partition in all {
+    partitions.sort_unstable();
+    partitions.dedup();
+    for partition in partitions {
         let mut readers = Vec::new();
         for (client, cluster) in &mut clients {
             match partition_info(cluster, partition) {
@@ -92,36 +92,36 @@ async fn compare_partition(
             // Retention deleted records during the comparison. All readers continue after the deleted records.
             continue;
         }
-        let at =
+        let lowest =
             readers.iter().filter_map(PartitionReader::first).map(|message| message.offset).min();
-        let at = at.unwrap_or(until);
-        if at < until {
-            compare_at(at, &readers, findings, stats);
+        let offset = lowest.unwrap_or(until);
+        if offset < until {
+            compare_at(offset, &readers, findings, stats);
         }
-        from = at.next();
+        from = offset.next();
     }
     Ok(())
 }
 
-/// Compares the replicas of the record at the offset `at`.
+/// Compares the replicas of the record at `offset`.
 fn compare_at(
-    at: Offset,
+    offset: Offset,
     readers: &[PartitionReader<'_>],
     findings: &mut Findings,
     stats: &mut CompareStats,
 ) {
     let records: Vec<_> =
-        readers.iter().map(|r| (r, r.first().filter(|m| m.offset == at))).collect();
+        readers.iter().map(|r| (r, r.first().filter(|m| m.offset == offset))).collect();
     let Some((one, first)) = records.iter().find_map(|(r, message)| Some((r, (*message)?))) else {
         return;
     };
     stats.records += 1;
     stats.bytes += (first.key.len() + first.payload.len()) as u64;
     for (other, message) in &records {
-        let position = format!("offset {at} of partition {}", first.partition);
+        let position = format!("offset {offset} of partition {}", first.partition);
         let (one_name, other_name) = (one.name(), other.name());
         match message {
-            None if other.is_corrupt_at(at) => {}
+            None if other.is_corrupt_at(offset) => {}
             None => {
                 findings.add(format!("{position}: {one_name} has a record, {other_name} has none"))
             }
@@ -147,15 +147,20 @@ struct PartitionReader<'a> {
     client: &'a mut Client,
     partition: PartitionId,
     page: VecDeque<Message>,
-    /// The offset up to which records have been requested.
-    requested: Offset,
+    fetch_offset: Offset,
     /// The range of offsets that the broker most recently reported as corrupt. The end is exclusive.
     corrupt_range: Option<(Offset, Offset)>,
 }
 
 impl<'a> PartitionReader<'a> {
     fn new(client: &'a mut Client, partition: PartitionId) -> Self {
-        Self { client, partition, page: VecDeque::new(), requested: Offset(0), corrupt_range: None }
+        Self {
+            client,
+            partition,
+            page: VecDeque::new(),
+            fetch_offset: Offset(0),
+            corrupt_range: None,
+        }
     }
 
     fn name(&self) -> &str {
@@ -166,14 +171,13 @@ impl<'a> PartitionReader<'a> {
         self.page.front()
     }
 
-    fn is_corrupt_at(&self, at: Offset) -> bool {
-        self.corrupt_range.is_some_and(|(from, resume)| (from..resume).contains(&at))
+    fn is_corrupt_at(&self, offset: Offset) -> bool {
+        self.corrupt_range.is_some_and(|(from, resume)| (from..resume).contains(&offset))
     }
 
     /// Discards the buffered records before `from`. Then fetches records until the buffer holds at least
     /// one, or the offset `until` is reached. Returns the offset at which the comparison continues. This is
-    /// normally `from`. If retention has deleted records in the meantime, it is the new first offset of the
-    /// partition.
+    /// normally `from`. If retention has deleted records in the meantime, it is the new log start offset.
     async fn advance_to(
         &mut self,
         from: Offset,
@@ -183,11 +187,11 @@ impl<'a> PartitionReader<'a> {
         while self.first().is_some_and(|message| message.offset < from) {
             self.page.pop_front();
         }
-        self.requested = self.requested.max(from);
-        while self.page.is_empty() && self.requested < until {
+        self.fetch_offset = self.fetch_offset.max(from);
+        while self.page.is_empty() && self.fetch_offset < until {
             let request = FetchRequest {
                 pattern: Pattern::all(),
-                offset: self.requested,
+                offset: self.fetch_offset,
                 partition: Some(self.partition),
                 max: FETCH_RECORDS_DEFAULT,
                 wait_ms: 0,
@@ -195,9 +199,9 @@ impl<'a> PartitionReader<'a> {
             let response = match self.client.fetch(&request).await {
                 Ok(response) => response,
                 Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
-                    let start = self.start().await?;
-                    if start > self.requested {
-                        self.requested = start;
+                    let start = self.fetch_start_offset().await?;
+                    if start > self.fetch_offset {
+                        self.fetch_offset = start;
                         return Ok(start);
                     }
                     self.skip_corruption(&error.text, until, findings);
@@ -207,15 +211,15 @@ impl<'a> PartitionReader<'a> {
             };
             self.page.extend(response.messages);
             let next = response.next.iter().find(|(partition, _)| *partition == self.partition);
-            self.requested = next
+            self.fetch_offset = next
                 .map(|(_, next)| *next)
-                .filter(|next| *next > self.requested)
+                .filter(|next| *next > self.fetch_offset)
                 .with_context(|| format!("{} does not report the next offset", self.name()))?;
         }
         Ok(from)
     }
 
-    async fn start(&mut self) -> anyhow::Result<Offset> {
+    async fn fetch_start_offset(&mut self) -> anyhow::Result<Offset> {
         let cluster = self.client.cluster().await.context(self.client.broker().to_owned())?;
         Ok(partition_info(&cluster, self.partition).map_or(Offset(0), |info| info.start))
     }
@@ -226,9 +230,9 @@ impl<'a> PartitionReader<'a> {
     fn skip_corruption(&mut self, text: &str, until: Offset, findings: &mut Findings) {
         findings.add(format!("{}: partition {}: {text}", self.name(), self.partition));
         let last = text.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-        let resume = last.parse().map(Offset).ok().filter(|resume| *resume > self.requested);
+        let resume = last.parse().map(Offset).ok().filter(|resume| *resume > self.fetch_offset);
         let resume = resume.unwrap_or(until);
-        self.corrupt_range = Some((self.requested, resume));
-        self.requested = resume;
+        self.corrupt_range = Some((self.fetch_offset, resume));
+        self.fetch_offset = resume;
     }
 }

@@ -7,8 +7,8 @@ use aklight_cli_support::connect::BrokerListArgs;
 use aklight_common::queue::{QueueName, VISIBILITY_TIMEOUT_MS_MAX};
 use clap::{Args, value_parser};
 
-/// The longest delay of a failed message, before the jitter: one hour. In a queue without a limit of attempts, a message
-/// would otherwise wait for weeks after the cause of its failures is gone.
+/// The maximum backoff of a failed message, before the jitter: one hour. In a queue without a limit of attempts, a
+/// message would otherwise wait for weeks after the cause of its failures is fixed.
 pub const DELAY_MS_MAX: u32 = 3_600_000;
 
 /// The maximum value of `--jobs`, the number of commands that run at a time. Each job needs up to four file
@@ -40,21 +40,21 @@ pub struct WorkArgs {
     #[arg(long = "backoff", env = "AKLIGHT_BACKOFF", default_value = "1s", value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, 0, DELAY_MS_MAX))]
     pub backoff_ms: u32,
-    /// End a command that runs longer, and count it as failed [default: no limit]
+    /// Terminate a command that runs longer, and count it as failed [default: no limit]
     #[arg(long, env = "AKLIGHT_TIMEOUT", value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, 1, u32::MAX).map(|ms| Duration::from_millis(ms.into())))]
     pub timeout: Option<Duration>,
-    /// Take no messages for a while after so many failures in a row; 0 turns this off
+    /// Open the circuit breaker, which pauses receiving, after this many consecutive failures; 0 disables it
     #[arg(long, env = "AKLIGHT_BREAKER_FAILURES", default_value = "5", value_name = "N")]
     pub breaker_failures: u32,
-    /// How long no messages are taken then
+    /// How long the circuit breaker stays open
     #[arg(long = "breaker-pause", env = "AKLIGHT_BREAKER_PAUSE", default_value = "60s", value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, 0, VISIBILITY_TIMEOUT_MS_MAX))]
     pub breaker_pause_ms: u32,
     /// The worker's name in the web UI and in metrics [default: the host's name]
-    #[arg(long, env = "AKLIGHT_NAME", value_parser = name)]
+    #[arg(long, env = "AKLIGHT_NAME", value_parser = parse_name)]
     pub name: Option<String>,
-    /// Be the guard of the worker that has started this process
+    /// Run as the guard of the worker that has started this process
     #[arg(long, hide = true)]
     pub guard: bool,
     /// The brokers and the login.
@@ -62,16 +62,16 @@ pub struct WorkArgs {
     pub brokers: BrokerListArgs,
 }
 
-/// Reads a length of time, and returns it in milliseconds.
+/// Parses a duration into milliseconds.
 fn parse_ms(text: &str, min: u32, max: u32) -> Result<u32, String> {
     let time = humantime::parse_duration(text);
     let time = time.map_err(|error| format!("{error}: write 500ms, 30s or 2h"))?;
     u32::try_from(time.as_millis()).ok().filter(|ms| (min..=max).contains(ms)).ok_or_else(|| {
-        let shown = |ms: u32| humantime::format_duration(Duration::from_millis(ms.into()));
-        format!("from {} to {}", shown(min), shown(max))
+        let format_ms = |ms: u32| humantime::format_duration(Duration::from_millis(ms.into()));
+        format!("must be from {} to {}", format_ms(min), format_ms(max))
     })
 }
 
-fn name(text: &str) -> Result<String, &'static str> {
+fn parse_name(text: &str) -> Result<String, &'static str> {
     if text.contains('/') { Err("a name must not contain '/'") } else { Ok(text.to_owned()) }
 }

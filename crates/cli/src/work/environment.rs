@@ -23,9 +23,9 @@ const INHERITED: [&str; 3] = ["AKLIGHT_BROKERS", "AKLIGHT_HTTP", "AKLIGHT_CA"];
 /// The maximum total size of the variables that describe a message, counting names and values. Linux always allows
 /// twice this size for a program's arguments and environment together. So a large message cannot prevent the command
 /// from starting.
-const BYTES_MAX: usize = 64 << 10;
+const ENV_BYTES_MAX: usize = 64 << 10;
 
-/// The headers that the broker sets on a dead letter, which is a message that has used up its attempts.
+/// The headers that the broker sets on a dead letter.
 const DEAD_LETTER_HEADERS: [&str; 4] =
     [header::FROM, header::REASON, header::ATTEMPTS, header::HISTORY];
 
@@ -37,7 +37,7 @@ const PATH_DEFAULT: &str = "/bin:/usr/bin";
 pub struct MessageEnv {
     pub values: BTreeMap<String, OsString>,
     /// The names of the variables that were omitted. A variable is omitted if its value has a NUL byte, if it would
-    /// exceed `BYTES_MAX`, or if its name is already in use.
+    /// exceed `ENV_BYTES_MAX`, or if its name is already in use.
     pub omitted: Vec<String>,
     bytes: usize,
 }
@@ -49,26 +49,26 @@ impl MessageEnv {
         group: &[u8],
         attributes: RecordAttributes<'_>,
     ) -> Self {
-        let mut all = Self::default();
-        all.set("AKLIGHT_QUEUE".to_owned(), queue.as_str().as_bytes());
-        all.set("AKLIGHT_MESSAGE_ID".to_owned(), receipt.id.to_string().as_bytes());
-        all.set("AKLIGHT_ATTEMPT".to_owned(), receipt.attempt.to_string().as_bytes());
-        all.set("AKLIGHT_GROUP".to_owned(), group);
+        let mut variables = Self::default();
+        variables.set("AKLIGHT_QUEUE".to_owned(), queue.as_str().as_bytes());
+        variables.set("AKLIGHT_MESSAGE_ID".to_owned(), receipt.id.to_string().as_bytes());
+        variables.set("AKLIGHT_ATTEMPT".to_owned(), receipt.attempt.to_string().as_bytes());
+        variables.set("AKLIGHT_GROUP".to_owned(), group);
         for (name, value) in attributes.headers() {
             match name.strip_prefix('$') {
-                None => all.set(format!("AKLIGHT_ATTR_{}", to_variable_name(name)), value),
+                None => variables.set(format!("AKLIGHT_ATTR_{}", to_variable_name(name)), value),
                 Some(rest) if DEAD_LETTER_HEADERS.contains(&name) => {
-                    all.set(format!("AKLIGHT_DEAD_{}", to_variable_name(rest)), value);
+                    variables.set(format!("AKLIGHT_DEAD_{}", to_variable_name(rest)), value);
                 }
                 Some(_) => {}
             }
         }
-        all
+        variables
     }
 
     fn set(&mut self, name: String, value: &[u8]) {
         let bytes = self.bytes + name.len() + value.len();
-        if value.contains(&0) || bytes > BYTES_MAX || self.values.contains_key(&name) {
+        if value.contains(&0) || bytes > ENV_BYTES_MAX || self.values.contains_key(&name) {
             self.omitted.push(name);
         } else {
             self.values.insert(name, OsStr::from_bytes(value).to_owned());
@@ -84,7 +84,7 @@ fn to_variable_name(name: &str) -> String {
 }
 
 /// Returns the names of the worker's variables that a command must not inherit.
-pub fn withheld() -> Vec<OsString> {
+pub fn withheld_variables() -> Vec<OsString> {
     let is_withheld = |name: &OsString| {
         name.as_bytes().starts_with(b"AKLIGHT_")
             && !INHERITED.iter().any(|inherited| name == inherited)
@@ -94,16 +94,16 @@ pub fn withheld() -> Vec<OsString> {
 
 /// Checks that a program exists and may be run. A name without `/` is searched in `PATH`.
 pub fn check_program(program: &OsStr) -> anyhow::Result<()> {
-    let may_run = |path: &Path| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
+    let is_executable = |path: &Path| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
     let (path, name) = (PathBuf::from(program), program.display());
     if program.as_bytes().contains(&b'/') {
         ensure!(path.is_file(), "the command {name} is not a file: check its path");
-        ensure!(may_run(&path), "the command {name} may not be run: try `chmod +x {name}`");
+        ensure!(is_executable(&path), "the command {name} may not be run: try `chmod +x {name}`");
         return Ok(());
     }
     let search_path = env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
     ensure!(
-        env::split_paths(&search_path).any(|dir| may_run(&dir.join(program))),
+        env::split_paths(&search_path).any(|dir| is_executable(&dir.join(program))),
         "the command '{name}' is not in PATH: write ./NAME for a file in this directory, and sh -c '…' for a line of shell"
     );
     Ok(())
@@ -122,12 +122,13 @@ mod tests {
         attributes.push("trace.id", b"second");
         attributes.push("a=ä", b"\xff\n");
         attributes.push("binary", b"a\0b");
-        attributes.push("large", &[b'x'; BYTES_MAX]);
+        attributes.push("large", &[b'x'; ENV_BYTES_MAX]);
         attributes.push("$delay", b"5");
         attributes.push("$reason", b"no disk");
         let queue = "jobs".parse().expect("a name");
-        let all = MessageEnv::new(&queue, Receipt::new(17, 2), b"ada", attributes.get());
-        let set = all.values.iter().map(|(name, value)| format!("{name}={}", value.display()));
+        let variables = MessageEnv::new(&queue, Receipt::new(17, 2), b"ada", attributes.get());
+        let set =
+            variables.values.iter().map(|(name, value)| format!("{name}={}", value.display()));
         let expected = [
             "AKLIGHT_ATTEMPT=2",
             "AKLIGHT_ATTR_A__=\u{fffd}\n",
@@ -139,6 +140,6 @@ mod tests {
         ];
         assert_eq!(set.collect::<Vec<_>>(), expected);
         let omitted = ["AKLIGHT_ATTR_TRACE_ID", "AKLIGHT_ATTR_BINARY", "AKLIGHT_ATTR_LARGE"];
-        assert_eq!(all.omitted, omitted);
+        assert_eq!(variables.omitted, omitted);
     }
 }

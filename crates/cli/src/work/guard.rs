@@ -28,12 +28,12 @@ impl ProcessGuard {
     }
 
     /// Notifies the guard that a process group has started.
-    pub fn watch(&self, group: Pid) {
+    pub fn register(&self, group: Pid) {
         self.send(&format!("+{group}\n"));
     }
 
     /// Notifies the guard that a process group has ended.
-    pub fn forget(&self, group: Pid) {
+    pub fn unregister(&self, group: Pid) {
         self.send(&format!("-{group}\n"));
     }
 

@@ -1,19 +1,19 @@
 //! `aklight work QUEUE -- COMMAND`: runs a command for each message of a queue.
 //!
-//! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection and at most
-//! one running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
-//! worker reports to the brokers (`reports`). A second process (`guard`) kills the commands if the worker dies.
+//! A worker runs `--jobs` loops (`worker_loop`). Each has its own connection and at most
+//! one running command (`process`, `environment`). The loops share a circuit breaker and counters (`state`), which the
+//! worker reports to the brokers (`status_reporter`). A second process (`guard`) kills the commands if the worker dies.
 //!
 //! After the first SIGTERM or Ctrl-C the running commands may finish. After the second they are killed, and their
-//! messages are returned. A message is never lost, but a command may run more than once for it.
+//! messages are nacked. A message is never lost, but a command may run more than once for it.
 
 mod args;
 mod environment;
 mod guard;
-mod job;
 mod process;
-mod reports;
 mod state;
+mod status_reporter;
+mod worker_loop;
 
 use std::cell::{Cell, RefCell};
 use std::process::ExitCode;
@@ -27,16 +27,16 @@ use anyhow::{Context, anyhow};
 pub use args::WorkArgs;
 use futures_util::future::join_all;
 use guard::ProcessGuard;
-use job::WorkerJob;
 use nix::unistd::gethostname;
-use reports::StatusReporter;
 use state::{WorkerPhase, WorkerState};
+use status_reporter::StatusReporter;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
+use worker_loop::WorkerLoop;
 
-/// After killing its commands, the worker tries for this long to return their messages to the queue. The brokers return
-/// any remaining messages when the connections close.
-const RETURN_WAIT: Duration = Duration::from_secs(3);
+/// After killing its commands, the worker tries for this long to nack their messages. The brokers requeue any remaining
+/// messages when the connections close.
+const NACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs `aklight work`: processes the queue's messages until a signal arrives.
 pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
@@ -61,14 +61,14 @@ pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Whether a worker repeats a request after this error. It also does so after a refused login, because the user may
+/// Whether a worker retries a request after this error. It also does so after a refused login, because the user may
 /// replace the key file.
 fn is_transient(error: &ClientError) -> bool {
     error.is_retryable()
         || matches!(error, ClientError::Login { .. } | ClientError::NotABroker { .. })
 }
 
-/// Runs the jobs and sends the reports. Returns the exit code.
+/// Runs the worker loops and sends the reports. Returns the exit code.
 async fn work(
     args: &WorkArgs,
     config: &ClientConfig,
@@ -76,12 +76,14 @@ async fn work(
     reports: &StatusReporter,
 ) -> anyhow::Result<u8> {
     let state = WorkerState::new(SystemClock::shared(), args);
-    let job = WorkerJob { args, state: &state, guard };
+    let worker_loop = WorkerLoop { args, state: &state, guard };
     let (code, failure) = (Cell::new(EXIT_SUCCESS), RefCell::new(None));
     let signals = handle_signals(&state, &code)?;
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
-    let jobs = (0..args.jobs).map(|_| async {
-        if let Err(error) = job.work(QueueClient::new(config.clone(), args.queue.clone())).await {
+    let loops = (0..args.jobs).map(|_| async {
+        if let Err(error) =
+            worker_loop.work(QueueClient::new(config.clone(), args.queue.clone())).await
+        {
             state.enter(WorkerPhase::Finishing);
             // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
             // printed twice.
@@ -91,7 +93,7 @@ async fn work(
     });
     let working = async {
         tokio::select! {
-            _ = join_all(jobs) => {}
+            _ = join_all(loops) => {}
             () = signals => {}
         }
         state.enter(WorkerPhase::Ended);
@@ -103,7 +105,7 @@ async fn work(
 }
 
 /// Returns a future that handles SIGINT and SIGTERM. The first signal sets the exit code and lets the running commands
-/// finish. The second signal kills them, and the future completes `RETURN_WAIT` later.
+/// finish. The second signal kills them, and the future completes `NACK_TIMEOUT` later.
 fn handle_signals(
     state: &WorkerState,
     code: &Cell<u8>,
@@ -126,6 +128,6 @@ fn handle_signals(
         );
         next().await;
         state.enter(WorkerPhase::Killing);
-        sleep(RETURN_WAIT).await;
+        sleep(NACK_TIMEOUT).await;
     })
 }

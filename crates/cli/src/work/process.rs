@@ -1,6 +1,6 @@
-//! Runs the command for one message: feeds its standard input, copies its standard error, and waits for its end.
+//! Runs the command for one message: writes its standard input, forwards its standard error, and waits for its exit.
 //!
-//! The command has a process group of its own, so Ctrl-C in the terminal reaches only the worker. When the command
+//! The command has its own process group, so Ctrl-C in the terminal reaches only the worker. When the command
 //! ends, or a [`CommandProcess`] is dropped, the whole group is killed. So nothing continues to work on the message.
 //!
 //! Invariant: the command is reaped only after its group was killed. Until the command is reaped, no other process can
@@ -22,7 +22,7 @@ use tokio::net::unix::pipe;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::task::spawn_blocking;
 
-use super::environment::{MessageEnv, withheld};
+use super::environment::{MessageEnv, withheld_variables};
 use super::guard::ProcessGuard;
 
 /// The size of one read from standard error. It equals the default capacity of a pipe.
@@ -30,7 +30,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum number of reads from standard error after the command has ended. This many reads empty the pipe even if
 /// the command has enlarged it to 1 MiB.
-const LAST_READS_MAX: usize = 16;
+const DRAIN_READS_MAX: usize = 16;
 
 /// A running command.
 pub struct CommandProcess<'a> {
@@ -50,14 +50,14 @@ impl<'a> CommandProcess<'a> {
         let (program, args) = argv.split_first().ok_or(io::ErrorKind::NotFound)?;
         let sigchld = unix::signal(SignalKind::child())?;
         let mut command = child::without_secrets(Command::new(program));
-        for name in withheld() {
+        for name in withheld_variables() {
             command.env_remove(name);
         }
         command.args(args).envs(&variables.values).process_group(0);
         command.stdin(Stdio::piped()).stderr(Stdio::piped());
         child::set_parent_death_signal(&mut command, Signal::SIGKILL);
         let process = Self { child: command.spawn()?, guard, sigchld };
-        guard.watch(process.id());
+        guard.register(process.id());
         Ok(process)
     }
 
@@ -69,35 +69,35 @@ impl<'a> CommandProcess<'a> {
     /// Writes `payload` to the command's standard input, and waits until the command ends. Returns `None` if the
     /// command succeeded, and otherwise the reason for the failure.
     pub async fn finish(mut self, payload: &[u8]) -> io::Result<Option<String>> {
-        let (Some(input), Some(errors)) = (self.child.stdin.take(), self.child.stderr.take())
+        let (Some(input), Some(stderr)) = (self.child.stdin.take(), self.child.stderr.take())
         else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
         let mut input = pipe::Sender::from_owned_fd(input.into())?;
-        let mut errors = pipe::Receiver::from_owned_fd(errors.into())?;
+        let mut stderr = pipe::Receiver::from_owned_fd(stderr.into())?;
         // An error means that the command does not read all its input, which is allowed.
-        let feeding = async move { input.write_all(payload).await.is_ok() };
-        tokio::pin!(feeding);
-        let (mut is_fed, mut is_read) = (false, false);
-        let (mut chunk, mut last) = (vec![0; CHUNK_BYTES], LastLine::default());
-        let end = loop {
+        let writing = async move { input.write_all(payload).await.is_ok() };
+        tokio::pin!(writing);
+        let (mut is_written, mut is_eof) = (false, false);
+        let (mut chunk, mut last_line) = (vec![0; CHUNK_BYTES], LastLine::default());
+        let exit = loop {
             tokio::select! {
-                end = self.wait_for_exit() => break end?,
-                _ = &mut feeding, if !is_fed => is_fed = true,
-                count = errors.read(&mut chunk), if !is_read => match count? {
-                    0 => is_read = true,
-                    count => copy(&chunk[..count], &mut last).await,
+                exit = self.wait_for_exit() => break exit?,
+                _ = &mut writing, if !is_written => is_written = true,
+                count = stderr.read(&mut chunk), if !is_eof => match count? {
+                    0 => is_eof = true,
+                    count => forward_stderr(&chunk[..count], &mut last_line).await,
                 },
             }
         };
         drop(self);
         // Read what is left of standard error, but do not wait for end-of-file. A process that has left the command's
         // process group may keep the pipe open.
-        for _ in 0..LAST_READS_MAX {
-            let Ok(count @ 1..) = read(&errors, &mut chunk) else { break };
-            copy(&chunk[..count], &mut last).await;
+        for _ in 0..DRAIN_READS_MAX {
+            let Ok(count @ 1..) = read(&stderr, &mut chunk) else { break };
+            forward_stderr(&chunk[..count], &mut last_line).await;
         }
-        Ok(match (end, last.text()) {
+        Ok(match (exit, last_line.text()) {
             (ExitKind::Code(0), _) => None,
             (ExitKind::Code(_), Some(line)) => Some(line),
             (ExitKind::Code(code), None) => Some(format!("exit code {code}")),
@@ -125,9 +125,9 @@ impl Drop for CommandProcess<'_> {
         // means that the processes have already ended.
         let _ = killpg(self.id(), Signal::SIGKILL);
         let _ = self.child.kill();
-        self.guard.forget(self.id());
-        // A process that has not ended yet is reaped on another thread, so that the other jobs are not blocked. Disk
-        // I/O can delay the end even after SIGKILL.
+        self.guard.unregister(self.id());
+        // A process that has not ended yet is reaped on another thread, so that the other worker loops are not blocked.
+        // Disk I/O can delay the end even after SIGKILL.
         if let Ok(None) = self.child.try_wait() {
             let id = self.id();
             std::thread::spawn(move || nix::sys::wait::waitpid(id, None));
@@ -142,11 +142,12 @@ enum ExitKind {
 }
 
 /// Copies a part of the command's standard error to the worker's.
-async fn copy(part: &[u8], last: &mut LastLine) {
-    last.push(part);
+async fn forward_stderr(part: &[u8], last_line: &mut LastLine) {
+    last_line.push(part);
     let part = part.to_vec();
-    // The write may block, so it runs on another thread. Otherwise the jobs could not extend their messages' visibility
-    // timeouts meanwhile. A failed write is ignored, so the worker continues even if its standard error is closed.
+    // The write may block, so it runs on another thread. Otherwise the worker loops could not extend their messages'
+    // visibility timeouts meanwhile. A failed write is ignored, so the worker continues even if its standard error is
+    // closed.
     let _ = spawn_blocking(move || io::stderr().write_all(&part)).await;
 }
 
@@ -154,17 +155,17 @@ async fn copy(part: &[u8], last: &mut LastLine) {
 #[derive(Default)]
 struct LastLine {
     bytes: Vec<u8>,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl LastLine {
     fn push(&mut self, part: &[u8]) {
         for &byte in part {
             if matches!(byte, b'\n' | b'\r') {
-                self.is_whole = true;
-            } else if (self.is_whole || self.bytes.is_empty()) && byte.is_ascii_whitespace() {
+                self.is_complete = true;
+            } else if (self.is_complete || self.bytes.is_empty()) && byte.is_ascii_whitespace() {
                 // Leading whitespace is skipped, so that a blank line does not replace the previous line.
-            } else if std::mem::take(&mut self.is_whole) {
+            } else if std::mem::take(&mut self.is_complete) {
                 self.bytes.clear();
                 self.bytes.push(byte);
             } else if self.bytes.len() < REASON_BYTES_MAX {
@@ -184,9 +185,9 @@ mod tests {
     use super::*;
 
     fn last_of(parts: &[&str]) -> Option<String> {
-        let mut last = LastLine::default();
-        parts.iter().for_each(|part| last.push(part.as_bytes()));
-        last.text()
+        let mut last_line = LastLine::default();
+        parts.iter().for_each(|part| last_line.push(part.as_bytes()));
+        last_line.text()
     }
 
     #[test]

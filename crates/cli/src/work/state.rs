@@ -1,6 +1,6 @@
-//! The state that the jobs of a worker share: the circuit breaker, the counts, and whether the worker is stopping.
+//! The state that the loops of a worker share: the circuit breaker, the counts, and whether the worker is stopping.
 //!
-//! All jobs run on one thread. Changes that an operator should know of are logged here, once for all jobs.
+//! All loops run on one thread. Changes that an operator should know of are logged here, once for all loops.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -13,19 +13,19 @@ use tokio::sync::{Notify, watch};
 
 use super::WorkArgs;
 
-/// The number of successes in a row that close a half-open breaker. One success may be luck.
+/// The number of consecutive successes that close a half-open breaker.
 const SUCCESSES_TO_CLOSE: u32 = 3;
 
 /// The stages of a worker's life, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WorkerPhase {
-    /// The jobs take messages.
+    /// The loops receive messages.
     Working,
     /// The running commands may finish.
     Finishing,
     /// The running commands are killed.
     Killing,
-    /// All jobs have ended.
+    /// All loops have ended.
     Ended,
 }
 
@@ -80,26 +80,26 @@ impl WorkerState {
 
     /// Advances to a phase. Does nothing if the worker is already in a later phase.
     pub fn enter(&self, phase: WorkerPhase) {
-        self.phase.send_modify(|now| *now = phase.max(*now));
+        self.phase.send_modify(|current| *current = phase.max(*current));
     }
 
     /// Waits until this phase or a later one is reached.
-    pub async fn reached(&self, phase: WorkerPhase) {
+    pub async fn wait_for_phase(&self, phase: WorkerPhase) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+        let _ = self.phase.subscribe().wait_for(|current| *current >= phase).await;
     }
 
-    /// Returns a permit if the breaker allows taking a message.
+    /// Returns a permit if the breaker allows receiving a message.
     pub fn try_acquire(&self) -> Option<BreakerPermit> {
         let permit = self.breaker.borrow_mut().try_acquire(self.clock.monotonic_ms());
-        self.note_breaker();
+        self.report_breaker_change();
         permit
     }
 
     /// Returns a permit to the circuit breaker, with the outcome of the command.
     pub fn record(&self, permit: BreakerPermit, outcome: AttemptOutcome) {
         self.breaker.borrow_mut().record(permit, outcome, self.clock.monotonic_ms());
-        self.note_breaker();
+        self.report_breaker_change();
     }
 
     /// Applies `change` to the worker's report, and wakes the task that sends the reports.
@@ -108,9 +108,9 @@ impl WorkerState {
         self.changed.notify_one();
     }
 
-    /// Logs when requests to the brokers begin to fail, and when they succeed again. `transient_error` is the temporary
+    /// Logs when requests to the brokers begin to fail, and when they succeed again. `transient_error` is the transient
     /// error of the latest request, if it had one.
-    pub fn note_broker(&self, transient_error: Option<&ClientError>) {
+    pub fn log_connection_change(&self, transient_error: Option<&ClientError>) {
         match (self.is_disconnected.replace(transient_error.is_some()), transient_error) {
             (false, Some(error)) => {
                 tracing::warn!(%error, "a request failed, and is retried until a broker responds");
@@ -120,7 +120,7 @@ impl WorkerState {
         }
     }
 
-    fn note_breaker(&self) {
+    fn report_breaker_change(&self) {
         let state = self.breaker.borrow().state();
         if state == self.report.borrow().breaker {
             return;
@@ -128,12 +128,12 @@ impl WorkerState {
         self.update_report(|report| report.breaker = state);
         match state {
             BreakerState::Open => tracing::warn!(
-                "the breaker is open: the command keeps failing, so no message is taken during --breaker-pause"
+                "the breaker is open: the command keeps failing, so no message is received during --breaker-pause"
             ),
             BreakerState::HalfOpen => tracing::info!(
-                "the breaker is half-open: one message is taken at a time, until {SUCCESSES_TO_CLOSE} have succeeded"
+                "the breaker is half-open: one message is received at a time, until {SUCCESSES_TO_CLOSE} have succeeded"
             ),
-            BreakerState::Closed => tracing::info!("the breaker is closed: all jobs take messages"),
+            BreakerState::Closed => tracing::info!("the breaker is closed: receiving has resumed"),
         }
     }
 }

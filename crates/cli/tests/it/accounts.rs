@@ -19,7 +19,7 @@ use crate::support::{
     temp_dir, wait_until,
 };
 
-/// `aklight serve` on a directory and ports of its own.
+/// `aklight serve` on its own directory and ports.
 struct TestServer {
     serve: RunningProcess,
     dir: TempDir,
@@ -27,7 +27,7 @@ struct TestServer {
 }
 
 impl TestServer {
-    /// Starts `aklight serve`, and waits until its consumer has got a sample of its producer.
+    /// Starts `aklight serve`, and waits until its consumer has received a sample from its producer.
     fn start(host: &str, flags: &[&str]) -> Self {
         Self::start_in(temp_dir(), host, flags, &[])
     }
@@ -75,7 +75,7 @@ impl TestServer {
         http::post(([127, 0, 0, 1], self.port + 70).into(), path, &body.to_string()).0
     }
 
-    fn follow(&self, link: &str) -> u16 {
+    fn open_link(&self, link: &str) -> u16 {
         self.post("/auth/link", &json!({ "token": link.split_once("/#login=").expect("a link").1 }))
     }
 
@@ -113,18 +113,21 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
     assert!(server.stdout(&["topics"]).contains("/cpu"));
 
     let printed =
-        server.serve.seen.iter().find(|line| line.contains("http://mon.lan:8080/#login="));
+        server.serve.stdout_lines.iter().find(|line| line.contains("http://mon.lan:8080/#login="));
     let printed = printed.expect("a link");
-    assert_eq!((server.follow(printed), server.follow(printed)), (200, 401));
+    assert_eq!((server.open_link(printed), server.open_link(printed)), (200, 401));
     let link = server.stdout(&["users", "login-link", "--wait"]);
     assert!(link.starts_with("http://mon.lan:8080/#login="), "{link}");
-    assert_eq!(server.follow(&link), 200);
+    assert_eq!(server.open_link(&link), 200);
 
     let key = read(&server.file("keys/producer/producer.key"));
     assert_eq!(key, server.stdout(&["keys", "show", "producer"]));
     assert_eq!(mode(&server.file("keys/producer/producer.key")), 0o600);
     let processes = children(server.serve.child.id());
-    assert!(!format!("{processes:?} {:?}", server.serve.seen).contains(&key), "{processes:?}");
+    assert!(
+        !format!("{processes:?} {:?}", server.serve.stdout_lines).contains(&key),
+        "{processes:?}"
+    );
 
     let secret_file = server.file("data/cluster.secret");
     let (secret, backup) = (read(&secret_file), server.file("backup.tar.gz"));
@@ -190,9 +193,9 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
     let link = server.stdout(&["users", "add", "Ada", "--role=admin"]);
     // The command has used TLS, but a browser does not trust the cluster's own certificate.
     assert!(link.starts_with(&format!("http://127.0.0.1:{}/#", server.port + 70)), "{link}");
-    assert_eq!(server.follow(&link), 200);
-    assert_eq!(server.follow(&server.stdout(&["users", "login-link", "--user=ada"])), 200);
-    assert_eq!(server.follow(&server.stdout(&["users", "login-link"])), 200);
+    assert_eq!(server.open_link(&link), 200);
+    assert_eq!(server.open_link(&server.stdout(&["users", "login-link", "--user=ada"])), 200);
+    assert_eq!(server.open_link(&server.stdout(&["users", "login-link"])), 200);
 
     let sessions = || server.json(&["users", "sessions"]).as_array().expect("a list").clone();
     let of_ada =
@@ -265,7 +268,7 @@ fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
 }
 
 #[test]
-fn the_keys_of_clients_follow_the_secret_unless_somebody_else_wrote_them() {
+fn client_keys_are_rederived_unless_modified_externally() {
     let dir = temp_dir();
     let path = |name: &str| dir.path().join(name);
     let flag = format!("--cluster-secret-file={}", path("secret").display());
@@ -356,7 +359,7 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
 }
 
 #[test]
-fn a_password_is_asked_for_twice_on_a_terminal_and_ctrl_c_cancels() {
+fn the_password_prompt_requires_confirmation_and_ctrl_c_cancels() {
     let program = assert_cmd::cargo::cargo_bin("aklight");
     for (keys, expected) in
         [("two\r", "the two passwords differ"), ("secret\x03", "no password was entered")]

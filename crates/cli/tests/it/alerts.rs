@@ -1,5 +1,5 @@
 //! Tests of the commands for alerts, with a real broker and a real consumer: list, acknowledge,
-//! mute and deliveries, thousands of alerts at once, and rules that are tried on stored records.
+//! mute and deliveries, thousands of alerts at once, and backtests of rules.
 
 mod crash_loops;
 mod protocols;
@@ -16,8 +16,8 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::support::{
-    DEADLINE, RunningProcess, TestBroker, aklight, error_of, http_server, now_ms, run, stdout_of,
-    wait_until,
+    RunningProcess, TEST_TIMEOUT, TestBroker, aklight, error_of, http_server, now_ms, run,
+    stdout_of, wait_until,
 };
 
 const RULES: &str = r#"
@@ -53,16 +53,16 @@ impl TestBroker {
         Client::connect(self.config()).await.expect("a broker")
     }
 
-    fn sample(&self, container: &str, ts: u64, value: f64) {
+    fn produce_sample(&self, container: &str, ts: u64, value: f64) {
         let topic = format!("metrics/docker/p/{container}/cpu");
         let payload = format!("{{\"ts\":{ts},\"value\":{value},\"unit\":\"percent\"}}");
         let key = format!("p/{container}");
         self.cli(&["produce", &topic, &key, &payload]);
     }
 
-    fn until_registered(&self, consumer: &mut RunningProcess) {
+    fn wait_until_registered(&self, consumer: &mut RunningProcess) {
         wait_until("the consumer is registered", || {
-            self.sample("seen", now_ms(), 1.0);
+            self.produce_sample("seen", now_ms(), 1.0);
             consumer.poll().is_some_and(|line| line.contains("seen/cpu 1.0 %"))
         });
     }
@@ -79,9 +79,9 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     let mut consumer = broker.consumer();
     consumer.env("AKLIGHT_WEBHOOK_URL", http_server("").0);
     let mut consumer = RunningProcess::start(consumer);
-    broker.until_registered(&mut consumer);
+    broker.wait_until_registered(&mut consumer);
     assert!(broker.list().is_empty());
-    broker.sample("web", now_ms(), 90.0);
+    broker.produce_sample("web", now_ms(), 90.0);
     wait_until("it is listed", || broker.list().len() == 1);
     let table = broker.cli(&["alerts", "list"]);
     for part in ["firing", "critical", "hot", "metrics/docker/p/web/cpu", "90.0 %", "> 80"] {
@@ -92,7 +92,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     broker.cli(&["alerts", "mute", "+", "--for=1h", "--by=anna"]);
     wait_until("it is muted", || broker.list()[0]["muted_until"].is_u64());
     broker.cli(&["alerts", "unmute", "+"]);
-    wait_until("it is muted no more", || broker.list()[0]["muted_until"].is_null());
+    wait_until("it is unmuted", || broker.list()[0]["muted_until"].is_null());
     let refused = |args: &[&str]| error_of(&[&["alerts"], args, &[&*broker.brokers]].concat());
     for (args, text) in [
         (&["mute", "web"][..], "write --container web"),
@@ -124,12 +124,12 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     broker.cli(&["produce", "deliveries/c1/email", "deliveries/c1/email", mail]);
     let lines = deliveries();
     assert!(lines.contains("email    ben@example.org  c1-0     failed"), "{lines}");
-    broker.sample("web", now_ms(), 50.0);
-    wait_until("it is over", || broker.list().is_empty());
+    broker.produce_sample("web", now_ms(), 50.0);
+    wait_until("it is resolved", || broker.list().is_empty());
     assert!(broker.cli(&["alerts", "list", "--all"]).contains("ok"));
 }
 
-/// If no consumer is working, the command must report it. Otherwise an empty list of alerts would suggest
+/// If no consumer is active, the command must report it. Otherwise an empty list of alerts would suggest
 /// that all is well.
 #[test]
 fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
@@ -138,8 +138,8 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     assert!(list().starts_with("No consumer is running"), "{}", list());
     error_of(&["alerts", "test", &broker.brokers]);
     let mut consumer = RunningProcess::start(broker.consumer());
-    broker.until_registered(&mut consumer);
-    broker.sample("web", now_ms(), 90.0);
+    broker.wait_until_registered(&mut consumer);
+    broker.produce_sample("web", now_ms(), 90.0);
     wait_until("it fires", || broker.list().len() == 1);
     // The webhook is deliberately configured only for the command `aklight alerts test`, and not for the consumer. The
     // command must fail and report that no consumer has this channel.
@@ -162,7 +162,7 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
 }
 
 /// Stores one CPU sample for each of `containers` containers, all in one batch.
-async fn burst(broker: &TestBroker, containers: usize, value: f64) {
+async fn produce_burst(broker: &TestBroker, containers: usize, value: f64) {
     let payload = format!("{{\"ts\":{},\"value\":{value},\"unit\":\"percent\"}}", now_ms());
     let names: Vec<_> = (0..containers).map(|n| format!("p/web{n}")).collect();
     let topics: Vec<_> = names.iter().map(|name| format!("metrics/docker/{name}/cpu")).collect();
@@ -174,7 +174,7 @@ async fn burst(broker: &TestBroker, containers: usize, value: f64) {
 }
 
 /// Returns the recorded states of each topic, in order.
-async fn recorded(broker: &TestBroker) -> BTreeMap<String, Vec<String>> {
+async fn recorded_states(broker: &TestBroker) -> BTreeMap<String, Vec<String>> {
     let pattern = Pattern::new("alerts/hot/#").expect("a pattern");
     let mut states: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for message in broker.client().await.fetch_all(&pattern).await.expect("records") {
@@ -185,16 +185,19 @@ async fn recorded(broker: &TestBroker) -> BTreeMap<String, Vec<String>> {
     states
 }
 
-async fn until_recorded(broker: &TestBroker, containers: usize, state: &str) {
+async fn wait_until_recorded(broker: &TestBroker, containers: usize, state: &str) {
     let started = Instant::now();
     loop {
-        let states = recorded(broker).await;
+        let states = recorded_states(broker).await;
         let matching = states.values().filter(|states| states.last().is_some_and(|s| s == state));
         let matching = matching.count();
         if matching == containers {
             return;
         }
-        assert!(started.elapsed() < DEADLINE, "{matching} of {containers} are recorded as {state}");
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "{matching} of {containers} are recorded as {state}"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -202,20 +205,20 @@ async fn until_recorded(broker: &TestBroker, containers: usize, state: &str) {
 /// The test fires so many alerts at once that their records overflow the consumer's queue of alert events. It
 /// also kills the broker while these records are being stored. Each record must still be stored once, in order.
 #[tokio::test]
-async fn thousands_of_alerts_at_once_are_recorded_each_once_and_in_order() {
+async fn a_burst_of_alerts_is_recorded_exactly_once_and_in_order() {
     const CONTAINERS: usize = 5_000;
     let mut broker = start_with_rules(RULES);
     let mut consumer = RunningProcess::start(broker.consumer());
-    broker.until_registered(&mut consumer);
-    burst(&broker, CONTAINERS, 90.0).await;
+    broker.wait_until_registered(&mut consumer);
+    produce_burst(&broker, CONTAINERS, 90.0).await;
     wait_until("the first are recorded", || !broker.list().is_empty());
     broker.kill();
     broker.restart();
     wait_until("the broker responds", || run(&["topics", "#", &broker.brokers]).status.success());
-    until_recorded(&broker, CONTAINERS, "firing").await;
-    burst(&broker, CONTAINERS, 50.0).await;
-    until_recorded(&broker, CONTAINERS, "ok").await;
-    for (topic, states) in recorded(&broker).await {
+    wait_until_recorded(&broker, CONTAINERS, "firing").await;
+    produce_burst(&broker, CONTAINERS, 50.0).await;
+    wait_until_recorded(&broker, CONTAINERS, "ok").await;
+    for (topic, states) in recorded_states(&broker).await {
         assert_eq!(states, ["firing", "ok"], "{topic}");
     }
 }
@@ -239,7 +242,7 @@ absent = "1s"
 fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
     let broker = start_with_rules(HOST_RULES);
     let mut consumer = RunningProcess::start(broker.consumer());
-    broker.until_registered(&mut consumer);
+    broker.wait_until_registered(&mut consumer);
     let producer = || {
         let spool = format!("--spool-dir={}", broker.path("spool").display());
         let args = ["producer", "--id=old", "--docker=off", "--interval=1500ms", &spool];
@@ -253,29 +256,32 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
     let mut samples = 0;
     wait_until("it has sent some samples", || {
         samples += usize::from(consumer.poll().is_some_and(|line| line.contains("old/cpu")));
-        assert!(!firing().contains(&"silent".to_owned()), "not silent while it sends");
+        assert!(
+            !firing().contains(&"silent".to_owned()),
+            "no absence alert while the producer runs"
+        );
         samples == 5
     });
     assert_eq!(firing(), ["used"]);
     running.kill();
     // The producer was killed, so the host's memory use is unknown. This ends the alert of the rule `used`, which
     // watches memory use. Only the rule `silent`, which detects missing samples, then fires.
-    wait_until("it is silent", || firing() == ["silent"]);
+    wait_until("the absence alert fires", || firing() == ["silent"]);
     let text = error_of(&["forget", "older", &broker.brokers]);
     assert!(text.contains("known hosts: old"), "{text}");
     broker.cli(&["forget", "old"]);
     assert_eq!(firing(), [""; 0], "no alerts of a forgotten host");
     let _running = producer();
-    wait_until("it is back", || firing() == ["used"]);
+    wait_until("the host reports again", || firing() == ["used"]);
 }
 
 /// A host that was removed with `aklight forget` must reappear when it sends samples again. This must work with any
 /// record key, because a script that sends samples may choose its own key.
 #[test]
-fn a_forgotten_host_returns_whatever_the_key_of_its_samples() {
+fn a_forgotten_host_reappears_with_any_record_key() {
     let broker = start_with_rules(HOST_RULES);
     let mut consumer = RunningProcess::start(broker.consumer());
-    broker.until_registered(&mut consumer);
+    broker.wait_until_registered(&mut consumer);
     // `aklight forget` must write its record to the partition that holds the samples (key `k`). If it wrongly used the
     // host's name as the key, at least one of these six names would select another partition.
     let hosts = ["a", "b", "c", "d", "e", "f"];
@@ -300,7 +306,7 @@ fn rules_are_replayed_from_an_offset_or_a_time() {
     let broker = start_with_rules(RULES);
     let t0 = now_ms() - 600_000;
     for (second, value) in [(0, 90.0), (1, 50.0), (300, 95.0), (301, 96.0), (302, 10.0)] {
-        broker.sample("web", t0 + second * 1000, value);
+        broker.produce_sample("web", t0 + second * 1000, value);
     }
     let rules = broker.path("rules.toml").display().to_string();
     let test = |from: &str| broker.cli(&["rules", "test", &rules, "--from", from]);

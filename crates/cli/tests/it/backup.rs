@@ -98,9 +98,9 @@ fn an_online_backup_restores_all_earlier_records() {
 
 #[test]
 fn a_refused_restore_changes_nothing() {
-    let home = temp_dir();
-    let (one, other) = (home.path().join("one"), home.path().join("other"));
-    let file = home.path().join("backup.tar.gz");
+    let root = temp_dir();
+    let (one, other) = (root.path().join("one"), root.path().join("other"));
+    let file = root.path().join("backup.tar.gz");
     let (name, flag) = (file.display().to_string(), dir_flag(&other));
     assert!(
         stderr_of(&["backup", &name, &dir_flag(&one)]).contains("name with --dir the directory")
@@ -113,8 +113,8 @@ fn a_refused_restore_changes_nothing() {
     stdout_of(&["backup", &name, &dir_flag(&one)]);
     assert!(stderr_of(&["restore", &name, &flag]).contains("--replace"));
 
-    let whole = fs::read(&file).expect("read");
-    fs::write(&file, &whole[..whole.len() / 2]).expect("cut");
+    let intact = fs::read(&file).expect("read");
+    fs::write(&file, &intact[..intact.len() / 2]).expect("cut");
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
     fs::write(&file, "no archive").expect("written");
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
@@ -125,17 +125,17 @@ fn a_refused_restore_changes_nothing() {
     // The user mistakenly names the subdirectory `other/data` as the target, instead of `other`. The restore must
     // refuse this. Otherwise the records in `other/data` would be lost, and the restored records would end up in
     // `other/data/data`.
-    fs::write(&file, &whole).expect("written");
+    fs::write(&file, &intact).expect("written");
     let deeper = dir_flag(&other.join("data"));
     let refused = stderr_of(&["restore", &name, &deeper, "--replace"]);
     assert!(refused.contains("another layout"), "{refused}");
-    fs::write(other.join("data/letters"), "somebody else's").expect("written");
+    fs::write(other.join("data/unrelated"), "somebody else's").expect("written");
     let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("second"));
     broker.stop();
 
     stdout_of(&["restore", &name, &flag, "--replace"]);
-    assert_eq!(fs::read(other.join("data/letters")).expect("kept"), b"somebody else's");
+    assert_eq!(fs::read(other.join("data/unrelated")).expect("kept"), b"somebody else's");
     assert!(!other.join("replaced").exists() && !other.join("restoring").exists());
     let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("first"));
@@ -156,9 +156,9 @@ fn data_directories_of_earlier_versions_stay_usable() {
     files.sort();
     assert!(!files.is_empty());
     for file in files {
-        let home = temp_dir();
-        stdout_of(&["restore", &file.display().to_string(), &dir_flag(home.path())]);
-        let broker = ServeBroker::start(home.path());
+        let root = temp_dir();
+        stdout_of(&["restore", &file.display().to_string(), &dir_flag(root.path())]);
+        let broker = ServeBroker::start(root.path());
         let before = broker.fetch_all();
         assert_eq!(before.len(), 100, "{}", file.display());
         assert!(before[0].contains("record 0") && before[99].contains("record 99"), "{before:?}");
@@ -166,11 +166,11 @@ fn data_directories_of_earlier_versions_stay_usable() {
         assert_eq!(broker.fetch_all().len(), 101);
         // Checks that the consumer can read its old state file, which holds its alerts and mutes. If it could
         // not, it would set the file aside and print a message.
-        let offsets = format!("--offsets-dir={}", home.path().join("offsets").display());
+        let offsets = format!("--offsets-dir={}", root.path().join("offsets").display());
         let mut consumer = aklight(&["consumer", "--id=consumer1", &offsets, &broker.brokers]);
         consumer.stderr(Stdio::piped());
         let consumer = RunningProcess::start(consumer);
-        let state_file = home.path().join("offsets/consumer1.offsets");
+        let state_file = root.path().join("offsets/consumer1.offsets");
         let muted = fs::read_to_string(&state_file).expect("read");
         assert!(muted.contains("mute|"), "{muted}");
         wait_until("the consumer has updated its file", || {
@@ -184,15 +184,15 @@ fn data_directories_of_earlier_versions_stay_usable() {
 
 #[test]
 fn a_corrupt_record_is_reported_and_all_others_are_restored() {
-    let home = temp_dir();
-    let (dir, file) = (home.path().join("one"), home.path().join("backup.tar.gz"));
+    let root = temp_dir();
+    let (dir, file) = (root.path().join("one"), root.path().join("backup.tar.gz"));
     let (name, flag) = (file.display().to_string(), dir_flag(&dir));
     let broker = ServeBroker::start(&dir);
     ["first", "second", "third"].iter().for_each(|line| broker.produce(line));
     broker.stop();
     for partition in [0, 1] {
-        if let Some((segment, at)) = find_payload(&dir.join("data"), partition, "second") {
-            flip_bit(&segment, at);
+        if let Some((segment, position)) = find_payload(&dir.join("data"), partition, "second") {
+            flip_bit(&segment, position);
         }
     }
     for command in [&["backup", &name, &flag][..], &["restore", &name, &flag, "--replace"]] {

@@ -30,7 +30,7 @@ impl FakeHttpServer {
             for (stream, response) in listener.incoming().zip(responses.iter().chain(repeat(last)))
             {
                 let stream = stream.expect("a connection");
-                let request = request(&stream);
+                let request = read_request(&stream);
                 shared.lock().expect("no panic").push(request);
                 if let Some((status, body)) = response {
                     respond(&stream, *status, &body.to_string());
@@ -46,7 +46,7 @@ impl FakeHttpServer {
 }
 
 /// Reads a request. Returns its method and path, and its body.
-fn request(stream: &TcpStream) -> (String, Value) {
+fn read_request(stream: &TcpStream) -> (String, Value) {
     let mut reader = BufReader::new(stream);
     let lines = (&mut reader).lines().map(|line| line.expect("a line").trim().to_lowercase());
     let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
@@ -93,13 +93,13 @@ fn ok(body: Value) -> CannedResponse {
 fn the_status_is_shown_as_tables_and_as_json() {
     let http = FakeHttpServer::start(vec![ok(view(Some(3), 7))]);
     let flag = format!("--http={}", http.address);
-    for words in [&["cluster"][..], &["cluster", "status"]] {
-        let shown = stdout_of(&[words, &[&flag]].concat());
+    for args in [&["cluster"][..], &["cluster", "status"]] {
+        let shown = stdout_of(&[args, &[&flag]].concat());
         let lines: Vec<Vec<&str>> =
             shown.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[1], ["1", "broker1:7000", "alive", "voter", "-"], "{shown}");
         assert_eq!(lines[5], ["metadata", "3", "7", "93", "2", "1", "leader"], "{shown}");
-        let json_output = stdout_of(&[words, &[&flag, "--output=json"]].concat());
+        let json_output = stdout_of(&[args, &[&flag, "--output=json"]].concat());
         assert_eq!(serde_json::from_str::<Value>(&json_output).expect("json"), view(Some(3), 7));
     }
     assert!(http.requests().iter().all(|(target, _)| target == "get /cluster"));
@@ -111,10 +111,10 @@ fn a_query_fails_over_to_a_broker_that_responds() {
     let first = FakeHttpServer::start(vec![unformed]);
     let second = FakeHttpServer::start(vec![ok(view(Some(1), 1))]);
     let unreachable = unused_address();
-    let all = format!("--http={unreachable},{},{}", first.address, second.address);
-    assert!(stdout_of(&["cluster", &all]).contains("broker2:7000"));
-    let some = format!("--http={unreachable},{}", first.address);
-    let text = error_of(&["cluster", &some]);
+    let all_brokers = format!("--http={unreachable},{},{}", first.address, second.address);
+    assert!(stdout_of(&["cluster", &all_brokers]).contains("broker2:7000"));
+    let failing_brokers = format!("--http={unreachable},{}", first.address);
+    let text = error_of(&["cluster", &failing_brokers]);
     assert!(text.contains("refuses: not formed yet: broker 3 is missing"), "{text}");
     let text = error_of(&["cluster", &format!("--http={unreachable}")]);
     assert!(text.contains("no broker responds") && text.contains("connection refused"), "{text}");
@@ -124,10 +124,10 @@ fn a_query_fails_over_to_a_broker_that_responds() {
 fn mutations_are_posted_with_the_right_body() {
     let http = FakeHttpServer::start(vec![ok(json!({ "done": "accepted" }))]);
     let flag = format!("--http={}", http.address);
-    let check = |words: &[&str], path: &str, body: Value| {
-        assert_eq!(stdout_of(&[words, &[&flag]].concat()), "accepted\n");
+    let check = |args: &[&str], path: &str, body: Value| {
+        assert_eq!(stdout_of(&[args, &[&flag]].concat()), "accepted\n");
         let (target, received) = http.requests().pop().expect("a request");
-        assert_eq!((target, received), (format!("post {path}"), body), "{words:?}");
+        assert_eq!((target, received), (format!("post {path}"), body), "{args:?}");
     };
     let member = json!({ "id": 4, "peer": "broker4:7090" });
     check(&["cluster", "add", "4@broker4:7090"], "/cluster/add", member);

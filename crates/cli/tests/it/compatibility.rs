@@ -14,7 +14,7 @@ fn help(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Runs a command that is called wrongly, and returns its error.
+/// Runs a command with invalid arguments, and returns its error.
 fn usage_error(command: &mut Command) -> String {
     let output = command.output().expect("ran");
     assert_eq!(output.status.code(), Some(2), "{command:?}");
@@ -79,7 +79,7 @@ fn every_former_spelling_of_require_auth_requires_a_login() {
                 _ => command.arg("--config").arg(file),
             };
             let _process = RunningProcess::start(command);
-            wait_until("the broker asks for a login", || {
+            wait_until("the broker requires a login", || {
                 let output = run(&["topics", "--brokers", &address]);
                 assert!(!output.status.success(), "{program} with {spelling} needs no login");
                 String::from_utf8_lossy(&output.stderr).contains("this broker needs a key")

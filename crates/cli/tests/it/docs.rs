@@ -44,11 +44,11 @@ fn every_link_resolves() {
     let mut broken = Vec::new();
     for (page, text) in pages() {
         for part in text.split("](").skip(1) {
-            let to = part.split(')').next().unwrap_or_default();
-            if to.starts_with("http") || to.contains(' ') {
+            let link = part.split(')').next().unwrap_or_default();
+            if link.starts_with("http") || link.contains(' ') {
                 continue;
             }
-            let (path, anchor) = to.split_once('#').unwrap_or((to, ""));
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = match path {
                 "" => page.clone(),
                 path => page.parent().expect("a directory").join(path),
@@ -60,7 +60,7 @@ fn every_link_resolves() {
                 }
             };
             if !resolves {
-                broken.push(format!("{}: {to}", page.display()));
+                broken.push(format!("{}: {link}", page.display()));
             }
         }
     }
@@ -70,8 +70,8 @@ fn every_link_resolves() {
 /// Returns the words of a command line after the program's name, up to a comment or another
 /// command.
 fn words(line: &str) -> Vec<&str> {
-    let ends = |word: &&str| !matches!(*word, "#" | "|" | "&&" | ";" | "\\");
-    line.split_whitespace().take_while(ends).collect()
+    let is_argument = |word: &&str| !matches!(*word, "#" | "|" | "&&" | ";" | "\\");
+    line.split_whitespace().take_while(is_argument).collect()
 }
 
 /// Every subcommand and flag in the documentation must exist, because users run the commands exactly as
@@ -88,13 +88,13 @@ fn every_documented_command_is_valid() {
         for line in lines {
             let line = line.trim_start().trim_start_matches("sudo ");
             // Commands that run in a container or with cargo are checked too.
-            let ours = [
+            let wrappers = [
                 "exec aklight aklight ",
                 "exec broker1 aklight ",
                 "cargo run --release -- ",
                 "cargo run -- ",
             ];
-            let inner = ours.iter().find_map(|before| Some(line.split_once(before)?.1));
+            let inner = wrappers.iter().find_map(|before| Some(line.split_once(before)?.1));
             let Some(command) = inner.or_else(|| line.strip_prefix("aklight ")) else { continue };
             let words = words(command);
             let plain = words.iter().take_while(|word| !word.starts_with('-'));

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use aklight_app::atomic_file;
-use aklight_auth::{SECRET_FILE, Secrets};
+use aklight_auth::{ClusterSecrets, SECRET_FILE};
 use aklight_client::blocking::{ProducerEvent, ProducerLink};
 use aklight_client::{Client, ClientConfig, LoginArgs};
 use aklight_common::Pattern;
@@ -20,8 +20,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::support::{
-    BrokerProcess, DEADLINE, RunningProcess, TestBroker, aklight, block_on, free_port, now_ms, run,
-    stdout_of, temp_dir, wait_until,
+    BrokerProcess, RunningProcess, TEST_TIMEOUT, TestBroker, aklight, block_on, free_port, now_ms,
+    run, stdout_of, temp_dir, wait_until,
 };
 
 /// A rule that fires on every sample of a host's memory.
@@ -33,7 +33,7 @@ struct SecuredBroker {
     broker: BrokerProcess,
     port: u16,
     brokers: String,
-    secrets: Secrets,
+    secrets: ClusterSecrets,
     dir: tempfile::TempDir,
 }
 
@@ -41,7 +41,7 @@ impl SecuredBroker {
     fn start_broker() -> Self {
         let (dir, port) = (temp_dir(), free_port());
         let data = dir.path().join("data");
-        let secrets = Secrets::read_or_create(&data.join(SECRET_FILE)).expect("a secret");
+        let secrets = ClusterSecrets::read_or_create(&data.join(SECRET_FILE)).expect("a secret");
         let broker = BrokerProcess::start_on(port, &data, &["--require-auth"]);
         let fixture =
             Self { broker, port, brokers: format!("--brokers=127.0.0.1:{port}"), secrets, dir };
@@ -62,7 +62,7 @@ impl SecuredBroker {
         format!("--{flag}={}", self.path(name).display())
     }
 
-    fn root(&self) -> String {
+    fn secret_flag(&self) -> String {
         self.flag("cluster-secret-file", "data/cluster.secret")
     }
 
@@ -75,7 +75,11 @@ impl SecuredBroker {
         let command = LoginArgs::augment_args(clap::Command::new("test").no_binary_name(true));
         let args = LoginArgs::from_arg_matches(&command.get_matches_from(self.login(id)));
         let config = ClientConfig::new(vec![format!("127.0.0.1:{}", self.port)], "test");
-        ClientConfig { login: args.expect("flags").login(), request_timeout: DEADLINE, ..config }
+        ClientConfig {
+            login: args.expect("flags").login(),
+            request_timeout: TEST_TIMEOUT,
+            ..config
+        }
     }
 
     /// Starts a service with the key `id`. It logs into the file `ID.log`.
@@ -101,19 +105,19 @@ impl SecuredBroker {
         fs::read_to_string(self.path(&format!("{id}.log"))).expect("a log")
     }
 
-    fn until_logged(&self, id: &str, text: &str) {
+    fn wait_until_logged(&self, id: &str, text: &str) {
         wait_until(text, || self.log(id).contains(text));
     }
 
-    fn until_stored(&self, pattern: &str) {
+    fn wait_until_stored(&self, pattern: &str) {
         wait_until(pattern, || {
-            stdout_of(&["topics", pattern, "--output=json", &self.brokers, &self.root()])
+            stdout_of(&["topics", pattern, "--output=json", &self.brokers, &self.secret_flag()])
                 .contains('/')
         });
     }
 
     /// Creates or changes a key as `root`. Returns the key if it has a new secret.
-    fn change(&self, method: Method, path: &str, body: &Value) -> String {
+    fn change_key(&self, method: Method, path: &str, body: &Value) -> String {
         let url = format!("http://127.0.0.1:{}/auth/keys{path}", self.port + 70);
         let client =
             reqwest::Client::builder().no_proxy().tls_certs_only([]).build().expect("built");
@@ -125,17 +129,17 @@ impl SecuredBroker {
     }
 
     fn add_key(&self, id: &str, permissions: &[&str]) {
-        let key = self.change(Method::POST, "", &json!({ "id": id, "rights": permissions }));
+        let key = self.change_key(Method::POST, "", &json!({ "id": id, "rights": permissions }));
         self.write(&format!("{id}.key"), &key);
     }
 
     fn renew(&self, id: &str) -> String {
-        self.change(Method::PATCH, &format!("/{id}"), &json!({ "renew": true }))
+        self.change_key(Method::PATCH, &format!("/{id}"), &json!({ "renew": true }))
     }
 }
 
 /// Runs a command that must fail, and returns all that it printed.
-fn failure(command: &mut Command) -> String {
+fn failure_output(command: &mut Command) -> String {
     let output = command.output().expect("ran");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert_eq!(output.status.code(), Some(1), "{command:?}: {text}");
@@ -155,8 +159,8 @@ fn drive(
             return;
         }
         // The timeout is long on purpose: if the link waits for the wrong event, it stalls and the test fails.
-        link.wait(u64::try_from(DEADLINE.as_millis()).expect("short"));
-        assert!(started.elapsed() < DEADLINE, "the link stalls after {:?}", events.last());
+        link.wait(u64::try_from(TEST_TIMEOUT.as_millis()).expect("short"));
+        assert!(started.elapsed() < TEST_TIMEOUT, "the link stalls after {:?}", events.last());
     }
 }
 
@@ -169,10 +173,10 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
     let fixture = SecuredBroker::start_broker();
     let _running = (fixture.producer("producer"), fixture.consumer("consumer"));
     for id in ["producer", "consumer"] {
-        fixture.until_logged(id, &format!("{id}.key cannot be read"));
+        fixture.wait_until_logged(id, &format!("{id}.key cannot be read"));
         fixture.write(&format!("{id}.key"), &(fixture.secrets.key(id, 0) + "\n"));
     }
-    fixture.until_stored("alerts/any/metrics/docker/web1/memory");
+    fixture.wait_until_stored("alerts/any/metrics/docker/web1/memory");
     // A consumer with a channel records each message under `deliveries/`. Its role must allow that.
     let mut delivery = aklight(&["produce", "deliveries/c/email", "k", "{}", &fixture.brokers]);
     assert!(delivery.args(fixture.login("consumer")).output().expect("ran").status.success());
@@ -189,17 +193,17 @@ fn services_continue_with_a_renewed_key() {
     let ids = ["producer", "consumer"];
     ids.iter().for_each(|id| fixture.write(&format!("{id}.key"), &fixture.secrets.key(id, 0)));
     let _running = (fixture.producer("producer"), fixture.consumer("consumer"));
-    fixture.until_stored("alerts/any/metrics/docker/web1/memory");
+    fixture.wait_until_stored("alerts/any/metrics/docker/web1/memory");
     let keys = ids.map(|id| fixture.renew(id));
     ids.iter().for_each(|id| {
-        fixture.until_logged(id, "cannot log in: the broker responds with unauthorized")
+        fixture.wait_until_logged(id, "cannot log in: the broker responds with unauthorized")
     });
     let sample = json!({ "ts": now_ms(), "value": 1, "unit": "percent" }).to_string();
     let topic = "metrics/docker/web2/memory";
-    stdout_of(&["produce", topic, "web2", &sample, &fixture.brokers, &fixture.root()]);
+    stdout_of(&["produce", topic, "web2", &sample, &fixture.brokers, &fixture.secret_flag()]);
     ids.iter().zip(keys).for_each(|(id, key)| fixture.write(&format!("{id}.key"), &key));
-    fixture.until_stored("alerts/any/metrics/docker/web2/memory");
-    fixture.until_logged("producer", "connected again");
+    fixture.wait_until_stored("alerts/any/metrics/docker/web2/memory");
+    fixture.wait_until_logged("producer", "connected again");
     let log = fixture.log("producer");
     assert!(!log.contains("for good") && !log.contains("lost"), "{log}");
 }
@@ -222,10 +226,10 @@ fn services_wait_for_a_missing_permission() {
         ("web1", [&writes[..], &["producer web1.*"]].concat()),
         ("watch", [&others[..], &["viewer"]].concat()),
     ] {
-        fixture.until_logged(id, "cannot log in: the broker responds with forbidden");
-        fixture.change(Method::PATCH, &format!("/{id}"), &json!({ "rights": permissions }));
+        fixture.wait_until_logged(id, "cannot log in: the broker responds with forbidden");
+        fixture.change_key(Method::PATCH, &format!("/{id}"), &json!({ "rights": permissions }));
     }
-    fixture.until_stored("alerts/any/#");
+    fixture.wait_until_stored("alerts/any/#");
     let log = fixture.log("web1");
     assert!(log.contains("late samples to send") && !log.contains("for good"), "{log}");
 }
@@ -255,16 +259,16 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
     };
     drive(&mut link, &mut events, |events| events.iter().filter(is_refusal).count() >= 2);
     assert_eq!(tail.wait().code(), Some(1));
-    fixture.until_logged("shop", "unauthorized");
+    fixture.wait_until_logged("shop", "unauthorized");
     assert!(link.unacked() >= RECORDS / 2);
 
     fixture.write("shop.key", &key);
     drive(&mut link, &mut events, |events| stored(events) == RECORDS);
     let pattern = Pattern::new("shop/#").expect("a pattern");
-    let all = block_on(async {
+    let messages = block_on(async {
         Client::connect(fixture.config("shop")).await?.fetch_all(&pattern).await
     });
-    let payloads = all.expect("fetched").into_iter().map(|message| message.payload);
+    let payloads = messages.expect("fetched").into_iter().map(|message| message.payload);
     assert!(payloads.eq((0..RECORDS).map(|n| n.to_string())));
 }
 
@@ -300,30 +304,31 @@ fn large_records_do_not_stall_in_tls() {
 #[test]
 fn a_broker_of_another_cluster_gets_no_key() {
     let fixture = SecuredBroker::start_broker();
-    fixture.write("ca.pem", &Secrets::random().ca_certificates_pem());
+    fixture.write("ca.pem", &ClusterSecrets::random().ca_certificates_pem());
     fixture.write("root.key", &fixture.secrets.key("root", 0));
     let _producer = fixture.producer("root");
     for command in [&["topics", "#"], &["cluster", "status"]] {
-        let text = failure(aklight(command).arg(&fixture.brokers).args(fixture.login("root")));
+        let text =
+            failure_output(aklight(command).arg(&fixture.brokers).args(fixture.login("root")));
         assert!(text.contains("another cluster"), "{text}");
     }
-    fixture.until_logged("root", "another cluster");
+    fixture.wait_until_logged("root", "another cluster");
     fixture.write("ca.pem", &fixture.secrets.ca_certificates_pem());
-    fixture.until_stored("metrics/docker/web1/cpu");
+    fixture.wait_until_stored("metrics/docker/web1/cpu");
 }
 
 #[test]
 fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     // Connecting a UDP socket sends nothing, but makes the kernel choose this host's outgoing IP address.
     let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-    let Ok(outer) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else {
+    let Ok(external) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else {
         return eprintln!("skipped: this host has no address but loopback");
     };
     let dir = temp_dir();
     let spool = format!("--spool-dir={}", dir.path().display());
     // Returns the first bytes that a command sends.
     let sent = |args: &[&str], flag: &str| {
-        let listener = TcpListener::bind((outer.ip(), 0)).expect("a port");
+        let listener = TcpListener::bind((external.ip(), 0)).expect("a port");
         let mut command = aklight(args);
         command.arg(format!("--{flag}={}", listener.local_addr().expect("an address")));
         command.env("AKLIGHT_KEY", "shop.canary");
@@ -342,8 +347,9 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
         sent(&["cluster", "status", "--allow-plaintext-auth"], "http")
             .contains("Bearer shop.canary")
     );
-    let http = format!("--http={}:9", outer.ip());
-    let text = failure(aklight(&["cluster", "status", &http]).env("AKLIGHT_KEY", "shop.canary"));
+    let http = format!("--http={}:9", external.ip());
+    let text =
+        failure_output(aklight(&["cluster", "status", &http]).env("AKLIGHT_KEY", "shop.canary"));
     assert!(text.contains("--ca") && text.contains("--allow-plaintext-auth"), "{text}");
     let help =
         aklight(&["topics", "--help"]).env("AKLIGHT_KEY", "shop.canary").output().expect("ran");
@@ -372,18 +378,20 @@ fn every_command_explains_how_to_give_a_key() {
         "rules test rules.toml",
     ] {
         let words: Vec<_> = command.split(' ').collect();
-        let text = failure(aklight(&words).arg(&fixture.brokers).current_dir(fixture.dir.path()));
+        let text =
+            failure_output(aklight(&words).arg(&fixture.brokers).current_dir(fixture.dir.path()));
         assert!(text.contains("cannot log in") && text.contains("Give a key"), "{command}: {text}");
     }
-    let text =
-        failure(aklight(&["topics", "#", &fixture.brokers]).env("AKLIGHT_KEY", "root.wrong"));
+    let text = failure_output(
+        aklight(&["topics", "#", &fixture.brokers]).env("AKLIGHT_KEY", "root.wrong"),
+    );
     assert!(text.contains("unauthorized") && text.contains("Give a key"), "{text}");
 }
 
 #[test]
 fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
     let fixture = SecuredBroker::start_broker();
-    Secrets::read_or_create(&fixture.path("stale").join(SECRET_FILE)).expect("a secret");
+    ClusterSecrets::read_or_create(&fixture.path("stale").join(SECRET_FILE)).expect("a secret");
     let no_auth = TestBroker::start();
     for brokers in [&fixture.brokers, &no_auth.brokers] {
         for words in [&["produce", "a", "k", "v"][..], &["cluster", "status"]] {
@@ -400,7 +408,8 @@ fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
 #[test]
 fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
     let fixture = SecuredBroker::start_broker();
-    let add = ["keys", "add", "machine2", "--host", "machine2", &fixture.brokers, &fixture.root()];
+    let add =
+        ["keys", "add", "machine2", "--host", "machine2", &fixture.brokers, &fixture.secret_flag()];
     fixture.write("machine2.key", &stdout_of(&add));
     let (spool, statsd) =
         (fixture.flag("spool-dir", "spool"), format!("127.0.0.1:{}", free_port()));
@@ -408,7 +417,7 @@ fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
     let flags = ["producer", "--interval=100ms", "--docker=off", &spool];
 
     let misconfigured = fixture.start("machine2", &[&flags[..], &["--id=nas"]].concat());
-    fixture.until_logged("machine2", "start the producer with --id machine2");
+    fixture.wait_until_logged("machine2", "start the producer with --id machine2");
     wait_until("a sample is spooled", || {
         let mut files = fs::read_dir(fixture.path("spool")).into_iter().flatten().flatten();
         files.any(|file| {
@@ -419,14 +428,14 @@ fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
     drop(misconfigured);
 
     // The samples that were spooled under the wrong id must not hold back the new ones.
-    let more = ["--id=machine2", &scrape, "--statsd", &statsd];
-    let _producer = fixture.start("machine2", &[&flags[..], &more].concat());
-    fixture.until_stored("metrics/docker/machine2/cpu");
-    fixture.until_stored("metrics/series/exporter/+/up/+");
-    fixture.until_logged("machine2", "receiving StatsD");
+    let extra_args = ["--id=machine2", &scrape, "--statsd", &statsd];
+    let _producer = fixture.start("machine2", &[&flags[..], &extra_args].concat());
+    fixture.wait_until_stored("metrics/docker/machine2/cpu");
+    fixture.wait_until_stored("metrics/series/exporter/+/up/+");
+    fixture.wait_until_logged("machine2", "receiving StatsD");
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket.send_to(b"orders:1|c", &statsd).expect("sent");
-    fixture.until_stored("metrics/series/statsd/machine2/orders_total/+");
+    fixture.wait_until_stored("metrics/series/statsd/machine2/orders_total/+");
 }
 
 #[test]
@@ -437,13 +446,13 @@ fn a_password_is_not_sent_in_clear_text_beyond_loopback() {
     for words in [&["users", "add", "ada", "--with-password"][..], &["users", "password", "ada"]] {
         let mut command = aklight(words);
         command.arg("--http=192.0.2.1:9").stdin(fs::File::open(&file).expect("opened"));
-        let text = failure(&mut command);
+        let text = failure_output(&mut command);
         assert!(text.contains("the password is not sent to 192.0.2.1 in clear text"), "{text}");
     }
 }
 
 #[test]
-fn an_invalid_scrape_url_is_not_repeated_with_its_password() {
+fn the_error_for_an_invalid_scrape_url_omits_its_password() {
     let output = run(&["producer", "--scrape=http://ada:canary@db:port/metrics"]);
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && text.contains("--scrape"), "{text}");

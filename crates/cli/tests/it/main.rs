@@ -4,9 +4,9 @@
 mod accounts;
 mod alerts;
 mod backup;
-mod clients;
+mod client_commands;
 mod cluster;
-mod commands;
+mod command_line;
 mod compatibility;
 mod docs;
 mod login;

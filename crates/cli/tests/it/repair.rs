@@ -1,5 +1,5 @@
 //! Tests in which the data on the disk of one of three brokers is corrupt. The corruption must be reported,
-//! and the corrupt data must be set aside and restored from the other brokers. All three brokers must
+//! and the corrupt data must be quarantined and restored from the other brokers. All three brokers must
 //! then have the same records.
 
 use std::fs;
@@ -31,14 +31,19 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
     assert_eq!(cluster.stop(2).code(), Some(0));
 
     let data = cluster.data_dir(2);
-    let (flipped, at) = find_payload(&data, 0, "payload 5.0")
+    let (flipped, position) = find_payload(&data, 0, "payload 5.0")
         .or(find_payload(&data, 0, "payload 5.1"))
         .expect("stored");
-    flip_bit(&flipped, at);
-    let (cut, at) = find_payload(&data, 1, "payload 9.0")
+    flip_bit(&flipped, position);
+    let (truncated, position) = find_payload(&data, 1, "payload 9.0")
         .or(find_payload(&data, 1, "payload 9.1"))
         .expect("stored");
-    fs::OpenOptions::new().write(true).open(&cut).expect("open").set_len(at as u64).expect("cut");
+    fs::OpenOptions::new()
+        .write(true)
+        .open(&truncated)
+        .expect("open")
+        .set_len(position as u64)
+        .expect("cut");
     let (code, output) = verify(&[data.to_str().expect("text")]);
     assert_eq!(code, Some(1), "both are found on the disk: {output}");
 
@@ -46,7 +51,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
     let restarted = format!("--brokers={}", cluster.client(2));
     wait_until("it serves", || run(&["topics", "#", &restarted]).status.success());
     let output = cluster.process(2).log();
-    for segment in [&flipped, &cut] {
+    for segment in [&flipped, &truncated] {
         let name = segment.display().to_string();
         let is_logged = |what: &str| output.lines().any(|l| l.contains(&name) && l.contains(what));
         assert!(
@@ -61,7 +66,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
     assert!(names.any(|name| name.is_ok_and(is_quarantined)), "the corrupt bytes are kept");
 
     let brokers = addresses(&cluster);
-    wait_until("all three hold the same", || {
+    wait_until("all replicas are equal", || {
         let (code, output) = verify(&["--brokers", &brokers]);
         code == Some(0) && output.contains(" 200 records") && output.contains(": 0 findings")
     });

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::{
-    DEADLINE, RunningProcess, aklight, free_ports, http_server, string, temp_dir, wait_until,
+    RunningProcess, TEST_TIMEOUT, aklight, free_ports, http_server, length_prefixed, temp_dir,
+    wait_until,
 };
 
 const ARCHIVE: &str =
@@ -84,10 +85,11 @@ impl Installation {
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
-    /// Sends bytes to the port that is `above` the port of the line protocol.
-    fn send(&self, above: u16, bytes: &[u8]) -> TcpStream {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port + above)).expect("connected");
-        stream.set_read_timeout(Some(DEADLINE)).expect("set");
+    /// Sends bytes to the port of the line protocol plus `port_offset`.
+    fn send(&self, port_offset: u16, bytes: &[u8]) -> TcpStream {
+        let mut stream =
+            TcpStream::connect(("127.0.0.1", self.port + port_offset)).expect("connected");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("set");
         stream.write_all(bytes).expect("sent");
         stream
     }
@@ -251,15 +253,16 @@ fn kafka_groups_keep_their_offsets() {
     let old = Installation::start();
     let mut stream = old.send(1, &[]);
     let mut request = |api: u8, version: u8, body: &[u8]| {
-        let request = [&[0, api, 0, version, 0, 0, 0, 1][..], &string("test"), body].concat();
+        let request =
+            [&[0, api, 0, version, 0, 0, 0, 1][..], &length_prefixed("test"), body].concat();
         stream
             .write_all(&[&(request.len() as u32).to_be_bytes(), &request[..]].concat())
             .expect("sent");
         let length = read_bytes(&mut stream, 4).try_into().expect("four bytes");
         read_bytes(&mut stream, u32::from_be_bytes(length) as usize)
     };
-    request(SASL_HANDSHAKE, 1, &string("PLAIN"));
-    let login = string(&format!("\0admin\0{}", old.admin_key()));
+    request(SASL_HANDSHAKE, 1, &length_prefixed("PLAIN"));
+    let login = length_prefixed(&format!("\0admin\0{}", old.admin_key()));
     request(SASL_AUTHENTICATE, 0, &[&[0, 0], &login[..]].concat());
     for name in DATA_SETS {
         // The group has read both records of its topic.
@@ -268,8 +271,8 @@ fn kafka_groups_keep_their_offsets() {
         let last: u64 = last.split('|').nth(2).and_then(|it| it.parse().ok()).expect("an offset");
         // One topic with one partition, whose number is 1.
         let one = 1_u32.to_be_bytes();
-        let partition = [&one[..], &string(&format!("{name}.kafka")), &one, &one].concat();
-        let group = string(&format!("{name}-group"));
+        let partition = [&one[..], &length_prefixed(&format!("{name}.kafka")), &one, &one].concat();
+        let group = length_prefixed(&format!("{name}-group"));
         let response = request(OFFSET_FETCH, 1, &[&group[..], &partition].concat());
         let expected = [&partition[..], &(last + 1).to_be_bytes()].concat();
         assert_eq!(response[4..4 + expected.len()], expected, "{name}");
@@ -286,15 +289,18 @@ fn mqtt_sessions_keep_their_subscriptions_and_topics_their_retained_messages() {
     };
     for name in DATA_SETS {
         // MQTT 3.1.1 with a user name and a password, and without the flag for a clean session.
-        let login = [string(name), string("admin"), string(old.admin_key())].concat();
-        let mut stream = old.send(2, &packet(0x10, &[&string("MQTT"), &[4, 0xc0, 0, 0], &login]));
+        let login =
+            [length_prefixed(name), length_prefixed("admin"), length_prefixed(old.admin_key())]
+                .concat();
+        let mut stream =
+            old.send(2, &packet(0x10, &[&length_prefixed("MQTT"), &[4, 0xc0, 0, 0], &login]));
         assert_eq!(read_bytes(&mut stream, 4), [0x20, 2, 1, 0], "the session is present");
-        let topic = string(&format!("{name}/mqtt/door"));
+        let topic = length_prefixed(&format!("{name}/mqtt/door"));
         let missed = read_bytes(&mut stream, 2 + topic.len() + 2 + "missed".len());
         let packet_id = &missed[2 + topic.len()..][..2];
         assert_eq!(missed, packet(0x32, &[&topic, packet_id, b"missed"]), "a PUBLISH with QoS 1");
 
-        let topic = string(&format!("{name}/retained"));
+        let topic = length_prefixed(&format!("{name}/retained"));
         stream.write_all(&packet(0x82, &[&[0, 1], &topic, &[0]])).expect("sent");
         let expected =
             [packet(0x90, &[&[0, 1, 0]]), packet(0x31, &[&topic, b"retained value"])].concat();
@@ -330,7 +336,7 @@ fn a_consumer_keeps_its_alerts_notifications_mutes_and_rules() {
         let topic = format!("metrics/docker/{host}/heat");
         let alert =
             json!({"rule": "too-hot", "state": state, "topic": topic, "severity": "critical"});
-        let body = bodies.recv_timeout(DEADLINE).expect("a notification");
+        let body = bodies.recv_timeout(TEST_TIMEOUT).expect("a notification");
         assert_includes(&serde_json::from_str(&body).expect("JSON"), &json!({"alerts": [alert]}));
     };
     let produce = |host: &str, value: u32| {
@@ -348,7 +354,7 @@ fn a_consumer_keeps_its_alerts_notifications_mutes_and_rules() {
 }
 
 #[test]
-fn a_producer_sends_its_spool_and_knows_its_containers() {
+fn a_producer_sends_its_spool_and_keeps_its_container_state() {
     let old = Installation::start();
     // Only a container engine makes a producer show this state, so the test reads it with the producer's library.
     let file = read_json(&old.dir, "spool/containers");

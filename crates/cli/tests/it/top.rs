@@ -30,7 +30,7 @@ impl TestBroker {
     }
 
     /// Stores the records of two containers, and an alert.
-    fn fill(&self) {
+    fn seed(&self) {
         let mut records = container("db", 12.5, 200 << 20);
         records.extend(container("api", 49.9, 100 << 20));
         let topic = "metrics/docker/web/db/memory";
@@ -41,9 +41,9 @@ impl TestBroker {
     }
 }
 
-fn filled_broker() -> TestBroker {
+fn seeded_broker() -> TestBroker {
     let broker = TestBroker::start();
-    broker.fill();
+    broker.seed();
     broker
 }
 
@@ -70,10 +70,10 @@ fn top(broker: &TestBroker) -> Terminal {
     top_via(broker, "")
 }
 
-/// Starts `aklight top` like the function `top`, but through the program `starter`, such as `setsid`.
-fn top_via(broker: &TestBroker, starter: &str) -> Terminal {
+/// Starts `aklight top` like the function `top`, but through the program `wrapper`, such as `setsid`.
+fn top_via(broker: &TestBroker, wrapper: &str) -> Terminal {
     let command = format!(
-        "stty -g > {dir}/before; {starter} {program} top {brokers} --http=127.0.0.1:{http}; \
+        "stty -g > {dir}/before; {wrapper} {program} top {brokers} --http=127.0.0.1:{http}; \
          echo \"ended with $?\"; stty -g > {dir}/after; echo done",
         program = assert_cmd::cargo::cargo_bin("aklight").display(),
         brokers = broker.brokers,
@@ -85,11 +85,11 @@ fn top_via(broker: &TestBroker, starter: &str) -> Terminal {
 
 /// Waits until `aklight top` has ended, and checks that it has restored the terminal to its original
 /// state.
-fn check_end(broker: &TestBroker, terminal: &Terminal, code: i32) {
+fn assert_exit(broker: &TestBroker, terminal: &Terminal, code: i32) {
     terminal.wait_for_log("done");
     let screen = terminal.screen();
     assert!(screen.log.contains(&format!("ended with {code}")), "{}", screen.log);
-    assert!(!screen.is_alternate && !screen.hidden, "the terminal was not restored");
+    assert!(!screen.is_alternate && !screen.is_cursor_hidden, "the terminal was not restored");
     let modes = |name: &str| fs::read_to_string(broker.dir.path().join(name)).expect("modes");
     assert_eq!(modes("before"), modes("after"));
 }
@@ -101,13 +101,13 @@ fn line_of(text: &str, part: &str) -> usize {
 
 #[test]
 fn it_shows_sorts_filters_opens_and_acknowledges() {
-    let broker = filled_broker();
+    let broker = seeded_broker();
     let mut terminal = top(&broker);
     let text = terminal.wait_for(&["db", "api", "49.9", "12.5", "▲1", "Containers 2"]);
     assert!(line_of(&text, "49.9") < line_of(&text, "12.5"), "{text}");
     // The cursor is hidden at the end of the first frame.
-    wait_until("the screen is taken", || {
-        terminal.screen().is_alternate && terminal.screen().hidden
+    wait_until("the alternate screen is active", || {
+        terminal.screen().is_alternate && terminal.screen().is_cursor_hidden
     });
 
     terminal.press("r");
@@ -154,12 +154,12 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
     terminal.press("?");
     terminal.wait_for(&["Everywhere"]);
     terminal.press("q");
-    check_end(&broker, &terminal, 0);
+    assert_exit(&broker, &terminal, 0);
 }
 
 #[test]
 fn it_survives_a_broker_that_is_killed_and_started_again() {
-    let mut broker = filled_broker();
+    let mut broker = seeded_broker();
     let mut terminal = top(&broker);
     terminal.wait_for(&["Containers 2", "12.5"]);
     broker.process.signal(Signal::SIGKILL);
@@ -170,28 +170,28 @@ fn it_survives_a_broker_that_is_killed_and_started_again() {
     let text = terminal.wait_for(&["77.7"]);
     assert!(!text.contains("WARN"), "log lines on the screen:\n{text}");
     terminal.press("q");
-    check_end(&broker, &terminal, 0);
+    assert_exit(&broker, &terminal, 0);
 }
 
 #[test]
-fn signals_end_it_and_the_terminal_is_as_it_was() {
-    let broker = filled_broker();
+fn it_restores_the_terminal_when_a_signal_terminates_it() {
+    let broker = seeded_broker();
     let ends = [(Signal::SIGTERM, 0), (Signal::SIGINT, 130), (Signal::SIGHUP, 0)];
     for (signal, code) in ends {
         let terminal = top(&broker);
         terminal.wait_for(&["Containers 2"]);
         send(terminal.process("aklight"), signal);
-        check_end(&broker, &terminal, code);
+        assert_exit(&broker, &terminal, code);
     }
     let mut terminal = top(&broker);
     terminal.wait_for(&["Containers 2"]);
     terminal.press("\x03");
-    check_end(&broker, &terminal, 130);
+    assert_exit(&broker, &terminal, 130);
 }
 
 #[test]
 fn it_suspends_and_resumes() {
-    let broker = filled_broker();
+    let broker = seeded_broker();
     let mut terminal = Terminal::start("PS1='> ' bash --norc --noprofile -i");
     let program = assert_cmd::cargo::cargo_bin("aklight");
     terminal.press(&format!("{} top {}\r", program.display(), broker.brokers));
@@ -221,17 +221,17 @@ fn it_suspends_and_resumes() {
 fn wait_for_prompt(terminal: &Terminal) {
     wait_until("the shell is back", || {
         let screen = terminal.screen();
-        !screen.is_alternate && !screen.hidden && screen.log.ends_with("\n> ")
+        !screen.is_alternate && !screen.is_cursor_hidden && screen.log.ends_with("\n> ")
     });
 }
 
 #[test]
-fn it_ends_when_its_terminal_is_closed() {
-    let broker = filled_broker();
+fn it_exits_when_its_terminal_is_closed() {
+    let broker = seeded_broker();
     // `setsid` starts `top` in a new session, where it gets no SIGHUP when the terminal is closed. It must
     // then end because its writes to the terminal fail.
-    for starter in ["", "setsid -w"] {
-        let mut terminal = top_via(&broker, starter);
+    for wrapper in ["", "setsid -w"] {
+        let mut terminal = top_via(&broker, wrapper);
         terminal.wait_for(&["Containers 2"]);
         let process = terminal.process("aklight");
         terminal.close();
@@ -241,7 +241,7 @@ fn it_ends_when_its_terminal_is_closed() {
 
 #[test]
 fn it_follows_the_size_of_its_terminal() {
-    let broker = filled_broker();
+    let broker = seeded_broker();
     let terminal = top(&broker);
     terminal.wait_for(&["Containers 2"]);
     let pty = fs::read_link(format!("/proc/{}/fd/0", terminal.process("aklight"))).expect("a pty");
@@ -259,13 +259,13 @@ fn it_follows_the_size_of_its_terminal() {
 
 #[test]
 fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
-    let broker = filled_broker();
+    let broker = seeded_broker();
     let output = run(&["top", &broker.brokers]);
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
     assert!(text.contains("aklight tail") && text.contains("--once"), "{text}");
 
-    broker.fill();
+    broker.seed();
     let text = stdout_of(&["top", "--once", &broker.brokers]);
     let lines: Vec<Vec<&str>> = text
         .lines()
@@ -274,7 +274,7 @@ fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
     assert_eq!(lines.len(), 3, "{text}");
     let start: Vec<&str> = lines[2][..6].iter().map(|cell| cell.trim()).collect();
     assert_eq!(start, ["db", "web", "healthy", "12.5%", "200M / 256M", "78.0%"], "{text}");
-    broker.fill();
+    broker.seed();
     let one = ["top", "--once", "--match=+/api", "--output=json", &broker.brokers];
     let json: Value = serde_json::from_str(&stdout_of(&one)).expect("json");
     assert_eq!(json.as_array().map(Vec::len), Some(1));

@@ -13,17 +13,17 @@ use crate::support::{
     run, send, serve_command, stdout_of, temp_dir, wait_until,
 };
 
-fn up(port: u16, dir: &Path, more: &[&str]) -> RunningProcess {
+fn up(port: u16, dir: &Path, extra_args: &[&str]) -> RunningProcess {
     let dir = dir.to_str().expect("text");
     let port = port.to_string();
-    let args = [&["up", "--samples", "--port", &port, "--dir", dir], more].concat();
+    let args = [&["up", "--samples", "--port", &port, "--dir", dir], extra_args].concat();
     RunningProcess::start(aklight(&args))
 }
 
-const ONE: [&str; 1] = ["--brokers=1"];
+const SINGLE_BROKER: [&str; 1] = ["--brokers=1"];
 
 /// Returns the paths of a directory and of everything in it, recursively.
-fn everything_in(dir: &Path) -> Vec<PathBuf> {
+fn walk_dir(dir: &Path) -> Vec<PathBuf> {
     let mut found = vec![dir.to_owned()];
     let mut next = 0;
     while let Some(path) = found.get(next).cloned() {
@@ -56,13 +56,17 @@ fn positions(lines: &[String]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn everything_runs_and_ctrl_c_ends_it_in_order() {
+fn all_services_run_and_sigint_stops_them_in_order() {
     let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     for producer in ["producer1", "producer2"] {
         for metric in ["cpu", "memory", "disk", "network"] {
             let topic = format!("metrics/docker/{producer}/{metric}");
-            if !up.seen.iter().any(|line| line.starts_with("consumer1") && line.contains(&topic)) {
+            if !up
+                .stdout_lines
+                .iter()
+                .any(|line| line.starts_with("consumer1") && line.contains(&topic))
+            {
                 up.wait_for(&["consumer1 | ", &topic]);
             }
         }
@@ -74,8 +78,9 @@ fn everything_runs_and_ctrl_c_ends_it_in_order() {
     assert!(processes.iter().all(|(pid, _)| !is_alive(*pid)), "{processes:?}");
     let ended = |name: &str| {
         let text = format!("{name} ended with exit code 0");
-        let found = up.seen.iter().position(|line| line.starts_with("up ") && line.contains(&text));
-        found.unwrap_or_else(|| panic!("no {text:?} in:\n{}", up.seen.join("\n")))
+        let found =
+            up.stdout_lines.iter().position(|line| line.starts_with("up ") && line.contains(&text));
+        found.unwrap_or_else(|| panic!("no {text:?} in:\n{}", up.stdout_lines.join("\n")))
     };
     assert!(ended("consumer1") < ended("producer1").min(ended("producer2")));
     let first_broker = (1..=3).map(|n| ended(&format!("broker{n}"))).min().expect("three");
@@ -86,18 +91,18 @@ fn everything_runs_and_ctrl_c_ends_it_in_order() {
 fn the_consumer_resumes_after_a_restart() {
     let dir = temp_dir();
     let port = free_ports(3);
-    let mut seen = Vec::new();
+    let mut printed = Vec::new();
     for _ in 0..2 {
-        let mut up = up(port, dir.path(), &ONE);
+        let mut up = up(port, dir.path(), &SINGLE_BROKER);
         for _ in 0..10 {
             up.wait_for(&["consumer1 | ", "metrics/docker/"]);
         }
         up.signal(Signal::SIGTERM);
-        assert_eq!(up.wait().code(), Some(0), "SIGTERM is a clean end");
-        seen.extend(positions(&up.seen));
+        assert_eq!(up.wait().code(), Some(0), "SIGTERM is a clean shutdown");
+        printed.extend(positions(&up.stdout_lines));
     }
-    let distinct: BTreeSet<_> = seen.iter().cloned().collect();
-    assert_eq!(distinct.len(), seen.len(), "printed twice: {seen:?}");
+    let distinct: BTreeSet<_> = printed.iter().cloned().collect();
+    assert_eq!(distinct.len(), printed.len(), "printed twice: {printed:?}");
 
     // Checks that the consumer skipped no record: it must have printed every record in the log up
     // to the last offset that it printed.
@@ -111,7 +116,8 @@ fn the_consumer_resumes_after_a_restart() {
         let record: serde_json::Value = serde_json::from_str(line).expect("json");
         let position =
             (record["partition"].to_string(), record["offset"].as_u64().expect("offset"));
-        let last = seen.iter().filter(|(p, _)| *p == position.0).map(|(_, offset)| *offset).max();
+        let last =
+            printed.iter().filter(|(p, _)| *p == position.0).map(|(_, offset)| *offset).max();
         if last.is_some_and(|last| position.1 <= last) {
             compared += 1;
             assert!(distinct.contains(&position), "never printed: {position:?}");
@@ -139,29 +145,29 @@ fn a_dead_process_is_reported_and_restarted() {
         up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
         up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
     }
-    let seen = positions(&up.seen);
-    let distinct: BTreeSet<_> = seen.iter().collect();
-    assert_eq!(distinct.len(), seen.len(), "printed twice:\n{}", up.seen.join("\n"));
+    let printed = positions(&up.stdout_lines);
+    let distinct: BTreeSet<_> = printed.iter().collect();
+    assert_eq!(distinct.len(), printed.len(), "printed twice:\n{}", up.stdout_lines.join("\n"));
 }
 
 #[test]
 fn a_cluster_keeps_its_broker_count_across_restarts() {
     let dir = temp_dir();
     let port = free_ports(3);
-    for more in [&["--brokers=3"][..], &[]] {
+    for extra_args in [&["--brokers=3"][..], &[]] {
         // An earlier version of AKLight let other users read its directories and files. The test sets those
         // permissions, to check that `aklight up` makes everything private.
-        for path in everything_in(dir.path()) {
+        for path in walk_dir(dir.path()) {
             let mode = if path.is_dir() { 0o755 } else { 0o644 };
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("opened");
         }
-        let mut up = up(port, dir.path(), more);
+        let mut up = up(port, dir.path(), extra_args);
         up.wait_for(&["up ", "ready", &format!("http://127.0.0.1:{}/", port + 70)]);
         let processes = children(up.child.id());
         assert_eq!(processes.iter().filter(|(_, line)| line.contains("--peers")).count(), 3);
         up.signal(Signal::SIGTERM);
         assert_eq!(up.wait().code(), Some(0));
-        let paths = everything_in(dir.path());
+        let paths = walk_dir(dir.path());
         let mode = |path: &Path| std::fs::metadata(path).expect("there").permissions().mode();
         let open: Vec<_> = paths.iter().filter(|path| mode(path) & 0o077 != 0).collect();
         assert!(paths.len() > 20 && open.is_empty(), "others can read {open:?}");
@@ -205,7 +211,7 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
     let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).expect("a name");
     assert!(processes.iter().all(|(pid, _)| name(*pid) != "exe\n"), "{processes:?}");
     first.kill();
-    wait_until("all children are gone", || processes.iter().all(|(pid, _)| !is_alive(*pid)));
+    wait_until("all children have exited", || processes.iter().all(|(pid, _)| !is_alive(*pid)));
     let mut second = serve();
     second.wait_for(&["up ", "ready"]);
     assert!(stdout_of(&["topics", "metrics/docker/+/cpu", &brokers]).contains("/cpu"));
@@ -232,7 +238,7 @@ fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start
 }
 
 #[test]
-fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
+fn a_service_reports_a_consumer_that_is_suspended_or_killed_repeatedly() {
     let scenario = |signal: Signal, cause: &str| {
         let dir = temp_dir();
         let port = free_port();
@@ -241,7 +247,7 @@ fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
         let mut serve = RunningProcess::start(command);
         serve.wait_for(&["consumer ", "subscribing to"]);
         let count = |serve: &RunningProcess, mark: &str| {
-            let lines = serve.seen.iter();
+            let lines = serve.stdout_lines.iter();
             lines.filter(|line| line.contains(mark) && line.contains("alerting-down")).count()
         };
         let signal_consumer = |serve: &RunningProcess, signal| {
@@ -259,7 +265,7 @@ fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
         });
         signal_consumer(&serve, Signal::SIGCONT);
         serve.wait_for(&["RESOLVED", "alerting-down"]);
-        assert_eq!(count(&serve, "THRESHOLD"), 1, "{:#?}", serve.seen);
+        assert_eq!(count(&serve, "THRESHOLD"), 1, "{:#?}", serve.stdout_lines);
     };
     std::thread::scope(|scope| {
         scope.spawn(|| scenario(Signal::SIGSTOP, "was suspended"));
@@ -306,9 +312,12 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     [port + 1, port + 2].into_iter().for_each(|port| signal(port, Signal::SIGCONT));
     up.wait_for(&["RESOLVED", "majority-lost"]);
     let fired = |rule: &str| {
-        up.seen.iter().filter(|line| line.contains("THRESHOLD") && line.contains(rule)).count()
+        up.stdout_lines
+            .iter()
+            .filter(|line| line.contains("THRESHOLD") && line.contains(rule))
+            .count()
     };
-    assert_eq!((fired("majority-lost"), fired("alerting-down")), (1, 0), "{:#?}", up.seen);
+    assert_eq!((fired("majority-lost"), fired("alerting-down")), (1, 0), "{:#?}", up.stdout_lines);
 }
 
 #[test]
@@ -324,17 +333,17 @@ fn no_process_outlives_up() {
     assert_eq!((processes.len(), collectors.len()), (6, 7));
     processes.extend(collectors);
     up.signal(Signal::SIGKILL);
-    wait_until("all children are gone", || processes.iter().all(|pid| !is_alive(*pid)));
+    wait_until("all children have exited", || processes.iter().all(|pid| !is_alive(*pid)));
 }
 
 #[test]
-fn brokers_that_cannot_start_end_it_with_the_reason() {
+fn up_exits_with_the_reason_if_brokers_cannot_start() {
     for brokers in ["--brokers=1", "--brokers=3"] {
         let dir = temp_dir();
         std::fs::write(dir.path().join("data"), "x").expect("written");
         let mut up = up(free_ports(3), dir.path(), &[brokers]);
         assert_eq!(up.wait().code(), Some(1));
-        let output = up.seen.join("\n");
+        let output = up.stdout_lines.join("\n");
         assert!(output.starts_with("broker") && output.contains("/data"), "{output}");
         assert!(output.contains("before it was ready"), "{output}");
         assert!(!output.contains("producer1 | "), "{output}");
@@ -344,10 +353,11 @@ fn brokers_that_cannot_start_end_it_with_the_reason() {
 #[test]
 fn a_port_in_use_is_reported_at_once() {
     let port = free_ports(3);
-    for (taken, broker) in [(port, "broker1"), (port + 71, "broker2"), (port + 92, "broker3")] {
-        let _taken = std::net::TcpListener::bind(("127.0.0.1", taken)).expect("bound");
+    for (port_in_use, broker) in [(port, "broker1"), (port + 71, "broker2"), (port + 92, "broker3")]
+    {
+        let _listener = std::net::TcpListener::bind(("127.0.0.1", port_in_use)).expect("bound");
         let text = error_of(&["up", "--port", &port.to_string(), "--dir", "/nonexistent"]);
-        let parts = [&taken.to_string(), broker, "--port"];
+        let parts = [&port_in_use.to_string(), broker, "--port"];
         assert!(parts.iter().all(|part| text.contains(part)), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of `aklight debug verify` with running brokers, and with the directories of brokers that have ended.
+//! Tests of `aklight debug verify` with running brokers, and with the directories of stopped brokers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
+fn equal_brokers_pass_and_the_first_difference_is_reported() {
     let (one, other) = (TestBroker::start(), TestBroker::start());
     let [one_address, other_address] = [&one, &other].map(|it| it.process.address.to_string());
     for n in 0..20 {
@@ -32,7 +32,7 @@ fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
 
     produce(&one, "mine");
     let (code, text) = verify(&[&one, &other]);
-    assert_eq!(code, Some(0), "a record that only one has yet is no difference: {text}");
+    assert_eq!(code, Some(0), "replica lag is not a difference: {text}");
 
     produce(&other, "yours");
     produce(&other, "and more");
@@ -54,7 +54,7 @@ fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
     other.process.kill();
     let error =
         error_of(&["debug", "verify", "--brokers", &format!("{one_address},{other_address}")]);
-    assert!(error.contains(&other_address), "the silent one is named");
+    assert!(error.contains(&other_address), "the unreachable broker is named");
 }
 
 #[test]
@@ -111,26 +111,31 @@ fn find(dir: &Path, payload: &str) -> (PathBuf, usize) {
 
 #[test]
 fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
-    let whole = data_dir_with(&["payload one", "payload two", "payload three", "payload four"]);
+    let intact = data_dir_with(&["payload one", "payload two", "payload three", "payload four"]);
     let parent = temp_dir();
-    let (flipped, cut) = (parent.path().join("flipped"), parent.path().join("cut"));
-    copy(whole.path(), &flipped);
-    copy(whole.path(), &cut);
-    let (code, text) = verify_dirs(&[whole.path(), &flipped, &cut]);
+    let (flipped, truncated) = (parent.path().join("flipped"), parent.path().join("cut"));
+    copy(intact.path(), &flipped);
+    copy(intact.path(), &truncated);
+    let (code, text) = verify_dirs(&[intact.path(), &flipped, &truncated]);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("3 directories, 9 logs") && text.contains("12 records"), "{text}");
     assert!(!text.contains(" 0 entries compared") && text.contains(": 0 findings"), "{text}");
 
-    let (path, at) = find(&flipped, "payload two");
-    flip_bit(&path, at);
-    let (code, text) = verify_dirs(&[whole.path(), &flipped]);
+    let (path, position) = find(&flipped, "payload two");
+    flip_bit(&path, position);
+    let (code, text) = verify_dirs(&[intact.path(), &flipped]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains(&format!("{} is corrupt at byte ", path.display())), "{text}");
     assert!(text.contains("offset 1 up to") && text.contains(": 1 findings"), "{text}");
 
-    let (path, at) = find(&cut, "payload three");
-    fs::OpenOptions::new().write(true).open(&path).expect("open").set_len(at as u64).expect("cut");
-    let (code, text) = verify_dirs(&[&cut]);
+    let (path, position) = find(&truncated, "payload three");
+    fs::OpenOptions::new()
+        .write(true)
+        .open(&path)
+        .expect("open")
+        .set_len(position as u64)
+        .expect("cut");
+    let (code, text) = verify_dirs(&[&truncated]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains(&path.display().to_string()) && text.contains("offset 2"), "{text}");
 }

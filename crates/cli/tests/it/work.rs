@@ -11,7 +11,7 @@ use crate::support::{RunningProcess, TestBroker, aklight, is_alive, wait_until};
 
 /// A script that starts a child process, prints the child's id, and waits for the child. It ends when the file `go`
 /// exists, or when the test's directory is removed.
-const WAITS: &str = r#"cat >/dev/null; (while [ -e log ] && [ ! -e go ]; do sleep 0.05; done) &
+const BLOCKING_SCRIPT: &str = r#"cat >/dev/null; (while [ -e log ] && [ ! -e go ]; do sleep 0.05; done) &
                        echo "started $AKLIGHT_ATTEMPT $!"; wait"#;
 
 /// Starts a broker with these messages in the queue `jobs`.
@@ -63,8 +63,8 @@ impl TestBroker {
     }
 }
 
-/// Waits until [`WAITS`] runs for this attempt, and returns the id of the process that it has started.
-fn started(worker: &mut RunningProcess, attempt: u32) -> u32 {
+/// Waits until [`BLOCKING_SCRIPT`] runs for this attempt, and returns the id of the process that it has started.
+fn wait_for_start(worker: &mut RunningProcess, attempt: u32) -> u32 {
     let line = worker.wait_for(&[&format!("started {attempt} ")]);
     line.rsplit(' ').next().and_then(|id| id.parse().ok()).expect("an id")
 }
@@ -84,7 +84,7 @@ fn a_command_gets_its_message_and_not_the_key() {
 }
 
 #[test]
-fn a_message_that_keeps_failing_becomes_a_dead_letter_with_the_last_line_of_errors() {
+fn a_message_that_keeps_failing_becomes_a_dead_letter_with_its_last_stderr_line() {
     // Both the script's input, which it never reads, and its error output are larger than a pipe's buffer.
     let broker = start_with_jobs(&[&"x".repeat(100_000)]);
     let script = "yes noise | head -n 20000 >&2; echo \"no disk $AKLIGHT_ATTEMPT\" >&2; exit 3";
@@ -141,9 +141,9 @@ fn a_command_that_cannot_be_started_costs_one_attempt_at_most() {
 #[test]
 fn after_one_signal_the_running_commands_finish() {
     let broker = start_with_jobs(&["1", "2", "3"]);
-    let mut worker = broker.work(&["--jobs=2"], WAITS);
-    started(&mut worker, 1);
-    started(&mut worker, 1);
+    let mut worker = broker.work(&["--jobs=2"], BLOCKING_SCRIPT);
+    wait_for_start(&mut worker, 1);
+    wait_for_start(&mut worker, 1);
     worker.signal(Signal::SIGTERM);
     broker.wait_for_log("stopping");
     broker.touch("go");
@@ -155,34 +155,34 @@ fn after_one_signal_the_running_commands_finish() {
 #[test]
 fn no_process_outlives_a_second_signal_or_a_killed_worker_or_a_timeout() {
     let broker = start_with_jobs(&["1"]);
-    let mut worker = broker.work(&["--visibility-timeout=1h"], WAITS);
-    let process = started(&mut worker, 1);
+    let mut worker = broker.work(&["--visibility-timeout=1h"], BLOCKING_SCRIPT);
+    let process = wait_for_start(&mut worker, 1);
     worker.signal(Signal::SIGINT);
     broker.wait_for_log("stopping");
     worker.signal(Signal::SIGINT);
     assert_eq!(worker.wait().code(), Some(130));
     wait_until("the process ends after a second signal", || !is_alive(process));
 
-    let mut worker = broker.work(&["--visibility-timeout=1h"], WAITS);
-    let process = started(&mut worker, 2);
+    let mut worker = broker.work(&["--visibility-timeout=1h"], BLOCKING_SCRIPT);
+    let process = wait_for_start(&mut worker, 2);
     worker.signal(Signal::SIGKILL);
     wait_until("the process ends with its worker", || !is_alive(process));
 
-    let _worker = broker.work(&["--timeout=100ms", "--backoff=1h"], WAITS);
+    let _worker = broker.work(&["--timeout=100ms", "--backoff=1h"], BLOCKING_SCRIPT);
     wait_until("the reason is stored", || broker.queue_events().contains("timed out after 100ms"));
 }
 
 #[test]
 fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() {
     let broker = start_with_jobs(&["1"]);
-    let mut worker = broker.work(&["--visibility-timeout=1s"], WAITS);
-    let process = started(&mut worker, 1);
+    let mut worker = broker.work(&["--visibility-timeout=1s"], BLOCKING_SCRIPT);
+    let process = wait_for_start(&mut worker, 1);
     wait_until("the timeout is extended", || {
         broker.queue_events().matches("\"hold\"").count() >= 2
     });
     worker.signal(Signal::SIGSTOP);
-    let mut rival = broker.process.connect();
-    let task = rival.request("RECEIVE|jobs|1|90000|3600000");
+    let mut other_worker = broker.process.connect();
+    let task = other_worker.request("RECEIVE|jobs|1|90000|3600000");
     assert!(task.starts_with("TASK|"), "{task}");
     worker.signal(Signal::SIGCONT);
     broker.wait_for_log("was redelivered");
@@ -190,10 +190,10 @@ fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() 
 }
 
 #[test]
-fn a_result_is_repeated_until_the_broker_is_back() {
+fn an_ack_is_retried_until_the_broker_has_restarted() {
     let mut broker = start_with_jobs(&["1"]);
-    let mut worker = broker.work(&["--visibility-timeout=1h"], WAITS);
-    started(&mut worker, 1);
+    let mut worker = broker.work(&["--visibility-timeout=1h"], BLOCKING_SCRIPT);
+    wait_for_start(&mut worker, 1);
     broker.kill();
     broker.touch("go");
     broker.wait_for_log("is retried until a broker responds");

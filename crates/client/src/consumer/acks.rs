@@ -12,7 +12,7 @@
 //! early record or for any lower offset. Later records arrive in order, and acknowledging one of them covers these
 //! offsets too.
 //!
-//! An ACK covers all offsets of its partition up to its own, so only the highest ACK of each partition is kept. However
+//! ACKs are cumulative, so only the highest ACK of each partition is kept. However
 //! quickly the caller acknowledges, only one batch is sent per round trip. Invariant: a partition has at most one
 //! offset in each stage of the diagram, and the offsets that it has satisfy durable ≤ in flight ≤ queued.
 
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_sends_its_highest_ack_once_a_round_trip() {
+    fn only_the_highest_ack_is_sent_once_per_round_trip() {
         let topic = Topic::new("a").expect("a topic");
         let mut acks = AckTracker::default();
         assert!(acks.ack(&topic, Offset(3), P) && acks.ack(&topic, Offset(5), P));

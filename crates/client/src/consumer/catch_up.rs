@@ -54,7 +54,7 @@ impl ConsumerTask {
                 ServerMessage::Denied(error) => return Err(self.report_denial(error)),
                 ServerMessage::Subscribed => replies += 1,
                 ServerMessage::SubscriptionRejected(error) if error.code.is_retryable() => {
-                    return Err(format!("the broker refused the subscription: {error}"));
+                    return Err(format!("the broker rejected the subscription: {error}"));
                 }
                 ServerMessage::SubscriptionRejected(error) => {
                     replies += 1;
@@ -88,17 +88,17 @@ impl ConsumerTask {
                 let fetched =
                     self.fetch_gap(&mut client, pattern_index, partition, &mut from).await?;
                 let DeliveryProgress::Live(live) = &mut self.progress else { return Ok(()) };
-                let full = fetched.messages.len() as u64 >= CATCH_UP_RECORDS;
+                let is_full_page = fetched.messages.len() as u64 >= CATCH_UP_RECORDS;
                 for message in fetched.messages {
                     if live.mark_fetched(pattern_index, &message) {
                         self.pending.push_back(ConsumerEvent::Message(message));
                     }
                 }
-                let reported = fetched.next.iter().find(|(at, _)| *at == partition);
+                let reported = fetched.next.iter().find(|(id, _)| *id == partition);
                 let next = reported.map_or(from, |(_, next)| *next);
-                live.fetched_up_to(pattern_index, partition, next);
+                live.advance_to(pattern_index, partition, next);
                 self.deliver_pending().await;
-                if !full || next <= from {
+                if !is_full_page || next <= from {
                     break;
                 }
                 from = next;

@@ -5,9 +5,9 @@
 //! the ACK. So the client sends a PING after each batch of ACKs. The reply to the PING shows that no
 //! more rejections will come for that batch.
 //!
-//! When the connection has been silent for a long time, the client sends CLUSTER to check the broker.
+//! On an idle connection, the client sends CLUSTER as a health check.
 //! The reply names the leader of a partition only if the broker has contact with that leader. PING is
-//! not enough for this check, because a broker replies to a PING even if it is cut off from its peers or
+//! not enough for this check, because a broker replies to a PING even if it is partitioned from its peers or
 //! was removed from the cluster. The client would then wait for records that can never arrive.
 
 use std::collections::VecDeque;
@@ -56,7 +56,7 @@ pub(super) enum ServerMessage {
     Message(Message),
     AckRejected(WireError),
     /// The reply to the PING after a batch of ACKs. The broker has durably stored every ACK of the batch
-    /// that it did not refuse.
+    /// that it did not reject.
     Barrier,
     /// The broker is alive and knows the leader of every partition.
     Alive,
@@ -82,8 +82,7 @@ impl ConsumerConnection {
         Self { stream, decoder, out: BytesMut::new(), pending: VecDeque::new(), reply_timeout }
     }
 
-    /// Sets the timeout that limits both the wait for a reply and the time for which the connection may be
-    /// silent.
+    /// Sets the reply timeout, which is also the idle time before a health check.
     pub(super) fn set_reply_timeout(&mut self, reply_timeout: Duration) {
         self.reply_timeout = reply_timeout;
     }
@@ -208,9 +207,8 @@ impl ConsumerConnection {
         Ok(message)
     }
 
-    /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. If the broker
-    /// is silent for too long, sends a CLUSTER request to check the broker. Returns an error if the broker
-    /// does not reply in time. It is safe to cancel the call.
+    /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. Sends a health check if
+    /// the connection is idle for too long. Returns an error if the broker does not reply in time. Cancel safe.
     pub(super) async fn step(&mut self, reads: bool) -> Result<(), String> {
         let buffer = self.decoder.buffer();
         buffer.reserve(CHUNK_BYTES);

@@ -1,8 +1,8 @@
 //! The async consumer: a subscription that survives any number of reconnections.
 //!
 //! A background task owns the socket and passes records to the caller through a short queue. When the caller is slow,
-//! the queue fills up, the task stops reading, and TCP slows down the broker. Acknowledgements are still sent
-//! meanwhile.
+//! the queue fills up, the task stops reading, and TCP applies backpressure to the broker. Acknowledgements are still
+//! sent meanwhile.
 //!
 //! Which records are delivered after a reconnection depends on the kind of consumer:
 //!
@@ -76,8 +76,8 @@ struct SharedAcks {
     acked: Notify,
 }
 
-/// Follows the topics that match some patterns, and reconnects by itself. In a pattern, `+` stands for one level of a
-/// topic and `#` for all levels below.
+/// Follows the topics that match some patterns, and reconnects by itself. In a pattern, `+` matches one level of a
+/// topic and `#` all levels below.
 ///
 /// Dropping a consumer discards the acknowledgements that were not sent yet. [`Consumer::close`] sends them first.
 ///
@@ -106,8 +106,8 @@ impl Consumer {
     /// the next record that is stored. After that, it continues with the first record that it has not acknowledged.
     ///
     /// # Errors
-    /// [`ClientError::InvalidInput`] for an invalid pattern, [`ClientError::Rejected`] if the broker refuses the
-    /// consumer, and the errors of [`Client::connect`]. A refused pattern is reported by [`Self::recv`].
+    /// [`ClientError::InvalidInput`] for an invalid pattern, [`ClientError::Rejected`] if the broker rejects the
+    /// consumer, and the errors of [`Client::connect`]. A rejected pattern is reported by [`Self::recv`].
     pub async fn persistent(config: ClientConfig, patterns: &[&str]) -> Result<Self, ClientError> {
         Self::connect(config, true, patterns).await
     }
@@ -115,7 +115,7 @@ impl Consumer {
     /// Connects a consumer that receives every record that is stored from now on, and stores no offsets.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::persistent`], and if the broker refuses a pattern.
+    /// Fails in the same cases as [`Self::persistent`], and if the broker rejects a pattern.
     pub async fn ephemeral(config: ClientConfig, patterns: &[&str]) -> Result<Self, ClientError> {
         Self::connect(config, false, patterns).await
     }
@@ -130,7 +130,7 @@ impl Consumer {
             let text = "a consumer needs at least one pattern";
             return Err(ClientError::InvalidInput(text.to_owned()));
         }
-        // The background task would retry a wrong address or key for ever.
+        // The background task would retry a wrong address or key forever.
         Client::connect(config.clone()).await?.quit().await?;
         let (brokers, mut failures) = (config.brokers.len(), Vec::new());
         let mut consumer = Self::open(config, persistent, patterns);
@@ -161,7 +161,7 @@ impl Consumer {
         Self { shared, persistent, close_timeout, events, closing, task }
     }
 
-    /// Returns the next record. It waits without a limit, also while no broker is available. Safe to be cancelled.
+    /// Returns the next record. It waits without a limit, also while no broker is available. Cancel safe.
     ///
     /// # Errors
     /// [`ClientError::Rejected`] in the cases of [`ConsumerEvent::Rejected`]; the consumer remains usable.
@@ -175,8 +175,8 @@ impl Consumer {
         }
     }
 
-    /// Like [`Self::recv`], but also reports changes of the connection.
-    /// Returns the next event; `None` only when the runtime is shutting down. Safe to be cancelled: no event is lost.
+    /// Like [`Self::recv`], but also reports connection changes. Returns `None` only when the runtime is shutting down.
+    /// Cancel safe.
     pub async fn next(&mut self) -> Option<ConsumerEvent> {
         self.events.recv().await
     }

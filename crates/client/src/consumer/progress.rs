@@ -20,7 +20,7 @@ use crate::types::Message;
 
 /// The maximum number of delivered but unacknowledged records that the subscription remembers. Each
 /// takes about 16 bytes. If the caller leaves more records unacknowledged, it may get a record again
-/// after a reconnection. The protocol allows this ("at least once").
+/// after a reconnection. Delivery is at least once.
 const TRACKED_MAX: usize = 1 << 20;
 
 /// Tracks which records one consumer has received.
@@ -41,7 +41,7 @@ pub(super) struct DeliveredOffsets {
 impl DeliveredOffsets {
     /// Forgets the delivered records up to `offset`. The broker will not send them again, because after a
     /// reconnection the client sends the acknowledgement before it subscribes.
-    pub(super) fn acknowledged(&mut self, partition: PartitionId, offset: Offset) {
+    pub(super) fn on_acknowledged(&mut self, partition: PartitionId, offset: Offset) {
         if let Some(delivered) = self.delivered.get_mut(&partition) {
             let unacked = delivered.split_off(&offset.next());
             self.count -= delivered.len();
@@ -76,13 +76,13 @@ impl LivePositions {
 
     /// Processes the broker's reply to the registration. `ends` holds the end offset of each partition. If a partition
     /// has no read position yet, reading starts at its end offset.
-    pub(super) fn registered(&mut self, ends: &[(PartitionId, Offset)]) {
+    pub(super) fn on_registered(&mut self, ends: &[(PartitionId, Offset)]) {
         for (partition, end) in ends {
             for (_, positions) in &mut self.patterns {
                 let next = positions.entry(*partition).or_insert(*end);
                 if *next > *end {
                     tracing::warn!(
-                        %partition, broker_end = %end, seen = %next,
+                        %partition, broker_end = %end, position = %next,
                         "the broker's log ends before the records that this subscription has already received: if the broker's data was deleted, subscribe again"
                     );
                 }
@@ -103,7 +103,7 @@ impl LivePositions {
 
     /// Marks a pushed record as delivered. Returns false if it was delivered before.
     pub(super) fn mark_pushed(&mut self, message: &Message) -> bool {
-        let is_new = self.is_fresh(message);
+        let is_new = self.is_undelivered(message);
         for (pattern, positions) in &mut self.patterns {
             if pattern.matches(message.topic.as_str()) {
                 advance(positions, message.partition, message.offset.next());
@@ -116,12 +116,12 @@ impl LivePositions {
     /// Only the position of this pattern moves, because earlier records of the other patterns may still be
     /// missing. Returns false if the record was delivered before.
     pub(super) fn mark_fetched(&mut self, pattern_index: usize, message: &Message) -> bool {
-        let is_new = self.is_fresh(message);
-        self.fetched_up_to(pattern_index, message.partition, message.offset.next());
+        let is_new = self.is_undelivered(message);
+        self.advance_to(pattern_index, message.partition, message.offset.next());
         is_new
     }
 
-    pub(super) fn fetched_up_to(
+    pub(super) fn advance_to(
         &mut self,
         pattern_index: usize,
         partition: PartitionId,
@@ -130,7 +130,7 @@ impl LivePositions {
         advance(&mut self.patterns[pattern_index].1, partition, next);
     }
 
-    fn is_fresh(&self, message: &Message) -> bool {
+    fn is_undelivered(&self, message: &Message) -> bool {
         !self.patterns.iter().any(|(pattern, positions)| {
             positions.get(&message.partition).is_some_and(|next| *next > message.offset)
                 && pattern.matches(message.topic.as_str())
@@ -165,42 +165,42 @@ mod tests {
 
     #[test]
     fn a_persistent_consumer_drops_redelivered_records() {
-        let mut seen = DeliveredOffsets::default();
+        let mut delivered = DeliveredOffsets::default();
         for offset in [4, 5, 9] {
-            assert!(seen.mark_delivered(&message("a", offset)));
+            assert!(delivered.mark_delivered(&message("a", offset)));
         }
-        seen.acknowledged(P, Offset(5));
-        assert_eq!(seen.count, 1);
-        let again: Vec<_> =
-            (6..12).filter(|offset| seen.mark_delivered(&message("a", *offset))).collect();
-        assert_eq!(again, [6, 7, 8, 10, 11]);
+        delivered.on_acknowledged(P, Offset(5));
+        assert_eq!(delivered.count, 1);
+        let newly_delivered: Vec<_> =
+            (6..12).filter(|offset| delivered.mark_delivered(&message("a", *offset))).collect();
+        assert_eq!(newly_delivered, [6, 7, 8, 10, 11]);
     }
 
     #[test]
     fn a_record_that_two_patterns_match_is_delivered_once_and_hides_nothing() {
         let patterns = ["a/#", "+/x"].map(|p| Pattern::new(p).expect("a pattern"));
         let mut positions = LivePositions::new(&patterns);
-        positions.registered(&[(P, Offset(10))]);
+        positions.on_registered(&[(P, Offset(10))]);
         assert!(positions.mark_pushed(&message("a/x", 10)));
         assert!(!positions.mark_pushed(&message("a/x", 10)));
         // The client fetches three records that the broker did not push: offset 11 (`b/x`), 12 (`a/x`) and 13 (`a/y`).
         // It fetches first for pattern 0 (`a/#`), and then for pattern 1 (`+/x`).
         assert!(positions.mark_fetched(0, &message("a/x", 12)));
         assert!(positions.mark_fetched(0, &message("a/y", 13)));
-        positions.fetched_up_to(0, P, Offset(14));
+        positions.advance_to(0, P, Offset(14));
         assert!(positions.mark_fetched(1, &message("b/x", 11)), "12 must not hide it");
         assert!(!positions.mark_fetched(1, &message("a/x", 12)));
-        positions.fetched_up_to(1, P, Offset(14));
+        positions.advance_to(1, P, Offset(14));
         assert_eq!(positions.gaps(), [(0, P, Offset(14)), (1, P, Offset(14))]);
         assert!(!positions.mark_pushed(&message("a/y", 13)));
         assert!(positions.mark_pushed(&message("b/x", 14)));
     }
 
     #[test]
-    fn a_position_outlives_a_reconnection() {
+    fn a_position_survives_a_reconnection() {
         let mut positions = LivePositions::new(&[Pattern::all()]);
-        positions.registered(&[(P, Offset(3))]);
-        positions.registered(&[(P, Offset(8))]);
+        positions.on_registered(&[(P, Offset(3))]);
+        positions.on_registered(&[(P, Offset(8))]);
         assert_eq!(positions.gaps(), [(0, P, Offset(3))]);
     }
 }

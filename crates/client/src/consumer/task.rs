@@ -87,12 +87,12 @@ impl ConsumerTask {
             let retry_in = Duration::from_millis(self.dialer.on_failure(&reason));
             self.pending.push_back(ConsumerEvent::Disconnected { reason, retry_in });
             let mut closing = self.closing.clone();
-            let delivered_and_waited = async {
+            let backoff = async {
                 self.deliver_pending().await;
                 tokio::time::sleep(retry_in).await;
             };
             tokio::select! {
-                () = delivered_and_waited => {}
+                () = backoff => {}
                 _ = closing.wait_for(|closing| *closing) => {
                     return self.shared.acks.lock().is_drained();
                 }
@@ -149,12 +149,12 @@ impl ConsumerTask {
         match next_message(connection).await? {
             ServerMessage::Registered(positions) => {
                 if let DeliveryProgress::Live(live) = &mut self.progress {
-                    live.registered(&positions);
+                    live.on_registered(&positions);
                 }
                 Ok(positions)
             }
             ServerMessage::RegistrationRejected(error) => {
-                let reason = format!("the broker refused the registration: {error}");
+                let reason = format!("the broker rejected the registration: {error}");
                 self.report_rejection(error);
                 Err(reason)
             }
@@ -229,9 +229,9 @@ impl ConsumerTask {
     /// Returns the acknowledgements to send next, and forgets the delivered records that they cover.
     fn next_batch(&mut self) -> super::acks::AckBatch {
         let batch = self.shared.acks.lock().take();
-        if let DeliveryProgress::Persistent(seen) = &mut self.progress {
+        if let DeliveryProgress::Persistent(delivered) = &mut self.progress {
             for (partition, (_, offset)) in &batch {
-                seen.acknowledged(*partition, *offset);
+                delivered.on_acknowledged(*partition, *offset);
             }
         }
         batch
@@ -253,7 +253,7 @@ impl ConsumerTask {
             }
             ServerMessage::Denied(error) => return Err(self.report_denial(error)),
             ServerMessage::Alive => self.dialer.on_progress(),
-            // The rejection is temporary, so the connection is ended. The task reconnects after a pause and sends the
+            // The rejection is temporary, so the connection is ended. The task reconnects after a backoff and sends the
             // acknowledgements again.
             ServerMessage::AckRejected(error) if error.code.is_retryable() => {
                 return Err(format!("the broker could not store an acknowledgement: {error}"));
@@ -263,7 +263,7 @@ impl ConsumerTask {
                 self.report_rejection(error);
             }
             ServerMessage::SubscriptionRejected(error) if error.code.is_retryable() => {
-                return Err(format!("the broker refused the subscription: {error}"));
+                return Err(format!("the broker rejected the subscription: {error}"));
             }
             ServerMessage::SubscriptionRejected(error) => {
                 self.pending_subscribes -= 1;
@@ -285,7 +285,7 @@ impl ConsumerTask {
 
     pub(super) fn accept_record(&mut self, message: Message) {
         let is_new = match &mut self.progress {
-            DeliveryProgress::Persistent(seen) => seen.mark_delivered(&message),
+            DeliveryProgress::Persistent(delivered) => delivered.mark_delivered(&message),
             DeliveryProgress::Live(live) => live.mark_pushed(&message),
         };
         if is_new {

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
-use super::{AuthKey, CaSource, KeySource, Login};
+use super::{CaSource, KeyOrToken, KeySource, Login};
 
 /// With this value of `--ca`, the client trusts the certificate authorities of the operating system.
 const SYSTEM: &str = "system";
@@ -14,13 +14,13 @@ const SYSTEM: &str = "system";
 pub struct LoginArgs {
     /// The key for brokers that require one; `aklight keys` makes keys
     #[arg(id = "login_key", long = "key", env = "AKLIGHT_KEY", hide_env_values = true, value_name = "ID.SECRET",
-          value_parser = key, help_heading = "Login")]
-    key: Option<AuthKey>,
+          value_parser = parse_key, help_heading = "Login")]
+    key: Option<KeyOrToken>,
     /// A file that holds the key; it is read again for each connection, and takes precedence over --key
-    #[arg(long, env = "AKLIGHT_KEY_FILE", value_name = "FILE", value_parser = path, help_heading = "Login")]
+    #[arg(long, env = "AKLIGHT_KEY_FILE", value_name = "FILE", value_parser = parse_path, help_heading = "Login")]
     key_file: Option<PathBuf>,
     /// Use TLS, and trust the certificate authorities in this PEM file, or those of the operating system
-    #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = path, help_heading = "Login")]
+    #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = parse_path, help_heading = "Login")]
     ca: Option<PathBuf>,
     /// Send the key without TLS even to another host; everybody on the network can then read it
     #[arg(long, alias = "plain-key", env = "AKLIGHT_ALLOW_PLAINTEXT_AUTH",
@@ -31,12 +31,12 @@ pub struct LoginArgs {
 /// Parses `--key`. It accepts any text, because clap would print a rejected key in its error message. The key is
 /// checked when it is used.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn key(text: &str) -> Result<AuthKey, Infallible> {
-    Ok(AuthKey(text.trim().to_owned()))
+fn parse_key(text: &str) -> Result<KeyOrToken, Infallible> {
+    Ok(KeyOrToken(text.trim().to_owned()))
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn path(text: &str) -> Result<PathBuf, Infallible> {
+fn parse_path(text: &str) -> Result<PathBuf, Infallible> {
     Ok(PathBuf::from(text))
 }
 
@@ -46,12 +46,12 @@ impl LoginArgs {
     pub fn login(&self) -> Login {
         let non_empty =
             |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
-        let typed = self.key.clone().filter(|key| !key.0.is_empty()).map(KeySource::Given);
+        let inline_key = self.key.clone().filter(|key| !key.0.is_empty()).map(KeySource::Given);
         let ca_source = non_empty(&self.ca).map(|path| match path == Path::new(SYSTEM) {
             true => CaSource::System,
             false => CaSource::File(path),
         });
-        let key = non_empty(&self.key_file).map(KeySource::File).or(typed);
+        let key = non_empty(&self.key_file).map(KeySource::File).or(inline_key);
         Login { key, ca_source, allows_plaintext_auth: self.allow_plaintext_auth }
     }
 }
@@ -64,7 +64,7 @@ mod tests {
     fn an_empty_setting_is_absent() {
         let (key_file, ca) = (Some(PathBuf::new()), Some(PathBuf::new()));
         let args = LoginArgs {
-            key: Some(AuthKey(String::new())),
+            key: Some(KeyOrToken(String::new())),
             key_file,
             ca,
             allow_plaintext_auth: false,

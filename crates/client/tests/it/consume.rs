@@ -20,12 +20,12 @@ fn pattern(text: &str) -> Pattern {
 }
 
 /// Returns the next record. Skips other events, but fails if the broker rejects something.
-async fn message(subscription: &mut Consumer) -> Message {
+async fn next_message(consumer: &mut Consumer) -> Message {
     let wait = async {
         loop {
-            match subscription.next().await.expect("the task runs") {
+            match consumer.next().await.expect("the task runs") {
                 ConsumerEvent::Message(message) => return message,
-                ConsumerEvent::Rejected(error) => panic!("refused: {error}"),
+                ConsumerEvent::Rejected(error) => panic!("rejected: {error}"),
                 _ => {}
             }
         }
@@ -33,19 +33,19 @@ async fn message(subscription: &mut Consumer) -> Message {
     timeout(Duration::from_secs(10), wait).await.expect("a record in time")
 }
 
-async fn payloads(subscription: &mut Consumer, count: usize) -> Vec<String> {
+async fn next_payloads(consumer: &mut Consumer, count: usize) -> Vec<String> {
     let mut payloads = Vec::new();
     for _ in 0..count {
-        let message = message(subscription).await;
+        let message = next_message(consumer).await;
         payloads.push(String::from_utf8(message.payload.to_vec()).expect("text"));
     }
     payloads
 }
 
-async fn connected(subscription: &mut Consumer) -> (String, Vec<(PartitionId, Offset)>) {
+async fn wait_connected(consumer: &mut Consumer) -> (String, Vec<(PartitionId, Offset)>) {
     let wait = async {
         loop {
-            let event = subscription.next().await.expect("the task runs");
+            let event = consumer.next().await.expect("the task runs");
             if let ConsumerEvent::Connected { broker, positions } = event {
                 return (broker, positions);
             }
@@ -102,9 +102,9 @@ async fn a_rejection_leaves_the_connection_usable() {
 
 #[tokio::test]
 async fn without_a_broker_the_error_suggests_a_remedy() {
-    let gone = FakeBroker::start(vec![]);
-    let name = gone.name();
-    gone.stop();
+    let stopped = FakeBroker::start(vec![]);
+    let name = stopped.name();
+    stopped.stop();
     let error = Client::connect(config(std::slice::from_ref(&name))).await.expect_err("no broker");
     assert_eq!(
         error.to_string(),
@@ -118,9 +118,10 @@ async fn without_a_broker_the_error_suggests_a_remedy() {
 }
 
 #[tokio::test]
-async fn a_silent_broker_times_out() {
-    let silent = FakeBroker::start(vec![FaultPlan { silent: true, ..FaultPlan::default() }]);
-    let mut config = config(&[silent.name()]);
+async fn an_unresponsive_broker_times_out() {
+    let unresponsive =
+        FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
+    let mut config = config(&[unresponsive.name()]);
     config.handshake_timeout = Duration::from_millis(80);
     let error = Client::connect(config).await.expect_err("silent");
     assert!(error.to_string().contains("did not respond within 80ms"), "{error}");
@@ -144,17 +145,17 @@ async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
         for (n, handle) in handles.into_iter().enumerate() {
             let result = timeout(Duration::from_secs(20), handle.wait()).await;
             let stored = result.expect("in time").expect("stored");
-            let at = usize::try_from(stored.offset.0).expect("small");
-            let record = broker.lock().partitions[stored.partition.0 as usize][at].clone();
+            let index = usize::try_from(stored.offset.0).expect("small");
+            let record = broker.lock().partitions[stored.partition.0 as usize][index].clone();
             assert_eq!(record.payload, (n + 1).to_string().as_bytes());
         }
-        let inner = broker.lock();
-        let total: usize = inner.partitions.iter().map(Vec::len).sum();
+        let state = broker.lock();
+        let total: usize = state.partitions.iter().map(Vec::len).sum();
         assert_eq!(total as u64, SEQUENCE_WINDOW + 1000);
-        for partition in &inner.partitions {
+        for partition in &state.partitions {
             assert!(partition.is_sorted_by_key(|record| record.sequence));
         }
-        assert!(inner.connections >= 6, "{}", inner.connections);
+        assert!(state.connections >= 6, "{}", state.connections);
     }
 }
 
@@ -180,12 +181,12 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
     let broker = FakeBroker::start(vec![]);
     let open = || Consumer::open(config(&[broker.name()]), true, vec![pattern("metrics/#")]);
     let mut first = open();
-    connected(&mut first).await;
+    wait_connected(&mut first).await;
     for n in 0..10 {
         broker.append("metrics/a", &format!("r{n}"), 0);
-        broker.append("other", "not for us", 0);
+        broker.append("other", "unmatched", 0);
     }
-    assert_eq!(payloads(&mut first, 5).await, ["r0", "r1", "r2", "r3", "r4"]);
+    assert_eq!(next_payloads(&mut first, 5).await, ["r0", "r1", "r2", "r3", "r4"]);
     let topic = Topic::new("metrics/a").expect("a topic");
     first.ack(&topic, Offset(4), PartitionId(0));
     first.ack(&topic, Offset(8), PartitionId(0));
@@ -198,62 +199,62 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
     assert_eq!(broker.lock().positions["client1"][&0], 11);
     assert_eq!(broker.lock().lines.last().map(String::as_str), Some("QUIT"));
     let mut second = open();
-    let (_, positions) = connected(&mut second).await;
+    let (_, positions) = wait_connected(&mut second).await;
     assert_eq!(positions[0], (PartitionId(0), Offset(11)));
-    assert_eq!(payloads(&mut second, 4).await, ["r6", "r7", "r8", "r9"]);
+    assert_eq!(next_payloads(&mut second, 4).await, ["r6", "r7", "r8", "r9"]);
 }
 
 #[tokio::test]
 async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
     let broker = FakeBroker::start(vec![FaultPlan { chunk: Some(5), ..FaultPlan::default() }]);
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
-    let mut subscription = Consumer::open(config(&[broker.name()]), true, patterns);
-    connected(&mut subscription).await;
+    let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
+    wait_connected(&mut consumer).await;
     let topic = Topic::new("metrics/a").expect("a topic");
-    let mut expect = Vec::new();
-    let mut got = Vec::new();
+    let mut expected = Vec::new();
+    let mut actual = Vec::new();
     for round in 0..6 {
-        until("it is back", || broker.lock().connections as u64 > round).await;
+        until("the consumer reconnects", || broker.lock().connections as u64 > round).await;
         for n in 0..20 {
             let payload = format!("{round}.{n}");
             broker.append(if n % 2 == 0 { "metrics/a" } else { "metrics/b" }, &payload, n % 2);
-            expect.push(payload);
+            expected.push(payload);
         }
         broker.disconnect_all(false);
-        got.extend(payloads(&mut subscription, 20).await);
+        actual.extend(next_payloads(&mut consumer, 20).await);
         // The subscription must not deliver a record twice after a reconnection, even if the record was not
         // acknowledged. To test this, most records stay unacknowledged. Every other round acknowledges only its first
         // record in partition 0.
         if round % 2 == 1 {
-            subscription.ack(&topic, Offset(10 * round), PartitionId(0));
+            consumer.ack(&topic, Offset(10 * round), PartitionId(0));
         }
     }
     broker.append("metrics/a", "last", 0);
-    assert_eq!(payloads(&mut subscription, 1).await, ["last"], "no record comes twice");
-    got.sort_unstable();
-    expect.sort_unstable();
-    assert_eq!(got, expect);
+    assert_eq!(next_payloads(&mut consumer, 1).await, ["last"], "no duplicates");
+    actual.sort_unstable();
+    expected.sort_unstable();
+    assert_eq!(actual, expected);
     assert!(broker.lock().connections >= 6);
 }
 
 #[tokio::test]
 async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anything_else() {
     let broker = FakeBroker::start(vec![FaultPlan { lose_ack: true, ..FaultPlan::default() }]);
-    let mut subscription = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
-    connected(&mut subscription).await;
+    let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    wait_connected(&mut consumer).await;
     broker.append("a", "0", 0);
     broker.append("a", "1", 0);
-    let first = message(&mut subscription).await;
-    assert_eq!(message(&mut subscription).await.offset, Offset(1));
-    subscription.ack(&first.topic, first.offset, first.partition);
-    connected(&mut subscription).await;
+    let first = next_message(&mut consumer).await;
+    assert_eq!(next_message(&mut consumer).await.offset, Offset(1));
+    consumer.ack(&first.topic, first.offset, first.partition);
+    wait_connected(&mut consumer).await;
     broker.append("a", "2", 0);
     // The broker sends record "1" again, because it is not acknowledged. The subscription drops it,
     // because the caller already has it.
-    assert_eq!(payloads(&mut subscription, 1).await, ["2"]);
-    assert_eq!(subscription.acknowledged().get(&PartitionId(0)), Some(&Offset(0)));
-    let inner = broker.lock();
-    let position_of = |start: &str| inner.lines.iter().rposition(|line| line.starts_with(start));
+    assert_eq!(next_payloads(&mut consumer, 1).await, ["2"]);
+    assert_eq!(consumer.acknowledged().get(&PartitionId(0)), Some(&Offset(0)));
+    let state = broker.lock();
+    let position_of = |start: &str| state.lines.iter().rposition(|line| line.starts_with(start));
     assert!(
         position_of("REGISTER_CONSUMER") < position_of("ACK|a|0|0")
             && position_of("ACK|a|0|0") < position_of("SUBSCRIBE")
@@ -265,54 +266,54 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
     let broker = FakeBroker::start(vec![]);
     broker.lock().positions.insert("client1".to_owned(), [(0, 0), (1, 0)].into());
     broker.append("b", "older", 0);
-    broker.append("a", "ran ahead", 0);
+    broker.append("a", "early", 0);
     let patterns = vec![pattern("a"), pattern("b")];
-    let mut subscription = Consumer::open(config(&[broker.name()]), true, patterns);
-    let first = message(&mut subscription).await;
-    assert_eq!(&*first.payload, b"ran ahead", "the patterns are subscribed in order");
-    subscription.ack(&first.topic, first.offset, first.partition);
+    let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
+    let first = next_message(&mut consumer).await;
+    assert_eq!(&*first.payload, b"early", "the patterns are subscribed in order");
+    consumer.ack(&first.topic, first.offset, first.partition);
     // Wait until the fake broker has received the subscription to `b`. Otherwise it would send the
     // record "later" before the record "older".
     until("b is subscribed", || broker.lock().lines.iter().any(|it| it == "SUBSCRIBE|b")).await;
     broker.append("a", "later", 0);
-    assert_eq!(payloads(&mut subscription, 1).await, ["older"]);
-    let last = message(&mut subscription).await;
+    assert_eq!(next_payloads(&mut consumer, 1).await, ["older"]);
+    let last = next_message(&mut consumer).await;
     assert_eq!(&*last.payload, b"later");
-    subscription.ack(&last.topic, last.offset, last.partition);
-    assert!(subscription.close().await);
-    let inner = broker.lock();
-    let acks: Vec<&String> = inner.lines.iter().filter(|l| l.starts_with("ACK")).collect();
+    consumer.ack(&last.topic, last.offset, last.partition);
+    assert!(consumer.close().await);
+    let state = broker.lock();
+    let acks: Vec<&String> = state.lines.iter().filter(|l| l.starts_with("ACK")).collect();
     assert_eq!(acks, ["ACK|a|2|0"]);
 }
 
 #[tokio::test]
 async fn a_live_subscription_fetches_what_it_missed() {
     let broker = FakeBroker::start(vec![]);
-    broker.append("metrics/a", "before its time", 0);
+    broker.append("metrics/a", "before subscribing", 0);
     let mut live = Consumer::open(config(&[broker.name()]), false, vec![pattern("metrics/#")]);
-    connected(&mut live).await;
+    wait_connected(&mut live).await;
     broker.append("metrics/a", "pushed", 0);
-    assert_eq!(payloads(&mut live, 1).await, ["pushed"]);
+    assert_eq!(next_payloads(&mut live, 1).await, ["pushed"]);
     broker.disconnect_all(true);
     // While the client is disconnected, the test stores more records than one FETCH returns, in both partitions. This
     // forces the client to fetch several times to catch up.
     for n in 0..700 {
         broker.append("metrics/a", &format!("gap {n}"), 0);
-        broker.append("other", "not for us", 1);
+        broker.append("other", "unmatched", 1);
     }
     broker.append("metrics/b", "in the other partition", 1);
     broker.lock().closed = false;
-    let missed = payloads(&mut live, 701).await;
-    let expect: Vec<String> = (0..700).map(|n| format!("gap {n}")).collect();
-    assert_eq!(missed[..700], expect);
+    let missed = next_payloads(&mut live, 701).await;
+    let expected: Vec<String> = (0..700).map(|n| format!("gap {n}")).collect();
+    assert_eq!(missed[..700], expected);
     assert_eq!(missed[700], "in the other partition");
     broker.append("metrics/a", "pushed again", 0);
-    assert_eq!(payloads(&mut live, 1).await, ["pushed again"]);
+    assert_eq!(next_payloads(&mut live, 1).await, ["pushed again"]);
     // After reconnecting, the client fetches the missed records before it sends SUBSCRIBE. It then fetches again, to
     // get any records that were stored between the first fetch and the SUBSCRIBE.
     until("a FETCH after the second SUBSCRIBE", || {
-        let inner = broker.lock();
-        let mut kinds = inner.lines.iter().filter_map(|line| line.split('|').next());
+        let state = broker.lock();
+        let mut kinds = state.lines.iter().filter_map(|line| line.split('|').next());
         kinds.find(|kind| *kind == "SUBSCRIBE").expect("the first");
         let before = kinds.by_ref().take_while(|kind| *kind != "SUBSCRIBE");
         before.filter(|kind| *kind == "FETCH").count() >= 4 && kinds.any(|kind| kind == "FETCH")
@@ -325,7 +326,7 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
     let mut live = Consumer::open(config(&[broker.name()]), false, patterns);
-    connected(&mut live).await;
+    wait_connected(&mut live).await;
     const RECORDS: usize = 4000;
     let writer = {
         let broker = std::sync::Arc::clone(&broker);
@@ -343,13 +344,13 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
             }
         })
     };
-    let received = payloads(&mut live, RECORDS).await;
-    let mut got: Vec<usize> = received.iter().map(|it| it.parse().expect("a number")).collect();
+    let received = next_payloads(&mut live, RECORDS).await;
+    let mut actual: Vec<usize> = received.iter().map(|it| it.parse().expect("a number")).collect();
     writer.join().expect("written");
     broker.append("metrics/a", "last", 0);
-    assert_eq!(payloads(&mut live, 1).await, ["last"], "no record comes twice");
-    got.sort_unstable();
-    assert_eq!(got, (0..RECORDS).collect::<Vec<_>>());
+    assert_eq!(next_payloads(&mut live, 1).await, ["last"], "no duplicates");
+    actual.sort_unstable();
+    assert_eq!(actual, (0..RECORDS).collect::<Vec<_>>());
 }
 
 #[tokio::test]
@@ -358,7 +359,7 @@ async fn a_subscription_fails_over_and_reports_it() {
     let second = FakeBroker::start(vec![]);
     let brokers = [first.name(), second.name()];
     let mut live = Consumer::open(config(&brokers), false, vec![Pattern::all()]);
-    assert_eq!(connected(&mut live).await.0, first.name());
+    assert_eq!(wait_connected(&mut live).await.0, first.name());
     first.stop();
     match live.next().await {
         Some(ConsumerEvent::Disconnected { reason, .. }) => {
@@ -366,33 +367,34 @@ async fn a_subscription_fails_over_and_reports_it() {
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(connected(&mut live).await.0, second.name());
+    assert_eq!(wait_connected(&mut live).await.0, second.name());
 }
 
 #[tokio::test]
 async fn a_rejected_ack_is_reported_and_is_not_durable() {
     let broker = FakeBroker::start(vec![]);
-    let mut subscription = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
-    connected(&mut subscription).await;
-    subscription.ack(&Topic::new("a").expect("a topic"), Offset(1), PartitionId(99));
-    match timeout(Duration::from_secs(10), subscription.next()).await.expect("in time") {
+    let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    wait_connected(&mut consumer).await;
+    consumer.ack(&Topic::new("a").expect("a topic"), Offset(1), PartitionId(99));
+    match timeout(Duration::from_secs(10), consumer.next()).await.expect("in time") {
         Some(ConsumerEvent::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
         other => panic!("{other:?}"),
     }
-    assert!(subscription.acknowledged().is_empty());
-    broker.append("a", "on it goes", 0);
-    assert_eq!(payloads(&mut subscription, 1).await, ["on it goes"]);
+    assert!(consumer.acknowledged().is_empty());
+    broker.append("a", "after the rejection", 0);
+    assert_eq!(next_payloads(&mut consumer, 1).await, ["after the rejection"]);
 }
 
 #[tokio::test]
-async fn a_silent_broker_is_detected_on_an_idle_connection() {
+async fn an_idle_connection_is_kept_while_health_checks_succeed() {
     let broker = FakeBroker::start(vec![]);
-    let silent = FakeBroker::start(vec![FaultPlan { silent: true, ..FaultPlan::default() }]);
-    let mut config = config(&[silent.name(), broker.name()]);
+    let unresponsive =
+        FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
+    let mut config = config(&[unresponsive.name(), broker.name()]);
     config.handshake_timeout = Duration::from_millis(60);
     config.request_timeout = Duration::from_millis(60);
     let mut live = Consumer::open(config, false, vec![Pattern::all()]);
-    assert_eq!(connected(&mut live).await.0, broker.name());
+    assert_eq!(wait_connected(&mut live).await.0, broker.name());
     // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
     // client must keep the connection and not subscribe again.
     until("a health check on an idle connection", || {
@@ -400,32 +402,32 @@ async fn a_silent_broker_is_detected_on_an_idle_connection() {
     })
     .await;
     assert_eq!(broker.lock().lines.iter().filter(|l| l.starts_with("SUBSCRIBE")).count(), 1);
-    broker.append("a", "still there", 0);
-    assert_eq!(payloads(&mut live, 1).await, ["still there"]);
+    broker.append("a", "after idling", 0);
+    assert_eq!(next_payloads(&mut live, 1).await, ["after idling"]);
 }
 
 #[tokio::test]
-async fn a_subscription_leaves_a_partitioned_broker() {
+async fn a_consumer_fails_over_from_a_partitioned_broker() {
     for persistent in [false, true] {
         let first = FakeBroker::start(vec![]);
         let second = FakeBroker::start(vec![]);
         let mut config = config(&[first.name(), second.name()]);
         config.request_timeout = Duration::from_millis(60);
         let mut live = Consumer::open(config, persistent, vec![Pattern::all()]);
-        assert_eq!(connected(&mut live).await.0, first.name());
-        first.lock().cut_off = true;
-        assert_eq!(connected(&mut live).await.0, second.name());
-        second.append("a", "it goes on here", 0);
-        assert_eq!(payloads(&mut live, 1).await, ["it goes on here"]);
+        assert_eq!(wait_connected(&mut live).await.0, first.name());
+        first.lock().isolated = true;
+        assert_eq!(wait_connected(&mut live).await.0, second.name());
+        second.append("a", "after failover", 0);
+        assert_eq!(next_payloads(&mut live, 1).await, ["after failover"]);
     }
 }
 
 #[tokio::test]
-async fn a_registration_without_a_leader_is_tried_elsewhere() {
-    let cut_off = FakeBroker::start(vec![]);
-    cut_off.lock().cut_off = true;
+async fn a_registration_without_a_leader_fails_over() {
+    let partitioned = FakeBroker::start(vec![]);
+    partitioned.lock().isolated = true;
     let other = FakeBroker::start(vec![]);
-    let brokers = [cut_off.name(), other.name()];
+    let brokers = [partitioned.name(), other.name()];
     let mut live = Consumer::open(config(&brokers), true, vec![Pattern::all()]);
     match live.next().await {
         Some(ConsumerEvent::Disconnected { reason, .. }) => {
@@ -433,24 +435,24 @@ async fn a_registration_without_a_leader_is_tried_elsewhere() {
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(connected(&mut live).await.0, other.name());
+    assert_eq!(wait_connected(&mut live).await.0, other.name());
 }
 
 #[tokio::test]
 async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
-    let mut subscription = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
-    connected(&mut subscription).await;
+    let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    wait_connected(&mut consumer).await;
     let payload = "x".repeat(2_000);
     for n in 0..300 {
         broker.append("a", &format!("{n} {payload}"), 0);
     }
-    let first = message(&mut subscription).await;
+    let first = next_message(&mut consumer).await;
     assert_eq!(first.offset, Offset(0));
     // The queue of events is full and the caller does not read it. The acknowledgement must still
     // reach the broker.
-    subscription.ack(&first.topic, first.offset, first.partition);
+    consumer.ack(&first.topic, first.offset, first.partition);
     until("the ack arrives", || broker.lock().positions["client1"].get(&0) == Some(&1)).await;
-    let rest = payloads(&mut subscription, 299).await;
+    let rest = next_payloads(&mut consumer, 299).await;
     assert!(rest.iter().enumerate().all(|(n, p)| p.starts_with(&format!("{} ", n + 1))));
 }

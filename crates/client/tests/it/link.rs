@@ -72,15 +72,15 @@ fn send_all(broker: &FakeBroker, link: &mut ProducerLink, count: u64) -> Vec<Pro
 }
 
 fn assert_stored_once_in_order(broker: &FakeBroker, count: u64) {
-    let inner = broker.lock();
-    let mut all = Vec::new();
-    for partition in &inner.partitions {
+    let state = broker.lock();
+    let mut all_sequences = Vec::new();
+    for partition in &state.partitions {
         let sequences: Vec<u64> = partition.iter().map(|record| record.sequence).collect();
         assert!(sequences.is_sorted(), "{sequences:?}");
-        all.extend(sequences);
+        all_sequences.extend(sequences);
     }
-    all.sort_unstable();
-    assert_eq!(all, (1..=count).collect::<Vec<_>>());
+    all_sequences.sort_unstable();
+    assert_eq!(all_sequences, (1..=count).collect::<Vec<_>>());
 }
 
 #[test]
@@ -99,18 +99,23 @@ fn a_dropped_connection_loses_and_duplicates_nothing() {
 }
 
 #[test]
-fn after_a_drop_the_same_sequences_come_again_in_order() {
+fn unacked_sequences_are_resent_in_order_after_a_disconnect() {
     let faults = FaultPlan { drop_after: Some(3), drop_last_reply: true, ..FaultPlan::default() };
     let broker = FakeBroker::start(vec![faults]);
     let mut link = link(&[broker.name()]);
     let events = send_all(&broker, &mut link, 10);
-    let again: Vec<u64> =
-        broker.lock().seen.iter().filter(|(conn, _)| *conn == 2).map(|(_, s)| *s).collect();
+    let resent: Vec<u64> = broker
+        .lock()
+        .received_sequences
+        .iter()
+        .filter(|(conn, _)| *conn == 2)
+        .map(|(_, s)| *s)
+        .collect();
     // The third record was stored but not acknowledged, so the client normally resends from that record on. Resending
     // may start earlier if the connection was reset, because a reset discards replies that were not read yet.
-    let first = again.first().copied().expect("something came again");
-    assert!(first <= 3, "{again:?}");
-    assert_eq!(again, (first..=10).collect::<Vec<_>>());
+    let first = resent.first().copied().expect("a record was resent");
+    assert!(first <= 3, "{resent:?}");
+    assert_eq!(resent, (first..=10).collect::<Vec<_>>());
     let connections = |e: &&ProducerEvent| matches!(e, ProducerEvent::Connected { .. });
     assert_eq!(events.iter().filter(connections).count(), 2);
     assert_stored_once_in_order(&broker, 10);
@@ -127,7 +132,7 @@ fn a_partial_reply_is_discarded_with_its_connection() {
 }
 
 #[test]
-fn lines_may_be_cut_at_any_byte() {
+fn replies_may_be_split_at_any_byte() {
     for chunk in 1..8 {
         let faults = FaultPlan { chunk: Some(chunk), ..FaultPlan::default() };
         let broker = FakeBroker::start(vec![faults]);
@@ -165,8 +170,8 @@ fn an_invalid_record_is_rejected_locally() {
         link.unacked() == 0 && !stored(events).is_empty()
     });
     assert_eq!(rejected(&events), [(1, ErrorCode::BadTopic), (2, ErrorCode::TooLarge)]);
-    let inner = broker.lock();
-    let record = inner.partitions.iter().flatten().next().expect("the third");
+    let state = broker.lock();
+    let record = state.partitions.iter().flatten().next().expect("the third");
     assert_eq!(
         (record.key.as_slice(), record.payload.as_slice()),
         (&b"k|\n"[..], &b"y\r\n|\\"[..])
@@ -174,7 +179,7 @@ fn an_invalid_record_is_rejected_locally() {
 }
 
 #[test]
-fn the_second_broker_is_found_when_the_first_is_gone() {
+fn the_link_fails_over_when_a_broker_stops() {
     let first = FakeBroker::start(vec![]);
     let second = FakeBroker::start(vec![]);
     let mut link = link(&[first.name(), second.name()]);
@@ -192,15 +197,15 @@ fn the_second_broker_is_found_when_the_first_is_gone() {
         })
         .collect();
     assert_eq!(brokers, [first.name(), second.name()]);
-    assert_eq!(second.lock().seen, [(1, 2)], "only what was unacknowledged");
+    assert_eq!(second.lock().received_sequences, [(1, 2)], "only what was unacknowledged");
 }
 
 #[test]
-fn a_silent_broker_is_left_after_the_request_timeout() {
-    let silent =
-        FakeBroker::start(vec![FaultPlan { silent_for_records: true, ..FaultPlan::default() }]);
+fn the_link_fails_over_after_the_request_timeout() {
+    let unresponsive =
+        FakeBroker::start(vec![FaultPlan { ignores_records: true, ..FaultPlan::default() }]);
     let other = FakeBroker::start(vec![]);
-    let mut config = config(&[silent.name(), other.name()]);
+    let mut config = config(&[unresponsive.name(), other.name()]);
     config.request_timeout = Duration::from_millis(80);
     let clock = SystemClock::shared();
     let mut link = ProducerLink::new(config, 1, clock);
@@ -211,20 +216,21 @@ fn a_silent_broker_is_left_after_the_request_timeout() {
     assert!(started.elapsed() >= Duration::from_millis(80));
     let timed_out = |event: &ProducerEvent| matches!(event, ProducerEvent::Disconnected { reason, .. } if reason.contains("did not respond"));
     assert!(events.iter().any(timed_out), "{events:?}");
-    assert_eq!(other.lock().seen.len(), 1);
+    assert_eq!(other.lock().received_sequences.len(), 1);
 }
 
 #[test]
-fn a_silent_broker_is_left_after_the_handshake_timeout() {
-    let silent = FakeBroker::start(vec![FaultPlan { silent: true, ..FaultPlan::default() }]);
+fn the_link_fails_over_after_the_handshake_timeout() {
+    let unresponsive =
+        FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
     let other = FakeBroker::start(vec![]);
-    let mut config = config(&[silent.name(), other.name()]);
+    let mut config = config(&[unresponsive.name(), other.name()]);
     config.handshake_timeout = Duration::from_millis(80);
     config.request_timeout = Duration::from_secs(3600);
     let mut link = ProducerLink::new(config, 1, SystemClock::shared());
     link.send("a", b"", b"1").expect("capacity");
     drive_until(&mut link, &mut Vec::new(), |_, link| link.unacked() == 0);
-    assert_eq!(other.lock().seen.len(), 1);
+    assert_eq!(other.lock().received_sequences.len(), 1);
 }
 
 /// Calls `drive`, and advances the clock of the link, until a condition holds.
@@ -246,30 +252,32 @@ fn advance_until(
 }
 
 #[test]
-fn a_leaderless_broker_is_retried_and_then_left() {
-    let cut_off = FakeBroker::start(vec![FaultPlan { leaderless: true, ..FaultPlan::default() }]);
+fn a_leaderless_broker_is_retried_before_failover() {
+    let partitioned =
+        FakeBroker::start(vec![FaultPlan { leaderless: true, ..FaultPlan::default() }]);
     let other = FakeBroker::start(vec![]);
     let clock = ManualClock::at(0);
-    let config = config(&[cut_off.name(), other.name()]);
+    let config = config(&[partitioned.name(), other.name()]);
     let mut link = ProducerLink::new(config, 1, clock.clone());
     for _ in 0..20 {
         link.send("a", b"", b"x").expect("capacity");
     }
     let events = advance_until(&mut link, &clock, |link| link.unacked() == 0);
-    let lost = events.iter().find_map(|event| match event {
+    let reason = events.iter().find_map(|event| match event {
         ProducerEvent::Disconnected { reason, .. } => Some(reason.clone()),
         _ => None,
     });
-    let lost = lost.expect("it was left");
-    assert!(lost.contains("unavailable: no leader"), "{lost}");
-    let first = cut_off.lock().seen.iter().filter(|(_, sequence)| *sequence == 1).count();
+    let reason = reason.expect("a disconnect");
+    assert!(reason.contains("unavailable: no leader"), "{reason}");
+    let first =
+        partitioned.lock().received_sequences.iter().filter(|(_, sequence)| *sequence == 1).count();
     assert!(first > 5, "retried meanwhile, {first} times");
     assert!(clock.monotonic_ms() >= 3000, "an election has enough time");
     assert_stored_once_in_order(&other, 20);
 }
 
 /// Returns the lines that are logged while `f` runs in this thread, without their times.
-fn logged(f: impl FnOnce()) -> Vec<String> {
+fn capture_logs(f: impl FnOnce()) -> Vec<String> {
     #[derive(Clone, Default)]
     struct LogBuffer(std::sync::Arc<std::sync::Mutex<Vec<u8>>>);
     impl std::io::Write for LogBuffer {
@@ -301,12 +309,12 @@ fn logged(f: impl FnOnce()) -> Vec<String> {
 }
 
 #[test]
-fn a_change_an_outage_and_its_end_are_one_line_each() {
+fn failover_outage_and_recovery_log_one_line_each() {
     let mut brokers: Vec<_> = (0..3).map(|_| FakeBroker::start(vec![])).collect();
     let names: Vec<_> = brokers.iter().map(FakeBroker::name).collect();
     let clock = ManualClock::at(0);
     let mut link = ProducerLink::new(config(&names), 1, clock.clone());
-    let lines = logged(|| {
+    let lines = capture_logs(|| {
         let send = |link: &mut ProducerLink| {
             link.send("a", b"", b"x").expect("capacity");
             advance_until(link, &clock, |link| link.unacked() == 0);
@@ -316,13 +324,13 @@ fn a_change_an_outage_and_its_end_are_one_line_each() {
         send(&mut link);
         send(&mut link);
         for broker in &brokers {
-            broker.lock().cut_off = true;
+            broker.lock().isolated = true;
         }
         brokers[2].stop();
         link.send("a", b"", b"x").expect("capacity");
         let until_ms = clock.monotonic_ms() + 60_000;
         advance_until(&mut link, &clock, |_| clock.monotonic_ms() > until_ms);
-        brokers[1].lock().cut_off = false;
+        brokers[1].lock().isolated = false;
         send(&mut link);
     });
     brokers.clear();
@@ -359,7 +367,7 @@ fn unacked_records_never_exceed_the_window() {
 }
 
 #[test]
-fn a_full_window_drains_through_a_broker_that_keeps_hanging_up() {
+fn a_full_window_drains_despite_repeated_disconnects() {
     let faults = |n: usize| FaultPlan { drop_after: Some(n * 300), ..FaultPlan::default() };
     let broker = FakeBroker::start((1..6).map(faults).collect());
     let mut link = link(&[broker.name()]);
@@ -378,12 +386,12 @@ fn spooled_records_go_first_and_keep_their_sequences() {
     let mut events = Vec::new();
     drive_until(&mut link, &mut events, |_, link| link.unacked() == 0);
     assert_eq!(stored(&events).into_keys().collect::<Vec<_>>(), [5, 7, 8]);
-    assert_eq!(broker.lock().seen, [(1, 5), (1, 7), (1, 8)]);
+    assert_eq!(broker.lock().received_sequences, [(1, 5), (1, 7), (1, 8)]);
     assert_eq!(link.next_sequence(), 9);
 }
 
 #[test]
-fn attempts_wait_longer_and_longer_by_the_clock_that_was_passed_in() {
+fn reconnect_backoff_grows_and_uses_the_injected_clock() {
     // The test needs every connection attempt to fail, so it reserves a port on which no server listens.
     let address = aklight_app::ports::reserve(0).expect("a port");
     let clock = ManualClock::at(0);
@@ -392,11 +400,14 @@ fn attempts_wait_longer_and_longer_by_the_clock_that_was_passed_in() {
     let mut link = ProducerLink::new(config, 1, clock.clone());
     let mut waits = Vec::new();
     while waits.len() < 40 {
-        let due_ms = link.next_wake_ms().expect("an idle link has a time to dial");
-        let early = due_ms.saturating_sub(clock.monotonic_ms() + 1);
+        let wake_ms = link.next_wake_ms().expect("an idle link has a time to dial");
+        let early = wake_ms.saturating_sub(clock.monotonic_ms() + 1);
         clock.advance_us(early * 1000);
-        assert!(clock.monotonic_ms() >= due_ms || link.drive().is_empty(), "not before its time");
-        clock.advance_us(due_ms.saturating_sub(clock.monotonic_ms()) * 1000);
+        assert!(
+            clock.monotonic_ms() >= wake_ms || link.drive().is_empty(),
+            "no attempt during the backoff"
+        );
+        clock.advance_us(wake_ms.saturating_sub(clock.monotonic_ms()) * 1000);
         // The test waits in real time, because the manual clock does not control when the kernel
         // reports the rejected connection.
         aklight_testkit::wait_within(Duration::from_secs(10), "refused", || {

@@ -10,7 +10,7 @@ use aklight_client::ClientConfig;
 
 fn config(brokers: &[String]) -> ClientConfig {
     let mut config = ClientConfig::new(brokers.to_vec(), "client1");
-    // The pauses are short enough for a test, and still grow exponentially.
+    // The backoff delays are short enough for a test, and still grow exponentially.
     config.backoff.initial = Duration::from_millis(4);
     config.backoff.max = Duration::from_millis(50);
     config

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 pub enum Severity {
     /// For information only.
     Info,
-    /// Somebody should check the problem.
+    /// Needs attention.
     Warning,
-    /// Somebody should be woken.
+    /// Needs immediate action: pages the on-call engineer.
     Critical,
 }
 

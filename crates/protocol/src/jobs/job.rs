@@ -81,7 +81,7 @@ pub enum RowFormat {
     Table,
     /// CSV. It has a header line, except in a topic.
     Csv,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
     /// A Parquet file.
     Parquet,

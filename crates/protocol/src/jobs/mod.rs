@@ -1,4 +1,4 @@
-//! The records through which `aklight sql`, `aklight job` and the program `aklight-jobs` talk to each other.
+//! The records through which `aklight sql`, `aklight job` and the program `aklight-jobs` communicate.
 //!
 //! | topic | payload | written by |
 //! |---|---|---|
@@ -12,7 +12,8 @@
 //! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and are
 //! ordered. A query is a job without a name. All queries share their topics, so that a query creates no new topic.
 //!
-//! `Journal` in the crate `aklight-client` reads and writes these records. `docs/guides/jobs.md` describes them for users.
+//! `JobJournal` in the crate `aklight-client` reads and writes these records. `docs/guides/jobs.md` describes them for
+//! users.
 
 mod job;
 mod reports;

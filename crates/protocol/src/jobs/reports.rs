@@ -117,7 +117,7 @@ pub struct JobStatus {
     pub ts: u64,
     /// The definition of the job. It is included so that a server that takes over can continue the job.
     pub job: Job,
-    /// Identifies the last command (run, stop or retry) that was carried out for the job, by the offset of its record.
+    /// Identifies the last command (run, stop or retry) that was executed for the job, by the offset of its record.
     #[serde(rename = "order")]
     pub command_offset: u64,
     /// Whether the last command is a retry that is not finished.
@@ -176,8 +176,8 @@ impl JobStatus {
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         // The sums saturate, because the numbers come from a record and may be arbitrarily large.
-        self.stages.iter().fold((0, 0), |(done, all), stage| {
-            (stage.done.saturating_add(done), stage.tasks.saturating_add(all))
+        self.stages.iter().fold((0, 0), |(done, total), stage| {
+            (stage.done.saturating_add(done), stage.tasks.saturating_add(total))
         })
     }
 }
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_run_passes_its_remaining_dead_letters_on() {
+    fn only_runs_with_unretried_dead_letters_are_returned() {
         let text = String::new;
         let dead_letter =
             DeadLetter { command: text(), record: text(), exit_code: None, error: text() };
@@ -254,9 +254,9 @@ mod tests {
             repeats,
             ..Commit::default()
         };
-        let all = [(1, 2, None), (2, 0, None), (3, 1, None), (4, 1, Some(1)), (5, 0, Some(3))];
+        let runs = [(1, 2, None), (2, 0, None), (3, 1, None), (4, 1, Some(1)), (5, 0, Some(3))];
         let remaining =
-            unretried(all.map(|(run, dead, repeats)| commit(run, dead, repeats)).into());
+            unretried(runs.map(|(run, dead, repeats)| commit(run, dead, repeats)).into());
         assert_eq!(remaining, [commit(4, 1, Some(1))]);
     }
 }

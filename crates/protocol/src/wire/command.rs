@@ -20,7 +20,7 @@ use aklight_common::{Offset, PartitionId};
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
 use super::field::{
-    field_count_error, number, printable, put_escaped, put_fields, put_nullable, split_exact,
+    field_count_error, parse_number, printable, put_escaped, put_fields, put_nullable, split_exact,
     split_with_rest,
 };
 use super::headers::{self, NULL};
@@ -82,7 +82,7 @@ pub enum Command<'a> {
     },
     /// Appends a record, unless a record of this producer with the same sequence number was appended before.
     ProduceOnce {
-        /// The producer's own number for the record, from 1.
+        /// The producer's sequence number for the record, from 1.
         sequence: u64,
         /// The topic of the record.
         topic: &'a str,
@@ -102,7 +102,7 @@ pub enum Command<'a> {
         /// The payload; empty if it is null.
         payload: Cow<'a, [u8]>,
     },
-    /// Makes the broker include the headers when it sends records, and to indicate whether a key or
+    /// Makes the broker include the headers when it sends records, and indicate whether a key or
     /// payload is null.
     Headers,
     /// Requests matching records as they arrive.
@@ -158,14 +158,14 @@ pub enum Command<'a> {
         /// The visibility timeout in milliseconds; `None` for that of the queue.
         visibility_timeout_ms: Option<u32>,
     },
-    /// Reports that messages were processed, so that they leave their queue.
+    /// Acknowledges messages, so that they leave their queue.
     Done {
         /// The name of the queue.
         queue: &'a str,
         /// The receipts, at least one.
         receipts: Vec<Receipt>,
     },
-    /// Ends an attempt as failed, so that the message is redelivered.
+    /// Nacks a message, so that it is redelivered.
     Return {
         /// The name of the queue.
         queue: &'a str,
@@ -189,7 +189,7 @@ pub enum Command<'a> {
     Cluster,
     /// Requests a reply after all earlier commands are done.
     Ping {
-        /// The text that the reply repeats.
+        /// The text that the reply echoes.
         token: &'a [u8],
     },
     /// Requests the broker's time.
@@ -204,7 +204,7 @@ pub enum Command<'a> {
 }
 
 impl<'a> Command<'a> {
-    /// Reads a line (without its newline).
+    /// Decodes a line (without its newline).
     ///
     /// # Errors
     /// The code and the text of the error reply.
@@ -235,20 +235,20 @@ impl<'a> Command<'a> {
             }
             b"PRODUCE_WITH" => {
                 let fields = split_with_rest(rest, "PRODUCE_WITH|headers|topic|key|payload")?;
-                produce_with(None, fields)
+                decode_produce_with(None, fields)
             }
             b"PRODUCE_ONCE_WITH" => {
                 const SYNTAX: &str = "PRODUCE_ONCE_WITH|sequence|headers|topic|key|payload";
                 let [sequence, fields @ ..] = split_with_rest::<5>(rest, SYNTAX)?;
-                produce_with(Some(sequence_field(sequence)?), fields)
+                decode_produce_with(Some(sequence_field(sequence)?), fields)
             }
             b"HEADERS" => split_exact(rest, "HEADERS").map(|[]| Self::Headers),
             b"ACK" => {
                 let [topic, offset, partition] = split_exact(rest, "ACK|topic|offset|partition")?;
                 Ok(Self::Ack {
                     topic: topic_field(topic)?,
-                    offset: Offset(number(offset, "an offset")?),
-                    partition: partition_number(partition)?,
+                    offset: Offset(parse_number(offset, "an offset")?),
+                    partition: partition_field(partition)?,
                 })
             }
             b"FETCH" => decode_fetch(rest),
@@ -265,7 +265,7 @@ impl<'a> Command<'a> {
             b"TIME" => split_exact(rest, "TIME").map(|[]| Self::Time),
             b"SINCE" => {
                 let [ms] = split_exact(rest, "SINCE|ms")?;
-                Ok(Self::Since { ms: number(ms, "a time in Unix milliseconds")? })
+                Ok(Self::Since { ms: parse_number(ms, "a time in Unix milliseconds")? })
             }
             b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
             b"AUTH" => split_exact(rest, "AUTH|token").map(|[token]| Self::Auth { token }),
@@ -273,7 +273,7 @@ impl<'a> Command<'a> {
             b"REGISTER_CONSUMER" => decode_register_consumer(rest),
             b"FORGET_CONSUMER" => {
                 let [id] = split_exact(rest, "FORGET_CONSUMER|id")?;
-                Ok(Self::ForgetConsumer { id: client_id(id)? })
+                Ok(Self::ForgetConsumer { id: client_id_field(id)? })
             }
             _ => Err(ErrorCode::BadCommand.with_message(&format!(
                 "no command is called '{}': commands are upper case, as in PING|token",
@@ -284,13 +284,13 @@ impl<'a> Command<'a> {
 }
 
 fn sequence_field(field: &[u8]) -> Result<u64, WireError> {
-    match number(field, "a sequence")? {
+    match parse_number(field, "a sequence")? {
         0 => Err(ErrorCode::BadSequence.with_message("sequences are counted from 1")),
         sequence => Ok(sequence),
     }
 }
 
-fn produce_with<'a>(
+fn decode_produce_with<'a>(
     sequence: Option<u64>,
     [headers, topic, key, payload]: [&'a [u8]; 4],
 ) -> Result<Command<'a>, WireError> {
@@ -307,13 +307,16 @@ fn produce_with<'a>(
 fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     const SYNTAX: &str = "REGISTER_PRODUCER|id or REGISTER_PRODUCER|id|cumulative";
     if let Ok([id]) = split_exact(rest, SYNTAX) {
-        return Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::PerRecord });
+        return Ok(Command::RegisterProducer {
+            id: client_id_field(id)?,
+            mode: ProducerMode::PerRecord,
+        });
     }
     let [id, mode] = split_exact(rest, SYNTAX)?;
     if mode != b"cumulative" {
         return Err(ErrorCode::BadCommand.with_message(&format!("the command is {SYNTAX}")));
     }
-    Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::Cumulative })
+    Ok(Command::RegisterProducer { id: client_id_field(id)?, mode: ProducerMode::Cumulative })
 }
 
 fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
@@ -326,7 +329,7 @@ fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireErro
             return Err(ErrorCode::BadCommand.with_message(text));
         }
     };
-    Ok(Command::RegisterConsumer { id: client_id(id)?, persistent })
+    Ok(Command::RegisterConsumer { id: client_id_field(id)?, persistent })
 }
 
 fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
@@ -334,7 +337,7 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     if let Ok([pattern, offset]) = split_exact(rest, SYNTAX) {
         return Ok(Command::Fetch {
             pattern: pattern_field(pattern)?,
-            offset: Offset(number(offset, "an offset")?),
+            offset: Offset(parse_number(offset, "an offset")?),
             partition: None,
             max: FETCH_RECORDS_DEFAULT,
             wait_ms: 0,
@@ -343,10 +346,10 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     let [pattern, offset, partition, max, wait_ms] = split_exact(rest, SYNTAX)?;
     Ok(Command::Fetch {
         pattern: pattern_field(pattern)?,
-        offset: Offset(number(offset, "an offset")?),
-        partition: if partition == b"*" { None } else { Some(partition_number(partition)?) },
-        max: number(max, "a number of records")?,
-        wait_ms: number(wait_ms, "a wait in milliseconds")?,
+        offset: Offset(parse_number(offset, "an offset")?),
+        partition: if partition == b"*" { None } else { Some(partition_field(partition)?) },
+        max: parse_number(max, "a number of records")?,
+        wait_ms: parse_number(wait_ms, "a wait in milliseconds")?,
     })
 }
 
@@ -381,14 +384,14 @@ fn pattern_field(field: &[u8]) -> Result<&str, WireError> {
     check_pattern(field).map_err(|error| ErrorCode::BadPattern.with_message(&error.to_string()))
 }
 
-fn partition_number(field: &[u8]) -> Result<PartitionId, WireError> {
-    let partition = number(field, "a partition")?;
+fn partition_field(field: &[u8]) -> Result<PartitionId, WireError> {
+    let partition = parse_number(field, "a partition")?;
     u32::try_from(partition).map(PartitionId).map_err(|_| {
         ErrorCode::BadNumber.with_message(&format!("there is no partition {partition}"))
     })
 }
 
-fn client_id(field: &[u8]) -> Result<&str, WireError> {
+fn client_id_field(field: &[u8]) -> Result<&str, WireError> {
     check_client_id(field).map_err(|reason| ErrorCode::BadCommand.with_message(&reason))
 }
 
@@ -428,7 +431,7 @@ fn decode_done(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     let [queue, list] = split_exact(rest, "DONE|queue|receipt,receipt")?;
     let queue = queue_field(queue)?;
     if memchr::memchr_iter(b',', list).count() >= RECEIVE_MAX as usize {
-        let text = format!("a DONE has at most {RECEIVE_MAX} receipts: send several");
+        let text = format!("a DONE must have at most {RECEIVE_MAX} receipts: send several");
         return Err(ErrorCode::TooLarge.with_message(&text));
     }
     let receipts = list.split(|byte| *byte == b',').map(receipt_field).collect::<Result<_, _>>()?;
@@ -490,7 +493,7 @@ fn number_in_range(
     expected: &str,
     range: RangeInclusive<u32>,
 ) -> Result<u32, WireError> {
-    let value = number(field, expected).ok().and_then(|value| u32::try_from(value).ok());
+    let value = parse_number(field, expected).ok().and_then(|value| u32::try_from(value).ok());
     value.filter(|value| range.contains(value)).ok_or_else(|| {
         let (field, min, max) = (printable(field), range.start(), range.end());
         let text = format!("'{field}' is not {expected}: write a whole number from {min} to {max}");
@@ -655,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raw_pipe_in_the_payload_is_taken_and_written_escaped() {
+    fn a_raw_pipe_in_the_payload_is_accepted_and_encoded_escaped() {
         let command = Command::decode(b"PRODUCE|t||a|b|c").expect("decodes");
         let Command::Produce { ref payload, .. } = command else { panic!("{command:?}") };
         assert_eq!(&**payload, b"a|b|c");

@@ -12,39 +12,39 @@ pub struct EscapeError;
 
 /// Appends `raw` to `out`, escaped.
 pub fn escape_into(raw: &[u8], out: &mut Vec<u8>) {
-    if has_none(raw, is_special) {
+    if has_none(raw, needs_escape) {
         // Most fields need no escape, so they are checked once and copied once.
         return out.extend_from_slice(raw);
     }
     let mut rest = raw;
-    while let Some(at) = next_special(rest) {
-        out.extend_from_slice(&rest[..at]);
+    while let Some(index) = find_byte_to_escape(rest) {
+        out.extend_from_slice(&rest[..index]);
         out.push(b'\\');
-        out.push(match rest[at] {
+        out.push(match rest[index] {
             b'\n' => b'n',
             b'\r' => b'r',
             b'|' => b'p',
             _ => b'\\',
         });
-        rest = &rest[at + 1..];
+        rest = &rest[index + 1..];
     }
     out.extend_from_slice(rest);
 }
 
 /// Whether a byte must be escaped.
-const fn is_special(byte: u8) -> bool {
+const fn needs_escape(byte: u8) -> bool {
     // A backslash and a pipe differ in only this bit. With the bit set, one comparison finds both.
     const DIFFERENCE: u8 = b'\\' ^ b'|';
     (byte | DIFFERENCE == b'|') | (byte == b'\n') | (byte == b'\r')
 }
 
-fn next_special(bytes: &[u8]) -> Option<usize> {
+fn find_byte_to_escape(bytes: &[u8]) -> Option<usize> {
     let first = memchr3(b'\\', b'\n', b'|', bytes);
     let bound = first.unwrap_or(bytes.len());
     memchr(b'\r', &bytes[..bound]).or(first)
 }
 
-/// Returns the bytes that an escaped field stands for. They are borrowed if the field holds no escape.
+/// Unescapes a field. The result is borrowed if the field holds no escape.
 ///
 /// # Errors
 /// When a backslash does not begin a valid escape.
@@ -52,21 +52,21 @@ pub fn unescape(field: &[u8]) -> Result<Cow<'_, [u8]>, EscapeError> {
     if has_none(field, |byte| byte == b'\\') {
         return Ok(Cow::Borrowed(field));
     }
-    let mut at = memchr(b'\\', field).unwrap_or(field.len());
+    let mut index = memchr(b'\\', field).unwrap_or(field.len());
     let mut raw = Vec::with_capacity(field.len());
     let mut rest = field;
     loop {
-        raw.extend_from_slice(&rest[..at]);
-        raw.push(match rest.get(at + 1) {
+        raw.extend_from_slice(&rest[..index]);
+        raw.push(match rest.get(index + 1) {
             Some(b'\\') => b'\\',
             Some(b'n') => b'\n',
             Some(b'r') => b'\r',
             Some(b'p') => b'|',
             _ => return Err(EscapeError),
         });
-        rest = &rest[at + 2..];
+        rest = &rest[index + 2..];
         match memchr(b'\\', rest) {
-            Some(next) => at = next,
+            Some(next) => index = next,
             None => {
                 raw.extend_from_slice(rest);
                 return Ok(Cow::Owned(raw));
@@ -79,7 +79,7 @@ pub fn unescape(field: &[u8]) -> Result<Cow<'_, [u8]>, EscapeError> {
 mod tests {
     use super::*;
 
-    fn check(raw: &[u8], escaped: &[u8]) {
+    fn assert_round_trip(raw: &[u8], escaped: &[u8]) {
         let mut out = Vec::new();
         escape_into(raw, &mut out);
         assert_eq!(out, escaped);
@@ -88,11 +88,11 @@ mod tests {
 
     #[test]
     fn four_bytes_are_escaped_and_no_other() {
-        check(b"plain \x00\xff", b"plain \x00\xff");
-        check(b"a|b\nc\rd\\e", b"a\\pb\\nc\\rd\\\\e");
-        check(b"|", b"\\p");
-        check(b"\r\n", b"\\r\\n");
-        check(b"", b"");
+        assert_round_trip(b"plain \x00\xff", b"plain \x00\xff");
+        assert_round_trip(b"a|b\nc\rd\\e", b"a\\pb\\nc\\rd\\\\e");
+        assert_round_trip(b"|", b"\\p");
+        assert_round_trip(b"\r\n", b"\\r\\n");
+        assert_round_trip(b"", b"");
     }
 
     #[test]

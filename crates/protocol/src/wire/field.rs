@@ -4,12 +4,12 @@ use super::error::{ErrorCode, WireError};
 use super::escape::escape_into;
 use super::headers::NULL;
 
-/// Reads a whole number that is written in digits only, without sign or spaces.
-pub(super) fn number(field: &[u8], expected: &str) -> Result<u64, WireError> {
-    let digits = !field.is_empty() && field.iter().all(u8::is_ascii_digit);
+/// Parses an unsigned decimal integer, without sign or spaces.
+pub(super) fn parse_number(field: &[u8], expected: &str) -> Result<u64, WireError> {
+    let is_numeric = !field.is_empty() && field.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(field)
         .ok()
-        .filter(|_| digits)
+        .filter(|_| is_numeric)
         .and_then(|text| text.parse().ok())
         .ok_or_else(|| {
             ErrorCode::BadNumber.with_message(&format!(
@@ -21,19 +21,19 @@ pub(super) fn number(field: &[u8], expected: &str) -> Result<u64, WireError> {
 }
 
 /// The maximum number of decimal digits of a `u64`.
-pub(super) const DIGITS: usize = 20;
+pub(super) const DIGITS_MAX: usize = 20;
 
 /// Returns a buffer with the decimal digits of a number, and the index of the first digit in that
 /// buffer. This is faster than a format string.
-pub(super) fn digits(mut value: u64) -> ([u8; DIGITS], usize) {
-    let mut digits = [0; DIGITS];
-    let mut at = DIGITS;
+pub(super) fn format_digits(mut value: u64) -> ([u8; DIGITS_MAX], usize) {
+    let mut digits = [0; DIGITS_MAX];
+    let mut index = DIGITS_MAX;
     loop {
-        at -= 1;
-        digits[at] = b'0' + (value % 10) as u8;
+        index -= 1;
+        digits[index] = b'0' + (value % 10) as u8;
         value /= 10;
         if value == 0 {
-            return (digits, at);
+            return (digits, index);
         }
     }
 }
@@ -52,9 +52,9 @@ pub(super) fn put_nullable(out: &mut Vec<u8>, raw: &[u8], is_null: bool) {
 /// breaks.
 pub(super) fn printable(field: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 40;
-    let cut = &field[..field.len().min(QUOTED_BYTES_MAX)];
-    let more = if cut.len() < field.len() { "…" } else { "" };
-    format!("{}{more}", cut.escape_ascii())
+    let prefix = &field[..field.len().min(QUOTED_BYTES_MAX)];
+    let ellipsis = if prefix.len() < field.len() { "…" } else { "" };
+    format!("{}{ellipsis}", prefix.escape_ascii())
 }
 
 /// Appends fields, separated by pipes.

@@ -1,6 +1,6 @@
 //! Splits a stream of bytes into lines, and limits the memory that an overlong line takes.
 //!
-//! Bytes may arrive in pieces of any size. A line longer than the limit is reported once, as [`Line::TooLong`], when
+//! Bytes may arrive in chunks of any size. A line longer than the limit is reported once, as [`Line::TooLong`], when
 //! its newline arrives. Its bytes are dropped as they arrive. Invariant: a `LineDecoder` never keeps more than
 //! `line_bytes_max` + 2 bytes of an unfinished line, not counting the bytes that the caller appended last.
 //!
@@ -86,8 +86,8 @@ impl LineDecoder {
     /// Returns the next complete line, or `None` if the buffer holds no complete line.
     pub fn next_line(&mut self) -> Option<Line> {
         loop {
-            let end =
-                memchr(b'\n', &self.pending[self.searched..]).map(|at| self.searched + at + 1);
+            let end = memchr(b'\n', &self.pending[self.searched..])
+                .map(|index| self.searched + index + 1);
             let lines = self.take(end)?;
             match lines.iter().next() {
                 None => {}
@@ -101,7 +101,8 @@ impl LineDecoder {
 
     /// Returns all complete lines.
     pub fn lines(&mut self) -> Lines {
-        let end = memrchr(b'\n', &self.pending[self.searched..]).map(|at| self.searched + at + 1);
+        let end =
+            memrchr(b'\n', &self.pending[self.searched..]).map(|index| self.searched + index + 1);
         let lines = self.take(end).unwrap_or_default();
         // The bytes after the last newline are an unfinished line. `take(None)` drops them if that line is already too
         // long.
@@ -137,41 +138,46 @@ mod tests {
         String::from_utf8(line.to_vec()).expect("text")
     }
 
-    fn check(input: &[u8], max: usize, expect: &[Option<&str>]) {
+    fn assert_lines(input: &[u8], max: usize, expected: &[Option<&str>]) {
         for step in 1..=input.len() {
-            let (mut single, mut whole) = (LineDecoder::new(max), LineDecoder::new(max));
-            let (mut singly, mut at_once) = (Vec::new(), Vec::new());
+            let (mut line_decoder, mut batch_decoder) =
+                (LineDecoder::new(max), LineDecoder::new(max));
+            let (mut by_line, mut by_batch) = (Vec::new(), Vec::new());
             for part in input.chunks(step) {
-                single.buffer().extend_from_slice(part);
-                while let Some(line) = single.next_line() {
-                    singly.push(match line {
+                line_decoder.buffer().extend_from_slice(part);
+                while let Some(line) = line_decoder.next_line() {
+                    by_line.push(match line {
                         Line::Complete(bytes) => Some(text(&bytes)),
                         Line::TooLong => None,
                     });
                 }
-                whole.buffer().extend_from_slice(part);
-                at_once.extend(whole.lines().iter().map(|line| match line {
+                batch_decoder.buffer().extend_from_slice(part);
+                by_batch.extend(batch_decoder.lines().iter().map(|line| match line {
                     Line::Complete(bytes) => Some(text(bytes)),
                     Line::TooLong => None,
                 }));
-                for decoder in [&single, &whole] {
+                for decoder in [&line_decoder, &batch_decoder] {
                     assert!(decoder.pending.len() <= max + 2, "kept {}", decoder.pending.len());
                 }
             }
-            let expect: Vec<_> = expect.iter().map(|l| l.map(str::to_owned)).collect();
-            assert_eq!(singly, expect, "pushed {step} bytes at a time");
-            assert_eq!(at_once, expect, "pushed {step} bytes at a time");
+            let expected: Vec<_> = expected.iter().map(|l| l.map(str::to_owned)).collect();
+            assert_eq!(by_line, expected, "pushed {step} bytes at a time");
+            assert_eq!(by_batch, expected, "pushed {step} bytes at a time");
         }
     }
 
     #[test]
     fn lines_are_decoded_at_any_chunk_size() {
-        check(b"PING|1\r\n\n\r\nQUIT\nrest", 100, &[Some("PING|1"), Some("QUIT")]);
+        assert_lines(b"PING|1\r\n\n\r\nQUIT\nrest", 100, &[Some("PING|1"), Some("QUIT")]);
     }
 
     #[test]
-    fn a_line_over_the_limit_comes_out_once_and_the_next_is_whole() {
-        check(b"12345\n123456\n1234567890\nok\n", 5, &[Some("12345"), None, None, Some("ok")]);
-        check(b"12345\r\n123456\r\n", 5, &[Some("12345"), None]);
+    fn an_overlong_line_is_reported_once_and_the_next_is_intact() {
+        assert_lines(
+            b"12345\n123456\n1234567890\nok\n",
+            5,
+            &[Some("12345"), None, None, Some("ok")],
+        );
+        assert_lines(b"12345\r\n123456\r\n", 5, &[Some("12345"), None]);
     }
 }

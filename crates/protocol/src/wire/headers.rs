@@ -37,12 +37,15 @@ pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
     }
     for (n, header) in field.split(|byte| *byte == b'&').enumerate() {
         if n == HEADERS_MAX {
-            let text = format!("a record has at most {HEADERS_MAX} headers");
+            let text = format!("a record must have at most {HEADERS_MAX} headers");
             return Err(ErrorCode::TooLarge.with_message(&text));
         }
         let equals = memchr::memchr(b'=', header);
         let (name, value) = header.split_at(equals.unwrap_or(header.len()));
-        let (name, value) = (decoded(name)?, decoded(value.get(1..).unwrap_or_default())?);
+        let (name, value) = (
+            percent_decode_strict(name)?,
+            percent_decode_strict(value.get(1..).unwrap_or_default())?,
+        );
         let name = std::str::from_utf8(&name).ok();
         let name = name.filter(|name| !name.is_empty() && name.len() <= HEADER_NAME_BYTES_MAX);
         let name = name.ok_or_else(|| {
@@ -55,11 +58,11 @@ pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
     Ok(attributes)
 }
 
-fn decoded(text: &[u8]) -> Result<Vec<u8>, WireError> {
+fn percent_decode_strict(text: &[u8]) -> Result<Vec<u8>, WireError> {
     let mut escapes = text.split(|byte| *byte == b'%').skip(1);
-    let is_code =
+    let is_hex_pair =
         |rest: &[u8]| rest.get(..2).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
-    if !escapes.all(is_code) {
+    if !escapes.all(is_hex_pair) {
         let text = "in the headers: a percent sign must be followed by two hexadecimal digits; write %25 for a percent sign itself";
         return Err(ErrorCode::BadEscape.with_message(text));
     }

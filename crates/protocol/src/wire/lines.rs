@@ -9,7 +9,7 @@ use aklight_common::record::RecordAttributes;
 use aklight_common::{Offset, PartitionId};
 
 use super::escape::escape_into;
-use super::field::{DIGITS, digits};
+use super::field::{DIGITS_MAX, format_digits};
 use super::reply::put_content;
 
 const MESSAGE: &[u8] = b"MESSAGE|";
@@ -17,7 +17,7 @@ const ACK: &[u8] = b"ACK|";
 
 /// The length of the text `|offset` for the largest possible offset. In the buffer of `PositionText`,
 /// the digits of the offset always end at this index.
-const OFFSET_END: usize = 1 + DIGITS;
+const OFFSET_END: usize = 1 + DIGITS_MAX;
 
 /// The maximum length of `|offset|partition` and the byte after it.
 const POSITION_BYTES: usize = OFFSET_END + 1 + 10 + 1;
@@ -118,7 +118,7 @@ struct PositionText {
 impl PositionText {
     fn new(partition: PartitionId, separator: u8) -> Self {
         let mut text = [b'|'; POSITION_BYTES];
-        let (digits, first) = digits(u64::from(partition.0));
+        let (digits, first) = format_digits(u64::from(partition.0));
         let digits = &digits[first..];
         let end = OFFSET_END + 1 + digits.len();
         text[OFFSET_END + 1..end].copy_from_slice(digits);
@@ -138,23 +138,23 @@ impl PositionText {
 
     /// Adds `step`, which is less than ten, to the record offset, by changing its decimal digits in place.
     fn increment(&mut self, step: u8) {
-        let mut at = OFFSET_END - 1;
-        self.text[at] += step;
-        while self.text[at] > b'9' {
-            self.text[at] -= 10;
-            at -= 1;
-            if at == self.start {
+        let mut index = OFFSET_END - 1;
+        self.text[index] += step;
+        while self.text[index] > b'9' {
+            self.text[index] -= 10;
+            index -= 1;
+            if index == self.start {
                 // The number gets one more digit, as from 99 to 100.
                 self.start -= 1;
                 self.text[self.start] = b'|';
-                self.text[at] = b'0';
+                self.text[index] = b'0';
             }
-            self.text[at] += 1;
+            self.text[index] += 1;
         }
     }
 
     fn reformat(&mut self, offset: Offset) {
-        let (digits, first) = digits(offset.0);
+        let (digits, first) = format_digits(offset.0);
         self.text[1..OFFSET_END].copy_from_slice(&digits);
         self.start = first;
         self.text[first] = b'|';
@@ -168,16 +168,16 @@ mod tests {
 
     #[test]
     fn a_line_equals_the_encoded_reply() {
-        const AROUND: [u64; 9] =
+        const BOUNDARY_OFFSETS: [u64; 9] =
             [0, 9, 10, 99, 999_999, 1_000_000, u64::MAX / 10, u64::MAX - 2, u64::MAX - 1];
         for partition in [0, 7, 10, u32::MAX].map(PartitionId) {
             let (mut lines, mut acks) =
                 (MessageLineEncoder::new(partition, false), AckLineEncoder::new(partition));
-            for first in AROUND {
+            for first in BOUNDARY_OFFSETS {
                 let steps = [0, 1, 1, 9, 9, 2, 10, 0, 100].into_iter();
-                let offsets = steps.scan(first, |at, step| {
-                    *at = u64::saturating_add(*at, step);
-                    Some(Offset(*at))
+                let offsets = steps.scan(first, |index, step| {
+                    *index = u64::saturating_add(*index, step);
+                    Some(Offset(*index))
                 });
                 for offset in offsets.chain([Offset(first.saturating_sub(3))]) {
                     let (topic, key, payload) = ("a/b", &b"k|"[..], &b"pay\nload"[..]);
@@ -190,7 +190,7 @@ mod tests {
                         RecordAttributes::NONE,
                     );
                     let (key, payload) = (key.into(), payload.into());
-                    let mut expect = Vec::new();
+                    let mut expected = Vec::new();
                     Reply::Message {
                         topic,
                         offset,
@@ -199,12 +199,12 @@ mod tests {
                         payload,
                         attributes: Default::default(),
                     }
-                    .encode(&mut expect);
-                    assert_eq!(line, expect, "{}", line.escape_ascii());
-                    let (mut line, mut expect) = (Vec::new(), Vec::new());
+                    .encode(&mut expected);
+                    assert_eq!(line, expected, "{}", line.escape_ascii());
+                    let (mut line, mut expected) = (Vec::new(), Vec::new());
                     acks.put(&mut line, topic.as_bytes(), offset);
-                    Reply::Ack { topic, offset, partition }.encode(&mut expect);
-                    assert_eq!(line, expect, "{}", line.escape_ascii());
+                    Reply::Ack { topic, offset, partition }.encode(&mut expected);
+                    assert_eq!(line, expected, "{}", line.escape_ascii());
                 }
             }
         }

@@ -9,7 +9,7 @@ use aklight_common::{BrokerId, Offset, PartitionId};
 
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
-use super::field::{digits, number, put_fields, put_nullable};
+use super::field::{format_digits, parse_number, put_fields, put_nullable};
 use super::headers::{self, NULL};
 
 /// A line that a broker sends.
@@ -88,7 +88,7 @@ pub enum Reply<'a> {
         id: PartitionId,
         /// The leader of the partition; `None` if no leader is known.
         leader: Option<BrokerId>,
-        /// The first offset that is still stored.
+        /// The log start offset.
         start: Offset,
         /// The next offset to be written.
         end: Offset,
@@ -162,7 +162,7 @@ impl<'a> Reply<'a> {
         out.push(b'\n');
     }
 
-    /// Reads a line (without its newline).
+    /// Decodes a line (without its newline).
     ///
     /// # Errors
     /// When the line is not a reply of this version of the protocol.
@@ -184,13 +184,13 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
         b"ACK" => Reply::Ack {
             topic: check_topic(parts.next()?).ok()?,
             offset: Offset(parse_u64(parts.next()?)?),
-            partition: partition(parts.next()?)?,
+            partition: parse_partition(parts.next()?)?,
         },
         b"ACKS" => Reply::Acks(parse_u64(parts.next()?)?),
         b"MESSAGE" => {
             let topic = check_topic(parts.next()?).ok()?;
             let (offset, partition) =
-                (Offset(parse_u64(parts.next()?)?), partition(parts.next()?)?);
+                (Offset(parse_u64(parts.next()?)?), parse_partition(parts.next()?)?);
             let (key, payload) = (parts.next()?, parts.next()?);
             let mut attributes =
                 parts.next().map_or(Some(RecordAttributesBuf::default()), |headers| {
@@ -205,13 +205,13 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
         b"TASK" => decode_task(&mut parts)?,
         b"OK" => match parts.next() {
             None => Reply::Ok,
-            Some(positions) => Reply::OkPositions(read_positions(positions)?),
+            Some(positions) => Reply::OkPositions(parse_positions(positions)?),
         },
         b"END" => Reply::End {
             count: parse_u64(parts.next()?)?,
             next: match parts.next() {
                 None => None,
-                Some(positions) => Some(read_positions(positions)?),
+                Some(positions) => Some(parse_positions(positions)?),
             },
         },
         b"TOPIC" => Reply::Topic {
@@ -224,7 +224,7 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             state: std::str::from_utf8(parts.next()?).ok()?,
         },
         b"PARTITION" => Reply::Partition {
-            id: partition(parts.next()?)?,
+            id: parse_partition(parts.next()?)?,
             leader: match parts.next()? {
                 b"-" => None,
                 id => Some(BrokerId(parse_u64(id)?)),
@@ -272,7 +272,7 @@ pub fn put_task(
     out.extend_from_slice(b"TASK|");
     out.extend_from_slice(queue.as_bytes());
     put_number(out, receipt.id);
-    let (attempt, first) = digits(receipt.attempt.into());
+    let (attempt, first) = format_digits(receipt.attempt.into());
     for separator in *b".|" {
         out.push(separator);
         out.extend_from_slice(&attempt[first..]);
@@ -297,14 +297,14 @@ pub(super) fn put_content(
 }
 
 fn parse_u64(field: &[u8]) -> Option<u64> {
-    number(field, "a number").ok()
+    parse_number(field, "a number").ok()
 }
 
-fn partition(field: &[u8]) -> Option<PartitionId> {
+fn parse_partition(field: &[u8]) -> Option<PartitionId> {
     u32::try_from(parse_u64(field)?).ok().map(PartitionId)
 }
 
-fn read_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
+fn parse_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
     if field.is_empty() {
         return Some(Vec::new());
     }
@@ -312,7 +312,7 @@ fn read_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
         .split(|b| *b == b',')
         .map(|pair| {
             let colon = memchr::memchr(b':', pair)?;
-            Some((partition(&pair[..colon])?, Offset(parse_u64(&pair[colon + 1..])?)))
+            Some((parse_partition(&pair[..colon])?, Offset(parse_u64(&pair[colon + 1..])?)))
         })
         .collect()
 }
@@ -327,7 +327,7 @@ fn put_positions(out: &mut Vec<u8>, positions: &[(PartitionId, Offset)]) {
 /// Appends a pipe and a number. Code that writes thousands of lines uses the faster [`super::AckLineEncoder`] and
 /// [`super::MessageLineEncoder`] instead.
 fn put_number(out: &mut Vec<u8>, value: u64) {
-    let (digits, first) = digits(value);
+    let (digits, first) = format_digits(value);
     out.push(b'|');
     out.extend_from_slice(&digits[first..]);
 }

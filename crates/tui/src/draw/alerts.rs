@@ -13,10 +13,10 @@ use ratatui::widgets::{Paragraph, Row, Table, Wrap};
 
 use super::bars::{fit_name, fit_names};
 use super::theme::Theme;
-use super::{placeholder, section_title};
+use super::{draw_placeholder, section_title};
 use crate::alert::Alert;
 use crate::app::App;
-use crate::rows::Tone;
+use crate::rows::StatusLevel;
 
 /// The height, in lines, of the area that shows the full text of the selected alert, including the separator line.
 const TEXT_LINES: u16 = 4;
@@ -25,8 +25,8 @@ const TEXT_LINES: u16 = 4;
 const RULE_WIDTH_MAX: usize = 24;
 
 /// The indexes of the table columns RULE and SUBJECT, which hold names that may have to be shortened.
-const RULE: usize = 2;
-const SUBJECT: usize = 3;
+const RULE_COLUMN: usize = 2;
+const SUBJECT_COLUMN: usize = 3;
 
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let consumers = consumer_lines(app, theme);
@@ -43,7 +43,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let alerts = app.alerts();
     let count = |state: &str| alerts.iter().filter(|(_, alert)| alert.state == state).count();
     let counts = format!("{} firing · {} pending", count("firing"), count("pending"));
-    let title = vec![Span::styled("Alerts ", theme.accent()), Span::styled(counts, theme.quiet())];
+    let title = vec![Span::styled("Alerts ", theme.accent()), Span::styled(counts, theme.dim())];
     frame.render_widget(section_title(theme, title, area.width), line);
     if alerts.is_empty() {
         let lines = if app.loaded {
@@ -51,7 +51,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         } else {
             ["Reading stored records…", "", ""]
         };
-        return placeholder(theme, frame, list, &lines);
+        return draw_placeholder(theme, frame, list, &lines);
     }
     let selected = app.selected_alert.as_ref();
     let selected = alerts.iter().position(|(topic, _)| Some(*topic) == selected).unwrap_or(0);
@@ -71,7 +71,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         Constraint::Fill(1),
     ];
     let header = ["STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", " SINCE", "TEXT"];
-    let heading = theme.quiet().add_modifier(Modifier::BOLD);
+    let heading = theme.dim().add_modifier(Modifier::BOLD);
     let heading = Row::new(header.map(|name| Span::styled(name, heading)));
     // The column widths are computed here so that long names can be shortened in the middle. The table
     // widget would cut off their ends instead.
@@ -79,10 +79,10 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let widths: Vec<u16> = widths.iter().map(|column| column.width).collect();
     let subjects: Vec<String> = alerts.iter().map(|(_, alert)| alert.subject_label()).collect();
     let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
-    let subjects = fit_names(&subjects, usize::from(widths[SUBJECT]));
-    let rows = alerts.iter().zip(subjects).enumerate().map(|(at, ((_, alert), subject))| {
-        let row = row(app, theme, alert, subject, usize::from(widths[RULE]));
-        if at == selected { row.style(theme.selected()) } else { row }
+    let subjects = fit_names(&subjects, usize::from(widths[SUBJECT_COLUMN]));
+    let rows = alerts.iter().zip(subjects).enumerate().map(|(index, ((_, alert), subject))| {
+        let row = row(app, theme, alert, subject, usize::from(widths[RULE_COLUMN]));
+        if index == selected { row.style(theme.selected()) } else { row }
     });
     let rows: Vec<Row<'_>> = rows.collect();
     let table =
@@ -94,56 +94,56 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut title = vec![Span::styled(subject, theme.accent())];
     if !alert.acknowledged_by.is_empty() {
         let text = format!(" · acknowledged by {}", alert.acknowledged_by);
-        title.push(Span::styled(text, theme.quiet()));
+        title.push(Span::styled(text, theme.dim()));
     }
     if let Some(ms) = alert.muted_ms(app.now_ms) {
         let text = format!(" · muted for {}", duration(ms));
-        title.push(Span::styled(text, theme.tone(Tone::Warn)));
+        title.push(Span::styled(text, theme.level(StatusLevel::Warn)));
     }
     frame.render_widget(section_title(theme, title, area.width), line);
     frame.render_widget(Paragraph::new(alert.text.clone()).wrap(Wrap { trim: true }), below);
     app.scroll = scroll;
 }
 
-/// Returns the lines that say which consumers are working and what is muted.
+/// Returns the lines that say which consumers are active and what is muted.
 fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
     let consumers: Vec<_> = app.model.consumer_statuses(app.now_ms).collect();
     let mut lines = Vec::new();
     if app.loaded && !consumers.iter().any(|consumer| consumer.is_active) {
-        lines.push(Line::styled(NO_CONSUMER_MESSAGE, theme.tone(Tone::Bad)));
+        lines.push(Line::styled(NO_CONSUMER_MESSAGE, theme.level(StatusLevel::Bad)));
     }
     for consumer in &consumers {
-        let tone = if consumer.is_active { Tone::Neutral } else { Tone::Bad };
-        lines.push(Line::styled(consumer.describe(), theme.tone(tone)));
+        let level = if consumer.is_active { StatusLevel::Neutral } else { StatusLevel::Bad };
+        lines.push(Line::styled(consumer.describe(), theme.level(level)));
     }
     let active = consumers.iter().filter(|consumer| consumer.is_active);
     let mutes: BTreeSet<_> = active.flat_map(ConsumerStatus::mutes).map(format_mute).collect();
-    lines.extend(mutes.into_iter().map(|mute| Line::styled(mute, theme.tone(Tone::Warn))));
+    lines.extend(mutes.into_iter().map(|mute| Line::styled(mute, theme.level(StatusLevel::Warn))));
     lines
 }
 
 fn row(app: &App, theme: Theme, alert: &Alert, subject: String, rule_width: usize) -> Row<'static> {
     let muted = alert.muted_ms(app.now_ms).is_some();
     let acknowledged = !alert.acknowledged_by.is_empty();
-    let (glyph, label, tone) = match (alert.state.as_str(), alert.severity.as_str()) {
-        ("firing" | "pending", _) if muted => ("●", "muted", Tone::Neutral),
-        ("firing", _) if acknowledged => ("●", "acked", Tone::Warn),
-        ("firing", "info") => ("●", "firing", Tone::Warn),
-        ("firing", _) => ("●", "firing", Tone::Bad),
-        ("pending", _) => ("◐", "pending", Tone::Warn),
-        _ => ("○", alert.state.as_str(), Tone::Neutral),
+    let (glyph, label, level) = match (alert.state.as_str(), alert.severity.as_str()) {
+        ("firing" | "pending", _) if muted => ("●", "muted", StatusLevel::Neutral),
+        ("firing", _) if acknowledged => ("●", "acked", StatusLevel::Warn),
+        ("firing", "info") => ("●", "firing", StatusLevel::Warn),
+        ("firing", _) => ("●", "firing", StatusLevel::Bad),
+        ("pending", _) => ("◐", "pending", StatusLevel::Warn),
+        _ => ("○", alert.state.as_str(), StatusLevel::Neutral),
     };
     let resolved = alert.is_resolved();
-    let quiet = theme.quiet();
+    let dim = theme.dim();
     let since = if resolved { alert.ts_ms } else { alert.since_ms };
     let row = Row::new([
-        Line::styled(format!("{glyph} {label}"), theme.tone(tone)),
-        Line::styled(alert.severity.clone(), theme.tone(tone)),
+        Line::styled(format!("{glyph} {label}"), theme.level(level)),
+        Line::styled(alert.severity.clone(), theme.level(level)),
         Line::raw(fit_name(&alert.rule, rule_width)),
         Line::raw(subject),
         Line::raw(alert.value.clone()),
-        Line::styled(duration(app.now_ms.saturating_sub(since)), quiet).right_aligned(),
-        Line::styled(alert.description().to_owned(), quiet),
+        Line::styled(duration(app.now_ms.saturating_sub(since)), dim).right_aligned(),
+        Line::styled(alert.description().to_owned(), dim),
     ]);
-    if resolved { row.style(quiet) } else { row }
+    if resolved { row.style(dim) } else { row }
 }

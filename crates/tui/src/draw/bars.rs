@@ -13,7 +13,7 @@ use ratatui::text::Span;
 use super::theme::Theme;
 
 /// The glyphs of a sparkline, from the lowest to the highest value.
-const STEPS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
+const SPARKLINE_GLYPHS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
 
 /// Returns a horizontal bar of `width` characters. Its thick part shows `ratio`, the used fraction of a resource.
 pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
@@ -28,7 +28,7 @@ pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
     vec![Span::styled(used, theme.utilization(ratio)), Span::styled(free, theme.track())]
 }
 
-/// Returns a sparkline, a chart that is one text line high. The tallest glyph stands for the highest value, or for
+/// Returns a sparkline. The tallest glyph stands for the highest value, or for
 /// `min_top` if all values are lower. The tallest glyph fills seven eighths of the line, so that sparklines in adjacent
 /// lines do not touch.
 pub fn sparkline(peaks: &[Option<f64>], min_top: f64, style: Style) -> Span<'static> {
@@ -36,9 +36,9 @@ pub fn sparkline(peaks: &[Option<f64>], min_top: f64, style: Style) -> Span<'sta
     let glyph = |peak: &Option<f64>| match peak {
         None => ' ',
         Some(value) => {
-            let steps = STEPS.len();
+            let steps = SPARKLINE_GLYPHS.len();
             let step = (value / top * steps as f64).ceil().max(1.0) as usize - 1;
-            STEPS[step.min(steps - 1)]
+            SPARKLINE_GLYPHS[step.min(steps - 1)]
         }
     };
     Span::styled(peaks.iter().map(glyph).collect::<String>(), style)
@@ -83,26 +83,26 @@ const NAME_WIDTH_MIN: usize = 4;
 pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     let mut fitting: Vec<String> = names.iter().map(|name| fit_name(name, width)).collect();
     let mut groups: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    for (at, text) in fitting.iter().enumerate() {
-        groups.entry(text).or_default().push(at);
+    for (index, text) in fitting.iter().enumerate() {
+        groups.entry(text).or_default().push(index);
     }
     let collisions: Vec<Vec<usize>> = groups
         .into_values()
-        .filter(|indexes| indexes.iter().any(|at| names[*at] != names[indexes[0]]))
+        .filter(|indexes| indexes.iter().any(|index| names[*index] != names[indexes[0]]))
         .collect();
     for indexes in collisions.into_iter().filter(|_| width > NAME_WIDTH_MIN) {
-        let common = indexes.iter().map(|at| common_bytes(names[indexes[0]], names[*at])).min();
+        let common =
+            indexes.iter().map(|index| common_prefix_len(names[indexes[0]], names[*index])).min();
         let suffixes: Vec<&str> =
-            indexes.iter().map(|at| &names[*at][common.unwrap_or(0)..]).collect();
-        for (at, rest) in indexes.into_iter().zip(fit_names(&suffixes, width - 1)) {
-            fitting[at] = format!("…{}", rest.trim_start_matches('…'));
+            indexes.iter().map(|index| &names[*index][common.unwrap_or(0)..]).collect();
+        for (index, rest) in indexes.into_iter().zip(fit_names(&suffixes, width - 1)) {
+            fitting[index] = format!("…{}", rest.trim_start_matches('…'));
         }
     }
     fitting
 }
 
-/// Returns the length in bytes of the beginning that two names have in common.
-fn common_bytes(one: &str, other: &str) -> usize {
+fn common_prefix_len(one: &str, other: &str) -> usize {
     let same = one.chars().zip(other.chars()).take_while(|(a, b)| a == b);
     same.map(|(c, _)| c.len_utf8()).sum()
 }
@@ -118,8 +118,8 @@ mod tests {
     #[test]
     fn a_bar_has_the_given_width_and_shows_small_values() {
         let render = |ratio| text(&bar(Theme::new(false), ratio, 4));
-        let shares = [0.0, 0.01, 0.5, 0.6, 1.0, 7.0, f64::NAN];
-        let bars = shares.map(render);
+        let ratios = [0.0, 0.01, 0.5, 0.6, 1.0, 7.0, f64::NAN];
+        let bars = ratios.map(render);
         assert_eq!(bars, ["────", "╸───", "━━──", "━━╸─", "━━━━", "━━━━", "────"]);
     }
 

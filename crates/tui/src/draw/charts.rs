@@ -93,12 +93,12 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
                 .data(points)
         })
         .collect();
-    let quiet = theme.quiet();
-    let label = |value: f64| Span::styled(spec.scale.label(value), quiet);
+    let dim = theme.dim();
+    let label = |value: f64| Span::styled(spec.scale.label(value), dim);
     let x = Axis::default()
         .bounds([0.0, spec.span_ms as f64])
         .style(theme.track())
-        .labels([Span::styled(spec.start_label.clone(), quiet), Span::styled("now", quiet)]);
+        .labels([Span::styled(spec.start_label.clone(), dim), Span::styled("now", dim)]);
     let labels = [bottom, bottom.midpoint(top), top].map(label);
     let y = Axis::default().bounds([bottom, top]).style(theme.track()).labels(labels);
     let block = Block::new()
@@ -113,16 +113,16 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
 /// sample is extended to a short line, because a single point would be invisible.
 fn segments(series: &Series, from_ms: u64, now_ms: u64, gap_ms: u64) -> Vec<Vec<(f64, f64)>> {
     let mut segments: Vec<Vec<(f64, f64)>> = Vec::new();
-    let mut before = None;
+    let mut previous = None;
     for (ts, value) in series.iter().filter(|(ts, _)| (from_ms..=now_ms).contains(ts)) {
         let point = ((ts - from_ms) as f64, value);
         match segments.last_mut() {
-            Some(segment) if before.is_some_and(|before| ts - before <= gap_ms) => {
+            Some(segment) if previous.is_some_and(|previous| ts - previous <= gap_ms) => {
                 segment.push(point)
             }
             _ => segments.push(vec![point]),
         }
-        before = Some(ts);
+        previous = Some(ts);
     }
     for segment in &mut segments {
         if let [(x, y)] = segment[..] {

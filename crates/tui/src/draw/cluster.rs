@@ -1,5 +1,5 @@
 //! The page of the cluster. It shows the brokers and, for each partition, the leader and the new records
-//! per second. Like `aklight cluster status`, it also shows how far each replica is behind the leader.
+//! per second. Like `aklight cluster status`, it also shows the replica lag.
 
 use aklight_cli_support::cluster_view::{brokers_table, groups_table};
 use aklight_cli_support::output::printable;
@@ -10,9 +10,9 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Cell, Row, Table};
 
 use super::theme::Theme;
-use super::{placeholder, text_title};
+use super::{draw_placeholder, text_title};
 use crate::app::App;
-use crate::rows::Tone;
+use crate::rows::StatusLevel;
 use crate::snapshots::ClusterSnapshot;
 
 /// The heading and the rows of a table.
@@ -20,7 +20,7 @@ type TableText = (Vec<String>, Vec<Vec<String>>);
 
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let Some((snapshot, before)) = &app.cluster else {
-        return placeholder(theme, frame, area, &["Loading…"]);
+        return draw_placeholder(theme, frame, area, &["Loading…"]);
     };
     let replicas = snapshot.view.as_ref().map(groups_table);
     let sections = [
@@ -43,7 +43,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             None => {
                 let text =
                     " To see the replica lag, name the HTTP port of a broker: --http HOST:7070";
-                frame.render_widget(Span::styled(text, theme.quiet()), below);
+                frame.render_widget(Span::styled(text, theme.dim()), below);
             }
         }
     }
@@ -92,13 +92,13 @@ fn table(theme: Theme, (header, rows): TableText) -> Table<'static> {
     let widths: Vec<Constraint> = (0..header.len())
         .map(|n| Constraint::Length(u16::try_from(width(n)).unwrap_or(u16::MAX)))
         .collect();
-    let heading = theme.quiet().add_modifier(Modifier::BOLD);
+    let heading = theme.dim().add_modifier(Modifier::BOLD);
     let header = header.into_iter().map(|text| Cell::from(Line::styled(text, heading)));
     let lines = rows.into_iter().map(|row| {
         Row::new(row.into_iter().map(|text| {
             let style = match text.as_str() {
-                "alive" | "leader" => theme.tone(Tone::Good),
-                "dead" | "none" => theme.tone(Tone::Bad),
+                "alive" | "leader" => theme.level(StatusLevel::Good),
+                "dead" | "none" => theme.level(StatusLevel::Bad),
                 _ => ratatui::style::Style::new(),
             };
             Cell::from(Span::styled(text, style))

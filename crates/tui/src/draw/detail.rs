@@ -11,11 +11,11 @@ use ratatui::widgets::{Row, Table, TableState};
 use super::bars::{bar, fit_name, sparkline};
 use super::charts::{self, AxisUnit, ChartSpec};
 use super::theme::Theme;
-use super::{ago, placeholder, section_title};
+use super::{draw_placeholder, format_ago, section_title};
 use crate::app::App;
 use crate::container::{Container, ContainerEvent, ContainerInfo, Throughput};
 use crate::detail::{ContainerDetail, RxTxSeries, TIME_RANGES, TimeRange};
-use crate::rows::{ContainerRow, Tone};
+use crate::rows::{ContainerRow, StatusLevel};
 use crate::series::Series;
 
 /// The number of screen lines for the container's description (`SUMMARY_LINES`) and for its events (`EVENT_LINES`).
@@ -24,18 +24,17 @@ const EVENT_LINES: u16 = 6;
 
 /// The two possible widths, in characters, of the small chart that shows the minute before an event. One
 /// character covers one second on a wide screen, and two seconds on a narrow screen.
-const GLYPHS: [usize; 2] = [60, 30];
+const LAST_MINUTE_WIDTHS: [usize; 2] = [60, 30];
 
-/// A chart shows the minute before an event. On a screen at least this wide, the chart has one character for each
-/// second.
-const WIDTH_LONG: u16 = 130;
+/// From this screen width on, the chart of the minute before an event has one character per second.
+const WIDE_SCREEN_WIDTH: u16 = 130;
 
 /// The total width of the two labels next to the chart that shows the minute before an event. The left label is the
 /// metric's name, and the right label is the metric's highest value.
 const LABELS_WIDTH: usize = 11;
 
 /// A chart connects two points with a line only if they are at most this far apart in time. The first limit applies to
-/// samples, and the second to means per minute (rollups).
+/// samples, and the second to rollups.
 const SAMPLE_GAP_MS: u64 = 15_000;
 const ROLLUP_GAP_MS: u64 = 180_000;
 
@@ -43,7 +42,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let Some(detail) = &app.detail else { return };
     let Some(container) = app.model.containers.get(&detail.key) else {
         let lines = ["This container was removed.", "", "esc goes back"];
-        return placeholder(theme, frame, area, &lines);
+        return draw_placeholder(theme, frame, area, &lines);
     };
     let parts = [
         Constraint::Length(SUMMARY_LINES),
@@ -61,7 +60,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     {
         charts::draw(theme, spec, app.now_ms, frame, area);
     }
-    events(app, theme, detail, container, frame, bottom);
+    draw_events(app, theme, detail, container, frame, bottom);
 }
 
 fn summary(
@@ -71,19 +70,19 @@ fn summary(
     container: &Container,
     width: u16,
 ) -> Text<'static> {
-    let alerts = app.model.firing().get(&detail.key).copied().unwrap_or_default();
+    let alerts = app.model.firing_counts().get(&detail.key).copied().unwrap_or_default();
     let row = ContainerRow::new(&detail.key, container, alerts, app.now_ms);
-    let none = ContainerInfo::default();
-    let info = container.info().unwrap_or(&none);
-    let quiet = theme.quiet();
+    let no_info = ContainerInfo::default();
+    let info = container.info().unwrap_or(&no_info);
+    let dim = theme.dim();
     let mut first = vec![
-        Span::styled(format!(" {}/", detail.key.producer), quiet),
+        Span::styled(format!(" {}/", detail.key.producer), dim),
         Span::styled(fit_name(&row.name, usize::from(width) / 3), theme.accent()),
         Span::raw("  "),
-        Span::styled(format!("{}{}", row.glyph(), row.status), theme.tone(row.tone)),
+        Span::styled(format!("{}{}", row.glyph(), row.status), theme.level(row.level)),
     ];
     let mut add_field = |name: &str, value: String| {
-        first.push(Span::styled(format!("   {name} "), quiet));
+        first.push(Span::styled(format!("   {name} "), dim));
         first.push(Span::raw(value));
     };
     if let Some(ms) = row.uptime_ms {
@@ -93,15 +92,18 @@ fn summary(
         add_field("restarts", restarts.to_string());
     }
     if row.alerts > 0 {
-        first.push(Span::styled(format!("   ▲ {} firing", row.alerts), theme.tone(Tone::Bad)));
+        first.push(Span::styled(
+            format!("   ▲ {} firing", row.alerts),
+            theme.level(StatusLevel::Bad),
+        ));
     }
     if container.is_removed() {
-        first.push(Span::styled("   removed", theme.tone(Tone::Warn)));
+        first.push(Span::styled("   removed", theme.level(StatusLevel::Warn)));
     }
     let mut second = vec![Span::raw(" ")];
     let mut add_field = |name: &str, value: String| {
         if !value.is_empty() {
-            second.push(Span::styled(format!("{name} "), quiet));
+            second.push(Span::styled(format!("{name} "), dim));
             second.push(Span::raw(value + "   "));
         }
     };
@@ -109,23 +111,23 @@ fn summary(
     add_field("id", info.id.clone());
     add_field("service", info.service.clone());
     for (metric, value, limit) in container.numbers().filter(|_| row.is_running()) {
-        let of = if limit > 0.0 {
+        let suffix = if limit > 0.0 {
             format!(" of {}", in_unit(limit, metric.unit))
         } else {
             String::new()
         };
-        add_field(&metric.short.to_lowercase(), in_unit(value, metric.unit) + &of);
+        add_field(&metric.short.to_lowercase(), in_unit(value, metric.unit) + &suffix);
     }
     add_field("previous name", info.previous_name.clone());
     add_field("network", info.network.clone());
     add_field("source", info.source.clone());
     let mut spans = vec![Span::styled("Charts ", theme.accent())];
-    for span in TIME_RANGES {
-        let style = if span == detail.span { theme.selected() } else { quiet };
-        spans.push(Span::styled(format!(" {} ", span.name()), style));
+    for range in TIME_RANGES {
+        let style = if range == detail.range { theme.selected() } else { dim };
+        spans.push(Span::styled(format!(" {} ", range.name()), style));
     }
     if !detail.loaded {
-        spans.push(Span::styled(" reading stored records…", quiet));
+        spans.push(Span::styled(" reading stored records…", dim));
     }
     Text::from(vec![Line::from(first), Line::from(second), section_title(theme, spans, width)])
 }
@@ -136,40 +138,46 @@ fn chart_specs<'a>(
     container: &'a Container,
 ) -> [ChartSpec<'a>; 4] {
     let usage = &container.usage;
-    let (primary, second, quiet) = (theme.primary_line(), theme.secondary_line(), theme.quiet());
-    let live = detail.span == TimeRange::Minutes5;
+    let (primary, second, dim) = (theme.primary_line(), theme.secondary_line(), theme.dim());
+    let live = detail.range == TimeRange::Minutes5;
     let spec = |title, series, scale, max| ChartSpec {
         title,
         series,
         scale,
         max,
-        span_ms: detail.span.ms(),
+        span_ms: detail.range.ms(),
         gap_ms: usage.staleness_timeout_ms(if live { SAMPLE_GAP_MS } else { ROLLUP_GAP_MS }),
-        start_label: format!("-{}", detail.span.name()),
+        start_label: format!("-{}", detail.range.name()),
     };
     let title_span = |name: &'static str| Span::styled(format!("─ {name} "), theme.accent());
     let info = container.info();
 
     let mut cpu = vec![title_span("CPU")];
-    if let Some(now) = usage.cpu.get().filter(|_| container.is_running()) {
-        let share = now.utilization();
-        cpu.push(Span::styled(format!("{}% ", percent(now.percent)), theme.utilization(share)));
-        cpu.extend(bar(theme, share, 8));
-        let of = match info.map_or(now.limit_cpus, |info| info.limit_cpus) {
+    if let Some(sample) = usage.cpu.get().filter(|_| container.is_running()) {
+        let utilization = sample.utilization();
+        cpu.push(Span::styled(
+            format!("{}% ", percent(sample.percent)),
+            theme.utilization(utilization),
+        ));
+        cpu.extend(bar(theme, utilization, 8));
+        let suffix = match info.map_or(sample.limit_cpus, |info| info.limit_cpus) {
             limit if limit > 0.0 => format!(" limit {} CPUs ", format_decimal(limit)),
-            _ => format!(" of {} CPUs ", format_decimal(now.cpus)),
+            _ => format!(" of {} CPUs ", format_decimal(sample.cpus)),
         };
-        cpu.push(Span::styled(of, quiet));
+        cpu.push(Span::styled(suffix, dim));
     }
     let mut memory = vec![title_span("Memory")];
-    if let Some(now) = usage.memory.get().filter(|_| container.is_running()) {
-        let share = now.percent / 100.0;
-        memory.push(Span::styled(format!("{}% ", percent(now.percent)), theme.utilization(share)));
-        memory.extend(bar(theme, share, 8));
+    if let Some(sample) = usage.memory.get().filter(|_| container.is_running()) {
+        let utilization = sample.percent / 100.0;
+        memory.push(Span::styled(
+            format!("{}% ", percent(sample.percent)),
+            theme.utilization(utilization),
+        ));
+        memory.extend(bar(theme, utilization, 8));
         let limited = info.is_some_and(|info| info.limit_bytes > 0.0);
-        let of = if limited { "limit" } else { "of" };
-        let of = format!(" {} {of} {} ", bytes(now.bytes), bytes(now.limit_bytes));
-        memory.push(Span::styled(of, quiet));
+        let suffix = if limited { "limit" } else { "of" };
+        let suffix = format!(" {} {suffix} {} ", bytes(sample.bytes), bytes(sample.limit_bytes));
+        memory.push(Span::styled(suffix, dim));
     }
     let throughput_title = |name, throughput: Option<&Throughput>, labels: [&'static str; 2]| {
         let mut title = vec![title_span(name)];
@@ -193,7 +201,7 @@ fn chart_specs<'a>(
     } else {
         let rx_tx = |rx_tx: &'a RxTxSeries| {
             let RxTxSeries { inbound, outbound, combined } = rx_tx;
-            vec![(&combined.series, quiet), (&inbound.series, primary), (&outbound.series, second)]
+            vec![(&combined.series, dim), (&inbound.series, primary), (&outbound.series, second)]
         };
         [
             spec(cpu, vec![(&detail.cpu.series, primary)], AxisUnit::Percent, None),
@@ -204,7 +212,7 @@ fn chart_specs<'a>(
     }
 }
 
-fn events(
+fn draw_events(
     app: &App,
     theme: Theme,
     detail: &ContainerDetail,
@@ -215,27 +223,27 @@ fn events(
     let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(area);
     let title = vec![
         Span::styled("Events ", theme.accent()),
-        Span::styled(container.events.len().to_string(), theme.quiet()),
+        Span::styled(container.events.len().to_string(), theme.dim()),
     ];
     frame.render_widget(section_title(theme, title, area.width), line);
     if container.events.is_empty() {
         let text = if detail.loaded { " No event was recorded in the last day." } else { "" };
-        return frame.render_widget(Span::styled(text, theme.quiet()), below);
+        return frame.render_widget(Span::styled(text, theme.dim()), below);
     }
-    let glyphs = GLYPHS[usize::from(area.width < WIDTH_LONG)];
+    let glyphs = LAST_MINUTE_WIDTHS[usize::from(area.width < WIDE_SCREEN_WIDTH)];
     let width = u16::try_from(glyphs + LABELS_WIDTH).unwrap_or(u16::MAX);
     let halves = [Constraint::Fill(1), Constraint::Length(width)];
     let [list, last] = Layout::horizontal(halves).spacing(1).areas(below);
     let newest_first: Vec<&ContainerEvent> = container.events.iter().rev().collect();
     let selected_index = detail.selected_event(&container.events);
-    let rows = newest_first.iter().enumerate().map(|(at, event)| {
-        let tone = if event.is_problem { Tone::Bad } else { Tone::Neutral };
+    let rows = newest_first.iter().enumerate().map(|(index, event)| {
+        let level = if event.is_problem { StatusLevel::Bad } else { StatusLevel::Neutral };
         let row = Row::new([
-            Line::styled(ago(app.now_ms, event.ts_ms), theme.quiet()).right_aligned(),
-            Line::styled(event.kind.clone(), theme.tone(tone)),
+            Line::styled(format_ago(app.now_ms, event.ts_ms), theme.dim()).right_aligned(),
+            Line::styled(event.kind.clone(), theme.level(level)),
             Line::raw(event.details.clone()),
         ]);
-        if at == selected_index { row.style(theme.selected()) } else { row }
+        if index == selected_index { row.style(theme.selected()) } else { row }
     });
     let widths = [Constraint::Length(10), Constraint::Length(8), Constraint::Fill(1)];
     let table = Table::new(rows, widths).row_highlight_style(theme.selected_background());
@@ -249,20 +257,20 @@ fn last_minute(theme: Theme, event: &ContainerEvent, glyphs: usize) -> Text<'sta
     if event.last_cpu.is_empty() && event.last_memory.is_empty() {
         return Text::default();
     }
-    let quiet = theme.quiet();
+    let dim = theme.dim();
     let line = |name: &str, samples: &[f64], min_top: f64| {
         let per_glyph = samples.len().div_ceil(glyphs).max(1);
         let peak = |samples: &[f64]| samples.iter().copied().reduce(f64::max);
         let peaks: Vec<Option<f64>> = samples.chunks(per_glyph).map(peak).collect();
         let highest = samples.iter().copied().fold(0.0, f64::max);
         Line::from(vec![
-            Span::styled(format!("{name} "), quiet),
+            Span::styled(format!("{name} "), dim),
             sparkline(&peaks, min_top, theme.sparkline()),
-            Span::styled(format!(" {}%", percent(highest)), quiet),
+            Span::styled(format!(" {}%", percent(highest)), dim),
         ])
     };
     Text::from(vec![
-        Line::styled(format!("the last minute before {}", event.kind), quiet),
+        Line::styled(format!("the last minute before {}", event.kind), dim),
         line("CPU", &event.last_cpu, 5.0),
         line("MEM", &event.last_memory, 100.0),
     ])

@@ -40,7 +40,7 @@ pub fn draw(theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             "" => Line::styled(*text, theme.accent()),
             key => Line::from(vec![
                 Span::raw(format!("  {key:<12}")),
-                Span::styled(*text, theme.quiet()),
+                Span::styled(*text, theme.dim()),
             ]),
         })
         .collect();

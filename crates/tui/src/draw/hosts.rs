@@ -12,7 +12,7 @@ use super::theme::Theme;
 use crate::app::App;
 use crate::container::{MonitoredHost, Throughput};
 use crate::record::unescape;
-use crate::rows::Tone;
+use crate::rows::StatusLevel;
 
 /// The maximum number of screen lines for the list of hosts. If there are more hosts, the last line says how many are
 /// not shown.
@@ -39,14 +39,14 @@ const LAYOUTS: [HostLayout; 4] = [
 /// The maximum width that is reserved for a host's name when a layout is chosen.
 const NAME_WIDTH: usize = 30;
 
-/// The time span that one character of a host's sparkline covers.
-const SPAN_MS: u64 = 5_000;
+/// The time range that one character of a host's sparkline covers.
+const SPARKLINE_STEP_MS: u64 = 5_000;
 
 /// The minimum value, in percent, for the top of a sparkline's scale. It keeps the sparklines of idle hosts flat.
 const PERCENT_AXIS_MIN: f64 = 10.0;
 
 /// Returns the height of the list of hosts, in screen lines.
-pub fn lines(app: &App) -> u16 {
+pub fn height(app: &App) -> u16 {
     u16::try_from(app.model.hosts.len().min(LINES_MAX)).unwrap_or(0)
 }
 
@@ -64,13 +64,13 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .iter()
         .zip(fit_names(&names, name_width))
         .map(|((host_name, host), name)| {
-            let clock = clock_skew(app.model.clock_behind_ms(host_name));
-            row(app, theme, name, clock, host, layout)
+            let skew_warning = clock_skew(app.model.clock_lag_ms(host_name));
+            row(app, theme, name, skew_warning, host, layout)
         })
         .collect();
     if shown < hosts.len() {
-        let more = format!("… and {} more", hosts.len() - shown);
-        rows.push(Row::new([Span::raw(""), Span::styled(more, theme.quiet())]));
+        let omitted_note = format!("… and {} more", hosts.len() - shown);
+        rows.push(Row::new([Span::raw(""), Span::styled(omitted_note, theme.dim())]));
     }
     let name_width = u16::try_from(name_width).unwrap_or(u16::MAX);
     let widths = [1, name_width].into_iter().chain(layout.widths()).map(Constraint::Length);
@@ -103,27 +103,31 @@ fn row<'a>(
     app: &App,
     theme: Theme,
     name: String,
-    clock: String,
+    skew_warning: String,
     host: &MonitoredHost,
     layout: HostLayout,
 ) -> Row<'a> {
     let usage = &host.usage;
     let stale = usage.stale_ms(app.now_ms);
-    let quiet = theme.quiet();
-    let mark = if stale.is_some() { ("○", Tone::Neutral) } else { ("●", Tone::Good) };
+    let dim = theme.dim();
+    let mark =
+        if stale.is_some() { ("○", StatusLevel::Neutral) } else { ("●", StatusLevel::Good) };
     let mut cells = vec![
-        Cell::from(Span::styled(mark.0, theme.tone(mark.1))),
+        Cell::from(Span::styled(mark.0, theme.level(mark.1))),
         Cell::from(Span::styled(name, theme.accent())),
     ];
     match usage.cpu.get() {
         Some(cpu) => {
             let (used, cpus) = (percent(100.0 * cpu.utilization()), cpu.available());
-            let peaks =
-                usage.cpu_series.peaks(app.now_ms, SPAN_MS, usize::from(layout.sparkline_width));
+            let peaks = usage.cpu_series.peaks(
+                app.now_ms,
+                SPARKLINE_STEP_MS,
+                usize::from(layout.sparkline_width),
+            );
             cells.extend([
-                Cell::from(Span::styled("CPU", quiet)),
+                Cell::from(Span::styled("CPU", dim)),
                 Line::from(bar(theme, cpu.utilization(), layout.bar)).into(),
-                right(format!("{used}% of {}", format_decimal(cpus))),
+                right_aligned_cell(format!("{used}% of {}", format_decimal(cpus))),
                 sparkline(&peaks, PERCENT_AXIS_MIN * cpus, theme.sparkline()).into(),
             ]);
         }
@@ -131,17 +135,17 @@ fn row<'a>(
     }
     match usage.memory.get() {
         Some(memory) => cells.extend([
-            Cell::from(Span::styled("MEM", quiet)),
+            Cell::from(Span::styled("MEM", dim)),
             Line::from(bar(theme, memory.percent / 100.0, layout.bar)).into(),
-            right(format!("{}/{}", bytes(memory.bytes), bytes(memory.limit_bytes))),
+            right_aligned_cell(format!("{}/{}", bytes(memory.bytes), bytes(memory.limit_bytes))),
         ]),
         None => cells.extend([const { "" }; 3].map(Cell::from)),
     }
-    // `clock` is a warning text, which is empty unless the host's clock is wrong. The warning replaces the network use
+    // `skew_warning` is empty unless the host's clock is wrong. The warning replaces the network use
     // in this cell, because there is no space for both.
-    cells.push(match clock.is_empty() {
+    cells.push(match skew_warning.is_empty() {
         true => throughput_cell(theme, "NET", usage.network.get(), ["↓", "↑"]),
-        false => Line::styled(clock, theme.tone(Tone::Warn)).right_aligned().into(),
+        false => Line::styled(skew_warning, theme.level(StatusLevel::Warn)).right_aligned().into(),
     });
     if layout.disk > 0 {
         let full = host.fullest_disk().map(|(mount, full)| match mount {
@@ -153,25 +157,25 @@ fn row<'a>(
     if layout.agent_usage > 0 {
         let agent_usage = host.agent_usage.get().map(|(cpu, memory)| {
             Line::from(vec![
-                Span::styled("agent usage ", quiet),
+                Span::styled("agent usage ", dim),
                 Span::raw(format!("{}% {}", percent(*cpu), bytes(*memory))),
             ])
         });
         cells.push(agent_usage.unwrap_or_default().right_aligned().into());
     }
     let row = Row::new(cells);
-    if stale.is_some() { row.style(quiet) } else { row }
+    if stale.is_some() { row.style(dim) } else { row }
 }
 
 fn throughput_cell<'a>(
     theme: Theme,
-    before: &str,
+    prefix: &str,
     throughput: Option<&Throughput>,
     labels: [&'static str; 2],
 ) -> Cell<'a> {
     let Some(throughput) = throughput else { return Cell::from("") };
     Line::from(vec![
-        Span::styled(format!("{before} "), theme.quiet()),
+        Span::styled(format!("{prefix} "), theme.dim()),
         Span::styled(labels[0], theme.primary_line()),
         Span::raw(format!("{:<6}", bytes(throughput.inbound))),
         Span::styled(labels[1], theme.secondary_line()),
@@ -181,6 +185,6 @@ fn throughput_cell<'a>(
     .into()
 }
 
-fn right<'a>(text: String) -> Cell<'a> {
+fn right_aligned_cell<'a>(text: String) -> Cell<'a> {
     Line::raw(text).right_aligned().into()
 }

@@ -12,12 +12,12 @@ use ratatui::text::{Line, Span};
 use super::bars::{fit, fit_name};
 use super::queues::{NAME_WIDTH_DIVISOR, TableColumns, table};
 use super::theme::Theme;
-use super::{ago, loaded, placeholder, scrolled, text_title};
+use super::{data_or_placeholder, draw_placeholder, draw_scrolled, format_ago, text_title};
 use crate::app::App;
-use crate::rows::Tone;
+use crate::rows::StatusLevel;
 use crate::snapshots::{JobsSnapshot, ServerState};
 
-const JOBS: &TableColumns = &[
+const JOB_COLUMNS: &TableColumns = &[
     ("JOB", false),
     ("STATE", false),
     ("TASKS", true),
@@ -28,7 +28,7 @@ const JOBS: &TableColumns = &[
     ("COMPLETED", true),
 ];
 
-const WORKERS: &TableColumns =
+const WORKER_COLUMNS: &TableColumns =
     &[("WORKER", false), ("SCORE", true), ("BUSY", true), ("DONE", true), ("FAILED", true)];
 
 const NO_JOBS: [&str; 4] = [
@@ -39,25 +39,27 @@ const NO_JOBS: [&str; 4] = [
 ];
 
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Some(snapshot) = loaded(app.jobs.as_ref(), "jobs", theme, frame, area) else { return };
+    let Some(snapshot) = data_or_placeholder(app.jobs.as_ref(), "jobs", theme, frame, area) else {
+        return;
+    };
     let JobsSnapshot { jobs, server } = snapshot;
     if jobs.is_empty() && !matches!(server, ServerState::Present(_)) {
-        return placeholder(theme, frame, area, &NO_JOBS);
+        return draw_placeholder(theme, frame, area, &NO_JOBS);
     }
     let title = |text: String| text_title(theme, text, area.width);
     let width = usize::from(area.width);
-    let short = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_WIDTH_DIVISOR);
+    let shorten = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_WIDTH_DIVISOR);
     let mut lines = vec![title(format!("Jobs {}", jobs.len()))];
-    let rows = jobs.iter().map(|(name, it)| job(short(name), it, server, app.now_ms, theme));
-    lines.extend(table(theme, JOBS, rows.collect()));
+    let rows = jobs.iter().map(|(name, it)| job_row(shorten(name), it, server, app.now_ms, theme));
+    lines.extend(table(theme, JOB_COLUMNS, rows.collect()));
     for (name, status) in jobs {
-        let line = |(text, tone): (String, Tone)| {
-            Line::styled(fit(&format!(" {}: {text}", short(name)), width), theme.tone(tone))
+        let line = |(text, level): (String, StatusLevel)| {
+            Line::styled(fit(&format!(" {}: {text}", shorten(name)), width), theme.level(level))
         };
         lines.extend(problems(name, status).map(line));
     }
     lines.extend([Line::default(), title("Server".to_owned())]);
-    let note = |text: &'static str| Line::styled(text, theme.quiet());
+    let note = |text: &'static str| Line::styled(text, theme.dim());
     match server {
         ServerState::Hidden => {
             lines.push(note(" Not shown: it needs the permission 'read jobs/server'."))
@@ -66,57 +68,58 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             lines.push(note(" No server running. Start one with: aklight-jobs server"))
         }
         ServerState::Present(lease) => {
-            let (name, queries, workers) = (short(&lease.server), lease.queries, &lease.workers);
+            let (name, queries, workers) = (shorten(&lease.server), lease.queries, &lease.workers);
             let text = format!("{name}  running queries: {queries}  workers: {}", workers.len());
             lines.push(Line::raw(text));
             if !workers.is_empty() {
-                let rows = workers.iter().map(|it| worker(short(&it.name), it));
-                lines.extend(table(theme, WORKERS, rows.collect()));
+                let rows = workers.iter().map(|it| worker_row(shorten(&it.name), it));
+                lines.extend(table(theme, WORKER_COLUMNS, rows.collect()));
             }
         }
     }
-    scrolled(lines, &mut app.scroll, frame, area);
+    draw_scrolled(lines, &mut app.scroll, frame, area);
 }
 
-fn job(
+fn job_row(
     name: String,
     status: &JobStatus,
     server: &ServerState,
     now_ms: u64,
     theme: Theme,
 ) -> Vec<Span<'static>> {
-    let (state, tone) = match (status.state, server) {
-        (JobState::Running, ServerState::Absent) => ("no server", Tone::Warn),
-        (state @ (JobState::Running | JobState::Done), _) => (state.as_str(), Tone::Good),
-        (state @ JobState::Failed, _) => (state.as_str(), Tone::Bad),
-        (state @ JobState::Stopped, _) => (state.as_str(), Tone::Neutral),
+    let (state, level) = match (status.state, server) {
+        (JobState::Running, ServerState::Absent) => ("no server", StatusLevel::Warn),
+        (state @ (JobState::Running | JobState::Done), _) => (state.as_str(), StatusLevel::Good),
+        (state @ JobState::Failed, _) => (state.as_str(), StatusLevel::Bad),
+        (state @ JobState::Stopped, _) => (state.as_str(), StatusLevel::Neutral),
     };
     let (done, tasks) = status.progress();
-    let dead = if status.dead > 0 { theme.tone(Tone::Warn) } else { Style::new() };
+    let dead = if status.dead > 0 { theme.level(StatusLevel::Warn) } else { Style::new() };
     vec![
         Span::raw(name),
-        Span::styled(format!("● {state}"), theme.tone(tone)),
+        Span::styled(format!("● {state}"), theme.level(level)),
         Span::raw(format!("{done}/{tasks}")),
         Span::raw(status.runs.to_string()),
         Span::raw(status.rows.to_string()),
         Span::raw(status.retries.to_string()),
         Span::styled(status.dead.to_string(), dead),
-        Span::raw(status.result_ts.map(|ms| ago(now_ms, ms)).unwrap_or_default()),
+        Span::raw(status.result_ts.map(|ms| format_ago(now_ms, ms)).unwrap_or_default()),
     ]
 }
 
 /// Returns the job's error, and the command that lists its dead letters.
-fn problems(name: &str, status: &JobStatus) -> impl Iterator<Item = (String, Tone)> + use<> {
-    let tone = if status.state == JobState::Failed { Tone::Bad } else { Tone::Warn };
-    let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), tone));
+fn problems(name: &str, status: &JobStatus) -> impl Iterator<Item = (String, StatusLevel)> + use<> {
+    let level = if status.state == JobState::Failed { StatusLevel::Bad } else { StatusLevel::Warn };
+    let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), level));
     // Only a valid name is safe to copy into a shell.
     let name = check_name(name).unwrap_or_default();
-    let hint =
-        || (format!("list the dead letters with: aklight job dead-letters {name}"), Tone::Warn);
+    let hint = || {
+        (format!("list the dead letters with: aklight job dead-letters {name}"), StatusLevel::Warn)
+    };
     error.into_iter().chain((status.dead > 0).then(hint))
 }
 
-fn worker(name: String, worker: &WorkerStatus) -> Vec<Span<'static>> {
+fn worker_row(name: String, worker: &WorkerStatus) -> Vec<Span<'static>> {
     let WorkerStatus { score, busy, slots, done, failed, .. } = worker;
     let busy = format!("{busy}/{slots}");
     [name, score.to_string(), busy, done.to_string(), failed.to_string()].map(Span::raw).into()

@@ -11,11 +11,11 @@ use ratatui::widgets::{Cell, Row, Table};
 
 use super::bars::{bar, fit, fit_name, fit_names, sparkline};
 use super::theme::Theme;
-use super::{hosts, placeholder, section_title};
+use super::{draw_placeholder, hosts, section_title};
 use crate::app::App;
-use crate::rows::{ContainerRow, SortColumn, Tone};
+use crate::rows::{ContainerRow, SortColumn, StatusLevel};
 
-/// The time span that a container's sparkline covers, independent of the sparkline's width.
+/// The time range that a container's sparkline covers, independent of the sparkline's width.
 const SPARKLINE_MS: u64 = 60_000;
 
 /// The minimum value, in percent, for the top of a sparkline's scale. It keeps the sparklines of idle containers flat.
@@ -76,7 +76,7 @@ static COLUMNS: [ColumnSpec; 18] = [
 ];
 
 /// The columns that may be left out, the most useful ones first.
-const OPTIONAL: [ColumnKind; 11] = [
+const OPTIONAL_COLUMNS: [ColumnKind; 11] = [
     ColumnKind::Host,
     ColumnKind::Received,
     ColumnKind::Sent,
@@ -92,7 +92,7 @@ const OPTIONAL: [ColumnKind; 11] = [
 
 /// Draws the hosts and the list of containers.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let host_lines = hosts::lines(app);
+    let host_lines = hosts::height(app);
     let parts = [Constraint::Length(host_lines), Constraint::Length(1), Constraint::Min(1)];
     let [top, line, below] = Layout::vertical(parts).areas(area);
     hosts::draw(app, theme, frame, top);
@@ -100,7 +100,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let rows = app.rows();
     frame.render_widget(section_title(theme, title(app, theme, rows.len()), area.width), line);
     if rows.is_empty() {
-        return placeholder(theme, frame, below, empty_text(app));
+        return draw_placeholder(theme, frame, below, empty_text(app));
     }
     let selected = app.selected.as_ref();
     let selected = rows.iter().position(|row| Some(row.key) == selected).unwrap_or(0);
@@ -123,12 +123,12 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .map(|(row, (name, host))| {
             let cells = columns.iter().map(|(column, width)| match column.0 {
                 ColumnKind::Name => Span::raw(name.clone()).into(),
-                ColumnKind::Host => Span::styled(host.clone(), theme.quiet()).into(),
+                ColumnKind::Host => Span::styled(host.clone(), theme.dim()).into(),
                 kind => cell(app, theme, row, kind, *width),
             });
             let line = Row::new(cells.collect::<Vec<_>>());
             match (row.stale, Some(row.key) == selected_key) {
-                (true, _) => line.style(theme.quiet()),
+                (true, _) => line.style(theme.dim()),
                 (_, true) => line.style(theme.selected()),
                 _ => line,
             }
@@ -142,25 +142,25 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 }
 
 fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
-    let all = app.model.shown(app.now_ms).count();
-    let count = if listed == all { all.to_string() } else { format!("{listed} of {all}") };
+    let total = app.model.visible_containers(app.now_ms).count();
+    let count = if listed == total { total.to_string() } else { format!("{listed} of {total}") };
     let mut title =
-        vec![Span::styled("Containers ", theme.accent()), Span::styled(count, theme.quiet())];
+        vec![Span::styled("Containers ", theme.accent()), Span::styled(count, theme.dim())];
     if !app.filter.text().is_empty() {
-        title.push(Span::styled(" · only ", theme.quiet()));
-        title.push(Span::styled(fit(app.filter.text(), 40), theme.tone(Tone::Warn)));
+        title.push(Span::styled(" · only ", theme.dim()));
+        title.push(Span::styled(fit(app.filter.text(), 40), theme.level(StatusLevel::Warn)));
     }
     if app.model.omitted > 0 {
         let text = " · too many containers: some are omitted";
-        title.push(Span::styled(text, theme.tone(Tone::Warn)));
+        title.push(Span::styled(text, theme.level(StatusLevel::Warn)));
     }
     title
 }
 
 /// Returns the text that is shown if the list is empty.
 fn empty_text(app: &App) -> &'static [&'static str] {
-    let any = app.model.shown(app.now_ms).next().is_some();
-    match (app.loaded, any) {
+    let has_containers = app.model.visible_containers(app.now_ms).next().is_some();
+    match (app.loaded, has_containers) {
         (false, _) => &["Reading stored records…"],
         (true, true) => &["No container matches that filter.", "", "esc shows all of them"],
         (true, false) => &[
@@ -187,13 +187,13 @@ fn fit_columns(
         shown.retain(|column| column.0 != ColumnKind::Host);
     }
     let used = |shown: &[&ColumnSpec]| shown.iter().map(|column| column.2 + 1).sum::<u16>() - 1;
-    for optional in OPTIONAL.iter().rev() {
+    for optional in OPTIONAL_COLUMNS.iter().rev() {
         if used(&shown) <= width {
             break;
         }
         shown.retain(|column| column.0 != *optional);
     }
-    let mut left = width.saturating_sub(used(&shown));
+    let mut remaining = width.saturating_sub(used(&shown));
     let longest = |text: &dyn Fn(&ContainerRow<'_>) -> usize, max: usize| {
         u16::try_from(rows.iter().map(text).max().unwrap_or(0).min(max)).unwrap_or(0)
     };
@@ -210,9 +210,9 @@ fn fit_columns(
         shown.into_iter().map(|column| (column, column.2)).collect();
     for (kind, preferred_width) in preferred {
         if let Some((_, width)) = columns.iter_mut().find(|(column, _)| column.0 == kind) {
-            let more = preferred_width.saturating_sub(*width).min(left);
-            *width += more;
-            left -= more;
+            let extra = preferred_width.saturating_sub(*width).min(remaining);
+            *width += extra;
+            remaining -= extra;
         }
     }
     columns
@@ -225,7 +225,7 @@ fn heading<'a>(app: &App, theme: Theme, column: &ColumnSpec, width: u16) -> Cell
         (true, true) => format!("{}▲", column.1),
         (true, false) => format!("{}▼", column.1),
     };
-    let style = if sorted { theme.accent() } else { theme.quiet().add_modifier(Modifier::BOLD) };
+    let style = if sorted { theme.accent() } else { theme.dim().add_modifier(Modifier::BOLD) };
     let line = Line::styled(fit(&text, usize::from(width)), style);
     if is_number(column.0) { line.right_aligned().into() } else { line.into() }
 }
@@ -246,30 +246,32 @@ fn cell<'a>(
     width: u16,
 ) -> Cell<'a> {
     let cell_width = usize::from(width);
-    let quiet = theme.quiet();
+    let dim = theme.dim();
     let usage = &row.container.usage;
     let live = row.is_running() && !row.stale;
     let rate = |rate: Option<f64>| {
         let Some(rate) = rate else { return blank() };
-        number(bytes(rate), if row.stale || rate < 1.0 { quiet } else { Style::new() })
+        number(bytes(rate), if row.stale || rate < 1.0 { dim } else { Style::new() })
     };
     match kind {
-        ColumnKind::Mark if row.alerts > 0 => Span::styled("▲", theme.tone(Tone::Bad)).into(),
+        ColumnKind::Mark if row.alerts > 0 => {
+            Span::styled("▲", theme.level(StatusLevel::Bad)).into()
+        }
         // The caller draws the names, because all names of a column are shortened together.
         ColumnKind::Mark | ColumnKind::Name | ColumnKind::Host => blank(),
-        ColumnKind::Image => Span::styled(fit_name(row.image(), cell_width), quiet).into(),
+        ColumnKind::Image => Span::styled(fit_name(row.image(), cell_width), dim).into(),
         ColumnKind::State => {
             let text = fit(&format!("{}{}", row.glyph(), row.status), cell_width);
-            Span::styled(text, theme.tone(row.tone)).into()
+            Span::styled(text, theme.level(row.level)).into()
         }
         ColumnKind::Restarts => match row.container.restarts.get() {
-            Some(0) | None => number("0".to_owned(), quiet),
-            Some(count) => number(count.to_string(), theme.tone(Tone::Warn)),
+            Some(0) | None => number("0".to_owned(), dim),
+            Some(count) => number(count.to_string(), theme.level(StatusLevel::Warn)),
         },
         // The remaining cells stay empty for a container that has ended, because its last measured values are
         // out of date.
         _ if !row.is_running() => blank(),
-        ColumnKind::Uptime => number(row.uptime_ms.map(duration).unwrap_or_default(), quiet),
+        ColumnKind::Uptime => number(row.uptime_ms.map(duration).unwrap_or_default(), dim),
         ColumnKind::Sparkline => {
             let span_ms = (SPARKLINE_MS / u64::from(width)).max(1_000);
             let peaks = usage.cpu_series.peaks(app.now_ms, span_ms, cell_width);
@@ -278,7 +280,7 @@ fn cell<'a>(
         }
         ColumnKind::Cpu => usage.cpu.get().map_or_else(blank, |cpu| {
             let idle = row.stale || cpu.percent < 0.05;
-            let style = if idle { quiet } else { theme.utilization(cpu.utilization()) };
+            let style = if idle { dim } else { theme.utilization(cpu.utilization()) };
             number(percent(cpu.percent), style)
         }),
         ColumnKind::CpuBar => usage
@@ -287,7 +289,7 @@ fn cell<'a>(
             .filter(|_| live)
             .map_or_else(blank, |cpu| Line::from(bar(theme, cpu.utilization(), width)).into()),
         ColumnKind::Memory => usage.memory.get().map_or_else(blank, |memory| {
-            let style = if row.stale { quiet } else { Style::new() };
+            let style = if row.stale { dim } else { Style::new() };
             number(bytes(memory.bytes), style)
         }),
         ColumnKind::MemoryBar => usage.memory.get().filter(|_| live).map_or_else(blank, |memory| {
@@ -296,14 +298,14 @@ fn cell<'a>(
         ColumnKind::Limit => {
             let limit = row.container.info().map_or(0.0, |info| info.limit_bytes);
             let text = if limit > 0.0 { bytes(limit) } else { "–".to_owned() };
-            number(text, quiet)
+            number(text, dim)
         }
         ColumnKind::Received => rate(usage.network.get().map(|it| it.inbound)),
         ColumnKind::Sent => rate(usage.network.get().map(|it| it.outbound)),
         ColumnKind::Read => rate(usage.disk.get().map(|it| it.inbound)),
         ColumnKind::Written => rate(usage.disk.get().map(|it| it.outbound)),
         ColumnKind::Pids => row.container.number(Metric::Pids).map_or_else(blank, |count| {
-            number(count.to_string(), if row.stale { quiet } else { Style::new() })
+            number(count.to_string(), if row.stale { dim } else { Style::new() })
         }),
     }
 }

@@ -11,9 +11,9 @@ use super::bars::{fit, fit_name};
 use super::charts::{self, AxisUnit, ChartSpec};
 use super::queues::{TableColumns, table};
 use super::theme::Theme;
-use super::{loaded, placeholder, text_title};
+use super::{data_or_placeholder, draw_placeholder, text_title};
 use crate::app::App;
-use crate::metrics::{CHART_MS, MetricRow};
+use crate::metrics::{CHART_RANGE_MS, MetricRow};
 
 const COLUMNS: &TableColumns = &[("METRIC", false), ("VALUE", true), ("LABELS", false)];
 
@@ -33,12 +33,13 @@ const NO_METRICS: [&str; 5] = [
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let query = &app.metrics.query;
     let listing = app.metrics.listing.as_ref();
-    let Some(listing) = loaded(listing, "metrics", theme, frame, area) else { return };
+    let Some(listing) = data_or_placeholder(listing, "metrics", theme, frame, area) else { return };
     let index = listing.selected_index(query);
     let Some(selected) = listing.rows.get(index) else {
-        let none = format!("No metric matches {}. Esc shows all.", query.search);
-        let lines: &[&str] = if query.search.is_empty() { &NO_METRICS } else { &[none.as_str()] };
-        return placeholder(theme, frame, area, lines);
+        let no_match = format!("No metric matches {}. Esc shows all.", query.search);
+        let lines: &[&str] =
+            if query.search.is_empty() { &NO_METRICS } else { &[no_match.as_str()] };
+        return draw_placeholder(theme, frame, area, lines);
     };
     let parts = [Constraint::Fill(1), Constraint::Fill(1), Constraint::Length(2)];
     let [list, chart, labels] = Layout::vertical(parts).areas(area);
@@ -50,8 +51,8 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         let [name, labels] = [&row.name, &row.labels].map(|text| printable(text.as_bytes()));
         vec![
             Span::raw(fit_name(&name, width * 2 / 5)),
-            Span::raw(value(row)),
-            Span::styled(fit(&labels, width), theme.quiet()),
+            Span::raw(format_value(row)),
+            Span::styled(fit(&labels, width), theme.dim()),
         ]
     };
     let page_size = usize::from(list.height).saturating_sub(2).max(1);
@@ -59,23 +60,23 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     lines.extend(table(theme, COLUMNS, shown.map(cells).collect()));
     lines[2 + index % page_size].spans.iter_mut().for_each(|span| span.style = theme.selected());
     frame.render_widget(Paragraph::new(lines), list);
-    let title = printable(format!("{} {} ", selected.name, value(selected)).as_bytes());
+    let title = printable(format!("{} {} ", selected.name, format_value(selected)).as_bytes());
     let series = listing.chart.iter().filter(|(topic, _)| *topic == selected.topic);
     let spec = ChartSpec {
         title: vec![Span::styled(title, theme.accent())],
         series: series.map(|(_, series)| (series, theme.primary_line())).collect(),
         scale: AxisUnit::Plain,
         max: None,
-        span_ms: CHART_MS,
+        span_ms: CHART_RANGE_MS,
         gap_ms: selected.interval_ms.saturating_mul(GAP_INTERVALS).max(GAP_MS_MIN),
-        start_label: format!("-{}", compact::duration(CHART_MS)),
+        start_label: format!("-{}", compact::duration(CHART_RANGE_MS)),
     };
     charts::draw(theme, spec, app.now_ms, frame, chart);
-    let text = Line::styled(printable(selected.labels.as_bytes()), theme.quiet());
+    let text = Line::styled(printable(selected.labels.as_bytes()), theme.dim());
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), labels);
 }
 
-fn value(row: &MetricRow) -> String {
+fn format_value(row: &MetricRow) -> String {
     match (row.value, row.unit.as_str()) {
         (None, _) => "-".to_owned(),
         (Some(value), unit @ ("percent" | "bytes")) => compact::in_unit(value, unit),

@@ -27,24 +27,24 @@ pub use theme::Theme;
 
 use super::app::{App, ConnectionState, PAGES, Page};
 use super::metrics::InputMode;
-use super::rows::{self, Tone};
+use super::rows::{self, StatusLevel};
 
 /// The smallest screen on which everything fits.
 const COLUMNS_MIN: u16 = 80;
 const LINES_MIN: u16 = 24;
 
 /// The program's name and the number of running containers are shown only if the screen is at least this wide.
-const WIDTH_WIDE: u16 = 108;
+const WIDE_SCREEN_WIDTH: u16 = 108;
 
 /// Draws the whole screen.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
     let area = frame.area();
     if area.width < COLUMNS_MIN || area.height < LINES_MIN {
-        return too_small(frame);
+        return draw_too_small(frame);
     }
     let rows = [Constraint::Length(1), Constraint::Min(1), Constraint::Length(1)];
     let [top, page, bottom] = Layout::vertical(rows).areas(area);
-    header(app, theme, frame, top);
+    draw_header(app, theme, frame, top);
     match (app.page, app.detail.is_some()) {
         (Page::Containers, true) => detail::draw(app, theme, frame, page),
         (Page::Containers, false) => list::draw(app, theme, frame, page),
@@ -54,13 +54,13 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
         (Page::Jobs, _) => jobs::draw(app, theme, frame, page),
         (Page::Metrics, _) => metrics::draw(app, theme, frame, page),
     }
-    footer(app, theme, frame, bottom);
+    draw_footer(app, theme, frame, bottom);
     if app.help {
         help::draw(theme, frame, page);
     }
 }
 
-fn too_small(frame: &mut Frame<'_>) {
+fn draw_too_small(frame: &mut Frame<'_>) {
     let area = frame.area();
     let text = format!(
         "aklight top needs {COLUMNS_MIN} columns and {LINES_MIN} lines.\nThis terminal has {} and {}.\n\nq quits",
@@ -69,38 +69,41 @@ fn too_small(frame: &mut Frame<'_>) {
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
 }
 
-fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+fn draw_header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let right = connection_status(app, theme, usize::from(area.width) / 2);
     // Page names are dropped until the connection status on the right fits, because it may show an important warning.
     let fits = |left: &Line<'_>| left.width() + right.width() <= usize::from(area.width);
     let left = (1..=PAGES.len())
         .rev()
-        .map(|named_tabs| pages(app, theme, area.width, named_tabs))
+        .map(|named_tabs| tabs(app, theme, area.width, named_tabs))
         .find(fits);
-    let left = left.unwrap_or_else(|| pages(app, theme, area.width, 0));
+    let left = left.unwrap_or_else(|| tabs(app, theme, area.width, 0));
     let right_width = u16::try_from(right.width()).unwrap_or(area.width);
     let halves = [Constraint::Min(1), Constraint::Length(right_width)];
-    let [at_left, at_right] = Layout::horizontal(halves).areas(area);
-    frame.render_widget(left, at_left);
-    frame.render_widget(right, at_right);
+    let [left_area, right_area] = Layout::horizontal(halves).areas(area);
+    frame.render_widget(left, left_area);
+    frame.render_widget(right, right_area);
 }
 
 /// Returns the page tabs and the container counts. Only the first `named_tabs` tabs and the current tab show their
 /// names.
-fn pages(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static> {
+fn tabs(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static> {
     let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
     let mut left = Vec::new();
-    if width >= WIDTH_WIDE {
+    if width >= WIDE_SCREEN_WIDTH {
         left.push(Span::styled(" aklight ", theme.accent()));
     }
     for ((page, name), number) in PAGES.iter().zip(1..) {
-        let style = if *page == app.page { theme.selected() } else { theme.quiet() };
+        let style = if *page == app.page { theme.selected() } else { theme.dim() };
         left.push(Span::styled(format!(" {number} "), style));
         if number <= named_tabs || *page == app.page {
             left.push(Span::styled(format!("{name} "), style));
         }
         if *page == Page::Alerts && firing > 0 {
-            left.push(Span::styled(format!("▲{firing} "), style.patch(theme.tone(Tone::Bad))));
+            left.push(Span::styled(
+                format!("▲{firing} "),
+                style.patch(theme.level(StatusLevel::Bad)),
+            ));
         }
     }
     left.extend(counts(app, theme, width));
@@ -110,42 +113,43 @@ fn pages(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static
 /// Returns how many containers have a problem and, if there is space, how many run.
 fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
     let (mut running, mut unhealthy) = (0, 0);
-    for (_, container) in app.model.shown(app.now_ms) {
+    for (_, container) in app.model.visible_containers(app.now_ms) {
         let stale = container.usage.stale_ms(app.now_ms).is_some();
         running += usize::from(container.is_running() && !stale);
-        unhealthy += usize::from(rows::status(container, app.now_ms).1 == Tone::Bad);
+        unhealthy += usize::from(rows::status(container, app.now_ms).1 == StatusLevel::Bad);
     }
     let mut spans = Vec::new();
     if app.loaded && !app.model.consumer_statuses(app.now_ms).any(|consumer| consumer.is_active) {
-        spans.push(Span::styled("  alerting is down", theme.tone(Tone::Bad)));
+        spans.push(Span::styled("  alerting is down", theme.level(StatusLevel::Bad)));
     }
     if unhealthy > 0 {
-        spans.push(Span::styled(format!("  {unhealthy} unhealthy"), theme.tone(Tone::Warn)));
+        spans
+            .push(Span::styled(format!("  {unhealthy} unhealthy"), theme.level(StatusLevel::Warn)));
     }
-    if running > 0 && width >= WIDTH_WIDE {
-        spans.push(Span::styled(format!("  {running} running"), theme.quiet()));
+    if running > 0 && width >= WIDE_SCREEN_WIDTH {
+        spans.push(Span::styled(format!("  {running} running"), theme.dim()));
     }
     spans
 }
 
 fn connection_status(app: &App, theme: Theme, width_max: usize) -> Line<'static> {
-    let (text, tone) = match &app.connection {
-        ConnectionState::Connecting => ("○ connecting".to_owned(), Tone::Warn),
-        ConnectionState::Connected(broker) => (format!("● {broker}"), Tone::Good),
+    let (text, level) = match &app.connection {
+        ConnectionState::Connecting => ("○ connecting".to_owned(), StatusLevel::Warn),
+        ConnectionState::Connected(broker) => (format!("● {broker}"), StatusLevel::Good),
         ConnectionState::Lost(reason, retry_ms) => {
             let seconds = retry_ms.saturating_sub(app.now_ms).div_ceil(1000);
             let retry = match seconds {
                 0 => "trying again".to_owned(),
                 seconds => format!("trying again in {seconds}s"),
             };
-            (format!("○ lost, {retry}: {reason}"), Tone::Bad)
+            (format!("○ lost, {retry}: {reason}"), StatusLevel::Bad)
         }
     };
     let text = format!(" {}", bars::fit(&text, width_max));
-    Line::from(Span::styled(text, theme.tone(tone))).alignment(Alignment::Right)
+    Line::from(Span::styled(text, theme.level(level))).alignment(Alignment::Right)
 }
 
-fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     if let Some((text, hint)) = prompt(app, theme) {
         let typed = Line::raw(text.clone());
         let cursor = u16::try_from(typed.width()).unwrap_or(area.width).min(area.width - 1);
@@ -154,9 +158,9 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         return;
     }
     if let Some(message) = &app.status_message {
-        let tone = if message.is_error { Tone::Bad } else { Tone::Good };
+        let level = if message.is_error { StatusLevel::Bad } else { StatusLevel::Good };
         let text = bars::fit(&format!(" {}", message.text), usize::from(area.width));
-        frame.render_widget(Span::styled(text, theme.tone(tone)), area);
+        frame.render_widget(Span::styled(text, theme.level(level)), area);
         return;
     }
     let keys: &[(&str, &str)] = match (app.page, app.detail.is_some()) {
@@ -171,11 +175,11 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         (Page::Metrics, _) => &[("↑↓", "select"), ("/", "search"), ("a", "alert me")],
         (Page::Queues | Page::Jobs, _) => &[("↑↓", "scroll")],
     };
-    let always = [("tab", "next page"), ("?", "help"), ("q", "quit")];
+    let global_keys = [("tab", "next page"), ("?", "help"), ("q", "quit")];
     let mut spans = Vec::new();
-    for (key, label) in keys.iter().chain(&always) {
+    for (key, label) in keys.iter().chain(&global_keys) {
         spans.push(Span::styled(format!(" {key}"), theme.accent()));
-        spans.push(Span::styled(format!(" {label} "), theme.quiet()));
+        spans.push(Span::styled(format!(" {label} "), theme.dim()));
     }
     frame.render_widget(Line::from(spans), area);
 }
@@ -197,7 +201,7 @@ fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
     };
     let error = app.filter.error().filter(|_| app.typing);
     let (hint, style) =
-        error.map_or((hint, theme.quiet()), |error| (error, theme.tone(Tone::Warn)));
+        error.map_or((hint, theme.dim()), |error| (error, theme.level(StatusLevel::Warn)));
     Some((text, Span::styled(format!("   {hint}"), style)))
 }
 
@@ -217,7 +221,7 @@ fn text_title(theme: Theme, text: String, width: u16) -> Line<'static> {
 }
 
 /// Returns the data of a page that shows `what`. If there is none, draws that it is being loaded, or the error.
-fn loaded<'a, T>(
+fn data_or_placeholder<'a, T>(
     data: Option<&'a Result<T, String>>,
     what: &str,
     theme: Theme,
@@ -228,25 +232,29 @@ fn loaded<'a, T>(
         Some(Ok(data)) => return Some(data),
         Some(Err(error)) => {
             let text = format!("The {what} cannot be loaded: {}", printable(error.as_bytes()));
-            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
+            let text = Paragraph::new(text).style(theme.level(StatusLevel::Warn));
             frame.render_widget(text.wrap(Wrap { trim: true }), area);
         }
-        None => placeholder(theme, frame, area, &["Loading…"]),
+        None => draw_placeholder(theme, frame, area, &["Loading…"]),
     }
     None
 }
 
 /// Draws `lines` from the position in `scroll` on, which is first limited so that the area stays filled.
-fn scrolled(mut lines: Vec<Line<'_>>, scroll: &mut TableState, frame: &mut Frame<'_>, area: Rect) {
+fn draw_scrolled(
+    mut lines: Vec<Line<'_>>,
+    scroll: &mut TableState,
+    frame: &mut Frame<'_>,
+    area: Rect,
+) {
     let first = scroll.offset().min(lines.len().saturating_sub(area.height.into()));
     *scroll.offset_mut() = first;
     frame.render_widget(Paragraph::new(lines.split_off(first)), area);
 }
 
 /// Draws a text in the middle of the area, in place of a table.
-fn placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[&str]) {
-    let lines: Vec<Line<'_>> =
-        lines.iter().map(|line| Line::styled(*line, theme.quiet())).collect();
+fn draw_placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[&str]) {
+    let lines: Vec<Line<'_>> = lines.iter().map(|line| Line::styled(*line, theme.dim())).collect();
     let height = u16::try_from(lines.len()).unwrap_or(area.height).min(area.height);
     let top = area.y + (area.height - height) / 3;
     let area = Rect { y: top, height, ..area };
@@ -257,6 +265,6 @@ fn placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[&str]) 
 }
 
 /// Returns how long ago something happened, as text.
-fn ago(now_ms: u64, then_ms: u64) -> String {
+fn format_ago(now_ms: u64, then_ms: u64) -> String {
     format!("{} ago", compact::duration(now_ms.saturating_sub(then_ms)))
 }

@@ -11,15 +11,15 @@ use ratatui::text::{Line, Span};
 
 use super::bars::fit_name;
 use super::theme::Theme;
-use super::{loaded, placeholder, scrolled, text_title};
+use super::{data_or_placeholder, draw_placeholder, draw_scrolled, text_title};
 use crate::app::App;
-use crate::rows::Tone;
+use crate::rows::StatusLevel;
 use crate::snapshots::{QueueWorker, QueuesSnapshot};
 
 /// The titles of the columns, and whether each holds numbers, which are aligned to the right.
 pub type TableColumns = [(&'static str, bool)];
 
-const QUEUES: &TableColumns = &[
+const QUEUE_COLUMNS: &TableColumns = &[
     ("QUEUE", false),
     ("READY", true),
     ("DELAYED", true),
@@ -30,7 +30,7 @@ const QUEUES: &TableColumns = &[
     ("OLDEST", true),
 ];
 
-const WORKERS: &TableColumns = &[
+const WORKER_COLUMNS: &TableColumns = &[
     ("QUEUE", false),
     ("WORKER", false),
     ("BREAKER", false),
@@ -52,35 +52,39 @@ const NO_QUEUES: [&str; 4] = [
 ];
 
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Some(snapshot) = loaded(app.queues.as_ref(), "queues", theme, frame, area) else { return };
+    let Some(snapshot) = data_or_placeholder(app.queues.as_ref(), "queues", theme, frame, area)
+    else {
+        return;
+    };
     let QueuesSnapshot { queues, workers } = snapshot;
     if queues.is_empty() && workers.as_ref().is_none_or(Vec::is_empty) {
-        return placeholder(theme, frame, area, &NO_QUEUES);
+        return draw_placeholder(theme, frame, area, &NO_QUEUES);
     }
     let title = |text: String| text_title(theme, text, area.width);
     let name_width = usize::from(area.width) / NAME_WIDTH_DIVISOR;
     let mut lines = vec![title(format!("Queues {}", queues.len()))];
-    let rows: Vec<_> = queues.iter().map(|it| queue(it, app.now_ms, theme, name_width)).collect();
-    lines.extend(table(theme, QUEUES, rows));
+    let rows: Vec<_> =
+        queues.iter().map(|it| queue_row(it, app.now_ms, theme, name_width)).collect();
+    lines.extend(table(theme, QUEUE_COLUMNS, rows));
     lines.extend([Line::default(), title("Workers".to_owned())]);
-    let note = |text: &'static str| Line::styled(text, theme.quiet());
+    let note = |text: &'static str| Line::styled(text, theme.dim());
     match workers.as_deref() {
         None => lines.push(note(" Not shown: they need the permission 'read workers/#'.")),
         Some([]) => {
             lines.push(note(" No workers running. Start one with: aklight work QUEUE -- COMMAND"))
         }
         Some(workers) => {
-            let rows = workers.iter().map(|it| worker(it, theme, name_width)).collect();
-            lines.extend(table(theme, WORKERS, rows));
+            let rows = workers.iter().map(|it| worker_row(it, theme, name_width)).collect();
+            lines.extend(table(theme, WORKER_COLUMNS, rows));
         }
     }
-    scrolled(lines, &mut app.scroll, frame, area);
+    draw_scrolled(lines, &mut app.scroll, frame, area);
 }
 
-fn queue(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
+fn queue_row(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
     let QueueCounts { sent, ready, delayed, in_flight, moving, done } = view.counts;
     let has_dead_letters = view.name.source_queue().is_some() && ready > 0;
-    let style = if has_dead_letters { theme.tone(Tone::Warn) } else { Style::new() };
+    let style = if has_dead_letters { theme.level(StatusLevel::Warn) } else { Style::new() };
     let mut cells = vec![Span::styled(fit_name(view.name.as_str(), name_width), style)];
     cells.extend([ready, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())));
     let age = view.oldest_ms.map(|ms| compact::duration(now_ms.saturating_sub(ms)));
@@ -88,26 +92,26 @@ fn queue(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<
     cells
 }
 
-fn worker(
+fn worker_row(
     QueueWorker { queue, name, report }: &QueueWorker,
     theme: Theme,
     name_width: usize,
 ) -> Vec<Span<'static>> {
     let fit = |text: &str| Span::raw(fit_name(&printable(text.as_bytes()), name_width));
-    let tone = match report.breaker {
-        BreakerState::Closed => Tone::Good,
-        BreakerState::HalfOpen => Tone::Warn,
-        BreakerState::Open => Tone::Bad,
+    let level = match report.breaker {
+        BreakerState::Closed => StatusLevel::Good,
+        BreakerState::HalfOpen => StatusLevel::Warn,
+        BreakerState::Open => StatusLevel::Bad,
     };
     let reason = printable(report.reason.as_deref().unwrap_or_default().as_bytes());
     vec![
         fit(queue),
         fit(name),
-        Span::styled(format!("● {}", report.breaker.as_str()), theme.tone(tone)),
+        Span::styled(format!("● {}", report.breaker.as_str()), theme.level(level)),
         Span::raw(format!("{}/{}", report.running, report.jobs)),
         Span::raw(report.done.to_string()),
         Span::raw(report.failed.to_string()),
-        Span::styled(reason, theme.quiet()),
+        Span::styled(reason, theme.dim()),
     ]
 }
 
@@ -117,7 +121,7 @@ pub fn table(
     columns: &TableColumns,
     mut rows: Vec<Vec<Span<'static>>>,
 ) -> Vec<Line<'static>> {
-    let heading = theme.quiet().add_modifier(Modifier::BOLD);
+    let heading = theme.dim().add_modifier(Modifier::BOLD);
     rows.insert(0, columns.iter().map(|(title, _)| Span::styled(*title, heading)).collect());
     let width = |n: usize| rows.iter().map(|row| row[n].width()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns.len()).map(width).collect();

@@ -6,13 +6,13 @@
 
 use ratatui::style::{Color, Modifier, Style};
 
-use crate::rows::Tone;
+use crate::rows::StatusLevel;
 
 const ACCENT: Color = Color::Indexed(75);
-const GOOD: Color = Color::Indexed(114);
-const WARN: Color = Color::Indexed(179);
-const BAD: Color = Color::Indexed(203);
-const QUIET: Color = Color::Indexed(245);
+const OK_COLOUR: Color = Color::Indexed(114);
+const WARN_COLOUR: Color = Color::Indexed(179);
+const ERROR_COLOUR: Color = Color::Indexed(203);
+const DIM_TEXT: Color = Color::Indexed(245);
 const TRACK: Color = Color::Indexed(239);
 const SECONDARY_LINE: Color = Color::Indexed(139);
 const PRIMARY_LINE: Color = Color::Indexed(73);
@@ -22,7 +22,7 @@ const SELECTED: (Color, Color) = (Color::Indexed(255), Color::Indexed(237));
 /// The thresholds for the used fraction of a resource. From the first threshold on, the value is shown
 /// in the warning colour. From the second on, it is shown in the problem colour.
 const UTILIZATION_WARN: f64 = 0.7;
-const UTILIZATION_BAD: f64 = 0.9;
+const UTILIZATION_CRITICAL: f64 = 0.9;
 
 /// The styles of the screen.
 #[derive(Debug, Clone, Copy)]
@@ -46,8 +46,8 @@ impl Theme {
     }
 
     /// Returns the style of less important text.
-    pub fn quiet(self) -> Style {
-        if self.colours { self.fg(QUIET) } else { Style::new().add_modifier(Modifier::DIM) }
+    pub fn dim(self) -> Style {
+        if self.colours { self.fg(DIM_TEXT) } else { Style::new().add_modifier(Modifier::DIM) }
     }
 
     /// Returns the style of borders, separators and axes, and of the empty part of a bar.
@@ -71,21 +71,21 @@ impl Theme {
     }
 
     /// Returns the style of a status.
-    pub fn tone(self, tone: Tone) -> Style {
-        match tone {
-            Tone::Good => self.fg(GOOD),
-            Tone::Warn => self.fg(WARN),
-            Tone::Bad => self.fg(BAD).add_modifier(Modifier::BOLD),
-            Tone::Neutral => self.quiet(),
+    pub fn level(self, level: StatusLevel) -> Style {
+        match level {
+            StatusLevel::Good => self.fg(OK_COLOUR),
+            StatusLevel::Warn => self.fg(WARN_COLOUR),
+            StatusLevel::Bad => self.fg(ERROR_COLOUR).add_modifier(Modifier::BOLD),
+            StatusLevel::Neutral => self.dim(),
         }
     }
 
     /// Returns the style (good, warning or bad) that shows how much of a resource is in use.
     pub fn utilization(self, ratio: f64) -> Style {
         match ratio {
-            ratio if ratio >= UTILIZATION_BAD => self.fg(BAD),
-            ratio if ratio >= UTILIZATION_WARN => self.fg(WARN),
-            _ => self.fg(GOOD),
+            ratio if ratio >= UTILIZATION_CRITICAL => self.fg(ERROR_COLOUR),
+            ratio if ratio >= UTILIZATION_WARN => self.fg(WARN_COLOUR),
+            _ => self.fg(OK_COLOUR),
         }
     }
 

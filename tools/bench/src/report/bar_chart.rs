@@ -7,18 +7,18 @@ use super::svg::{
     AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, COMPETITOR_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor,
 };
 use crate::rows::ReportRow;
-use crate::stats::Spread;
+use crate::stats::RoundSummary;
 use crate::workloads::Unit;
 
 const WIDTH: f64 = 720.0;
 /// Where bars begin, to the right of the systems' names.
-const LEFT: f64 = 160.0;
+const MARGIN_LEFT: f64 = 160.0;
 /// The space to the right of the longest bar, in which the bar's value is written.
-const RIGHT: f64 = 130.0;
-const BAR: f64 = 16.0;
-const STEP: f64 = 24.0;
-const HEAD: f64 = 34.0;
-const GAP: f64 = 14.0;
+const MARGIN_RIGHT: f64 = 130.0;
+const BAR_HEIGHT: f64 = 16.0;
+const ROW_HEIGHT: f64 = 24.0;
+const MARGIN_TOP: f64 = 34.0;
+const GROUP_GAP: f64 = 14.0;
 
 /// The maximum number of measured figures in one chart. Further figures appear only in the report's table.
 const MEASUREMENTS_MAX: usize = 6;
@@ -31,38 +31,39 @@ pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Option<String> {
         let bars = row
             .systems
             .iter()
-            .filter_map(|system| Some((*system, results.spread(row.key, system, measure)?)));
+            .filter_map(|system| Some((*system, results.summary(row.key, system, measure)?)));
         groups.push((measure, unit, bars.collect::<Vec<_>>()));
     }
     if groups.is_empty() {
         return None;
     }
-    let height: f64 = groups.iter().map(|group| HEAD + STEP * len(group.2.len()) + GAP).sum();
+    let height: f64 =
+        groups.iter().map(|group| MARGIN_TOP + ROW_HEIGHT * len(group.2.len()) + GROUP_GAP).sum();
     let mut svg = SvgCanvas::new(WIDTH, height);
     let mut top = 0.0;
     for (measure, unit, bars) in groups {
-        let better = if unit.more_is_better() { "more is better" } else { "less is better" };
+        let better = if unit.higher_is_better() { "more is better" } else { "less is better" };
         let title = format!("{}: {measure}, {} ({better})", row.title, unit.symbol());
-        svg.text(LEFT, top + 20.0, 14.0, TextAnchor::Start, &title);
-        top += HEAD;
-        group(&mut svg, top, &bars, unit);
-        top += STEP * len(bars.len()) + GAP;
+        svg.text(MARGIN_LEFT, top + 20.0, 14.0, TextAnchor::Start, &title);
+        top += MARGIN_TOP;
+        draw_group(&mut svg, top, &bars, unit);
+        top += ROW_HEIGHT * len(bars.len()) + GROUP_GAP;
     }
     Some(svg.finish())
 }
 
-fn group(svg: &mut SvgCanvas, top: f64, bars: &[(&str, Spread)], unit: Unit) {
-    let max = bars.iter().map(|(_, spread)| spread.max).fold(f64::MIN_POSITIVE, f64::max);
-    let scale = (WIDTH - LEFT - RIGHT) / max;
-    for (at, (system, spread)) in bars.iter().enumerate() {
-        let y = top + STEP * len(at);
-        let middle = y + BAR / 2.0;
-        svg.text(LEFT - 8.0, middle + 4.5, 13.0, TextAnchor::End, system);
-        svg.bar(LEFT, y, spread.median * scale, BAR, colour(system));
-        let (min, max) = (LEFT + spread.min * scale, LEFT + spread.max * scale);
+fn draw_group(svg: &mut SvgCanvas, top: f64, bars: &[(&str, RoundSummary)], unit: Unit) {
+    let max = bars.iter().map(|(_, summary)| summary.max).fold(f64::MIN_POSITIVE, f64::max);
+    let scale = (WIDTH - MARGIN_LEFT - MARGIN_RIGHT) / max;
+    for (index, (system, summary)) in bars.iter().enumerate() {
+        let y = top + ROW_HEIGHT * len(index);
+        let middle = y + BAR_HEIGHT / 2.0;
+        svg.text(MARGIN_LEFT - 8.0, middle + 4.5, 13.0, TextAnchor::End, system);
+        svg.bar(MARGIN_LEFT, y, summary.median * scale, BAR_HEIGHT, colour(system));
+        let (min, max) = (MARGIN_LEFT + summary.min * scale, MARGIN_LEFT + summary.max * scale);
         svg.line(&[(min, middle), (max, middle)], 1.5, TEXT_COLOUR);
-        let number = format!("{} {}", format_number(spread.median), unit.symbol());
-        svg.text(max.max(LEFT) + 8.0, middle + 4.5, 13.0, TextAnchor::Start, &number);
+        let number = format!("{} {}", format_number(summary.median), unit.symbol());
+        svg.text(max.max(MARGIN_LEFT) + 8.0, middle + 4.5, 13.0, TextAnchor::Start, &number);
     }
 }
 
@@ -75,5 +76,5 @@ fn colour(system: &str) -> &'static str {
 }
 
 fn len(count: usize) -> f64 {
-    crate::workloads::float(count as u64)
+    crate::workloads::to_f64(count as u64)
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::number::format_number;
-use crate::counts::{ALLOCATIONS_MAX, INSTRUCTIONS_MAX, ResourceCost, WorkloadCost};
+use crate::instruction_counts::{ALLOCATIONS_MAX, INSTRUCTIONS_MAX, ResourceCost, WorkloadCost};
 
 /// Returns a table of the costs. The table also states the limits, which apply to the combined cost of the
 /// broker and the client.

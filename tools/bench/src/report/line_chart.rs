@@ -9,18 +9,24 @@ use crate::workloads::Unit;
 
 const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 220.0;
-const LEFT: f64 = 60.0;
-const RIGHT: f64 = 60.0;
-const HEAD: f64 = 48.0;
-const FOOT: f64 = 30.0;
+const MARGIN_LEFT: f64 = 60.0;
+const MARGIN_RIGHT: f64 = 60.0;
+const MARGIN_TOP: f64 = 48.0;
+const MARGIN_BOTTOM: f64 = 30.0;
 
 /// Draws two charts for a row of the report, one below the other. They show the records per second and the
 /// CPU time per record.
 pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> String {
     let mut svg = SvgCanvas::new(WIDTH, 2.0 * HEIGHT);
-    let charts = [(Unit::PerSecond, "records/s"), (Unit::Micros, "server CPU a record, µs")];
+    let charts = [(Unit::PerSecond, "records/s"), (Unit::Micros, "server CPU per record, µs")];
     for ((unit, label), top) in charts.into_iter().zip([0.0, HEIGHT]) {
-        svg.text(LEFT, top + 20.0, 14.0, TextAnchor::Start, &format!("{}: {label}", row.title));
+        svg.text(
+            MARGIN_LEFT,
+            top + 20.0,
+            14.0,
+            TextAnchor::Start,
+            &format!("{}: {label}", row.title),
+        );
         for system in row.systems {
             draw_series(&mut svg, top, row, system, unit, results);
         }
@@ -36,24 +42,25 @@ fn draw_series(
     unit: Unit,
     results: &ResultSet<'_>,
 ) {
-    let measures = results.measures(row.key).into_iter().filter(|(_, of)| *of == unit);
+    let measures = results.measures(row.key).into_iter().filter(|(_, other)| *other == unit);
     let points: Vec<_> = measures
-        .filter_map(|(name, _)| Some((name, results.spread(row.key, system, name)?)))
+        .filter_map(|(name, _)| Some((name, results.summary(row.key, system, name)?)))
         .collect();
-    let max = points.iter().map(|(_, spread)| spread.max).fold(f64::MIN_POSITIVE, f64::max);
-    let steps = crate::workloads::float(points.len().saturating_sub(1).max(1) as u64);
-    let (bottom, high) = (top + HEIGHT - FOOT, HEIGHT - HEAD - FOOT);
-    svg.line(&[(LEFT, bottom), (WIDTH - RIGHT, bottom)], 1.0, TEXT_COLOUR);
+    let max = points.iter().map(|(_, summary)| summary.max).fold(f64::MIN_POSITIVE, f64::max);
+    let steps = crate::workloads::to_f64(points.len().saturating_sub(1).max(1) as u64);
+    let (bottom, plot_height) = (top + HEIGHT - MARGIN_BOTTOM, HEIGHT - MARGIN_TOP - MARGIN_BOTTOM);
+    svg.line(&[(MARGIN_LEFT, bottom), (WIDTH - MARGIN_RIGHT, bottom)], 1.0, TEXT_COLOUR);
     let mut line = Vec::with_capacity(points.len());
-    for (at, (name, spread)) in points.iter().enumerate() {
-        let x = LEFT + (WIDTH - LEFT - RIGHT) * crate::workloads::float(at as u64) / steps;
-        let y = |value: f64| bottom - high * value / max;
-        svg.line(&[(x, y(spread.min)), (x, y(spread.max))], 1.5, TEXT_COLOUR);
-        svg.dot(x, y(spread.median), AKLIGHT_COLOUR);
+    for (index, (name, summary)) in points.iter().enumerate() {
+        let x = MARGIN_LEFT
+            + (WIDTH - MARGIN_LEFT - MARGIN_RIGHT) * crate::workloads::to_f64(index as u64) / steps;
+        let y = |value: f64| bottom - plot_height * value / max;
+        svg.line(&[(x, y(summary.min)), (x, y(summary.max))], 1.5, TEXT_COLOUR);
+        svg.dot(x, y(summary.median), AKLIGHT_COLOUR);
         let label = name.split(", CPU").next().unwrap_or(name);
         svg.text(x, bottom + 18.0, 12.0, TextAnchor::Middle, label);
-        svg.text(x, y(spread.max) - 8.0, 12.0, TextAnchor::Middle, &format_number(spread.median));
-        line.push((x, y(spread.median)));
+        svg.text(x, y(summary.max) - 8.0, 12.0, TextAnchor::Middle, &format_number(summary.median));
+        line.push((x, y(summary.median)));
     }
     svg.line(&line, 2.0, AKLIGHT_COLOUR);
 }

@@ -3,7 +3,7 @@
 
 use crate::plan::RoundResult;
 use crate::rows::{Goal, GoalTarget, ReportRow};
-use crate::stats::{Spread, ratios, spread};
+use crate::stats::{RoundSummary, ratios, summarize};
 use crate::workloads::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit};
 
 /// The results of all systems in all rounds of a run.
@@ -26,7 +26,7 @@ impl<'a> ResultSet<'a> {
     }
 
     /// Whether any system has figures for the row of the report.
-    pub fn has(&self, row: &str) -> bool {
+    pub fn has_row(&self, row: &str) -> bool {
         self.outcomes.iter().any(|outcome| outcome.row == row && !outcome.measurements.is_empty())
     }
 
@@ -43,9 +43,9 @@ impl<'a> ResultSet<'a> {
     }
 
     /// Returns the median, minimum and maximum of a figure of a system over all rounds.
-    pub fn spread(&self, row: &str, system: &str, measure: &str) -> Option<Spread> {
+    pub fn summary(&self, row: &str, system: &str, measure: &str) -> Option<RoundSummary> {
         let rounds = self.rounds(row, system, measure);
-        spread(&rounds.into_iter().map(|(_, value)| value).collect::<Vec<_>>())
+        summarize(&rounds.into_iter().map(|(_, value)| value).collect::<Vec<_>>())
     }
 
     /// Returns the names and units of the figures in one row of the report, in the order in which they were measured.
@@ -74,7 +74,7 @@ impl<'a> ResultSet<'a> {
         let unit = self.measures(row.key).into_iter().find(|(name, _)| *name == goal.measure)?.1;
         let (target, baseline) = match goal.target {
             GoalTarget::Absolute(target) => {
-                let actual = self.spread(row.key, goal.system, goal.measure)?.median;
+                let actual = self.summary(row.key, goal.system, goal.measure)?.median;
                 let is_met = unit.meets_goal(actual, target);
                 return Some(GoalComparison { actual, baseline: None, is_met });
             }
@@ -83,7 +83,7 @@ impl<'a> ResultSet<'a> {
         };
         let own = self.rounds(row.key, goal.system, goal.measure);
         let other = self.rounds(row.key, baseline, goal.measure);
-        let actual = spread(&ratios(&own, &other))?.median;
+        let actual = summarize(&ratios(&own, &other))?.median;
         let is_met = unit.meets_goal(actual, target);
         Some(GoalComparison { actual, baseline: Some(baseline), is_met })
     }
@@ -92,9 +92,9 @@ impl<'a> ResultSet<'a> {
     fn best_competitor(&self, row: &ReportRow, measure: &str, unit: Unit) -> Option<&'static str> {
         let competitors = row.systems.iter().filter(|system| !system.starts_with("aklight"));
         let medians = competitors.filter_map(|competitor| {
-            Some((*competitor, self.spread(row.key, competitor, measure)?.median))
+            Some((*competitor, self.summary(row.key, competitor, measure)?.median))
         });
-        let better = |a: &f64, b: &f64| if unit.more_is_better() { b > a } else { b < a };
+        let better = |a: &f64, b: &f64| if unit.higher_is_better() { b > a } else { b < a };
         medians
             .reduce(|a, b| if better(&a.1, &b.1) { b } else { a })
             .map(|(competitor, _)| competitor)

@@ -8,7 +8,7 @@ use super::{HostInfo, SystemInfo};
 use crate::rows::{Goal, GoalTarget, QUEUE_ROWS, ROWS, ReportRow, Workload};
 use crate::sizes::WorkloadSizes;
 use crate::systems::BATCH_SIZE;
-use crate::workloads::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit, float};
+use crate::workloads::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit, to_f64};
 
 /// The columns of the table that compares servers. A system is shown in the column whose title is a prefix of the
 /// system's name.
@@ -30,16 +30,16 @@ pub fn write(
     let mut out = String::from("# AKLight compared with similar systems\n\n");
     let (agents, servers): (Vec<_>, Vec<_>) = ROWS
         .iter()
-        .filter(|row| results.has(row.key))
+        .filter(|row| results.has_row(row.key))
         .partition(|row| matches!(row.workload, Workload::Agents(_)));
-    let queues: Vec<_> = QUEUE_ROWS.iter().filter(|row| results.has(row.key)).collect();
-    let loads = [(&servers, topics_load(sizes)), (&queues, queue_load(sizes))];
+    let queues: Vec<_> = QUEUE_ROWS.iter().filter(|row| results.has_row(row.key)).collect();
+    let loads = [(&servers, describe_topic_load(sizes)), (&queues, describe_queue_load(sizes))];
     let load: String =
         loads.into_iter().filter(|(rows, _)| !rows.is_empty()).map(|(_, text)| text).collect();
     // Writing to a String cannot fail, here and below.
-    let _ = head(&mut out, host, systems, &load);
+    let _ = write_header(&mut out, host, systems, &load);
     for (rows, columns) in [(servers, &SERVERS[..]), (agents, &AGENTS), (queues, &QUEUES)] {
-        let _ = table(&mut out, &rows, columns, results);
+        let _ = write_table(&mut out, &rows, columns, results);
     }
     for (title, file) in charts {
         let _ = write!(out, "\n![{title}]({file})\n");
@@ -55,7 +55,7 @@ pub fn write(
     out
 }
 
-fn topics_load(sizes: &WorkloadSizes) -> String {
+fn describe_topic_load(sizes: &WorkloadSizes) -> String {
     format!(
         " Payloads have {} bytes. Records go to {} topics round-robin, over one connection, \
          with at most {} unacknowledged. The rows that read records back, or measure memory, disk \
@@ -63,22 +63,27 @@ fn topics_load(sizes: &WorkloadSizes) -> String {
         sizes.payload_bytes,
         sizes.topics,
         sizes.window,
-        format_number(float(sizes.stored_records))
+        format_number(to_f64(sizes.stored_records))
     )
 }
 
-fn queue_load(sizes: &WorkloadSizes) -> String {
+fn describe_queue_load(sizes: &WorkloadSizes) -> String {
     format!(
         " The messages of a queue have {} bytes, and are sent and received in batches of {} over \
          one connection. NATS does not sync them, and RabbitMQ does not confirm that a message is \
-         finished. Events go to {} clients.",
+         acked. Events go to {} clients.",
         sizes.payload_bytes,
-        format_number(float(BATCH_SIZE)),
-        format_number(float(sizes.sse_clients as u64))
+        format_number(to_f64(BATCH_SIZE)),
+        format_number(to_f64(sizes.sse_clients as u64))
     )
 }
 
-fn head(out: &mut String, host: &HostInfo, systems: &[SystemInfo], load: &str) -> std::fmt::Result {
+fn write_header(
+    out: &mut String,
+    host: &HostInfo,
+    systems: &[SystemInfo],
+    load: &str,
+) -> std::fmt::Result {
     writeln!(
         out,
         "The host has {} cores of {} and runs Linux {}. Its load average at the end was {}. \
@@ -103,7 +108,7 @@ fn head(out: &mut String, host: &HostInfo, systems: &[SystemInfo], load: &str) -
     Ok(())
 }
 
-fn table(
+fn write_table(
     out: &mut String,
     rows: &[&ReportRow],
     columns: &[&str],
@@ -115,12 +120,13 @@ fn table(
     writeln!(out, "\n| work | figure | {} | ratio | goal |", columns.join(" | "))?;
     writeln!(out, "|---|---|{}---|---|", "---|".repeat(columns.len()))?;
     for row in rows {
-        for (at, (measure, unit)) in results.measures(row.key).into_iter().enumerate() {
-            let title = if at == 0 { row.title } else { "" };
+        for (index, (measure, unit)) in results.measures(row.key).into_iter().enumerate() {
+            let title = if index == 0 { row.title } else { "" };
             write!(out, "| {title} | {measure}, {} |", unit.symbol())?;
             for column in columns {
                 let systems = row.systems.iter().filter(|system| system.starts_with(column));
-                let cells = systems.filter_map(|s| cell(results, row, column, s, measure, at == 0));
+                let cells =
+                    systems.filter_map(|s| cell(results, row, column, s, measure, index == 0));
                 write!(out, " {} |", cells.collect::<Vec<_>>().join("<br>"))?;
             }
             let goals = row.goals.iter().filter(|goal| goal.measure == measure);
@@ -144,17 +150,17 @@ fn cell(
     measure: &str,
     with_costs: bool,
 ) -> Option<String> {
-    let spread = results.spread(row.key, system, measure)?;
+    let summary = results.summary(row.key, system, measure)?;
     let variant = system.strip_prefix(column).unwrap_or(system).trim();
     let mut cell = if variant.is_empty() { String::new() } else { format!("{variant}: ") };
     let _ = write!(
         cell,
         "{} [{}–{}]",
-        format_number(spread.median),
-        format_number(spread.min),
-        format_number(spread.max)
+        format_number(summary.median),
+        format_number(summary.min),
+        format_number(summary.max)
     );
-    let cost = |name| Some(format_number(results.spread(row.key, system, name)?.median));
+    let cost = |name| Some(format_number(results.summary(row.key, system, name)?.median));
     let costs = (cost(SERVER_CPU), cost(CLIENT_CPU), cost(PEAK_MEMORY));
     if let (true, (Some(server), Some(client), Some(memory))) = (with_costs, costs) {
         let _ = write!(cell, "<br><sub>{server} + {client} µs, {memory} MB</sub>");
@@ -182,7 +188,7 @@ fn goal_cells(
     goal: &Goal,
     unit: Unit,
 ) -> (String, String) {
-    let limit = if unit.more_is_better() { "≥" } else { "≤" };
+    let limit = if unit.higher_is_better() { "≥" } else { "≤" };
     let variant = if goal.system == "aklight" { "" } else { &goal.system["aklight ".len()..] };
     let target = match goal.target {
         GoalTarget::Best(times) => format!("{limit} {times} × the best"),

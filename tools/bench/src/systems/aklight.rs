@@ -158,14 +158,15 @@ impl SystemDriver for Aklight {
     fn prepare(&self, server: SocketAddr, _replicas: usize) -> Result<()> {
         let mut conn = self.connect(server)?;
         for _ in 0..ATTEMPTS_MAX {
-            let mut all = false;
+            let mut all_acked = false;
             conn.round_trip(b"PRODUCE|info/bench||\nPRODUCE|info/bench||\n", |bytes| {
                 let Some(first) = memchr(b'\n', bytes) else { return Ok(None) };
                 let Some(second) = memchr(b'\n', &bytes[first + 1..]) else { return Ok(None) };
-                all = [&bytes[..first], &bytes[first + 1..]].iter().all(|a| a.starts_with(b"ACK|"));
+                all_acked =
+                    [&bytes[..first], &bytes[first + 1..]].iter().all(|a| a.starts_with(b"ACK|"));
                 Ok(Some(first + second + 2))
             })?;
-            if all {
+            if all_acked {
                 return Ok(());
             }
             sleep(RETRY_INTERVAL);
@@ -201,8 +202,8 @@ impl SystemDriver for Aklight {
         Box::new(publisher)
     }
 
-    fn parse_position<'a>(&self, head: &'a [u8]) -> Option<(RecordPosition, &'a [u8])> {
-        reader::parse_position(head)
+    fn parse_position<'a>(&self, header: &'a [u8]) -> Option<(RecordPosition, &'a [u8])> {
+        reader::parse_position(header)
     }
 
     fn queue(&self) -> Option<&dyn QueueDriver> {
@@ -232,10 +233,10 @@ impl SystemDriver for Aklight {
 #[inline]
 fn parse_number(bytes: &[u8]) -> Result<(u64, &[u8])> {
     let mut value = 0_u64;
-    for (at, byte) in bytes.iter().enumerate() {
+    for (index, byte) in bytes.iter().enumerate() {
         match byte {
             b'0'..=b'9' => value = value.wrapping_mul(10) + u64::from(byte - b'0'),
-            b'|' if at > 0 => return Ok((value, &bytes[at + 1..])),
+            b'|' if index > 0 => return Ok((value, &bytes[index + 1..])),
             _ => bail!("not a number"),
         }
     }
@@ -318,7 +319,7 @@ impl AklightPublisher {
     }
 
     // Checks an acknowledgement. `rest` is the part after `ACK|`.
-    fn check(&mut self, rest: &[u8]) -> Result<()> {
+    fn check_ack(&mut self, rest: &[u8]) -> Result<()> {
         let RecordEncoder { load, shard, sent, .. } = &self.records;
         ensure!(self.acked < *sent, "an ACK for a record that was never sent");
         let topic = load.topic(load.topic_index(shard.record_number(self.acked)));
@@ -354,7 +355,7 @@ impl AklightPublisher {
     fn parse_response(&mut self, line: &[u8]) -> Result<u64> {
         if let Some(rest) = line.strip_prefix(b"ACK|") {
             ensure!(self.acks == AckMode::PerRecord, "an ACK, but ACKS was requested");
-            self.check(rest)?;
+            self.check_ack(rest)?;
             return Ok(1);
         }
         if let Some(rest) = line.strip_prefix(b"ACKS|") {

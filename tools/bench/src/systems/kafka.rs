@@ -23,20 +23,21 @@ const API_VERSIONS: [u8; 4] = [0, 18, 0, 0];
 /// which the bench keeps an incomplete response.
 const FETCH_BYTES: i32 = 96 << 10;
 
-/// `HEAD_BYTES` is the size of a record batch's header. The batch's checksum covers the bytes from `CHECKED_FROM` on.
-const HEAD_BYTES: usize = 61;
-const CHECKED_FROM: usize = 21;
+/// `BATCH_HEADER_BYTES` is the size of a record batch's header. The batch's checksum covers the bytes from
+/// `CRC_DATA_START` on.
+const BATCH_HEADER_BYTES: usize = 61;
+const CRC_DATA_START: usize = 21;
 
 /// Appends a four-byte length, followed by the bytes that `body` writes.
 fn put_sized(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
-    let at = out.len();
+    let start = out.len();
     out.extend_from_slice(&[0; 4]);
     body(out);
-    let length = (out.len() - at - 4) as u32;
-    out[at..at + 4].copy_from_slice(&length.to_be_bytes());
+    let length = (out.len() - start - 4) as u32;
+    out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-fn request(out: &mut Vec<u8>, api: [u8; 4], body: impl FnOnce(&mut Vec<u8>)) {
+fn put_request(out: &mut Vec<u8>, api: [u8; 4], body: impl FnOnce(&mut Vec<u8>)) {
     put_sized(out, |out| {
         out.extend_from_slice(&api);
         // The correlation id is 0, and the client id is empty.
@@ -68,28 +69,36 @@ fn take_length(bytes: &mut &[u8]) -> Option<usize> {
     Some(digits.iter().rev().fold(0, |value, byte| value << 7 | usize::from(byte & 127)) / 2)
 }
 
-fn number(bytes: &[u8], at: usize, width: usize) -> Option<usize> {
-    Some(bytes.get(at..at + width)?.iter().fold(0, |value, byte| value << 8 | usize::from(*byte)))
+fn read_be_uint(bytes: &[u8], start: usize, width: usize) -> Option<usize> {
+    Some(
+        bytes
+            .get(start..start + width)?
+            .iter()
+            .fold(0, |value, byte| value << 8 | usize::from(*byte)),
+    )
 }
 
-/// Returns the first response with its length, if it is complete.
+/// Returns the first response frame and its size, if it is complete.
 fn first_response(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
-    Ok(number(bytes, 0, 4).and_then(|length| Some((bytes.get(..4 + length)?, 4 + length))))
+    Ok(read_be_uint(bytes, 0, 4).and_then(|length| Some((bytes.get(..4 + length)?, 4 + length))))
 }
 
-/// Checks the error code of a response's only partition, and returns the bytes after that code. `topics_at` is the
+/// Checks the error code of a response's only partition, and returns the bytes after that code. `topics_start` is the
 /// position of the topic list in the response.
-fn partition_response(response: &[u8], topics_at: usize) -> Result<&[u8]> {
-    let at = topics_at + 6 + number(response, topics_at + 4, 2).context("a short response")? + 8;
-    let code = number(response, at, 2).context("a short response")?;
+fn partition_response(response: &[u8], topics_start: usize) -> Result<&[u8]> {
+    let start = topics_start
+        + 6
+        + read_be_uint(response, topics_start + 4, 2).context("truncated response")?
+        + 8;
+    let code = read_be_uint(response, start, 2).context("truncated response")?;
     ensure!(code == 0, "the server responded with error code {code}");
-    Ok(&response[at + 2..])
+    Ok(&response[start + 2..])
 }
 
 /// Waits until the server responds.
 pub fn handshake(conn: &mut Connection) -> Result<()> {
     let mut out = Vec::new();
-    request(&mut out, API_VERSIONS, |_| {});
+    put_request(&mut out, API_VERSIONS, |_| {});
     conn.round_trip(&out, |bytes| Ok(first_response(bytes)?.map(|(_, length)| length)))
 }
 
@@ -116,12 +125,12 @@ impl PublishCodec for KafkaProducer {
         put_length(&mut self.record, self.load.payload_bytes());
         self.load.payload(n, &mut self.record);
         self.record.push(0);
-        request(out, PRODUCE, |out| {
+        put_request(out, PRODUCE, |out| {
             // The request has no transactional id, `acks=all` and a timeout of 0.
             out.extend_from_slice(&[255, 255, 255, 255, 0, 0, 0, 0]);
             put_partition(out, self.load.topic(self.load.topic_index(n)));
             put_sized(out, |out| {
-                let at = out.len();
+                let start = out.len();
                 out.extend_from_slice(&[0; 8]);
                 put_sized(out, |out| {
                     // The batch header: leader epoch 0, magic number 2, zeros from the checksum to the timestamps,
@@ -131,8 +140,8 @@ impl PublishCodec for KafkaProducer {
                     put_length(out, self.record.len());
                     out.extend_from_slice(&self.record);
                 });
-                let checksum = crc32c::crc32c(&out[at + CHECKED_FROM..]);
-                out[at + CHECKED_FROM - 4..at + CHECKED_FROM]
+                let checksum = crc32c::crc32c(&out[start + CRC_DATA_START..]);
+                out[start + CRC_DATA_START - 4..start + CRC_DATA_START]
                     .copy_from_slice(&checksum.to_be_bytes());
             });
         });
@@ -163,18 +172,19 @@ impl KafkaConsumer {
     }
 
     /// Passes the records of the first batch to `sink`, and removes the batch.
-    fn batch(&mut self, batches: &mut &[u8], sink: RecordSink<'_>) -> Option<()> {
-        let batch = batches.split_off(..12 + number(batches, 8, 4)?)?;
-        self.offset = number(batch, 0, 8)? + number(batch, CHECKED_FROM + 2, 4)? + 1;
-        let mut records = batch.get(HEAD_BYTES..)?;
+    fn decode_batch(&mut self, batches: &mut &[u8], sink: RecordSink<'_>) -> Option<()> {
+        let batch = batches.split_off(..12 + read_be_uint(batches, 8, 4)?)?;
+        self.offset = read_be_uint(batch, 0, 8)? + read_be_uint(batch, CRC_DATA_START + 2, 4)? + 1;
+        let mut records = batch.get(BATCH_HEADER_BYTES..)?;
         while !records.is_empty() {
             let length = take_length(&mut records)?;
             let mut record = records.split_off(..length)?.get(1..)?;
-            let (_time, _offset) = (take_length(&mut record)?, take_length(&mut record)?);
-            let key = take_length(&mut record)?;
-            record = record.get(key..)?;
-            let value = take_length(&mut record)?;
-            sink(ReceivedRecord::from_payload(record.get(..value)?));
+            let (_timestamp_delta, _offset_delta) =
+                (take_length(&mut record)?, take_length(&mut record)?);
+            let key_len = take_length(&mut record)?;
+            record = record.get(key_len..)?;
+            let value_len = take_length(&mut record)?;
+            sink(ReceivedRecord::from_payload(record.get(..value_len)?));
         }
         Some(())
     }
@@ -182,7 +192,7 @@ impl KafkaConsumer {
 
 impl ReadCodec for KafkaConsumer {
     fn start(&mut self, out: &mut Vec<u8>) {
-        request(out, FETCH, |out| {
+        put_request(out, FETCH, |out| {
             let wait_ms = if self.is_live { 500 } else { 0 };
             out.extend(
                 [-1, wait_ms, 1, FETCH_BYTES].into_iter().flat_map(i32::to_be_bytes).chain([0]),
@@ -201,10 +211,10 @@ impl ReadCodec for KafkaConsumer {
         let Some((response, length)) = first_response(bytes)? else { return Ok(0) };
         // The 24 skipped bytes hold two offsets, an empty list of aborted transactions, and the batches' length.
         let mut batches =
-            partition_response(response, 12)?.get(24..).context("a short response")?;
+            partition_response(response, 12)?.get(24..).context("truncated response")?;
         self.is_finished = batches.is_empty() && !self.is_live;
         while !batches.is_empty() {
-            self.batch(&mut batches, sink).context("a batch is not valid")?;
+            self.decode_batch(&mut batches, sink).context("a batch is not valid")?;
         }
         if !self.is_finished {
             self.start(out);

@@ -72,8 +72,8 @@ impl SystemDriver for Mosquitto {
     }
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
-        conn.round_trip(&connect(""), |bytes| {
-            let Some((packet, length)) = packet(bytes)? else { return Ok(None) };
+        conn.round_trip(&encode_connect(""), |bytes| {
+            let Some((packet, length)) = decode_packet(bytes)? else { return Ok(None) };
             check_connack(&packet)?;
             Ok(Some(length))
         })
@@ -95,22 +95,22 @@ impl SystemDriver for Mosquitto {
 }
 
 /// Builds a CONNECT with a clean session and no keep-alive. The server assigns a name to a client that has none.
-fn connect(client: &str) -> Vec<u8> {
+fn encode_connect(client: &str) -> Vec<u8> {
     let mut body = b"\x00\x04MQTT\x04\x02\x00\x00".to_vec();
-    put_text(&mut body, client.as_bytes());
+    put_string(&mut body, client.as_bytes());
     let mut out = vec![0x10];
     put_length(&mut out, body.len());
     out.extend_from_slice(&body);
     out
 }
 
-fn put_text(out: &mut Vec<u8>, text: &[u8]) {
+fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     // The conversion never fails, because the bench's topics and names are shorter than 64 KiB.
     out.extend_from_slice(&u16::try_from(text.len()).unwrap_or(u16::MAX).to_be_bytes());
     out.extend_from_slice(text);
 }
 
-/// Appends a length with seven bits in each byte, the lowest first. The eighth bit indicates that more bytes follow.
+/// Appends a Remaining Length, which is a varint.
 fn put_length(out: &mut Vec<u8>, mut length: usize) {
     while length > 127 {
         out.push(u8::try_from(length & 127).unwrap_or(0) | 128);
@@ -121,29 +121,32 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
 
 /// A packet: its first byte, and the part after its length field.
 struct MqttPacket<'a> {
-    head: u8,
+    first_byte: u8,
     body: &'a [u8],
 }
 
 /// Parses the first packet. Returns it with its length in bytes, or `None` if it is incomplete.
 #[inline]
-fn packet(bytes: &[u8]) -> Result<Option<(MqttPacket<'_>, usize)>> {
-    let Some(head) = bytes.first() else { return Ok(None) };
+fn decode_packet(bytes: &[u8]) -> Result<Option<(MqttPacket<'_>, usize)>> {
+    let Some(first_byte) = bytes.first() else { return Ok(None) };
     let mut length = 0;
-    for at in 1..=4 {
-        let Some(byte) = bytes.get(at) else { return Ok(None) };
-        length |= usize::from(byte & 127) << (7 * (at - 1));
+    for index in 1..=4 {
+        let Some(byte) = bytes.get(index) else { return Ok(None) };
+        length |= usize::from(byte & 127) << (7 * (index - 1));
         if byte & 128 == 0 {
-            let total = at + 1 + length;
-            let body = bytes.get(at + 1..total);
-            return Ok(body.map(|body| (MqttPacket { head: *head, body }, total)));
+            let total = index + 1 + length;
+            let body = bytes.get(index + 1..total);
+            return Ok(body.map(|body| (MqttPacket { first_byte: *first_byte, body }, total)));
         }
     }
     bail!("not MQTT: a length of more than four bytes")
 }
 
 fn check_connack(packet: &MqttPacket<'_>) -> Result<()> {
-    ensure!(packet.head == CONNACK && packet.body.get(1) == Some(&0), "the server refuses CONNECT");
+    ensure!(
+        packet.first_byte == CONNACK && packet.body.get(1) == Some(&0),
+        "the server rejects CONNECT"
+    );
     Ok(())
 }
 
@@ -165,7 +168,7 @@ impl MqttPublisher {
 
 impl PublishCodec for MqttPublisher {
     fn start(&mut self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&connect(""));
+        out.extend_from_slice(&encode_connect(""));
     }
 
     fn is_ready(&self) -> bool {
@@ -178,7 +181,7 @@ impl PublishCodec for MqttPublisher {
         let needs_ack = self.qos == Mosquitto::Qos1;
         out.push(if needs_ack { PUBLISH | QOS_1 } else { PUBLISH });
         put_length(out, 2 + topic.len() + 2 * usize::from(needs_ack) + self.load.payload_bytes());
-        put_text(out, topic);
+        put_string(out, topic);
         if needs_ack {
             out.extend_from_slice(&self.id().to_be_bytes());
         }
@@ -187,8 +190,8 @@ impl PublishCodec for MqttPublisher {
     }
 
     fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
-        parse_frames(bytes, packet, |packet| {
-            match packet.head {
+        parse_frames(bytes, decode_packet, |packet| {
+            match packet.first_byte {
                 PUBACK => *acked += 1,
                 _ => {
                     check_connack(&packet)?;
@@ -207,9 +210,9 @@ struct MqttSubscriber {
 
 impl ReadCodec for MqttSubscriber {
     fn start(&mut self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&connect(""));
+        out.extend_from_slice(&encode_connect(""));
         let mut body = vec![0, 1];
-        put_text(&mut body, b"metrics/#");
+        put_string(&mut body, b"metrics/#");
         body.push(u8::from(self.qos == Mosquitto::Qos1));
         out.push(0x82);
         put_length(out, body.len());
@@ -221,14 +224,14 @@ impl ReadCodec for MqttSubscriber {
     }
 
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
-        parse_frames(bytes, packet, |packet| {
-            match packet.head & 0xf0 {
+        parse_frames(bytes, decode_packet, |packet| {
+            match packet.first_byte & 0xf0 {
                 PUBLISH => {
                     let topic = packet.body.get(..2).context("a PUBLISH without a topic")?;
                     let topic_end = 2 + usize::from(u16::from_be_bytes([topic[0], topic[1]]));
-                    let needs_ack = packet.head & QOS_1 != 0;
+                    let needs_ack = packet.first_byte & QOS_1 != 0;
                     let payload = packet.body.get(topic_end + 2 * usize::from(needs_ack)..);
-                    let payload = payload.context("a PUBLISH that ends too soon")?;
+                    let payload = payload.context("truncated PUBLISH")?;
                     sink(ReceivedRecord::from_payload(payload));
                     if needs_ack {
                         out.extend_from_slice(&[PUBACK, 2]);

@@ -39,9 +39,9 @@ const CONNECT: &[u8] =
     b"CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,\"no_responders\":true}\r\nPING\r\n";
 
 /// The prefix of the acknowledgement that JetStream sends when it has stored a record.
-const STORED: &[u8] = b"{\"stream\":";
+const PUB_ACK_PREFIX: &[u8] = b"{\"stream\":";
 
-/// A request is repeated while the cluster has no leader. `RETRY_INTERVAL` is the pause between attempts, and
+/// A request is retried while the cluster has no leader. `RETRY_INTERVAL` is the pause between attempts, and
 /// `ATTEMPTS_MAX` is the maximum number of attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 300;
@@ -101,7 +101,10 @@ impl SystemDriver for Nats {
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
         // The response begins with the server's INFO and ends with PONG.
-        conn.round_trip(CONNECT, |bytes| Ok(memmem::find(bytes, b"PONG\r\n").map(|at| at + 6)))
+        conn.round_trip(
+            CONNECT,
+            |bytes| Ok(memmem::find(bytes, b"PONG\r\n").map(|index| index + 6)),
+        )
     }
 
     fn prepare(&self, server: SocketAddr, replicas: usize) -> Result<()> {
@@ -121,7 +124,7 @@ impl SystemDriver for Nats {
         // later had no leader. It is not proven that the repetition was the cause.
         let mut conn = self.connect(server, CREATE_TIMEOUT_MS)?;
         let response = request(&mut conn, &format!("$JS.API.STREAM.CREATE.{STREAM}"), &config)?;
-        ensure!(!is_error(&response), "it creates no stream: {}", response.escape_ascii());
+        ensure!(!is_error(&response), "the stream was not created: {}", response.escape_ascii());
         if replicas == 1 {
             return Ok(());
         }
@@ -130,8 +133,10 @@ impl SystemDriver for Nats {
                 memmem::find(response, LEADER).is_some()
             })
             .context("its stream has no leader")?;
-            self.retry_until(server, "metrics.ready", |response| response.starts_with(STORED))
-                .context("its stream stores nothing")?;
+            self.retry_until(server, "metrics.ready", |response| {
+                response.starts_with(PUB_ACK_PREFIX)
+            })
+            .context("its stream stores nothing")?;
         }
         Ok(())
     }
@@ -139,8 +144,10 @@ impl SystemDriver for Nats {
     fn leader(&self, server: SocketAddr) -> Result<Option<usize>> {
         let mut conn = self.connect(server, TIMEOUT_MS)?;
         let response = request(&mut conn, &format!("$JS.API.STREAM.INFO.{STREAM}"), "")?;
-        let at = memmem::find(&response, LEADER).map(|at| at + LEADER.len());
-        Ok(at.and_then(|at| response.get(at)).map(|digit| usize::from(digit.wrapping_sub(b'0'))))
+        let index = memmem::find(&response, LEADER).map(|index| index + LEADER.len());
+        Ok(index
+            .and_then(|index| response.get(index))
+            .map(|digit| usize::from(digit.wrapping_sub(b'0'))))
     }
 
     fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
@@ -178,7 +185,7 @@ impl Nats {
         Ok(conn)
     }
 
-    /// Repeats a request until `is_expected` accepts the response. Each request has a connection of its own, so that a
+    /// Retries a request until `is_expected` accepts the response. Each request has a connection of its own, so that a
     /// late response is not mistaken for the response to the next request.
     fn retry_until(
         self,
@@ -248,16 +255,16 @@ enum ServerMessage<'a> {
 fn parse_message(bytes: &[u8]) -> Result<Option<(ServerMessage<'_>, usize)>> {
     let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
     let line = bytes[..end].strip_suffix(b"\r").context("a line without \\r\\n")?;
-    let head = end + 1;
+    let body_start = end + 1;
     if let Some(rest) = line.strip_prefix(b"MSG ") {
-        return message(rest, 0, bytes, head);
+        return parse_msg(rest, 0, bytes, body_start);
     }
     if let Some(rest) = line.strip_prefix(b"HMSG ") {
         let (before, _) = last_word(rest)?;
         let (_, headers) = last_word(before)?;
-        let found = message(rest, number(headers)?, bytes, head)?;
+        let found = parse_msg(rest, parse_number(headers)?, bytes, body_start)?;
         ensure!(
-            found.is_none() || !bytes[head..].starts_with(b"NATS/1.0 503"),
+            found.is_none() || !bytes[body_start..].starts_with(b"NATS/1.0 503"),
             "the message has no receiver"
         );
         return Ok(found);
@@ -268,34 +275,34 @@ fn parse_message(bytes: &[u8]) -> Result<Option<(ServerMessage<'_>, usize)>> {
         _ if line.starts_with(b"-ERR") => bail!("the server reports: {}", line.escape_ascii()),
         _ => ServerMessage::Ignored,
     };
-    Ok(Some((found, head)))
+    Ok(Some((found, body_start)))
 }
 
 // Parses a NATS message. `line` holds its first line, `<subject> <sid> [reply] <length>`. The rest of the message
-// begins at `bytes[head]`: first `skip` bytes of headers, then the body.
-fn message<'a>(
+// begins at `bytes[body_start]`: first `headers_len` bytes of headers, then the body.
+fn parse_msg<'a>(
     line: &'a [u8],
-    skip: usize,
+    headers_len: usize,
     bytes: &'a [u8],
-    head: usize,
+    body_start: usize,
 ) -> Result<Option<(ServerMessage<'a>, usize)>> {
     let (_, total) = last_word(line)?;
-    let total = number(total)?;
-    let Some(whole) = bytes.get(head..head + total + 2) else { return Ok(None) };
+    let total = parse_number(total)?;
+    let Some(whole) = bytes.get(body_start..body_start + total + 2) else { return Ok(None) };
     let mut words = line.split(|byte| *byte == b' ');
     let subscription = words.nth(1).unwrap_or_default();
     // The line ends with one length, or with two if the message has headers.
-    let reply = words.nth_back(1 + usize::from(skip > 0)).unwrap_or_default();
-    let body = whole.get(skip..total).context("headers longer than their message")?;
-    Ok(Some((ServerMessage::Message { subscription, reply, body }, head + total + 2)))
+    let reply = words.nth_back(1 + usize::from(headers_len > 0)).unwrap_or_default();
+    let body = whole.get(headers_len..total).context("headers longer than their message")?;
+    Ok(Some((ServerMessage::Message { subscription, reply, body }, body_start + total + 2)))
 }
 
 fn last_word(line: &[u8]) -> Result<(&[u8], &[u8])> {
-    let at = memchr::memrchr(b' ', line).context("a message without a length")?;
-    Ok((&line[..at], &line[at + 1..]))
+    let index = memchr::memrchr(b' ', line).context("a message without a length")?;
+    Ok((&line[..index], &line[index + 1..]))
 }
 
-fn number(digits: &[u8]) -> Result<usize> {
+fn parse_number(digits: &[u8]) -> Result<usize> {
     ensure!(!digits.is_empty() && digits.len() < 12, "not a length");
     digits.iter().try_fold(0, |value, digit| {
         ensure!(digit.is_ascii_digit(), "not a length: {}", digits.escape_ascii());
@@ -331,7 +338,7 @@ impl PublishCodec for NatsPublisher {
         parse_frames(bytes, parse_message, |parsed| {
             match parsed {
                 ServerMessage::Message { body, .. } => {
-                    let is_ack = body.starts_with(STORED);
+                    let is_ack = body.starts_with(PUB_ACK_PREFIX);
                     ensure!(is_ack, "not stored: {}", body.escape_ascii());
                     *acked += 1;
                 }
@@ -360,17 +367,17 @@ impl ReadCodec for NatsSubscriber {
         }
         // All clients of a server share one namespace for inboxes (the subjects on which they receive replies). The
         // memory address of `self` makes this connection's inbox names unique.
-        let own = std::ptr::from_ref(self).addr();
+        let inbox_id = std::ptr::from_ref(self).addr();
         let policy = if self.is_live { "new" } else { "all" };
         let config = format!(
-            "{{\"stream_name\":\"{STREAM}\",\"config\":{{\"deliver_subject\":\"_INBOX.f{own}\",\
+            "{{\"stream_name\":\"{STREAM}\",\"config\":{{\"deliver_subject\":\"_INBOX.f{inbox_id}\",\
              \"deliver_policy\":\"{policy}\",\"ack_policy\":\"none\",\
              \"replay_policy\":\"instant\",\"filter_subject\":\"{}\"}}}}",
             self.filter
         );
         let commands = format!(
-            "SUB _INBOX.f{own} 1\r\nSUB _INBOX.r{own} 2\r\n\
-             PUB $JS.API.CONSUMER.CREATE.{STREAM} _INBOX.r{own} {}\r\n{config}\r\n",
+            "SUB _INBOX.f{inbox_id} 1\r\nSUB _INBOX.r{inbox_id} 2\r\n\
+             PUB $JS.API.CONSUMER.CREATE.{STREAM} _INBOX.r{inbox_id} {}\r\n{config}\r\n",
             config.len()
         );
         out.extend_from_slice(commands.as_bytes());
@@ -387,7 +394,11 @@ impl ReadCodec for NatsSubscriber {
                     sink(ReceivedRecord::from_payload(body))
                 }
                 ServerMessage::Message { body, .. } => {
-                    ensure!(!is_error(body), "it creates no consumer: {}", body.escape_ascii());
+                    ensure!(
+                        !is_error(body),
+                        "the consumer was not created: {}",
+                        body.escape_ascii()
+                    );
                     self.ready = true;
                 }
                 ServerMessage::Ping => out.extend_from_slice(b"PONG\r\n"),

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 
-use super::resp::{Token, bulk, command, token};
+use super::resp::{Token, parse_token, put_bulk, put_command};
 use super::{
     Durability, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec, ReadSelection,
     ReceivedRecord, RecordSink, ServerConfig, SystemDriver, WorkerCodec, parse_frames,
@@ -34,7 +34,7 @@ const STREAM: &[u8] = b"metrics";
 const READ_ENTRIES: &[u8] = b"1000";
 
 /// The number of streams that are read at the same time.
-const READS: usize = 16;
+const CONCURRENT_READS: usize = 16;
 
 /// How Redis is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl SystemDriver for Redis {
     }
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
-        conn.round_trip(b"PING\r\n", |bytes| Ok(token(bytes)?.map(|(_, length)| length)))
+        conn.round_trip(b"PING\r\n", |bytes| Ok(parse_token(bytes)?.map(|(_, length)| length)))
     }
 
     fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
@@ -89,7 +89,7 @@ impl SystemDriver for Redis {
                 Self::PubSub => &[b"PUBLISH", topic],
             };
             let mut prefix = format!("*{}\r\n", words.len() + 1).into_bytes();
-            words.iter().for_each(|word| bulk(&mut prefix, word));
+            words.iter().for_each(|word| put_bulk(&mut prefix, word));
             prefix.extend_from_slice(format!("${}\r\n", load.payload_bytes()).as_bytes());
             prefix
         });
@@ -118,7 +118,9 @@ impl SystemDriver for Redis {
             (Self::Stream, ReadSelection::Live | ReadSelection::All) => {
                 Box::new(BlockingReader { entries: EntryParser::new(2), header_tokens: 0 })
             }
-            (Self::PubSub, ReadSelection::Live) => Box::new(PubSubReader { at: 0, ready: false }),
+            (Self::PubSub, ReadSelection::Live) => {
+                Box::new(PubSubReader { token_index: 0, ready: false })
+            }
             // The remaining combinations are not supported. Redis cannot select streams by a pattern. And with one
             // stream per topic, a reader of new records would have to wait on a thousand streams at once.
             _ => return None,
@@ -138,7 +140,7 @@ impl PublishCodec for RedisPublisher {
     }
 
     fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
-        parse_frames(bytes, token, |response| {
+        parse_frames(bytes, parse_token, |response| {
             let is_expected = match response {
                 Token::Bulk(_) => self.mode != Redis::PubSub,
                 Token::Number(_) => self.mode == Redis::PubSub,
@@ -156,37 +158,37 @@ impl PublishCodec for RedisPublisher {
 struct EntryParser {
     // The number of entries of the current response that are not parsed yet.
     remaining: u64,
-    at: usize,
+    token_index: usize,
     tokens: usize,
     last_id: Vec<u8>,
 }
 
 impl EntryParser {
     fn new(fields: usize) -> Self {
-        Self { remaining: 0, at: 0, tokens: 3 + 2 * fields, last_id: b"0-0".to_vec() }
+        Self { remaining: 0, token_index: 0, tokens: 3 + 2 * fields, last_id: b"0-0".to_vec() }
     }
 
     fn begin(&mut self, count: u64) {
-        (self.remaining, self.at) = (count, 0);
+        (self.remaining, self.token_index) = (count, 0);
     }
 
-    fn parse(&mut self, found: Token<'_>, sink: RecordSink<'_>) -> Result<()> {
-        match (self.at, found) {
+    fn parse(&mut self, token: Token<'_>, sink: RecordSink<'_>) -> Result<()> {
+        match (self.token_index, token) {
             (0 | 2, Token::Array(_)) => {}
             (1, Token::Bulk(id)) => {
                 self.last_id.clear();
                 self.last_id.extend_from_slice(id);
             }
-            (at, Token::Bulk(value)) if at + 1 == self.tokens => {
+            (token_index, Token::Bulk(value)) if token_index + 1 == self.tokens => {
                 sink(ReceivedRecord::from_payload(value));
                 self.remaining -= 1;
-                self.at = 0;
+                self.token_index = 0;
                 return Ok(());
             }
             (3.., Token::Bulk(_)) => {}
-            _ => bail!("not an entry of a stream: {found:?}"),
+            _ => bail!("not an entry of a stream: {token:?}"),
         }
-        self.at += 1;
+        self.token_index += 1;
         Ok(())
     }
 }
@@ -203,7 +205,7 @@ struct RangeReader {
 
 impl RangeReader {
     fn request(&mut self, topic: usize, from: &[u8], out: &mut Vec<u8>) {
-        command(out, &[b"XRANGE", self.load.topic(topic), from, b"+", b"COUNT", READ_ENTRIES]);
+        put_command(out, &[b"XRANGE", self.load.topic(topic), from, b"+", b"COUNT", READ_ENTRIES]);
         self.in_flight.push_back(topic);
     }
 
@@ -222,7 +224,7 @@ impl RangeReader {
 
 impl ReadCodec for RangeReader {
     fn start(&mut self, out: &mut Vec<u8>) {
-        for _ in 0..READS {
+        for _ in 0..CONCURRENT_READS {
             let Some(topic) = self.topics.pop_front() else { return };
             self.request(topic, b"-", out);
         }
@@ -233,8 +235,8 @@ impl ReadCodec for RangeReader {
     }
 
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
-        parse_frames(bytes, token, |found| {
-            match found {
+        parse_frames(bytes, parse_token, |token| {
+            match token {
                 Token::Array(count) if self.entries.remaining == 0 => {
                     self.entries.begin(count);
                     if count == 0 {
@@ -242,7 +244,7 @@ impl ReadCodec for RangeReader {
                     }
                 }
                 _ => {
-                    self.entries.parse(found, sink)?;
+                    self.entries.parse(token, sink)?;
                     if self.entries.remaining == 0 {
                         self.on_response(false, out);
                     }
@@ -266,7 +268,7 @@ impl BlockingReader {
         let id = &self.entries.last_id;
         let words: [&[u8]; 8] =
             [b"XREAD", b"BLOCK", b"0", b"COUNT", READ_ENTRIES, b"STREAMS", STREAM, id];
-        command(out, &words);
+        put_command(out, &words);
     }
 }
 
@@ -276,21 +278,21 @@ impl ReadCodec for BlockingReader {
     }
 
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
-        parse_frames(bytes, token, |found| {
-            match (self.header_tokens, found) {
+        parse_frames(bytes, parse_token, |token| {
+            match (self.header_tokens, token) {
                 (0 | 1, Token::Array(_)) | (2, Token::Bulk(_)) => self.header_tokens += 1,
                 (3, Token::Array(count)) => {
                     self.header_tokens += 1;
                     self.entries.begin(count);
                 }
                 (4, _) => {
-                    self.entries.parse(found, sink)?;
+                    self.entries.parse(token, sink)?;
                     if self.entries.remaining == 0 {
                         self.header_tokens = 0;
                         self.request(out);
                     }
                 }
-                _ => bail!("not a response to XREAD: {found:?}"),
+                _ => bail!("not a response to XREAD: {token:?}"),
             }
             Ok(())
         })
@@ -300,13 +302,13 @@ impl ReadCodec for BlockingReader {
 /// Receives the messages of all Pub/Sub channels. Redis sends each as an array of four strings: `*4 $pmessage $pattern
 /// $channel $payload`.
 struct PubSubReader {
-    at: usize,
+    token_index: usize,
     ready: bool,
 }
 
 impl ReadCodec for PubSubReader {
     fn start(&mut self, out: &mut Vec<u8>) {
-        command(out, &[b"PSUBSCRIBE", b"*"]);
+        put_command(out, &[b"PSUBSCRIBE", b"*"]);
     }
 
     fn is_ready(&self) -> bool {
@@ -314,8 +316,8 @@ impl ReadCodec for PubSubReader {
     }
 
     fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
-        parse_frames(bytes, token, |found| {
-            self.at = match (self.at, found) {
+        parse_frames(bytes, parse_token, |token| {
+            self.token_index = match (self.token_index, token) {
                 // The response to PSUBSCRIBE: `*3 $psubscribe $* :1`.
                 (_, Token::Number(_)) => {
                     self.ready = true;
@@ -325,8 +327,8 @@ impl ReadCodec for PubSubReader {
                     sink(ReceivedRecord::from_payload(payload));
                     0
                 }
-                (at @ 0..=3, Token::Array(_) | Token::Bulk(_)) => at + 1,
-                _ => bail!("not a message: {found:?}"),
+                (token_index @ 0..=3, Token::Array(_) | Token::Bulk(_)) => token_index + 1,
+                _ => bail!("not a message: {token:?}"),
             };
             Ok(())
         })
@@ -339,9 +341,9 @@ const GROUP: &[u8] = b"workers";
 impl QueueDriver for Redis {
     fn create(&self, server: SocketAddr) -> Result<()> {
         let mut request = Vec::new();
-        command(&mut request, &[b"XGROUP", b"CREATE", QUEUE, GROUP, b"0", b"MKSTREAM"]);
+        put_command(&mut request, &[b"XGROUP", b"CREATE", QUEUE, GROUP, b"0", b"MKSTREAM"]);
         Connection::connect(server)?
-            .round_trip(&request, |bytes| Ok(token(bytes)?.map(|(_, length)| length)))
+            .round_trip(&request, |bytes| Ok(parse_token(bytes)?.map(|(_, length)| length)))
     }
 
     fn worker(&self) -> Box<dyn WorkerCodec> {
@@ -375,7 +377,7 @@ impl WorkerCodec for GroupReader {
         let reader: [&[u8]; 4] = [b"XREADGROUP", b"GROUP", GROUP, b"bench"];
         let options: [&[u8]; 7] =
             [b"COUNT", count.as_bytes(), b"BLOCK", b"0", b"STREAMS", QUEUE, b">"];
-        command(out, &[&reader[..], &options].concat());
+        put_command(out, &[&reader[..], &options].concat());
         self.is_reading = true;
     }
 
@@ -383,7 +385,7 @@ impl WorkerCodec for GroupReader {
         let commands: [&[&[u8]]; 2] = [&[b"XACK", QUEUE, GROUP], &[b"XDEL", QUEUE]];
         for args in commands {
             out.extend_from_slice(format!("*{}\r\n", args.len() + self.unacked).as_bytes());
-            args.iter().for_each(|arg| bulk(out, arg));
+            args.iter().for_each(|arg| put_bulk(out, arg));
             out.extend_from_slice(&self.ids);
             self.counts.push_back(self.unacked);
         }
@@ -396,8 +398,8 @@ impl WorkerCodec for GroupReader {
     }
 
     fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
-        parse_frames(bytes, token, |found| {
-            match (self.header_tokens, found) {
+        parse_frames(bytes, parse_token, |token| {
+            match (self.header_tokens, token) {
                 (0, Token::Number(count)) => {
                     let expected = self.counts.pop_front();
                     ensure!(
@@ -411,17 +413,17 @@ impl WorkerCodec for GroupReader {
                     self.entries.begin(count);
                 }
                 (4, _) => {
-                    let left = self.entries.remaining;
-                    self.entries.parse(found, sink)?;
-                    if self.entries.remaining < left {
-                        bulk(&mut self.ids, &self.entries.last_id);
+                    let remaining_before = self.entries.remaining;
+                    self.entries.parse(token, sink)?;
+                    if self.entries.remaining < remaining_before {
+                        put_bulk(&mut self.ids, &self.entries.last_id);
                         self.unacked += 1;
                     }
                     if self.entries.remaining == 0 {
                         (self.header_tokens, self.is_reading) = (0, false);
                     }
                 }
-                _ => bail!("not a response to XREADGROUP: {found:?}"),
+                _ => bail!("not a response to XREADGROUP: {token:?}"),
             }
             Ok(())
         })

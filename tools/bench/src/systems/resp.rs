@@ -24,28 +24,28 @@ pub enum Token<'a> {
 /// # Errors
 /// When the server reports an error, or speaks another protocol.
 #[inline]
-pub fn token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
+pub fn parse_token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
     let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
     let line = bytes[..end].strip_suffix(b"\r").context("a line without \\r\\n")?;
     let Some((kind, rest)) = line.split_first() else { bail!("an empty line") };
-    let head = end + 1;
+    let line_len = end + 1;
     let found = match kind {
         b'+' => Token::Status(rest),
-        b':' => Token::Number(number(rest)?),
+        b':' => Token::Number(parse_number(rest)?),
         b'*' | b'$' if rest == b"-1" => Token::Nil,
-        b'*' => Token::Array(number(rest)?.try_into()?),
+        b'*' => Token::Array(parse_number(rest)?.try_into()?),
         b'$' => {
-            let length = usize::try_from(number(rest)?)?;
-            let Some(body) = bytes.get(head..head + length + 2) else { return Ok(None) };
-            return Ok(Some((Token::Bulk(&body[..length]), head + length + 2)));
+            let length = usize::try_from(parse_number(rest)?)?;
+            let Some(body) = bytes.get(line_len..line_len + length + 2) else { return Ok(None) };
+            return Ok(Some((Token::Bulk(&body[..length]), line_len + length + 2)));
         }
         b'-' => bail!("the server reports: {}", rest.escape_ascii()),
         _ => bail!("not Redis's protocol: {}", line.escape_ascii()),
     };
-    Ok(Some((found, head)))
+    Ok(Some((found, line_len)))
 }
 
-fn number(digits: &[u8]) -> Result<i64> {
+fn parse_number(digits: &[u8]) -> Result<i64> {
     let (negative, digits) = match digits.strip_prefix(b"-") {
         Some(rest) => (true, rest),
         None => (false, digits),
@@ -59,15 +59,15 @@ fn number(digits: &[u8]) -> Result<i64> {
 }
 
 /// Appends a command: an array of bulk strings.
-pub fn command(out: &mut Vec<u8>, args: &[&[u8]]) {
+pub fn put_command(out: &mut Vec<u8>, args: &[&[u8]]) {
     out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
     for arg in args {
-        bulk(out, arg);
+        put_bulk(out, arg);
     }
 }
 
 /// Appends a bulk string.
-pub fn bulk(out: &mut Vec<u8>, arg: &[u8]) {
+pub fn put_bulk(out: &mut Vec<u8>, arg: &[u8]) {
     out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
     out.extend_from_slice(arg);
     out.extend_from_slice(b"\r\n");

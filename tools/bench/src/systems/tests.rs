@@ -1,5 +1,5 @@
 //! Tests that each protocol parser returns the same result whether a response arrives all at once,
-//! in pieces of seven bytes, or byte by byte. Also tests the worker's check that messages arrive in order.
+//! in chunks of seven bytes, or byte by byte. Also tests the worker's check that messages arrive in order.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -67,7 +67,7 @@ fn check_reader(
 }
 
 /// Returns how many of `sent` records a response acknowledges.
-fn acknowledged(driver: &dyn SystemDriver, sent: u64, input: &[u8], step: usize) -> Result<u64> {
+fn count_acks(driver: &dyn SystemDriver, sent: u64, input: &[u8], step: usize) -> Result<u64> {
     let mut publisher = driver.publisher(&load(), LoadShard::ALL);
     let mut out = Vec::new();
     publisher.start(&mut out);
@@ -80,7 +80,7 @@ fn acknowledged(driver: &dyn SystemDriver, sent: u64, input: &[u8], step: usize)
 
 fn check_publisher(driver: &dyn SystemDriver, input: &[u8], records: u64) {
     for step in [input.len(), 7, 1] {
-        let count = acknowledged(driver, records, input, step).expect("parsed");
+        let count = count_acks(driver, records, input, step).expect("parsed");
         assert_eq!(count, records, "{} by {step}", driver.name());
     }
 }
@@ -115,10 +115,10 @@ fn aklight_is_fetched_until_no_partition_advances() {
 }
 
 #[test]
-fn aklight_acknowledges_each_or_many() {
-    let own = b"ACK|metrics/docker/web0/cpu|7|0\nACK|metrics/docker/web0/mem|3|1\n\
+fn aklight_acks_per_record_or_cumulatively() {
+    let acks = b"ACK|metrics/docker/web0/cpu|7|0\nACK|metrics/docker/web0/mem|3|1\n\
                 ACK|metrics/docker/web0/net|8|0\n";
-    check_publisher(&aklight(AklightMode::PerRecord), own, 3);
+    check_publisher(&aklight(AklightMode::PerRecord), acks, 3);
     check_publisher(&aklight(AklightMode::Cumulative), b"OK\nACKS|2\nACKS|1\n", 3);
     let record = "PRODUCE|metrics/docker/web0/net||0000000000000002\\n";
     assert_eq!(first_record(&aklight(AklightMode::PerRecord)), record);
@@ -135,10 +135,10 @@ fn an_invalid_aklight_ack_is_an_error() {
         b"ERR|busy|try again\n",
     ];
     for input in invalid {
-        let found = acknowledged(&aklight(AklightMode::PerRecord), 2, input, input.len());
+        let found = count_acks(&aklight(AklightMode::PerRecord), 2, input, input.len());
         assert!(found.is_err(), "{}", input.escape_ascii());
     }
-    let many = acknowledged(&aklight(AklightMode::Cumulative), 2, b"OK\nACKS|3\n", 11);
+    let many = count_acks(&aklight(AklightMode::Cumulative), 2, b"OK\nACKS|3\n", 11);
     assert!(many.is_err(), "three of two");
 }
 
@@ -169,7 +169,7 @@ fn redis_blocking_read_is_reissued() {
 }
 
 #[test]
-fn redis_pushes_what_is_published() {
+fn redis_pubsub_messages_are_parsed() {
     let input = [
         b"*3\r\n$10\r\npsubscribe\r\n$1\r\n*\r\n:1\r\n*4\r\n$8\r\npmessage\r\n$1\r\n*\r\n",
         b"$3\r\na/b\r\n$16\r\n".as_slice(),
@@ -184,8 +184,8 @@ fn redis_pushes_what_is_published() {
 fn redis_acknowledges_with_ids_or_counts() {
     check_publisher(&Redis::Streams, b"$15\r\n1764172800123-0\r\n$15\r\n1764172800123-1\r\n", 2);
     check_publisher(&Redis::PubSub, b":0\r\n:12\r\n", 2);
-    let refused = acknowledged(&Redis::Streams, 1, b"-OOM command not allowed\r\n", 100);
-    assert!(refused.is_err());
+    let rejected = count_acks(&Redis::Streams, 1, b"-OOM command not allowed\r\n", 100);
+    assert!(rejected.is_err());
     let record = "*3\\r\\n$7\\r\\nPUBLISH\\r\\n$23\\r\\nmetrics/docker/web0/net\\r\\n$16\\r\\n\
                   0000000000000002\\r\\n";
     assert_eq!(first_record(&Redis::PubSub), record);
@@ -206,12 +206,12 @@ fn nats_is_read_message_by_message() {
 }
 
 #[test]
-fn nats_acknowledges_what_it_stored() {
+fn nats_pub_acks_are_counted() {
     let input = b"PONG\r\nMSG _INBOX.p0 1 26\r\n{\"stream\":\"BENCH\",\"seq\":1}\r\n\
                  MSG _INBOX.p0 1 26\r\n{\"stream\":\"BENCH\",\"seq\":2}\r\n";
     check_publisher(&Nats::JetStream, input, 2);
     let no_responders = b"HMSG _INBOX.p0 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\n";
-    assert!(acknowledged(&Nats::JetStream, 1, no_responders, no_responders.len()).is_err());
+    assert!(count_acks(&Nats::JetStream, 1, no_responders, no_responders.len()).is_err());
     let record = "PUB metrics.docker.web0.net _INBOX.p2 16\\r\\n0000000000000002\\r\\n";
     assert_eq!(first_record(&Nats::JetStream), record);
 }
@@ -251,7 +251,7 @@ fn a_server_with_another_protocol_is_rejected() {
 
 /// Lets a worker request two messages and acknowledge them. `delivered` is the server's response with the messages, and
 /// `confirmed` is its response to the acknowledgements. Returns the encoded acknowledgements.
-fn work(
+fn run_worker(
     driver: &dyn SystemDriver,
     delivered: &[u8],
     confirmed: &[u8],
@@ -277,7 +277,7 @@ fn work(
 
 fn check_worker(driver: &dyn SystemDriver, delivered: &[u8], confirmed: &[u8], acks: &[u8]) {
     for step in [1_000, 7, 1] {
-        let found = work(driver, delivered, confirmed, step).expect("parsed");
+        let found = run_worker(driver, delivered, confirmed, step).expect("parsed");
         assert_eq!(found, acks.escape_ascii().to_string(), "{} by {step}", driver.name());
     }
 }
@@ -297,8 +297,8 @@ fn aklight_acks_only_consecutive_messages_as_a_range() {
 #[test]
 fn a_second_attempt_or_a_stale_receipt_is_an_error() {
     let driver = aklight(AklightMode::PerRecord);
-    assert!(work(&driver, &tasks("18.2|2"), b"OK\n", 7).is_err());
-    assert!(work(&driver, &tasks("18.1|1"), b"ERR|stale_receipt|gone\n", 7).is_err());
+    assert!(run_worker(&driver, &tasks("18.2|2"), b"OK\n", 7).is_err());
+    assert!(run_worker(&driver, &tasks("18.1|1"), b"ERR|stale_receipt|gone\n", 7).is_err());
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn redis_must_acknowledge_and_delete_each_message() {
     let acks = b"*5\r\n$4\r\nXACK\r\n$4\r\nwork\r\n$7\r\nworkers\r\n$3\r\n7-0\r\n$3\r\n7-1\r\n\
                    *4\r\n$4\r\nXDEL\r\n$4\r\nwork\r\n$3\r\n7-0\r\n$3\r\n7-1\r\n";
     check_worker(&Redis::Streams, &delivered, b":2\r\n:2\r\n", acks);
-    assert!(work(&Redis::Streams, &delivered, b":2\r\n:1\r\n", 7).is_err());
+    assert!(run_worker(&Redis::Streams, &delivered, b":2\r\n:1\r\n", 7).is_err());
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn nats_confirms_the_last_acknowledgement_of_a_batch() {
     let acks = b"PUB $JS.ACK.a 0\r\n\r\nPUB $JS.ACK.b _INBOX.c 0\r\n\r\n";
     check_worker(&Nats::JetStream, &delivered, b"MSG _INBOX.c 2 0\r\n\r\n", acks);
     let timeout = b"HMSG _INBOX.m 1 16 16\r\nNATS/1.0 408\r\n\r\n\r\n";
-    assert!(work(&Nats::JetStream, timeout, b"", 7).is_err());
+    assert!(run_worker(&Nats::JetStream, timeout, b"", 7).is_err());
 }
 
 /// The header frame of a persistent message of 16 bytes, and the beginning of its body frame.
@@ -353,11 +353,11 @@ fn rabbitmq_acks_a_batch_by_its_last_tag() {
 }
 
 #[test]
-fn rabbitmq_confirms_each_or_many() {
+fn rabbitmq_confirms_single_or_multiple_messages() {
     check_publisher(&RabbitMq, &[amqp_ack(1, 0), amqp_ack(4, 1)].concat(), 4);
     let closed = b"\x01\0\x01\0\0\0\x06\0\x14\0\x28\x01\x94\xce".to_vec();
     for input in [amqp_ack(2, 0), [amqp_ack(2, 1), amqp_ack(2, 1)].concat(), closed] {
-        assert!(acknowledged(&RabbitMq, 4, &input, 7).is_err(), "{}", input.escape_ascii());
+        assert!(count_acks(&RabbitMq, 4, &input, 7).is_err(), "{}", input.escape_ascii());
     }
     let publish = b"\x01\0\x01\0\0\0\x0d\0\x3c\0\x28\0\0\0\x04work\0\xce".as_slice();
     let record = [publish, CONTENT, TWO, b"\xce"].concat();
@@ -381,7 +381,7 @@ fn drain(numbers: [u64; 3]) -> Result<()> {
 }
 
 #[test]
-fn a_message_that_is_lost_repeated_or_early_is_an_error() {
+fn a_lost_duplicated_or_reordered_message_is_an_error() {
     drain([0, 1, 2]).expect("in order");
     for numbers in [[0, 1, 3], [0, 1, 1], [0, 2, 1]] {
         assert!(drain(numbers).is_err(), "{numbers:?}");

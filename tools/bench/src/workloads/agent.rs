@@ -14,10 +14,10 @@ use crate::agents::{MonitoringAgent, RunningAgent};
 use crate::clock::{now_ns, seconds_since};
 use crate::usage::{CpuTime, MemoryUsage, proportional_bytes};
 
-/// How long a monitoring agent, such as collectd, runs before its cost is measured.
+/// How long a monitoring agent runs before its cost is measured.
 const WARM_UP: Duration = Duration::from_secs(5);
 
-/// The state of a monitoring agent (a program that measures the host), kept from one round of the bench to the next.
+/// The state of a monitoring agent, kept from one round of the bench to the next.
 pub struct AgentContext<'a> {
     agent: &'a MonitoringAgent,
     seconds: f64,
@@ -25,7 +25,7 @@ pub struct AgentContext<'a> {
     last: CpuSample,
 }
 
-/// One reading of the total CPU time that a monitoring agent (such as collectd) has used.
+/// One reading of the total CPU time that a monitoring agent has used.
 struct CpuSample {
     at_ns: u64,
     cpu: CpuTime,
@@ -55,8 +55,8 @@ pub fn cost(ctx: &mut AgentContext<'_>) -> Result<Vec<Measurement>> {
         ctx.running = Some(started);
     }
     let Some(running) = ctx.running.as_mut() else { return Ok(Vec::new()) };
-    let left = ctx.seconds - seconds_since(ctx.last.at_ns);
-    sleep(Duration::from_secs_f64(left.max(0.0)));
+    let remaining = ctx.seconds - seconds_since(ctx.last.at_ns);
+    sleep(Duration::from_secs_f64(remaining.max(0.0)));
     let pids = running.pids();
     let (cpu, seconds) = (CpuTime::from_pids(&pids), seconds_since(ctx.last.at_ns));
     let percent = cpu.seconds_since(&ctx.last.cpu) / seconds * 100.0;

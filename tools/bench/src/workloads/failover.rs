@@ -20,7 +20,7 @@ const TIMEOUT_MS: u16 = 250;
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long records are sent before the leader is killed.
-const BEFORE_SECONDS: f64 = 1.0;
+const WARM_UP_SECONDS: f64 = 1.0;
 
 /// The maximum time in which the cluster must recover.
 const DOWNTIME_SECONDS_MAX: f64 = 60.0;
@@ -35,10 +35,10 @@ const RECOVERY_ACKS: u64 = 100;
 pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut servers = ctx.start(3)?;
     let leader = ctx.driver.leader(servers.address(0))?.context("the cluster has no leader")?;
-    let other = usize::from(leader == 0);
-    let mut sender = connect(ctx, &servers, other)?;
+    let follower = usize::from(leader == 0);
+    let mut sender = connect(ctx, &servers, follower)?;
     let begin_ns = now_ns();
-    while seconds_since(begin_ns) < BEFORE_SECONDS {
+    while seconds_since(begin_ns) < WARM_UP_SECONDS {
         sender.send_one()?;
     }
     servers.kill(leader)?;
@@ -47,7 +47,7 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut sender = Some(sender);
     while consecutive_acks < RECOVERY_ACKS {
         ensure!(seconds_since(killed_ns) < DOWNTIME_SECONDS_MAX, "the cluster does not recover");
-        let connected = sender.take().map_or_else(|| connect(ctx, &servers, other), Ok);
+        let connected = sender.take().map_or_else(|| connect(ctx, &servers, follower), Ok);
         let succeeded = connected.and_then(|mut sender| sender.send_one().map(|()| sender));
         if let Ok(succeeded) = succeeded {
             let now = now_ns();
@@ -58,7 +58,7 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             sleep(RETRY_INTERVAL);
         }
     }
-    Ok(vec![measure("silence", crate::clock::seconds(longest_ns) * 1e3, Unit::Millis)])
+    Ok(vec![measure("downtime", crate::clock::seconds(longest_ns) * 1e3, Unit::Millis)])
 }
 
 fn connect(

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::pubsub::PubSubClients;
-use super::{Measurement, Unit, WorkloadContext, costs, float, measure};
+use super::{Measurement, Unit, WorkloadContext, costs, measure, to_f64};
 use crate::clock::{now_ns, seconds_since};
 use crate::sender::SendStats;
 use crate::usage::own_cpu_seconds;
@@ -18,7 +18,8 @@ pub fn run(ctx: &WorkloadContext<'_>, subscribers: usize) -> Result<Vec<Measurem
     let deliveries = sent * subscribers as u64;
     let client_cpu_seconds = own_cpu_seconds() - client_cpu;
     let stats = SendStats { records: deliveries, seconds, client_cpu_seconds };
-    let mut measures = vec![measure("deliveries", float(deliveries) / seconds, Unit::PerSecond)];
-    measures.extend(costs(&servers, &cpu, &stats));
-    Ok(measures)
+    let mut measurements =
+        vec![measure("deliveries", to_f64(deliveries) / seconds, Unit::PerSecond)];
+    measurements.extend(costs(&servers, &cpu, &stats));
+    Ok(measurements)
 }

@@ -30,7 +30,7 @@ impl PubSubClients {
     /// Connects the producer and the subscribers to the first server.
     ///
     /// # Errors
-    /// When the measured system cannot push records to subscribers, or refuses a request.
+    /// When the measured system cannot push records to subscribers, or rejects a request.
     pub fn connect(
         ctx: &WorkloadContext<'_>,
         servers: &ServerGroup<'_>,
@@ -62,7 +62,8 @@ impl PubSubClients {
             }
             self.step(readers, !is_finished, &mut |_| {})?;
         }
-        let is_complete = self.receivers.iter().all(|receiver| receiver.has_each_once(self.sent));
+        let is_complete =
+            self.receivers.iter().all(|receiver| receiver.received_each_once(self.sent));
         ensure!(is_complete, "not every record was received exactly once");
         Ok(())
     }
@@ -91,12 +92,13 @@ impl PubSubClients {
         let mut progress = self.sender.flush()?;
         progress |= self.sender.receive()?;
         let Self { receivers, sent_ns, window, .. } = self;
-        for (at, receiver) in receivers[..readers].iter_mut().enumerate() {
+        for (index, receiver) in receivers[..readers].iter_mut().enumerate() {
             let mut received_ns = None;
             progress |= receiver.receive(&mut |number, _| {
-                if at == 0 {
+                if index == 0 {
                     let now = *received_ns.get_or_insert_with(now_ns);
-                    let sent = usize::try_from(number % *window).map_or(now, |at| sent_ns[at]);
+                    let sent =
+                        usize::try_from(number % *window).map_or(now, |index| sent_ns[index]);
                     on_latency(now.saturating_sub(sent));
                 }
             })?;
@@ -119,8 +121,8 @@ impl PubSubClients {
         let (before, now) = (self.sent, now_ns());
         while self.sent < before + capacity && !self.sender.is_buffer_full() {
             self.sender.publish();
-            if let Ok(at) = usize::try_from(self.sent % self.window) {
-                self.sent_ns[at] = now;
+            if let Ok(index) = usize::try_from(self.sent % self.window) {
+                self.sent_ns[index] = now;
             }
             self.sent += 1;
         }

@@ -13,12 +13,12 @@ use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 
 use super::{
-    MESSAGE_CPU, Measurement, Unit, WorkloadContext, costs, float, measure, megabytes, percentiles,
+    MESSAGE_CPU, Measurement, Unit, WorkloadContext, costs, measure, megabytes, percentiles, to_f64,
 };
 use crate::clock::{now_ns, seconds_since};
 use crate::load::Load;
 use crate::queue_consumer::QueueConsumer;
-use crate::sender::{RecordSender, SendStats, histogram, pipelined};
+use crate::sender::{RecordSender, SendStats, new_histogram, send_pipelined};
 use crate::server::ServerGroup;
 use crate::systems::aklight::QueueSender;
 use crate::systems::{BATCH_SIZE, QUEUE_NAME, QueueDriver};
@@ -66,9 +66,9 @@ impl<'a> QueueFixture<'a> {
         let (mut sender, sizes) = (self.sender()?, ctx.sizes);
         // The first batch creates files and buffers, and is not measured.
         send_batches(&mut sender, BATCH_SIZE, f64::INFINITY)?;
-        let measures = self
+        let measurements = self
             .measure_work(|| send_batches(&mut sender, sizes.ingest_records, sizes.seconds_max))?;
-        Ok((sender.acknowledged(), measures))
+        Ok((sender.acknowledged(), measurements))
     }
 
     /// Empties the queue. Returns the measured rate and costs of receiving and acknowledging its messages.
@@ -86,7 +86,7 @@ impl<'a> QueueFixture<'a> {
         let sent =
             SendStats { records, seconds, client_cpu_seconds: own_cpu_seconds() - client_before };
         let [server, client, memory] = costs(&self.servers, &before, &sent);
-        let rate = measure("messages", float(records) / seconds, Unit::PerSecond);
+        let rate = measure("messages", to_f64(records) / seconds, Unit::PerSecond);
         Ok(vec![rate, Measurement { name: MESSAGE_CPU, ..server }, server, client, memory])
     }
 }
@@ -96,7 +96,8 @@ fn send_batches(sender: &mut RecordSender, messages: u64, seconds_max: f64) -> R
     let (begin_ns, mut sent) = (now_ns(), 0);
     while sent < messages && seconds_since(begin_ns) < seconds_max {
         let batch = BATCH_SIZE.min(messages - sent);
-        sent += pipelined(std::slice::from_mut(sender), batch, BATCH_SIZE, f64::INFINITY)?.records;
+        sent +=
+            send_pipelined(std::slice::from_mut(sender), batch, BATCH_SIZE, f64::INFINITY)?.records;
     }
     Ok(sent)
 }
@@ -112,18 +113,18 @@ pub fn receive(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     fixture.drain(fixture.fill(ctx)?.0)
 }
 
-/// Measures sending and receiving on three brokers. The clients connect to the leader of the queue if `after_leader` is
-/// 0, and otherwise to a broker that forwards their requests.
-pub fn cluster(ctx: &WorkloadContext<'_>, after_leader: usize) -> Result<Vec<Measurement>> {
+/// Measures sending and receiving on three brokers. The clients connect to the leader of the queue if `leader_distance`
+/// is 0, and otherwise to a broker that forwards their requests.
+pub fn cluster(ctx: &WorkloadContext<'_>, leader_distance: usize) -> Result<Vec<Measurement>> {
     const BROKERS: usize = 3;
     let mut fixture = QueueFixture::start(ctx, BROKERS)?;
     let leader = ctx.driver.leader(fixture.address)?.context("the queue has no leader")?;
-    fixture.address = fixture.servers.address((leader + after_leader) % BROKERS);
+    fixture.address = fixture.servers.address((leader + leader_distance) % BROKERS);
     let (messages, sending) = fixture.fill(ctx)?;
     let acking = fixture.drain(messages)?;
     // Of both sending and acknowledging, only the rate and the CPU time are kept. Each figure gets a distinct name.
     let sending = sending.into_iter().zip(["sent", "CPU to send"]);
-    let acking = acking.into_iter().zip(["finished", "CPU to finish"]);
+    let acking = acking.into_iter().zip(["acked", "CPU to ack"]);
     Ok(sending
         .chain(acking)
         .map(|(measurement, name)| Measurement { name, ..measurement })
@@ -135,24 +136,24 @@ pub fn cluster(ctx: &WorkloadContext<'_>, after_leader: usize) -> Result<Vec<Mea
 /// If a worker is already waiting, AKLight and Redis can store the message and its delivery with one sync. So the time
 /// is measured twice: with a waiting worker, and with a worker that sends its request only after the message is
 /// acknowledged.
-pub fn single(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
+pub fn round_trip(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let fixture = QueueFixture::start(ctx, 1)?;
     let (mut sender, mut worker) = (fixture.sender()?, fixture.worker()?);
     let seconds = ctx.sizes.single_seconds;
     // The first cycles create files and buffers, and are not measured.
-    cycles(&mut sender, &mut worker, true, seconds / 4.0)?;
-    let [p50, p99, _] = percentiles(&cycles(&mut sender, &mut worker, true, seconds)?);
-    let [late_request, ..] = percentiles(&cycles(&mut sender, &mut worker, false, seconds)?);
+    run_cycles(&mut sender, &mut worker, true, seconds / 4.0)?;
+    let [p50, p99, _] = percentiles(&run_cycles(&mut sender, &mut worker, true, seconds)?);
+    let [late_request, ..] = percentiles(&run_cycles(&mut sender, &mut worker, false, seconds)?);
     Ok(vec![p50, p99, Measurement { name: "p50 if the worker polls later", ..late_request }])
 }
 
-fn cycles(
+fn run_cycles(
     sender: &mut RecordSender,
     worker: &mut QueueConsumer,
     is_waiting: bool,
     seconds: f64,
 ) -> Result<Histogram<u64>> {
-    let (mut latencies, begin_ns) = (histogram(), now_ns());
+    let (mut latencies, begin_ns) = (new_histogram(), now_ns());
     while seconds_since(begin_ns) < seconds {
         if is_waiting {
             worker.request(1)?;
@@ -163,7 +164,7 @@ fn cycles(
         if !is_waiting {
             worker.request(1)?;
         }
-        worker.complete()?;
+        worker.await_and_ack()?;
         latencies.saturating_record(now_ns() - sent_ns);
     }
     Ok(latencies)
@@ -187,11 +188,11 @@ pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measure
     worker.receive_without_ack(in_flight_count)?;
     let in_flight = fixture.servers.memory();
     let per_message =
-        |after: u64, before, count| float(after.saturating_sub(before)) / float(count);
+        |after: u64, before, count| to_f64(after.saturating_sub(before)) / to_f64(count);
     Ok(vec![
-        measure("a waiting message", per_message(waiting, empty, messages), Unit::Bytes),
+        measure("per waiting message", per_message(waiting, empty, messages), Unit::Bytes),
         measure(
-            "more in flight",
+            "extra per in-flight message",
             per_message(in_flight.anonymous, waiting, in_flight_count),
             Unit::Bytes,
         ),

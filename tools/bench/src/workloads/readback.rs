@@ -9,12 +9,12 @@
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    CLIENT_CPU, Measurement, PEAK_MEMORY, SERVER_CPU, Unit, WorkloadContext, float, measure,
-    megabytes,
+    CLIENT_CPU, Measurement, PEAK_MEMORY, SERVER_CPU, Unit, WorkloadContext, measure, megabytes,
+    to_f64,
 };
 use crate::clock::{now_ns, seconds_since};
 use crate::receiver::RecordReceiver;
-use crate::sender::pipelined;
+use crate::sender::send_pipelined;
 use crate::systems::ReadSelection;
 use crate::usage::own_cpu_seconds;
 
@@ -22,23 +22,23 @@ use crate::usage::own_cpu_seconds;
 const TOPIC: usize = 500;
 
 /// Measures how fast all records are read.
-pub fn all(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
+pub fn read_all(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let read = read(ctx, ReadSelection::All, |_| true)?;
-    Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
+    Ok(read.measurements(measure("records", to_f64(read.records) / read.seconds, Unit::PerSecond)))
 }
 
 /// Measures how long it takes to read the records of one topic from a server that holds a thousand topics.
-pub fn topic(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
+pub fn read_topic(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let topics = ctx.sizes.topics as u64;
     let number = TOPIC.min(ctx.sizes.topics - 1);
     let read = read(ctx, ReadSelection::Topic(number), |n| n % topics == number as u64)?;
-    Ok(read.measures(measure("time", read.seconds * 1e3, Unit::Millis)))
+    Ok(read.measurements(measure("time", read.seconds * 1e3, Unit::Millis)))
 }
 
 /// Measures how fast a quarter of all records is read, selected by a pattern.
-pub fn quarter(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
+pub fn read_quarter(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let read = read(ctx, ReadSelection::Quarter, |n| n % 4 == 0)?;
-    Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
+    Ok(read.measurements(measure("records", to_f64(read.records) / read.seconds, Unit::PerSecond)))
 }
 
 struct ReadStats {
@@ -51,14 +51,14 @@ struct ReadStats {
 }
 
 impl ReadStats {
-    fn measures(&self, first: Measurement) -> Vec<Measurement> {
-        let us_per_record = 1e6 / float(self.records);
+    fn measurements(&self, first: Measurement) -> Vec<Measurement> {
+        let us_per_record = 1e6 / to_f64(self.records);
         vec![
             first,
             measure(SERVER_CPU, self.server_cpu_seconds * us_per_record, Unit::Micros),
             measure(CLIENT_CPU, self.client_cpu_seconds * us_per_record, Unit::Micros),
             megabytes(PEAK_MEMORY, self.peak_bytes),
-            megabytes("reading adds", self.grown_bytes),
+            megabytes("memory added", self.grown_bytes),
         ]
     }
 }
@@ -102,7 +102,7 @@ fn fill(ctx: &mut WorkloadContext<'_>) -> Result<()> {
         let servers = ctx.start(1)?;
         let mut sender = [ctx.sender(&servers)?];
         let records = ctx.sizes.stored_records;
-        let sent = pipelined(&mut sender, records, ctx.sizes.window, f64::INFINITY)?;
+        let sent = send_pipelined(&mut sender, records, ctx.sizes.window, f64::INFINITY)?;
         (ctx.stored, ctx.servers) = (sent.records, Some(servers));
     }
     Ok(())

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use anyhow::Result;
 
-use super::{Measurement, SERVER_CPU, Unit, WorkloadContext, costs, float, measure};
+use super::{Measurement, SERVER_CPU, Unit, WorkloadContext, costs, measure, to_f64};
 use crate::load::Load;
-use crate::sender::{RecordSender, pipelined};
+use crate::sender::{RecordSender, send_pipelined};
 use crate::systems::LoadShard;
 
 /// The maximum number of unacknowledged payload bytes, for any payload size. This is a quarter of the broker's default
@@ -69,9 +69,9 @@ fn measure_series(
     points: &[DataPoint],
     parameters: impl Fn(usize) -> (usize, usize, usize),
 ) -> Result<Vec<Measurement>> {
-    let mut measures = Vec::with_capacity(2 * points.len());
-    for DataPoint(at, rate, cpu) in points {
-        let (topics, payload_bytes, connections) = parameters(*at);
+    let mut measurements = Vec::with_capacity(2 * points.len());
+    for DataPoint(x, rate, cpu) in points {
+        let (topics, payload_bytes, connections) = parameters(*x);
         let load = Arc::new(Load::new(topics, payload_bytes)?);
         let servers = ctx.start(1)?;
         let step = connections as u64;
@@ -84,10 +84,10 @@ fn measure_series(
         let window = ctx.sizes.window.min(WINDOW_BYTES / bytes / step).max(1);
         let records = ctx.sizes.ingest_records.min(POINT_BYTES / bytes);
         let before = servers.cpu();
-        let sent = pipelined(&mut senders, records, window, ctx.sizes.seconds_max)?;
-        measures.push(measure(rate, float(sent.records) / sent.seconds, Unit::PerSecond));
+        let sent = send_pipelined(&mut senders, records, window, ctx.sizes.seconds_max)?;
+        measurements.push(measure(rate, to_f64(sent.records) / sent.seconds, Unit::PerSecond));
         let server = costs(&servers, &before, &sent).into_iter().find(|m| m.name == SERVER_CPU);
-        measures.extend(server.map(|m| measure(cpu, m.value, m.unit)));
+        measurements.extend(server.map(|m| measure(cpu, m.value, m.unit)));
     }
-    Ok(measures)
+    Ok(measurements)
 }

@@ -1,7 +1,7 @@
 //! Measures AKLight's SQS protocol with ten messages in each request.
 //!
 //! All messages are sent, then all are received, and then all are deleted, so that each action has its own figure. Each
-//! connection is kept alive and has one request in flight, as in the AWS SDKs. The figure "requests a core" is the
+//! connection is kept alive and has one request in flight, as in the AWS SDKs. The figure "requests per core" is the
 //! number of requests that the broker serves in one second of CPU time.
 
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::queue::IN_FLIGHT_MAX;
-use super::{Measurement, Unit, WorkloadContext, float, measure};
+use super::{Measurement, Unit, WorkloadContext, measure, to_f64};
 use crate::clock::{now_ns, seconds_since};
 use crate::connection::{Connection, wait};
 use crate::http;
@@ -21,7 +21,7 @@ use crate::server::ServerGroup;
 use crate::systems::QUEUE_NAME;
 
 /// The number of messages in a request, which is the most that SQS allows.
-const MESSAGES: usize = 10;
+const BATCH_MESSAGES: usize = 10;
 
 /// The number of connections. Each request waits for a disk sync, so this many are needed to keep a core busy.
 const CONNECTIONS: usize = 32;
@@ -67,14 +67,15 @@ impl PhaseStats {
 ///
 /// # Errors
 /// When the broker fails, or does not deliver each message exactly once.
-pub fn batches(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
+pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let servers = ctx.start(1)?;
     let conns = (0..CONNECTIONS).map(|_| Connection::connect(servers.http_address(0)));
     let mut conns = conns.collect::<Result<Vec<_>>>()?;
-    let mut run = |action, bodies: Vec<Value>| {
-        phase(&servers, &mut conns, action, &bodies).with_context(|| format!("calling {action}"))
+    let mut call = |action, bodies: Vec<Value>| {
+        run_phase(&servers, &mut conns, action, &bodies)
+            .with_context(|| format!("calling {action}"))
     };
-    let created = run("CreateQueue", vec![json!({ "QueueName": QUEUE_NAME })])?;
+    let created = call("CreateQueue", vec![json!({ "QueueName": QUEUE_NAME })])?;
     let url = &created.responses[0].queue_url;
     let batches = |field: &str, values: &[&str]| {
         let entry = |(id, value): (usize, _)| json!({ "Id": id.to_string(), field: value });
@@ -82,18 +83,18 @@ pub fn batches(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             values.iter().map(|value| json!(value)).enumerate().map(entry).collect::<Vec<_>>()
         };
         let batch = |values| json!({ "QueueUrl": url, "Entries": entries(values) });
-        values.chunks(MESSAGES).map(batch).collect::<Vec<_>>()
+        values.chunks(BATCH_MESSAGES).map(batch).collect::<Vec<_>>()
     };
 
     let count = ctx.sizes.ingest_records.min(IN_FLIGHT_MAX);
     let payloads = payloads(&ctx.load, count)?;
     let payloads: Vec<_> = payloads.iter().map(String::as_str).collect();
-    let send = run("SendMessageBatch", batches("MessageBody", &payloads))?;
+    let send = call("SendMessageBatch", batches("MessageBody", &payloads))?;
     ensure!(send.successful() == payloads.len(), "{} of {count} were sent", send.successful());
 
     let request =
-        json!({ "QueueUrl": url, "MaxNumberOfMessages": MESSAGES, "VisibilityTimeout": 600 });
-    let receive = run("ReceiveMessage", vec![request; send.responses.len()])?;
+        json!({ "QueueUrl": url, "MaxNumberOfMessages": BATCH_MESSAGES, "VisibilityTimeout": 600 });
+    let receive = call("ReceiveMessage", vec![request; send.responses.len()])?;
     let messages = || receive.responses.iter().flat_map(|response| &response.messages);
     let mut numbers: Vec<_> =
         messages().map(|message| record_number(message.body.as_bytes())).collect();
@@ -101,7 +102,7 @@ pub fn batches(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     ensure!(numbers.into_iter().eq((0..count).map(Some)), "not every message came exactly once");
 
     let receipts: Vec<_> = messages().map(|message| message.receipt_handle.as_str()).collect();
-    let delete = run("DeleteMessageBatch", batches("ReceiptHandle", &receipts))?;
+    let delete = call("DeleteMessageBatch", batches("ReceiptHandle", &receipts))?;
     ensure!(
         delete.successful() == receipts.len(),
         "{} of {count} were deleted",
@@ -124,29 +125,34 @@ fn payloads(load: &Load, count: u64) -> Result<Vec<String>> {
 }
 
 fn to_measurements(phases: [(&'static str, &PhaseStats); 3]) -> Vec<Measurement> {
-    let requests = |phase: &PhaseStats| float(phase.responses.len() as u64);
-    let sum =
-        |of: &dyn Fn(&PhaseStats) -> f64| phases.iter().map(|(_, phase)| of(phase)).sum::<f64>();
-    let all = sum(&requests);
-    let mut measures = vec![
-        measure("requests a core", all / sum(&|phase| phase.cpu_seconds), Unit::PerSecond),
-        measure("requests", all / sum(&|phase| phase.seconds), Unit::PerSecond),
+    let requests = |phase: &PhaseStats| to_f64(phase.responses.len() as u64);
+    let sum = |select: &dyn Fn(&PhaseStats) -> f64| {
+        phases.iter().map(|(_, phase)| select(phase)).sum::<f64>()
+    };
+    let total_requests = sum(&requests);
+    let mut measurements = vec![
+        measure(
+            "requests per core",
+            total_requests / sum(&|phase| phase.cpu_seconds),
+            Unit::PerSecond,
+        ),
+        measure("requests", total_requests / sum(&|phase| phase.seconds), Unit::PerSecond),
     ];
-    measures.extend(phases.map(|(name, phase)| {
+    measurements.extend(phases.map(|(name, phase)| {
         measure(name, phase.cpu_seconds * 1e6 / requests(phase), Unit::Micros)
     }));
-    measures
+    measurements
 }
 
 /// Sends a request for each body. Requests are encoded before the measurement, and responses are decoded after it.
-fn phase(
+fn run_phase(
     servers: &ServerGroup<'_>,
     conns: &mut [Connection],
     action: &str,
     bodies: &[Value],
 ) -> Result<PhaseStats> {
     let requests: Vec<_> =
-        bodies.iter().map(|body| request(servers.http_address(0), action, body)).collect();
+        bodies.iter().map(|body| encode_request(servers.http_address(0), action, body)).collect();
     let (before, begin_ns) = (servers.cpu(), now_ns());
     let responses = exchange(conns, &requests)?;
     let (seconds, cpu_seconds) = (seconds_since(begin_ns), servers.cpu().seconds_since(&before));
@@ -155,7 +161,7 @@ fn phase(
     Ok(PhaseStats { responses, seconds, cpu_seconds })
 }
 
-fn request(server: SocketAddr, action: &str, body: &Value) -> String {
+fn encode_request(server: SocketAddr, action: &str, body: &Value) -> String {
     let body = body.to_string();
     format!(
         "POST / HTTP/1.1\r\nHost: {server}\r\nX-Amz-Target: AmazonSQS.{action}\r\n{HEADERS}\

@@ -18,11 +18,11 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{Measurement, Unit, WorkloadContext, float, measure, megabytes};
+use super::{Measurement, Unit, WorkloadContext, measure, megabytes, to_f64};
 use crate::clock::{SECOND_NS, now_ns, seconds_since};
 use crate::http::SseParser;
 use crate::load::Load;
-use crate::sender::{RecordSender, histogram, pipelined};
+use crate::sender::{RecordSender, new_histogram, send_pipelined};
 use crate::systems::{BATCH_SIZE, LoadShard};
 
 /// The size of an event's payload.
@@ -32,7 +32,7 @@ const EVENT_BYTES: usize = 1_000;
 /// buffers, which hold about 4 MiB by default on Linux.
 const BACKLOG: u64 = 6_000;
 
-/// How long the bench waits for events that are due.
+/// How long the bench waits for outstanding events.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the bench waits for events before it checks whether a record is to be sent, in milliseconds.
@@ -113,15 +113,15 @@ impl SseClients {
         let Self { sender, topics, clients, epoll, buffer } = self;
         let (first, records, events) =
             (sender.sent(), seconds * *topics, seconds * clients.len() as u64);
-        let (mut latency, mut sent_ns) = (histogram(), Vec::new());
+        let (mut latency, mut sent_ns) = (new_histogram(), Vec::new());
         let mut ready = [EpollEvent::empty(); READY_MAX];
         let begin_ns = now_ns();
-        while latency.len() < events || seconds_since(begin_ns) < float(seconds) {
-            let is_in_time = seconds_since(begin_ns) < float(seconds + TIMEOUT.as_secs());
+        while latency.len() < events || seconds_since(begin_ns) < to_f64(seconds) {
+            let is_in_time = seconds_since(begin_ns) < to_f64(seconds + TIMEOUT.as_secs());
             ensure!(is_in_time, "the clients received {} of {events} events", latency.len());
             let now = now_ns();
-            let due = records.min(1 + (now - begin_ns) * *topics / SECOND_NS);
-            while sender.sent() < first + due {
+            let scheduled = records.min(1 + (now - begin_ns) * *topics / SECOND_NS);
+            while sender.sent() < first + scheduled {
                 sender.publish();
                 sent_ns.push(now);
             }
@@ -130,7 +130,8 @@ impl SseClients {
             let count = epoll.wait(&mut ready, TICK_MS)?;
             for event in &ready[..count] {
                 clients[usize::try_from(event.data())?].read(buffer, &mut |number| {
-                    let sent = number.checked_sub(first).and_then(|at| sent_ns.get(at as usize));
+                    let sent =
+                        number.checked_sub(first).and_then(|index| sent_ns.get(index as usize));
                     // Only records sent by this call of `run` are timed. `check` later detects any unexpected record.
                     if let Some(sent) = sent {
                         latency.saturating_record(now_ns() - sent);
@@ -162,7 +163,7 @@ pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>>
     let (servers, load) = (ctx.start(1)?, Arc::new(Load::new(topics, EVENT_BYTES)?));
     let mut sender =
         RecordSender::connect(servers.address(0), ctx.driver.publisher(&load, LoadShard::ALL))?;
-    pipelined(std::slice::from_mut(&mut sender), BACKLOG, BATCH_SIZE, f64::INFINITY)?;
+    send_pipelined(std::slice::from_mut(&mut sender), BACKLOG, BATCH_SIZE, f64::INFINITY)?;
     let server = servers.http_address(0);
     let mut clients = SseClients::connect(sender, &load, server, ctx.sizes.sse_clients)?;
 
@@ -179,15 +180,15 @@ pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>>
         stalled.read(&mut clients.buffer, &mut |_| {}).context("the client that had stopped")?;
     }
     ensure!(stalled.sum == sent * (sent - 1) / 2, "the client that had stopped got wrong records");
-    let latency = |name, of: &Histogram<u64>, quantile| {
-        measure(name, float(of.value_at_quantile(quantile)) / 1e6, Unit::Millis)
+    let latency = |name, latencies: &Histogram<u64>, quantile| {
+        measure(name, to_f64(latencies.value_at_quantile(quantile)) / 1e6, Unit::Millis)
     };
     Ok(vec![
         megabytes("memory", memory.peak),
-        measure("CPU an event", cpu_seconds * 1e6 / float(baseline.len()), Unit::Micros),
-        latency("late, p50", &baseline, 0.5),
-        latency("late, p99", &baseline, 0.99),
-        latency("late if one stops, p50", &with_stalled, 0.5),
-        latency("late if one stops, p99", &with_stalled, 0.99),
+        measure("CPU per event", cpu_seconds * 1e6 / to_f64(baseline.len()), Unit::Micros),
+        latency("latency, p50", &baseline, 0.5),
+        latency("latency, p99", &baseline, 0.99),
+        latency("latency with a stalled client, p50", &with_stalled, 0.5),
+        latency("latency with a stalled client, p99", &with_stalled, 0.99),
     ])
 }

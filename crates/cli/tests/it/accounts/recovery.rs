@@ -1,4 +1,4 @@
-//! Tests that `aklight serve` reports its own failures, and recovers from them without help.
+//! Tests that `aklight serve` reports its own failures, and recovers from them automatically.
 
 use std::fs;
 use std::io::Read;
@@ -25,11 +25,11 @@ impl TestServer {
     }
 
     /// Runs the health check of the images. Returns whether it passed, and its output.
-    fn health_check(&self, more: &[&str]) -> (bool, String) {
+    fn health_check(&self, extra_args: &[&str]) -> (bool, String) {
         let mut check = Command::new("bash");
         check
             .args([concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/docker/health"), "broker"])
-            .args(more);
+            .args(extra_args);
         check.env("AKLIGHT_LISTEN_HTTP", format!("0.0.0.0:{}", self.port + 70));
         let output = check.output().expect("ran");
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
@@ -109,7 +109,7 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
 }
 
 #[test]
-fn the_keys_that_the_server_uses_cannot_be_broken() {
+fn built_in_keys_can_be_renewed_but_not_removed_or_restricted() {
     let mut server = TestServer::start("127.0.0.1", &["--require-auth"]);
     for id in ["producer", "consumer"] {
         for change in [&["remove"][..], &["set", "--role=viewer"], &["set", "--connections=1"]] {

@@ -6,7 +6,7 @@ use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use aklight_common::clock::{SharedClock, SystemClock};
-use aklight_consumer::notify::message::state;
+use aklight_consumer::notify::render::overall_state;
 use aklight_consumer::rules::DEFAULTS;
 use aklight_producer::docker::DockerConfig;
 use aklight_producer::docker::cgroup::CgroupHierarchies;
@@ -61,7 +61,7 @@ fn timestamp(at_ms: u64) -> String {
 
 fn collector(spool: &tempfile::TempDir) -> ContainerRegistry {
     let host = FsRoot::new(spool.path());
-    let watch = DockerConfig {
+    let config = DockerConfig {
         producer: "vm".to_owned(),
         address: None,
         filter: Default::default(),
@@ -70,7 +70,7 @@ fn collector(spool: &tempfile::TempDir) -> ContainerRegistry {
         send_logs: true,
         scrape_interval: Duration::from_secs(15),
     };
-    ContainerRegistry::new(&watch, CgroupHierarchies::find(host), INTERVAL_MS * 1000)
+    ContainerRegistry::new(&config, CgroupHierarchies::find(host), INTERVAL_MS * 1000)
 }
 
 impl Pipeline {
@@ -202,10 +202,11 @@ fn check_all_periods(fault: FailureMode) {
         pipeline.run_stable(13 * MINUTE);
         let sent = &pipeline.consumer.sent;
         let firing =
-            sent.iter().filter(|(_, notification)| state(notification) == "firing").count();
-        let resolved: Vec<_> = sent.iter().filter(|(_, it)| state(it) == "resolved").collect();
+            sent.iter().filter(|(_, notification)| overall_state(notification) == "firing").count();
+        let resolved: Vec<_> =
+            sent.iter().filter(|(_, it)| overall_state(it) == "resolved").collect();
         let is_prompt = |(at_ms, _): &(u64, _)| *at_ms <= period_ms + INTERVAL_MS + GROUP_WAIT_MS;
-        let is_right = if fault == FailureMode::Unhealthy && period_ms / 2 <= MINUTE {
+        let is_correct = if fault == FailureMode::Unhealthy && period_ms / 2 <= MINUTE {
             // The rule waits for a minute.
             sent.is_empty()
         } else {
@@ -214,7 +215,7 @@ fn check_all_periods(fault: FailureMode) {
                 && matches!(resolved[..], [(at_ms, _)] if *at_ms > stable_ms)
                 && sent.last() == resolved.last().copied()
         };
-        if !is_right {
+        if !is_correct {
             let (count, transcript) = (sent.len(), pipeline.consumer.transcript());
             failures.push(format!("{period_s} s for {minutes} min: {count}\n{transcript:.700}"));
         }
@@ -258,7 +259,8 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
         }
         pipeline.remove();
         pipeline.run_stable(13 * MINUTE);
-        let states: Vec<_> = pipeline.consumer.sent.iter().map(|(_, it)| state(it)).collect();
+        let states: Vec<_> =
+            pipeline.consumer.sent.iter().map(|(_, it)| overall_state(it)).collect();
         let transcript = pipeline.consumer.transcript();
         assert_eq!(
             states,
@@ -316,7 +318,11 @@ fn a_crash_while_the_producer_was_stopped_is_notified_once() {
         pipeline.event(None);
         pipeline.run_stable(13 * MINUTE);
     }
-    let states: Vec<_> =
-        pipeline.consumer.sent.iter().map(|(_, notification)| state(notification)).collect();
+    let states: Vec<_> = pipeline
+        .consumer
+        .sent
+        .iter()
+        .map(|(_, notification)| overall_state(notification))
+        .collect();
     assert_eq!(states, ["firing", "resolved"], "{}", pipeline.consumer.transcript());
 }

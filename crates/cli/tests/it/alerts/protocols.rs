@@ -8,8 +8,8 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::support::{
-    RunningProcess, aklight, free_port, http_server, now_ms, run, serve_command, stdout_of, string,
-    temp_dir, wait_until,
+    RunningProcess, aklight, free_port, http_server, length_prefixed, now_ms, run, serve_command,
+    stdout_of, temp_dir, wait_until,
 };
 
 const RULES: &str = r#"rule = [
@@ -35,8 +35,8 @@ fn post(port: u16, path: &str, content_type: &str, body: &str) -> String {
 /// Publishes one message with MQTT 3.1.1 at QoS 1, and waits for the acknowledgement.
 fn publish(port: u16, topic: &str, payload: &str) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    let connect = [string("MQTT"), vec![4, 2, 0, 60], string("")].concat();
-    let publish = [string(topic), vec![0, 1], payload.into()].concat();
+    let connect = [length_prefixed("MQTT"), vec![4, 2, 0, 60], length_prefixed("")].concat();
+    let publish = [length_prefixed(topic), vec![0, 1], payload.into()].concat();
     for (kind, body) in [(0x10, connect), (0x32, publish)] {
         let head = vec![kind, u8::try_from(body.len()).expect("short")];
         stream.write_all(&[head, body].concat()).expect("sent");
@@ -46,26 +46,26 @@ fn publish(port: u16, topic: &str, payload: &str) {
 
 /// Sends one record in a Kafka Produce request of version 3, and waits for the response.
 fn produce(port: u16, topic: &str, value: &str) {
-    let sized = |bytes: Vec<u8>| {
+    let with_size = |bytes: Vec<u8>| {
         [u32::try_from(bytes.len()).expect("short").to_be_bytes().to_vec(), bytes].concat()
     };
     let varint = |length: usize| u8::try_from(2 * length).expect("short");
     let record = [&[0, 0, 0, 1, varint(value.len())], value.as_bytes(), &[0]].concat();
     let ts = now_ms().to_be_bytes();
     let count = [0, 0, 0, 1, varint(record.len())];
-    let checked = [&[0; 6][..], &ts, &ts, &[0xff; 14], &count, &record].concat();
-    let crc = crc32c::crc32c(&checked).to_be_bytes();
-    let batch = [vec![0; 8], sized([&[0, 0, 0, 0, 2][..], &crc, &checked].concat())].concat();
+    let crc_data = [&[0; 6][..], &ts, &ts, &[0xff; 14], &count, &record].concat();
+    let crc = crc32c::crc32c(&crc_data).to_be_bytes();
+    let batch = [vec![0; 8], with_size([&[0, 0, 0, 0, 2][..], &crc, &crc_data].concat())].concat();
     let request = [
         vec![0, 0, 0, 3, 0, 0, 0, 1],
-        string("test"),
+        length_prefixed("test"),
         vec![0xff, 0xff, 0, 1, 0, 0, 0x75, 0x30, 0, 0, 0, 1],
-        string(topic),
+        length_prefixed(topic),
         vec![0, 0, 0, 1, 0, 0, 0, 0],
-        sized(batch),
+        with_size(batch),
     ];
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    stream.write_all(&sized(request.concat())).expect("sent");
+    stream.write_all(&with_size(request.concat())).expect("sent");
     let mut response = vec![0; 24 + topic.len()];
     stream.read_exact(&mut response).expect("a response");
     assert!(response.ends_with(&[0, 0]), "an error code: {response:?}");
@@ -114,12 +114,12 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
     serve.env("AKLIGHT_STATSD", format!("127.0.0.1:{statsd}"));
     let mut serve = RunningProcess::start(serve);
     let mut notifications = String::new();
-    let mut has = |text: &str| {
+    let mut was_notified = |text: &str| {
         notifications.extend(bodies.try_iter());
         notifications.contains(text)
     };
     // This alert shows that the consumer has subscribed and that the collector of applications runs.
-    wait_until("the scraped gauge fires", || has("] scrape: "));
+    wait_until("the scraped gauge fires", || was_notified("] scrape: "));
 
     publish(mqtt, "home/fridge", r#"{"temperature":14.5,"battery":90}"#);
     publish(mqtt, "cellar/level", "21");
@@ -134,10 +134,10 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
     let request = json!({"resourceMetrics": [{"scopeMetrics": [scope]}]});
     post(http, "/v1/metrics", "application/json", &request.to_string());
     for rule in ["mqtt-json", "mqtt-number", "mqtt-word", "http", "kafka", "statsd", "otlp"] {
-        wait_until(rule, || has(&format!("] {rule}: ")));
+        wait_until(rule, || was_notified(&format!("] {rule}: ")));
     }
-    assert!(has("home/fridge: temperature is 14.5") && !has("old-total"));
-    assert!(has(r#""link": "http://mon.lan:8080/#/alerts""#), "{notifications:?}");
+    assert!(was_notified("home/fridge: temperature is 14.5") && !was_notified("old-total"));
+    assert!(was_notified(r#""link": "http://mon.lan:8080/#/alerts""#), "{notifications:?}");
 
     // As in Prometheus, `increase` extrapolates beyond the last sample by up to 1.1 intervals.
     for (counter, expected) in [("errors", 3.0..=6.3), ("faults", 3.0..=6.3), ("old", 0.0..=0.0)] {

@@ -10,8 +10,8 @@ use super::test_consumer::{MINUTE, SECOND, START_MS, TestConsumer};
 
 /// The gaps between samples in seconds. Each list is repeated.
 type Gaps = &'static [u64];
-const REGULAR: &[Gaps] = &[&[5], &[75], &[1200]];
-const ANY: &[Gaps] = &[&[5], &[75], &[1200], &[3, 200, 40, 1500, 7]];
+const REGULAR_GAPS: &[Gaps] = &[&[5], &[75], &[1200]];
+const ANY_GAPS: &[Gaps] = &[&[5], &[75], &[1200], &[3, 200, 40, 1500, 7]];
 
 /// What a source measures: the time, the previous gap, a number, and a word.
 struct Measurement {
@@ -45,7 +45,7 @@ const VALUE: (Option<&str>, Option<&str>) = (Some("value"), None);
 const SOURCES: [SampleSource; 11] = [
     SampleSource {
         name: "the producer",
-        gaps: REGULAR,
+        gaps: REGULAR_GAPS,
         fields: (Some("value"), Some("health")),
         record: |it| {
             let sample = Sample::new(it.ts, it.number, "state").with("health", it.word);
@@ -56,13 +56,13 @@ const SOURCES: [SampleSource; 11] = [
     },
     SampleSource {
         name: "MQTT JSON",
-        gaps: ANY,
+        gaps: ANY_GAPS,
         fields: (Some("temperature"), Some("door")),
         record: |it| text("home/fridge", json!({"temperature": it.number, "door": it.word})),
     },
     SampleSource {
         name: "MQTT JSON, nested, with a quoted number",
-        gaps: ANY,
+        gaps: ANY_GAPS,
         fields: (Some("AM2301.Temperature"), Some("Switch.0")),
         record: |it| {
             let sensor = json!({"Temperature": it.number.to_string()});
@@ -71,25 +71,25 @@ const SOURCES: [SampleSource; 11] = [
     },
     SampleSource {
         name: "a plain number",
-        gaps: ANY,
+        gaps: ANY_GAPS,
         fields: VALUE,
         record: |it| text("home/fridge", it.number),
     },
     SampleSource {
         name: "a plain word",
-        gaps: ANY,
+        gaps: ANY_GAPS,
         fields: (None, Some("value")),
         record: |it| text("home/door", it.word),
     },
     SampleSource {
         name: "HTTP",
-        gaps: ANY,
+        gaps: ANY_GAPS,
         fields: VALUE,
         record: |it| text("metrics/shop/orders", json!({"ts": it.ts, "value": it.number})),
     },
     SampleSource {
         name: "Kafka JSON, with a time in seconds",
-        gaps: ANY,
+        gaps: ANY_GAPS,
         fields: (Some("amount"), Some("status")),
         record: |it| {
             text("shop/orders", json!({"ts": it.ts / 1000, "amount": it.number, "status": it.word}))
@@ -103,26 +103,26 @@ const SOURCES: [SampleSource; 11] = [
     },
     SampleSource {
         name: "OTLP and remote write",
-        gaps: ANY,
+        gaps: ANY_GAPS,
         fields: VALUE,
         // The broker estimates the interval from the gap, up to five minutes.
         record: |it| series(it, SeriesKind::Gauge, it.gap_ms.min(5 * MINUTE)),
     },
     SampleSource {
         name: "a scraped gauge",
-        gaps: REGULAR,
+        gaps: REGULAR_GAPS,
         fields: VALUE,
         record: |it| series(it, SeriesKind::Gauge, it.gap_ms),
     },
     SampleSource {
         name: "a scraped counter",
-        gaps: REGULAR,
+        gaps: REGULAR_GAPS,
         fields: VALUE,
         record: |it| series(it, SeriesKind::Counter, it.gap_ms),
     },
 ];
 
-const FORMS: [&str; 11] = [
+const RULE_FORMS: [&str; 11] = [
     "fire = '> 8'",
     "fire = '> 8'\nfor = '1m'",
     "fire = '> 8'\nclear = '< 6'\nclear_for = '1m'",
@@ -156,16 +156,16 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
     let mut consumer = TestConsumer::new(&rule("#", &keys), 0);
     let (mut gaps, mut at_ms) = (gaps.iter().cycle(), 0);
     // A phase has three samples, and more if that is needed to outlast the rule's minute.
-    let mut phase = |consumer: &mut TestConsumer, number: f64, word, is_silent: bool| {
+    let mut phase = |consumer: &mut TestConsumer, number: f64, word, is_paused: bool| {
         let (mut first_ms, mut count) = (None, 0);
         while count < 3 || at_ms < first_ms.unwrap_or(at_ms) + 2 * MINUTE {
             let gap_ms =
-                if is_silent { 30 * MINUTE } else { gaps.next().expect("endless") * SECOND };
+                if is_paused { 30 * MINUTE } else { gaps.next().expect("endless") * SECOND };
             for _ in 0..4 {
                 at_ms += gap_ms / 4;
                 consumer.tick(at_ms);
             }
-            if !is_silent {
+            if !is_paused {
                 let point = Measurement { ts: START_MS + at_ms, gap_ms, number, word };
                 let (topic, payload) = (source.record)(&point);
                 consumer.record(at_ms, &topic, &payload);
@@ -178,18 +178,19 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
     let before = phase(&mut consumer, 4.0, "closed", false);
     let during = phase(&mut consumer, 21.0, "open", is_absent);
     let after = phase(&mut consumer, if is_increase { 21.0 } else { 4.0 }, "closed", false);
-    let is_right = before.is_empty()
+    let is_correct = before.is_empty()
         && during.first() == Some(&ChangeKind::Fired)
         && after.last() == Some(&ChangeKind::Resolved)
         && after.contains(&ChangeKind::Reminder) == form.contains("repeat");
-    is_right.then_some(()).ok_or_else(|| format!("{before:?} {during:?} {after:?}"))
+    is_correct.then_some(()).ok_or_else(|| format!("{before:?} {during:?} {after:?}"))
 }
 
 #[test]
 fn every_form_of_rule_fires_and_resolves_for_every_source() {
     let mut failures = Vec::new();
     for source in &SOURCES {
-        for (gaps, form) in source.gaps.iter().flat_map(|gaps| FORMS.map(|form| (gaps, form))) {
+        for (gaps, form) in source.gaps.iter().flat_map(|gaps| RULE_FORMS.map(|form| (gaps, form)))
+        {
             if let Err(kinds) = check(source, gaps, form) {
                 failures.push(format!("{}, gaps {gaps:?}, {form:?}: {kinds}", source.name));
             }
@@ -202,7 +203,7 @@ fn every_form_of_rule_fires_and_resolves_for_every_source() {
 fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, ChangeKind)> {
     let mut consumer = TestConsumer::new(&rule("#", keys), 0);
     for second in 0..600 {
-        for (_, payload) in payloads.iter().filter(|(at, _)| *at == second) {
+        for (_, payload) in payloads.iter().filter(|(time_s, _)| *time_s == second) {
             consumer.record(second * SECOND, topic, payload.as_bytes());
         }
         consumer.tick(second * SECOND);
@@ -211,7 +212,7 @@ fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, Chan
 }
 
 #[test]
-fn a_sensor_that_reports_less_often_than_for_fires_with_its_second_sample() {
+fn a_sample_interval_above_the_for_duration_fires_on_the_second_sample() {
     let sent = timeline("fire = '> 8'\nfor = '1m'", "home/fridge", &[(0, "21"), (75, "21")]);
     assert_eq!(sent, [(75, ChangeKind::Fired)]);
 }
@@ -224,14 +225,14 @@ fn a_state_that_is_sent_only_when_it_changes_holds_until_the_next_change() {
 }
 
 #[test]
-fn a_total_that_is_sent_only_when_it_grows_fires_for_each_increase() {
+fn a_counter_that_is_sent_only_on_change_fires_for_each_increase() {
     let sent = timeline("fire = '> 0'\nincrease = '1m'", "a/b", &[(0, "7"), (10, "8"), (200, "9")]);
     let (fired, resolved) = (ChangeKind::Fired, ChangeKind::Resolved);
     assert_eq!(sent, [(10, fired), (70, resolved), (200, fired), (260, resolved)]);
 }
 
 #[test]
-fn an_old_total_fires_nothing_and_a_restarted_counter_counts_from_zero() {
+fn an_initial_counter_value_does_not_fire_and_a_reset_counts_from_zero() {
     let total = |value: u64| json!({"value": value, "type": "counter"}).to_string();
     let payloads = [(0, &*total(900)), (15, &*total(900)), (30, &*total(2))];
     let sent = timeline("fire = '> 0'\nincrease = '20m'", "a/b", &payloads);
@@ -268,7 +269,7 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
 }
 
 #[test]
-fn a_busy_counter_is_compared_by_its_growth_within_the_window() {
+fn increase_covers_only_the_window() {
     let totals: Vec<_> = (0..600).map(|second| (second, second.min(500).to_string())).collect();
     let payloads: Vec<_> = totals.iter().map(|(second, total)| (*second, &**total)).collect();
     assert_eq!(timeline("fire = '> 130'\nincrease = '2m'", "a/b", &payloads), []);
@@ -277,7 +278,7 @@ fn a_busy_counter_is_compared_by_its_growth_within_the_window() {
 }
 
 #[test]
-fn a_total_that_is_no_longer_sent_has_stalled() {
+fn a_counter_without_new_samples_has_no_increase() {
     let payloads = [(0, "1"), (10, "2"), (50, "3"), (300, "4")];
     let sent = timeline("fire = '< 1'\nincrease = '1m'", "a/b", &payloads);
     assert_eq!(
@@ -287,7 +288,7 @@ fn a_total_that_is_no_longer_sent_has_stalled() {
 }
 
 #[test]
-fn an_outage_pauses_the_time_of_a_rule_and_does_not_start_it_again() {
+fn an_outage_pauses_a_rule_timer_without_resetting_it() {
     for keys in ["absent = '90s'", "fire = '== OPEN'\nfor = '90s'"] {
         let mut consumer = TestConsumer::new(&rule("#", keys), 0);
         consumer.record(0, "home/door", b"OPEN");
@@ -316,7 +317,7 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
 }
 
 #[test]
-fn long_actions_and_labels_do_not_reach_the_state() {
+fn oversized_actions_and_labels_are_ignored() {
     let mut consumer = TestConsumer::new("", 0);
     let long = "x".repeat(100_000);
     let mute =
@@ -346,7 +347,7 @@ fn an_unresponsive_container_engine_is_one_incident() {
 }
 
 #[test]
-fn a_repeated_value_is_no_sign_of_life_and_a_new_series_may_be_rare() {
+fn repeated_values_count_as_absent_and_an_assumed_interval_does_not_expire() {
     const TOPIC: &str = "metrics/series/job/-/beat/0123456789abcdef";
     let repeat = r#"{"repeated":true,"value":1,"interval_ms":15000}"#;
     let mut payloads = vec![(0, r#"{"value":1,"interval_ms":15000}"#)];

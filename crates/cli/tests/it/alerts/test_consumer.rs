@@ -8,7 +8,7 @@ use aklight_consumer::alerts::DeadLetterFile;
 use aklight_consumer::alerts::{AlertEvent, ConsumerState, Destination, PendingNotification};
 use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
 use aklight_consumer::notify::console::{Console, OutputFormat};
-use aklight_consumer::notify::message::lines;
+use aklight_consumer::notify::render::format_lines;
 use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
 use aklight_consumer::rules::{Channel, RuleEvaluator, file};
 use tokio::sync::mpsc;
@@ -67,7 +67,7 @@ impl TestConsumer {
         self.engine.on_message(&message, START_MS + at_ms);
     }
 
-    /// Advances the clock to `at_ms` after the start, and sends the notifications that are due.
+    /// Advances the clock to `at_ms` after the start, and sends the notifications that are ready.
     pub fn tick(&mut self, at_ms: u64) {
         let now_ms = START_MS + at_ms;
         self.engine.on_tick(now_ms);
@@ -77,7 +77,7 @@ impl TestConsumer {
         self.engine.commit(now_ms);
         while let Ok(SendRequest { notification, .. }) = self.commands.try_recv() {
             let delivered = DeliveryEvent::Delivered { id: notification.id, confirmed: true };
-            self.engine.on_event(delivered, now_ms);
+            self.engine.on_delivery_event(delivered, now_ms);
             self.sent.push((at_ms, notification));
         }
         while let Ok(alert_event) = self.alert_events.try_recv() {
@@ -88,7 +88,7 @@ impl TestConsumer {
     /// Returns the notifications as text, each with its time in seconds.
     pub fn transcript(&self) -> String {
         let line = |(ms, notification): &(u64, PendingNotification)| {
-            format!("{} s: {}\n", ms / SECOND, lines(notification))
+            format!("{} s: {}\n", ms / SECOND, format_lines(notification))
         };
         self.sent.iter().map(line).collect()
     }

@@ -20,11 +20,11 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::SecuredBroker;
-use crate::support::{DEADLINE, block_on, free_port};
+use crate::support::{TEST_TIMEOUT, block_on, free_port};
 
-/// Runs a test in a task of its own, which also checks that the futures of the clients are `Send`.
+/// Runs a test in a spawned task, which also checks that the futures of the clients are `Send`.
 fn run_as_task(test: impl Future<Output = Result<(), ClientError>> + Send + 'static) {
-    let result = block_on(async { timeout(DEADLINE, tokio::spawn(test)).await });
+    let result = block_on(async { timeout(TEST_TIMEOUT, tokio::spawn(test)).await });
     result.expect("in time").expect("no panic").expect("no error");
 }
 
@@ -52,7 +52,7 @@ fn the_examples_work() {
 }
 
 #[test]
-fn every_client_says_whether_to_retry_and_passes_over_a_dead_broker() {
+fn every_client_classifies_retryable_errors_and_fails_over() {
     let fixture = SecuredBroker::start_broker();
     fixture.add_key("shop", &["read orders/#", "write orders/#", "write $queue/q", "work q"]);
     let dead = format!("127.0.0.1:{}", free_port());
@@ -97,10 +97,11 @@ fn every_client_says_whether_to_retry_and_passes_over_a_dead_broker() {
 
         // The reply to a cancelled request is not mistaken for that of the next one.
         let mut queue = QueueClient::connect(config, "q").await?;
-        let cancelled = timeout(Duration::from_millis(50), queue.receive(1, DEADLINE, None)).await;
+        let cancelled =
+            timeout(Duration::from_millis(50), queue.receive(1, TEST_TIMEOUT, None)).await;
         assert!(cancelled.is_err());
         queue.send(b"", b"job").await?;
-        assert_eq!(queue.receive(1, DEADLINE, None).await?[0].payload, "job");
+        assert_eq!(queue.receive(1, TEST_TIMEOUT, None).await?[0].payload, "job");
         Ok(())
     });
 }

@@ -11,11 +11,11 @@ use std::sync::mpsc;
 use aklight_client::ClientConfig;
 use aklight_common::clock::{Clock as _, SystemClock};
 pub use aklight_testkit::process::{RunningProcess, children, is_alive, send, wait_for_end};
-pub use aklight_testkit::{BrokerProcess, LONG_TIMEOUT as DEADLINE, free_port, free_ports};
+pub use aklight_testkit::{BrokerProcess, LONG_TIMEOUT as TEST_TIMEOUT, free_port, free_ports};
 use aklight_testkit::{PollResult, process, wait_within};
 use tempfile::TempDir;
 
-/// A broker with a port and a directory of its own. Its data is in the subdirectory `data`.
+/// A broker with its own port and directory. Its data is in the subdirectory `data`.
 pub struct TestBroker {
     pub process: BrokerProcess,
     pub port: u16,
@@ -107,10 +107,10 @@ pub fn error_of(args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Waits for at most [`DEADLINE`], because these tests run several programs.
+/// Waits for at most [`TEST_TIMEOUT`], because these tests run several programs.
 #[track_caller]
 pub fn wait_until<P: PollResult>(what: &str, poll: impl FnMut() -> P) -> P::Value {
-    wait_within(DEADLINE, what, poll)
+    wait_within(TEST_TIMEOUT, what, poll)
 }
 
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -128,7 +128,7 @@ pub fn unused_address() -> String {
 }
 
 /// Prefixes a text with its length in two bytes, as MQTT and Kafka do.
-pub fn string(text: &str) -> Vec<u8> {
+pub fn length_prefixed(text: &str) -> Vec<u8> {
     [&u16::try_from(text.len()).expect("short").to_be_bytes(), text.as_bytes()].concat()
 }
 
@@ -156,13 +156,13 @@ pub fn http_server(body: &'static str) -> (String, mpsc::Receiver<String>) {
 pub fn find_payload(data_dir: &Path, partition: u32, payload: &str) -> Option<(PathBuf, usize)> {
     let path = data_dir.join(format!("partition_{partition}.log/00000000000000000000.log"));
     let bytes = std::fs::read(&path).expect("read");
-    let at = bytes.windows(payload.len()).position(|part| part == payload.as_bytes())?;
-    Some((path, at))
+    let position = bytes.windows(payload.len()).position(|part| part == payload.as_bytes())?;
+    Some((path, position))
 }
 
-/// Flips one bit in the byte `at` of a file.
-pub fn flip_bit(path: &Path, at: usize) {
+/// Flips one bit in the byte at `position` of a file.
+pub fn flip_bit(path: &Path, position: usize) {
     let mut bytes = std::fs::read(path).expect("read");
-    bytes[at] ^= 1;
+    bytes[position] ^= 1;
     std::fs::write(path, bytes).expect("written");
 }

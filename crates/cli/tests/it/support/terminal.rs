@@ -18,8 +18,7 @@ pub struct Screen {
     column: usize,
     /// Whether a program uses the alternate screen.
     pub is_alternate: bool,
-    /// Whether the cursor is hidden.
-    pub hidden: bool,
+    pub is_cursor_hidden: bool,
     /// Everything that was written outside of the alternate screen.
     pub log: String,
     escape: Option<String>,
@@ -35,8 +34,9 @@ impl Screen {
     fn write(&mut self, c: char) {
         if let Some(mut escape) = self.escape.take() {
             escape.push(c);
-            let whole = escape.len() > 1 && c.is_ascii_alphabetic() || !escape.starts_with('[');
-            if whole {
+            let is_complete =
+                escape.len() > 1 && c.is_ascii_alphabetic() || !escape.starts_with('[');
+            if is_complete {
                 self.apply_escape(&escape);
             } else {
                 self.escape = Some(escape);
@@ -82,7 +82,7 @@ impl Screen {
                 self.is_alternate = command == "h";
                 self.cells.iter_mut().for_each(|line| line.fill(' '));
             }
-            ("h" | "l", "?25") => self.hidden = command == "l",
+            ("h" | "l", "?25") => self.is_cursor_hidden = command == "l",
             _ => {}
         }
     }
@@ -114,7 +114,7 @@ impl Terminal {
         let mut output = script.stdout.take().expect("piped");
         let cells = vec![vec![' '; columns]; rows];
         let screen = Arc::new(Mutex::new(Screen { cells, ..Screen::default() }));
-        let writing = Arc::clone(&screen);
+        let shared = Arc::clone(&screen);
         std::thread::spawn(move || {
             let (mut chunk, mut rest) = ([0; 4096], Vec::new());
             while let Ok(read @ 1..) = output.read(&mut chunk) {
@@ -125,7 +125,7 @@ impl Terminal {
                     Err(error) => error.valid_up_to(),
                 };
                 let text: Vec<u8> = rest.drain(..valid).collect();
-                let mut screen = writing.lock().expect("whole");
+                let mut screen = shared.lock().expect("not poisoned");
                 String::from_utf8_lossy(&text).chars().for_each(|c| screen.write(c));
             }
         });
@@ -133,12 +133,12 @@ impl Terminal {
     }
 
     pub fn screen(&self) -> Screen {
-        self.screen.lock().expect("whole").clone()
+        self.screen.lock().expect("not poisoned").clone()
     }
 
     pub fn press(&mut self, keys: &str) {
-        let to = self.keys.as_mut().expect("open");
-        to.write_all(keys.as_bytes()).and_then(|()| to.flush()).expect("typed");
+        let stdin = self.keys.as_mut().expect("open");
+        stdin.write_all(keys.as_bytes()).and_then(|()| stdin.flush()).expect("typed");
     }
 
     /// Waits until the screen contains all of these parts. Returns the text of the screen.
@@ -189,5 +189,5 @@ fn wait_until_or(what: &str, context: &dyn Fn() -> String, mut condition: impl F
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_until(what, &mut condition);
     }));
-    assert!(outcome.is_ok(), "never: {what}; instead:\n{}", context());
+    assert!(outcome.is_ok(), "timed out waiting for {what}; found:\n{}", context());
 }

@@ -9,8 +9,7 @@ use super::{authenticate, first_line, parse_number, unexpected};
 use crate::connection::Connection;
 use crate::systems::{ReadCodec, ReceivedRecord, RecordPosition, RecordSink, parse_frames};
 
-/// The number of records that one FETCH requests. The same request size was used when Iggy, another
-/// message broker, was measured for comparison.
+/// The number of records that one FETCH requests. The same request size was used when Iggy was measured for comparison.
 const FETCH_RECORDS: u64 = 10_000;
 
 /// The beginning of a line that holds a record.
@@ -19,16 +18,17 @@ const MESSAGE: &[u8] = b"MESSAGE|";
 /// Parses the record of a `MESSAGE` line. The broker escapes every `|` in a payload, so the payload begins after the
 /// last `|` of the line.
 #[inline]
-fn record(line: &[u8]) -> Option<ReceivedRecord<'_>> {
+fn parse_record(line: &[u8]) -> Option<ReceivedRecord<'_>> {
     if !line.starts_with(MESSAGE) {
         return None;
     }
-    memrchr(b'|', line).map(|at| ReceivedRecord { payload: &line[at + 1..], head: &line[..at] })
+    memrchr(b'|', line)
+        .map(|index| ReceivedRecord { payload: &line[index + 1..], header: &line[..index] })
 }
 
 /// Parses the part before the payload: `MESSAGE|topic|offset|partition|key`.
-pub fn parse_position(head: &[u8]) -> Option<(RecordPosition, &[u8])> {
-    let rest = head.strip_prefix(MESSAGE)?;
+pub fn parse_position(header: &[u8]) -> Option<(RecordPosition, &[u8])> {
+    let rest = header.strip_prefix(MESSAGE)?;
     let (topic, rest) = rest.split_at(memchr(b'|', rest)?);
     let (offset, rest) = parse_number(&rest[1..]).ok()?;
     let (partition, _key) = parse_number(rest).ok()?;
@@ -59,7 +59,7 @@ impl ReadCodec for AklightSubscriber {
 
     fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
         parse_frames(bytes, first_line, |line| {
-            match record(line) {
+            match parse_record(line) {
                 Some(record) => sink(record),
                 None if line.starts_with(b"OK") => self.ok_count += 1,
                 None => bail!(unexpected(line)),
@@ -99,7 +99,7 @@ impl AklightFetcher {
         let (_count, mut rest) = parse_number(end).context("an END without a count")?;
         self.in_flight = self.in_flight.saturating_sub(1);
         while !rest.is_empty() {
-            let (partition, next, remainder) = position(rest).context("not a position")?;
+            let (partition, next, remainder) = parse_next_offset(rest).context("not a position")?;
             // `fetch_offsets` holds the offset of each partition's previous FETCH. If `next` is still that offset, the
             // partition has no more records.
             if self.fetch_offsets.insert(partition, next) != Some(next) {
@@ -112,7 +112,7 @@ impl AklightFetcher {
 }
 
 /// Parses the first position of a list: `partition:offset`. Returns it with the rest of the list.
-fn position(list: &[u8]) -> Option<(u64, u64, &[u8])> {
+fn parse_next_offset(list: &[u8]) -> Option<(u64, u64, &[u8])> {
     let end = memchr(b',', list).unwrap_or(list.len());
     let (first, rest) = list.split_at(end);
     let colon = memchr(b':', first)?;
@@ -136,7 +136,7 @@ impl ReadCodec for AklightFetcher {
 
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
         parse_frames(bytes, first_line, |line| {
-            if let Some(record) = record(line) {
+            if let Some(record) = parse_record(line) {
                 sink(record);
             } else if let Some(end) = line.strip_prefix(b"END|") {
                 self.on_end(end, out)?;

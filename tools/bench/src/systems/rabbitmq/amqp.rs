@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Identifies an AMQP method (a command) by its class id and its method id.
+/// Identifies an AMQP method by its class id and its method id.
 pub type Method = (u8, u8);
 
 pub const START: Method = (10, 10);
@@ -30,8 +30,8 @@ const METHOD: u8 = 1;
 const HEADER: u8 = 2;
 const BODY: u8 = 3;
 
-const HEAD_BYTES: usize = 7;
-const END: u8 = 0xce;
+const FRAME_HEADER_BYTES: usize = 7;
+const FRAME_END: u8 = 0xce;
 
 /// A frame from the server.
 #[derive(Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub enum Frame<'a> {
 
 /// Returns the method with which the server confirms `request`. For every request that the bench sends, the
 /// confirmation has the next method id.
-pub const fn ok(request: Method) -> Method {
+pub const fn ok_method(request: Method) -> Method {
     (request.0, request.1 + 1)
 }
 
@@ -54,14 +54,15 @@ pub const fn ok(request: Method) -> Method {
 ///
 /// # Errors
 /// When the server closes the channel or the connection, or speaks another protocol.
-pub fn frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
-    let Some(([kind, _, _, length @ ..], rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
+pub fn parse_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
+    let Some(([kind, _, _, length @ ..], rest)) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>()
+    else {
         return Ok(None);
     };
     ensure!((METHOD..=BODY).contains(kind), "not a frame of AMQP: type {kind}");
     let length = usize::try_from(u32::from_be_bytes(*length))?;
     let Some(end) = rest.get(length) else { return Ok(None) };
-    ensure!(*end == END, "a frame without its end");
+    ensure!(*end == FRAME_END, "a frame without its end");
     let found = match (*kind, &rest[..length]) {
         (METHOD, [0, class, 0, number, arguments @ ..]) => {
             let method = (*class, *number);
@@ -73,20 +74,20 @@ pub fn frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
         (BODY, payload) => Frame::Body(payload),
         (_, content) => bail!("not a method: {}", content.escape_ascii()),
     };
-    Ok(Some((found, HEAD_BYTES + length + 1)))
+    Ok(Some((found, FRAME_HEADER_BYTES + length + 1)))
 }
 
 /// Parses the delivery tag at the beginning of `arguments`, and returns it with the bytes after it.
 ///
 /// # Errors
 /// When the arguments are too short.
-pub fn tag(arguments: &[u8]) -> Result<(u64, &[u8])> {
+pub fn parse_tag(arguments: &[u8]) -> Result<(u64, &[u8])> {
     let (tag, rest) = arguments.split_first_chunk().context("a method without a delivery tag")?;
     Ok((u64::from_be_bytes(*tag), rest))
 }
 
 /// Appends a method frame.
-pub fn method(out: &mut Vec<u8>, (class, number): Method, arguments: &[&[u8]]) {
+pub fn put_method(out: &mut Vec<u8>, (class, number): Method, arguments: &[&[u8]]) {
     put_frame(out, METHOD, u8::from(class != OPEN.0), |out| {
         out.extend_from_slice(&[0, class, 0, number]);
         arguments.iter().for_each(|argument| out.extend_from_slice(argument));
@@ -94,7 +95,7 @@ pub fn method(out: &mut Vec<u8>, (class, number): Method, arguments: &[&[u8]]) {
 }
 
 /// Appends the header frame of a persistent message.
-pub fn header(out: &mut Vec<u8>, payload_bytes: usize) {
+pub fn put_header(out: &mut Vec<u8>, payload_bytes: usize) {
     put_frame(out, HEADER, 1, |out| {
         out.extend_from_slice(&[0, PUBLISH.0, 0, 0]);
         out.extend_from_slice(&(payload_bytes as u64).to_be_bytes());
@@ -104,17 +105,17 @@ pub fn header(out: &mut Vec<u8>, payload_bytes: usize) {
 }
 
 /// Appends the body frame of a message. `put` must append the payload.
-pub fn body(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_body(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) {
     put_frame(out, BODY, 1, put);
 }
 
 /// Encodes a short string. The bench's names are far below the limit of 255 bytes.
-pub fn short(text: &str) -> Vec<u8> {
+pub fn short_string(text: &str) -> Vec<u8> {
     [&[text.len() as u8], text.as_bytes()].concat()
 }
 
 /// Encodes a long string. Also encodes a table, if `bytes` holds the table's encoded fields.
-pub fn long(bytes: &[u8]) -> Vec<u8> {
+pub fn long_string(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes(), bytes].concat()
 }
 
@@ -124,5 +125,5 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, channel: u8, put: impl FnOnce(&mut Vec
     put(out);
     let length = (out.len() - begin) as u32;
     out[begin - 4..begin].copy_from_slice(&length.to_be_bytes());
-    out.push(END);
+    out.push(FRAME_END);
 }

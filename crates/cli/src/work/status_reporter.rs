@@ -1,4 +1,4 @@
-//! Sends the worker's reports to `workers/QUEUE/WORKER`, over a connection of their own.
+//! Sends the worker's reports to `workers/QUEUE/WORKER`, over a separate connection.
 //!
 //! A restarted worker uses the same topic again, so that restarts do not add topics. A worker's default name is the
 //! host name. Further workers of the same queue on that host append the lowest free number: `web`, `web-2`, `web-3`.
@@ -53,23 +53,21 @@ impl StatusReporter {
                 bound => return Ok(Self { topic, _claim: bound.ok() }),
             }
         }
-        bail!(
-            "{SAME_NAME_WORKERS_MAX} workers of this queue are called {name}: give another --name"
-        )
+        bail!("{SAME_NAME_WORKERS_MAX} workers of this queue are named {name}: give another --name")
     }
 
     /// Sends a report after each change and at regular intervals, until the worker has ended.
     pub async fn send(&self, mut conn: FailoverConnection, state: &WorkerState) {
-        let regular = async {
+        let periodic = async {
             while self.send_one(&mut conn, state).await {
                 sleep(MIN_INTERVAL).await;
-                let rest = Duration::from_millis(REPORT_INTERVAL_MS) - MIN_INTERVAL;
-                let _ = timeout(rest, state.changed.notified()).await;
+                let remaining = Duration::from_millis(REPORT_INTERVAL_MS) - MIN_INTERVAL;
+                let _ = timeout(remaining, state.changed.notified()).await;
             }
         };
         tokio::select! {
-            () = regular => return,
-            () = state.reached(WorkerPhase::Ended) => {}
+            () = periodic => return,
+            () = state.wait_for_phase(WorkerPhase::Ended) => {}
         }
         let _ = timeout(FINAL_REPORT_TIMEOUT, self.send_one(&mut conn, state)).await;
     }

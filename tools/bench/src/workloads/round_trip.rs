@@ -7,7 +7,7 @@
 use anyhow::Result;
 
 use super::{Measurement, WorkloadContext, costs, percentiles};
-use crate::sender::one_in_flight;
+use crate::sender::send_sequentially;
 
 /// How long records are sent before the measurement starts.
 const WARM_UP_SECONDS: f64 = 0.1;
@@ -16,10 +16,10 @@ const WARM_UP_SECONDS: f64 = 0.1;
 pub fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> Result<Vec<Measurement>> {
     let servers = ctx.start(server_count)?;
     let mut sender = ctx.sender(&servers)?;
-    one_in_flight(&mut sender, WARM_UP_SECONDS)?;
+    send_sequentially(&mut sender, WARM_UP_SECONDS)?;
     let before = servers.cpu();
-    let (sent, latencies) = one_in_flight(&mut sender, ctx.sizes.single_seconds)?;
-    let mut measures = percentiles(&latencies).to_vec();
-    measures.extend(costs(&servers, &before, &sent));
-    Ok(measures)
+    let (sent, latencies) = send_sequentially(&mut sender, ctx.sizes.single_seconds)?;
+    let mut measurements = percentiles(&latencies).to_vec();
+    measurements.extend(costs(&servers, &before, &sent));
+    Ok(measurements)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use aklight_auth::{AccountDirectory, AccountKind, RestoredAccess};
 use aklight_cli_support::findings::Findings;
-use aklight_cli_support::log_check::logs;
+use aklight_cli_support::log_check::list_logs;
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_log::{LogProblemKind, RealDisk};
 use anyhow::Context;
@@ -28,26 +28,26 @@ pub struct IntegrityReport {
 /// Reads all logs of the brokers, whose directories are relative to `dir`. The brokers may be running.
 pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityReport> {
     use LogProblemKind::{Corrupt, Missing, MissingTail};
-    let mut inspection = IntegrityReport::default();
+    let mut report = IntegrityReport::default();
     for broker in brokers {
-        super::dirs::identity(&dir.join(broker))?;
-        for (_, log) in logs(&dir.join(broker))? {
+        super::dirs::read_identity(&dir.join(broker))?;
+        for (_, log) in list_logs(&dir.join(broker))? {
             let verified = aklight_log::verify(&RealDisk, &log)?;
-            inspection.logs += 1;
-            inspection.records += verified.records;
+            report.logs += 1;
+            report.records += verified.records;
             for mut problem in verified.problems {
                 problem.file = problem.file.strip_prefix(dir).unwrap_or(&problem.file).to_owned();
-                inspection.has_corrupt_state |=
+                report.has_corrupt_state |=
                     !matches!(problem.kind, Corrupt | Missing | MissingTail);
-                inspection.corruption.add(problem.to_string());
+                report.corruption.add(problem.to_string());
             }
         }
     }
-    Ok(inspection)
+    Ok(report)
 }
 
 /// Reads the accounts in the directory of a broker that is not running.
-pub fn accounts(broker: &Path) -> anyhow::Result<AccountDirectory> {
+pub fn read_accounts(broker: &Path) -> anyhow::Result<AccountDirectory> {
     let log = broker.join("metadata.log");
     aklight_store::read_accounts(&RealDisk, &log, Arc::new(SystemClock::new()))
         .context("the users and keys cannot be read from metadata.log")
@@ -57,11 +57,11 @@ pub fn accounts(broker: &Path) -> anyhow::Result<AccountDirectory> {
 /// the command that revokes it.
 pub fn restored_access(restored: &AccountDirectory, replaced: &Path) -> BTreeSet<String> {
     // If the directory is new or corrupt, nothing is known about revocations, and every account is listed.
-    let replaced = accounts(replaced).unwrap_or_default();
+    let replaced = read_accounts(replaced).unwrap_or_default();
     let restored_access =
         restored.restored_access(&replaced, SystemClock::new().wall_us() / 1_000_000);
     let line = |(name, access)| {
-        let (kind, what, command) = match access {
+        let (kind, change, command) = match access {
             RestoredAccess::Account(kind) => (kind, "exists", "remove"),
             RestoredAccess::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
             RestoredAccess::Password => (AccountKind::User, "has the earlier password", "password"),
@@ -73,7 +73,7 @@ pub fn restored_access(restored: &AccountDirectory, replaced: &Path) -> BTreeSet
         let kind = kind.name();
         let flags =
             if matches!(access, RestoredAccess::Permissions(_)) { " --role …" } else { "" };
-        format!("the {kind} {name} {what}: aklight {kind}s {command} {name}{flags}")
+        format!("the {kind} {name} {change}: aklight {kind}s {command} {name}{flags}")
     };
     restored_access.into_iter().map(line).collect()
 }

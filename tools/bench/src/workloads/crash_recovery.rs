@@ -19,9 +19,9 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{Measurement, Unit, WorkloadContext, float, measure};
+use super::{Measurement, Unit, WorkloadContext, measure, to_f64};
 use crate::clock::now_ns;
-use crate::connection::{is_broken, wait};
+use crate::connection::{is_io_error, wait};
 use crate::load::Load;
 use crate::sender::RecordSender;
 use crate::systems::{LoadShard, ReadSelection, ReceivedRecord, RecordPosition, SystemDriver};
@@ -56,7 +56,7 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
         let mut sender = RecordSender::connect(servers.address(0), publisher)?;
         let pid = servers.pid(0).context("the server is not running")?;
         let min_acked = ctx.sizes.stored_records / (KILLS + 1);
-        until_killed(&mut sender, ctx.sizes.window, min_acked, pid)?;
+        send_until_killed(&mut sender, ctx.sizes.window, min_acked, pid)?;
         servers.kill(0)?;
         record_acks(&mut statuses, &sender);
         drop(sender);
@@ -71,19 +71,25 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
     if let Some(error) = error {
         return Err(error);
     }
-    let count =
-        |which: fn(&&RecordStatus) -> bool| float(statuses.iter().filter(which).count() as u64);
+    let count = |predicate: fn(&&RecordStatus) -> bool| {
+        to_f64(statuses.iter().filter(predicate).count() as u64)
+    };
     Ok(vec![
         measure("lost", count(|status| status.is_acknowledged && !status.is_found), Unit::Lost),
         measure("acknowledged", count(|status| status.is_acknowledged), Unit::Records),
         measure("found", count(|status| status.is_found), Unit::Records),
-        measure("sent", float(statuses.len() as u64), Unit::Records),
+        measure("sent", to_f64(statuses.len() as u64), Unit::Records),
     ])
 }
 
 /// Sends records until the connection breaks. The server's process is killed a short time after `min_acked` records
 /// were acknowledged. Responses that the server sent before it died are still read.
-fn until_killed(sender: &mut RecordSender, window: u64, min_acked: u64, pid: u32) -> Result<()> {
+fn send_until_killed(
+    sender: &mut RecordSender,
+    window: u64,
+    min_acked: u64,
+    pid: u32,
+) -> Result<()> {
     let pid = Pid::from_raw(i32::try_from(pid)?);
     let mut killer = None;
     sender.set_remaining(u64::MAX / 2);
@@ -110,11 +116,11 @@ fn until_killed(sender: &mut RecordSender, window: u64, min_acked: u64, pid: u32
     // Read the responses that the server sent before it died. Some may be left, because a write can fail (`broken`)
     // before everything is read.
     let mut last = broken;
-    while is_broken(&last) {
+    while is_io_error(&last) {
         match sender.receive() {
             Ok(true) => {}
             Ok(false) => wait(&mut [sender.poll_fd()])?,
-            Err(error) if is_broken(&error) => return Ok(()),
+            Err(error) if is_io_error(&error) => return Ok(()),
             Err(error) => last = error,
         }
     }
@@ -143,7 +149,7 @@ fn check_record(
     let status = status.with_context(|| format!("record {number} was never sent"))?;
     ensure!(!status.is_found, "record {number} is stored twice");
     status.is_found = true;
-    let Some((position, topic)) = driver.parse_position(record.head) else { return Ok(()) };
+    let Some((position, topic)) = driver.parse_position(record.header) else { return Ok(()) };
     let expected = load.topic(load.topic_index(number));
     ensure!(
         topic == expected,
@@ -174,8 +180,8 @@ mod tests {
         let acked_at = |offset| Some(RecordPosition { partition: 0, offset });
         let status = |position| RecordStatus { is_acknowledged: true, position, is_found: false };
         let mut statuses = [status(acked_at(7)), status(acked_at(8)), RecordStatus::default()];
-        found.iter().try_for_each(|(number, head)| {
-            let record = ReceivedRecord { payload: b"", head: head.as_bytes() };
+        found.iter().try_for_each(|(number, header)| {
+            let record = ReceivedRecord { payload: b"", header: header.as_bytes() };
             check_record(&mut statuses, &driver, &load, *number, record)
         })
     }

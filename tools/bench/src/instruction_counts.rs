@@ -1,6 +1,6 @@
 //! Counts the instructions and allocations that a record costs, in the broker and in its client.
 //!
-//! Each piece of work is done twice, the second time with twice as many records. The difference is the
+//! Each workload runs twice, the second time with twice as many records. The difference is the
 //! cost of the additional records, without the cost of starting and ending. The client is this program's
 //! own `load` command. In each run, either the broker or the client runs under valgrind, but not both.
 //!
@@ -19,7 +19,7 @@ use crate::server::ServerGroup;
 use crate::systems::Durability;
 use crate::systems::aklight::Aklight;
 use crate::valgrind::{ValgrindTool, ensure_success};
-use crate::workloads::float;
+use crate::workloads::to_f64;
 
 /// The maximum number of instructions that a record may cost the broker and the client together.
 pub const INSTRUCTIONS_MAX: f64 = 1_500.0;
@@ -138,7 +138,7 @@ impl CountRunner<'_> {
             let twice = self.total(workload, side, tool, 2)?;
             // `once` and `twice` are the counts for doing the work once and twice. If the work costs nothing per
             // record, noise can make `once` the higher one, so the subtraction saturates.
-            Ok(float(twice.saturating_sub(once)) / float(self.records))
+            Ok(to_f64(twice.saturating_sub(once)) / to_f64(self.records))
         };
         let (instructions, allocations) =
             (per_record(ValgrindTool::Instructions)?, per_record(ValgrindTool::Allocations)?);

@@ -3,14 +3,14 @@
 //! A jobs server executes the command. If no server is running, a child process ([`LocalJobProcess`]) does so instead.
 //! Both may safely work at the same time, because only one commit of a run takes effect.
 //!
-//! The child process has the user's files, programs and login. So it runs only a job that the user has described, and
+//! The child process has the user's files, programs and login. So it runs only a job that the user has defined, and
 //! never a definition from the log, which another account may have written.
 
 use std::process::Stdio;
 
 use aklight_cli_support::jobs_program::{JobsProgramArgs, LocalJobProcess};
 use aklight_cli_support::output::printable;
-use aklight_client::journal::{Journal, LocalJobInput};
+use aklight_client::journal::{JobJournal, LocalJobInput};
 use aklight_client::{ClientConfig, ConnectionPool};
 use aklight_protocol::jobs::{Job, JobAction, JobState, JobStatus};
 use anyhow::{bail, ensure};
@@ -19,7 +19,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 /// A client for jobs. It connects to the brokers, and starts `aklight-jobs` itself if no jobs server is running.
 pub struct JobsClient<'a> {
     /// Reads and writes the records about jobs, such as commands and statuses.
-    pub journal: Journal,
+    pub journal: JobJournal,
     /// Whether the job's definition was read from the log. Only a jobs server may then run it.
     pub needs_server: bool,
     config: ClientConfig,
@@ -29,7 +29,7 @@ pub struct JobsClient<'a> {
 impl<'a> JobsClient<'a> {
     /// Creates the client. Connections are opened when they are first needed.
     pub fn new(config: ClientConfig, program: &'a JobsProgramArgs) -> Self {
-        let journal = Journal { pool: ConnectionPool::new(config.clone()) };
+        let journal = JobJournal { pool: ConnectionPool::new(config.clone()) };
         Self { journal, needs_server: false, config, program }
     }
 
@@ -49,7 +49,7 @@ impl<'a> JobsClient<'a> {
     /// Submits the command, and returns the job's final status. If a server runs a continuous job, the function returns
     /// after the job's next result. Returns `None` after Ctrl-C, which stops the job.
     pub async fn execute(&self, action: JobAction, job: &Job) -> anyhow::Result<Option<JobStatus>> {
-        if self.journal.server().await?.is_none() {
+        if self.journal.active_lease().await?.is_none() {
             ensure!(
                 !self.needs_server,
                 "no jobs server is running, and the job's definition in the log may come from another account. To run the \
@@ -60,21 +60,21 @@ impl<'a> JobsClient<'a> {
         let bar = ProgressBar::new(0).with_style(ProgressStyle::with_template(
             "{spinner} {bar:30} {pos}/{len} tasks  {elapsed}  {wide_msg}",
         )?);
-        let followed = tokio::select! {
+        let result = tokio::select! {
             status = self.follow(action, job, &bar) => status.map(Some),
             _ = tokio::signal::ctrl_c() => Ok(None),
         };
         bar.finish_and_clear();
-        if matches!(followed, Ok(None)) {
+        if matches!(result, Ok(None)) {
             self.stop(job).await?;
         }
-        followed
+        result
     }
 
     /// Stops a job. If no server is running, this function writes the job's new status itself.
     pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
         let (_, command_offset) = self.journal.submit_command(JobAction::Stop, job).await?;
-        if self.journal.server().await?.is_none() {
+        if self.journal.active_lease().await?.is_none() {
             let current = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
             let current = current.unwrap_or_else(|| JobStatus::new(job.clone(), command_offset));
             let ts = self.journal.pool.time_ms().await?;
@@ -92,15 +92,15 @@ impl<'a> JobsClient<'a> {
     ) -> anyhow::Result<JobStatus> {
         let submitted_ms = self.journal.pool.time_ms().await?;
         let position @ (_, command_offset) = self.journal.submit_command(action, job).await?;
-        let mut feed = self.journal.feed(&job.status_topic(), position);
+        let mut feed = self.journal.tail(&job.status_topic(), position);
         let mut runner: Option<LocalJobProcess> = None;
         loop {
             if let Some(exit_status) = runner.as_mut().and_then(|it| it.0.try_wait().ok()?)
                 && !exit_status.success()
             {
-                bail!("aklight-jobs has ended before the job: {exit_status}");
+                bail!("aklight-jobs exited before the end of the job: {exit_status}");
             }
-            if runner.is_none() && self.journal.server().await?.is_none() {
+            if runner.is_none() && self.journal.active_lease().await?.is_none() {
                 runner = self.fall_back_to_local(job, (command_offset, action), bar)?;
             }
             for (_, status) in feed.next::<JobStatus>().await? {
@@ -117,7 +117,7 @@ impl<'a> JobsClient<'a> {
                 if status.state != JobState::Running || continues_on_server {
                     return Ok(status);
                 }
-                show(bar, &status);
+                show_progress(bar, &status);
             }
             bar.tick();
         }
@@ -146,19 +146,19 @@ impl<'a> JobsClient<'a> {
     }
 }
 
-fn show(bar: &ProgressBar, status: &JobStatus) {
+fn show_progress(bar: &ProgressBar, status: &JobStatus) {
     let (done, tasks) = status.progress();
     bar.set_length(tasks);
     bar.set_position(done);
     bar.set_message(match &status.error {
-        Some(error) => format!("trying again: {}", printable(error.as_bytes())),
+        Some(error) => format!("retrying: {}", printable(error.as_bytes())),
         None if status.job.every_ms.is_some() => format!("{} runs", status.runs),
         None => String::new(),
     });
 }
 
 /// Returns an error if the job has failed or was stopped. The error keeps the line breaks of the server's message.
-pub fn check(status: &JobStatus) -> anyhow::Result<()> {
+pub fn ensure_success(status: &JobStatus) -> anyhow::Result<()> {
     let lines = status.error.iter().flat_map(|error| error.lines());
     let error: Vec<_> = lines.map(|line| printable(line.as_bytes())).collect();
     match status.state {

@@ -1,11 +1,11 @@
-//! Measures tail latency, which is the latency of the slowest records. Records are sent for several minutes
+//! Measures tail latency. Records are sent for several minutes
 //! at half of the broker's highest rate.
 //!
 //! Each record has a scheduled send time. The latency of its acknowledgement and of its delivery is measured
 //! from that time. If the broker stalls, the delay therefore counts for every record that had to wait (no
 //! coordinated omission). Retention deletes segments during the whole run. One subscriber reads all the
 //! time. A second one pauses in the middle of the run, and must then receive all missed records from the
-//! disk. The publisher checks the topic and offset of each acknowledgement, and the module `order` checks
+//! disk. The publisher checks the topic and offset of each acknowledgement, and `order_checker` checks
 //! each delivery.
 //!
 //! The sender and the subscribers run in one thread, as in the other measurements of the bench. This thread
@@ -22,14 +22,14 @@ use hdrhistogram::Histogram;
 use crate::clock::{SECOND_NS, now_ns, seconds, seconds_since};
 use crate::connection::wait_ns;
 use crate::load::Load;
-use crate::order::OrderChecker;
+use crate::order_checker::OrderChecker;
 use crate::receiver::RecordReceiver;
-use crate::sender::{RecordSender, histogram, pipelined};
+use crate::sender::{RecordSender, new_histogram, send_pipelined};
 use crate::server::ServerGroup;
 use crate::systems::aklight::Aklight;
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
 use crate::usage::{CpuTime, disk_bytes, own_cpu_seconds};
-use crate::workloads::float;
+use crate::workloads::to_f64;
 
 #[derive(Debug, Clone)]
 pub struct TailConfig {
@@ -61,7 +61,7 @@ const PARTITIONS: u64 = 2;
 const RECORD_BYTES_MAX: u64 = 60;
 
 /// The time, in nanoseconds, from the start of the run to the scheduled send time of the first record.
-const LEAD_NS: u64 = 1_000_000;
+const START_DELAY_NS: u64 = 1_000_000;
 
 /// The run fails if nothing is received for `STALL_TIMEOUT_SECONDS` seconds.
 const STALL_TIMEOUT_SECONDS: f64 = 30.0;
@@ -88,7 +88,7 @@ pub struct TailResults {
     pub seconds: Vec<SecondStats>,
     /// The length of the deliberate pause in which the second subscriber read nothing.
     pub pause_seconds: u64,
-    /// How many records the second subscriber was behind at the end of its pause in reading.
+    /// The second subscriber's lag, in records, at the end of its pause.
     pub lag: u64,
     /// How long the second subscriber needed after its pause to catch up with the first subscriber.
     pub caught_up_seconds: f64,
@@ -141,9 +141,9 @@ fn measure_max_rate(driver: &Aklight, load: &Arc<Load>, config: &TailConfig) -> 
     let servers = ServerGroup::start(driver, config.durability, false, 1)?;
     let publisher = driver.publisher(load, LoadShard::ALL);
     let mut senders = [RecordSender::connect(servers.address(0), publisher)?];
-    pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
-    let sent = pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
-    Ok(float(sent.records) / sent.seconds)
+    send_pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
+    let sent = send_pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
+    Ok(to_f64(sent.records) / sent.seconds)
 }
 
 struct TailRun<'a> {
@@ -184,7 +184,7 @@ impl<'a> TailRun<'a> {
         let (steady, pausing) = (receiver()?, receiver()?);
         let sender =
             RecordSender::connect(servers.address(0), driver.publisher(load, LoadShard::ALL))?;
-        let first_ns = now_ns() + LEAD_NS;
+        let first_ns = now_ns() + START_DELAY_NS;
         let stops_ns = first_ns + seconds * SECOND_NS / 2 - pause_seconds * SECOND_NS / 2;
         Ok(Self {
             driver,
@@ -197,8 +197,8 @@ impl<'a> TailRun<'a> {
             steady,
             pausing,
             checkers: [OrderChecker::default(), OrderChecker::default()],
-            acks: histogram(),
-            deliveries: histogram(),
+            acks: new_histogram(),
+            deliveries: new_histogram(),
             sampler: StatsSampler::new(first_ns),
             lag: 0,
             caught_up_ns: None,
@@ -207,8 +207,8 @@ impl<'a> TailRun<'a> {
         })
     }
 
-    fn due_ns(&self, number: u64) -> u64 {
-        due_ns(self.first_ns, self.rate, number)
+    fn scheduled_ns(&self, number: u64) -> u64 {
+        scheduled_ns(self.first_ns, self.rate, number)
     }
 
     fn is_pausing(&self, now: u64) -> bool {
@@ -249,7 +249,7 @@ impl<'a> TailRun<'a> {
     }
 
     fn send(&mut self, now: u64) -> Result<()> {
-        while self.sender.sent() < self.records && self.due_ns(self.sender.sent()) <= now {
+        while self.sender.sent() < self.records && self.scheduled_ns(self.sender.sent()) <= now {
             self.sender.publish();
         }
         self.sender.flush()?;
@@ -269,7 +269,7 @@ impl<'a> TailRun<'a> {
         let received = self.sender.receive()?;
         let now = now_ns();
         for number in before..self.sender.acknowledged() {
-            let latency = now.saturating_sub(self.due_ns(number));
+            let latency = now.saturating_sub(self.scheduled_ns(number));
             self.acks.saturating_record(latency);
             self.sampler.acks.saturating_record(latency);
         }
@@ -281,7 +281,7 @@ impl<'a> TailRun<'a> {
         let (mut received_ns, mut error) = (None, None);
         let received = steady.receive(&mut |number, record| {
             let now = *received_ns.get_or_insert_with(now_ns);
-            let latency = now.saturating_sub(due_ns(*first_ns, *rate, number));
+            let latency = now.saturating_sub(scheduled_ns(*first_ns, *rate, number));
             deliveries.saturating_record(latency);
             sampler.deliveries.saturating_record(latency);
             error = error.take().or(checkers[0].check(*driver, load, number, record).err());
@@ -303,17 +303,17 @@ impl<'a> TailRun<'a> {
         error.map_or(Ok(received), Err).context("the subscriber that had paused")
     }
 
-    // Waits until the next record is due, or until an acknowledgement or a delivery arrives. Deliveries to the
+    // Waits until the next scheduled send time, or until an acknowledgement or a delivery arrives. Deliveries to the
     // subscriber that pauses are ignored during its pause.
     fn wait_for_io(&self, now: u64) -> Result<()> {
         let sent = self.sender.sent();
-        let next_ns = if sent < self.records { self.due_ns(sent) } else { now + SECOND_NS };
-        let left_ns = next_ns.saturating_sub(now_ns());
+        let next_ns = if sent < self.records { self.scheduled_ns(sent) } else { now + SECOND_NS };
+        let remaining_ns = next_ns.saturating_sub(now_ns());
         let mut fds = vec![self.steady.poll_fd(), self.sender.poll_fd()];
         if !self.is_pausing(now) {
             fds.push(self.pausing.poll_fd());
         }
-        wait_ns(&mut fds, left_ns)
+        wait_ns(&mut fds, remaining_ns)
     }
 
     fn into_results(
@@ -322,8 +322,8 @@ impl<'a> TailRun<'a> {
         max_rate: Option<f64>,
         servers: &ServerGroup<'_>,
     ) -> Result<TailResults> {
-        let is_complete =
-            self.steady.has_each_once(self.records) && self.pausing.has_each_once(self.records);
+        let is_complete = self.steady.received_each_once(self.records)
+            && self.pausing.received_each_once(self.records);
         ensure!(is_complete, "not every record was received exactly once");
         let elapsed = seconds_since(self.first_ns);
         Ok(TailResults {
@@ -344,15 +344,15 @@ impl<'a> TailRun<'a> {
     }
 }
 
-/// Returns the time at which record `number` must be sent, at `rate` records a second.
-fn due_ns(first_ns: u64, rate: u64, number: u64) -> u64 {
+/// Returns the time at which record `number` must be sent, at `rate` records per second.
+fn scheduled_ns(first_ns: u64, rate: u64, number: u64) -> u64 {
     // Whole seconds are computed separately, because `number * SECOND_NS` would overflow in a long run.
     first_ns + number / rate * SECOND_NS + number % rate * SECOND_NS / rate
 }
 
 /// The interval, in seconds, between scans of the broker's directory for segments. Retention deletes segments only
 /// every ten seconds, so few are deleted before a scan has seen them.
-const SCAN_INTERVAL: usize = 5;
+const SCAN_INTERVAL_SECONDS: usize = 5;
 
 /// The figures of one second of a run.
 #[derive(Debug, Clone, Copy)]
@@ -385,8 +385,8 @@ impl StatsSampler {
     /// the first record.
     fn new(first_ns: u64) -> Self {
         Self {
-            acks: histogram(),
-            deliveries: histogram(),
+            acks: new_histogram(),
+            deliveries: new_histogram(),
             seconds: Vec::new(),
             segments: SegmentTracker::default(),
             next_ns: first_ns + SECOND_NS,
@@ -400,13 +400,14 @@ impl StatsSampler {
             return;
         }
         self.next_ns = now + SECOND_NS;
-        if self.seconds.len().is_multiple_of(SCAN_INTERVAL) {
+        if self.seconds.len().is_multiple_of(SCAN_INTERVAL_SECONDS) {
             let dir = servers.data_dir(0);
             self.disk_bytes = disk_bytes(&dir);
             self.segments.scan(&dir);
         }
-        let us =
-            |of: &Histogram<u64>| (float(of.value_at_quantile(0.99)) / 1e3, float(of.max()) / 1e3);
+        let us = |latencies: &Histogram<u64>| {
+            (to_f64(latencies.value_at_quantile(0.99)) / 1e3, to_f64(latencies.max()) / 1e3)
+        };
         self.seconds.push(SecondStats {
             acks_us: us(&self.acks),
             deliveries_us: us(&self.deliveries),
@@ -418,28 +419,28 @@ impl StatsSampler {
     }
 }
 
-/// Tracks the log segments in the broker's directory. `seen` has every segment that was ever found there, and `present`
-/// is the number of segments at the last check.
+/// Tracks the log segments in the broker's directory. `known` has every segment that was ever found there, and
+/// `present` is the number of segments at the last check.
 #[derive(Debug, Default)]
 struct SegmentTracker {
-    seen: BTreeSet<PathBuf>,
+    known: BTreeSet<PathBuf>,
     present: usize,
 }
 
 impl SegmentTracker {
     fn scan(&mut self, dir: &Path) {
-        let inner = read_dir(dir).into_iter().flatten().flatten();
-        let files = inner.flat_map(|log| read_dir(log.path()).into_iter().flatten());
+        let log_dirs = read_dir(dir).into_iter().flatten().flatten();
+        let files = log_dirs.flat_map(|log| read_dir(log.path()).into_iter().flatten());
         let paths = files.filter_map(|file| Some(file.ok()?.path()));
         let is_segment = |path: &PathBuf| path.extension().is_some_and(|e| e == "log");
-        let now: BTreeSet<_> = paths.filter(is_segment).collect();
-        self.present = now.len();
-        self.seen.extend(now);
+        let current: BTreeSet<_> = paths.filter(is_segment).collect();
+        self.present = current.len();
+        self.known.extend(current);
     }
 
     /// Returns the number of segments that no longer exist.
     fn deleted(&self) -> usize {
-        self.seen.len() - self.present
+        self.known.len() - self.present
     }
 }
 
@@ -449,9 +450,9 @@ mod tests {
 
     #[test]
     fn a_schedule_neither_drifts_nor_overflows() {
-        assert_eq!(due_ns(5, 3, 0), 5);
-        assert_eq!(due_ns(0, 3, 1), 333_333_333);
-        assert_eq!(due_ns(0, 3, 3), SECOND_NS);
-        assert_eq!(due_ns(0, 300_000, 300_000 * 86_400), 86_400 * SECOND_NS);
+        assert_eq!(scheduled_ns(5, 3, 0), 5);
+        assert_eq!(scheduled_ns(0, 3, 1), 333_333_333);
+        assert_eq!(scheduled_ns(0, 3, 3), SECOND_NS);
+        assert_eq!(scheduled_ns(0, 300_000, 300_000 * 86_400), 86_400 * SECOND_NS);
     }
 }

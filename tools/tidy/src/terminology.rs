@@ -1,10 +1,10 @@
-//! Keeps the words that earlier versions used in place of standard terms out of names, comments and documents.
+//! Rejects non-standard synonyms of technical terms in identifiers, comments and documents.
 
 use std::collections::HashMap;
 
 use heck::ToSnakeCase;
 
-use crate::source::files_with;
+use crate::source::files_with_extensions;
 
 /// The standard terms, and the words that they replace.
 const TERMS: [(&str, &str); 21] = [
@@ -37,13 +37,13 @@ fn names_and_texts_use_standard_terms() {
         TERMS.iter().flat_map(|(term, words)| words.split(' ').map(move |word| (word, term)));
     let replacements: HashMap<_, _> = pairs.collect();
     let mut violations = Vec::new();
-    for file in files_with(&[".rs", ".js", ".py", ".md"]) {
+    for file in files_with_extensions(&[".rs", ".js", ".py", ".md"]) {
         // The changelog describes earlier versions.
         if file.path == "CHANGELOG.md" || file.path == file!() {
             continue;
         }
         for (line, number) in std::iter::once(&*file.path).chain(file.text.lines()).zip(0..) {
-            // Quoted text and attributes are left out, because stored and transmitted names keep their old words.
+            // Quoted text and attributes are skipped, because stored and transmitted names keep their old words.
             if line.starts_with("#[") {
                 continue;
             }

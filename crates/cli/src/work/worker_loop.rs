@@ -1,7 +1,7 @@
-//! A job: takes one message after another, runs the command for it, and reports the result to the broker.
+//! The worker loop: receives one message at a time, runs the command for it, and reports the result to the broker.
 //!
-//! Each job has a connection of its own, because a waiting RECEIVE delays the requests behind it. A RECEIVE is never
-//! interrupted, because a message may already be on its way. Closing the connection then would count as a failed
+//! Each loop has its own connection, because a long-polling RECEIVE blocks later requests. A RECEIVE is never
+//! interrupted, because a message may already be in flight. Closing the connection then would count as a failed
 //! attempt for that message.
 //!
 //! While no broker responds, the command continues: its receipt is still valid if the cluster as a whole was down. The
@@ -27,19 +27,19 @@ use super::is_transient;
 use super::process::CommandProcess;
 use super::state::{WorkerPhase, WorkerState};
 
-/// How long a RECEIVE waits for a message. While it waits, the job notices neither a signal nor an open circuit
+/// How long a RECEIVE waits for a message. While it waits, the loop notices neither a signal nor an open circuit
 /// breaker.
 const RECEIVE_WAIT: Duration = Duration::from_secs(1);
 
-/// While the circuit breaker forbids taking a message, a job retries at this interval. It is too short to notice.
+/// How often a loop polls the circuit breaker for a permit.
 const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a job extends a message's visibility timeout (HOLD) within the length of that timeout. With three
-/// extensions, the job keeps the message even if one of them is lost or late.
+/// How often a loop extends a message's visibility timeout (HOLD) within the length of that timeout. With three
+/// extensions, the loop keeps the message even if one of them is lost or late.
 const EXTENSIONS_PER_TIMEOUT: u32 = 3;
 
 /// The time between SIGTERM and SIGKILL for a command that exceeds `--timeout`. It is enough to remove temporary files.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The way in which a command ended.
 enum CommandResult {
@@ -54,16 +54,16 @@ enum CommandResult {
     Unstartable(io::Error),
 }
 
-/// A loop that takes one message at a time and runs the command for it. A worker runs `--jobs` such loops.
-pub struct WorkerJob<'a> {
+/// One of a worker's `--jobs` loops.
+pub struct WorkerLoop<'a> {
     pub args: &'a WorkArgs,
-    /// The state that all jobs share.
+    /// The state that all loops share.
     pub state: &'a WorkerState,
     /// The process that kills the commands if the worker dies.
     pub guard: &'a ProcessGuard,
 }
 
-impl WorkerJob<'_> {
+impl WorkerLoop<'_> {
     /// Processes messages until the worker stops. If this returns an error, the caller must stop the whole worker.
     pub async fn work(&self, mut conn: QueueClient) -> anyhow::Result<()> {
         while self.state.phase() == WorkerPhase::Working {
@@ -73,17 +73,19 @@ impl WorkerJob<'_> {
             };
             let received = conn.receive(1, RECEIVE_WAIT, Some(self.visibility_timeout())).await;
             let received = self.unless_transient(received);
-            let Some(task) = received.transpose()?.and_then(|mut tasks| tasks.pop()) else {
+            let Some(message) = received.transpose()?.and_then(|mut messages| messages.pop())
+            else {
                 self.state.record(permit, AttemptOutcome::Unknown);
                 let _ =
-                    timeout(conn.retry_delay(), self.state.reached(WorkerPhase::Finishing)).await;
+                    timeout(conn.retry_delay(), self.state.wait_for_phase(WorkerPhase::Finishing))
+                        .await;
                 continue;
             };
             self.state.update_report(|report| report.running += 1);
-            let end = self.run_with_extension(&task, &mut conn).await;
+            let outcome = self.run_with_extension(&message, &mut conn).await;
             self.state.update_report(|report| report.running -= 1);
-            self.state.record(permit, self.count(&end));
-            self.settle(task.receipt, end, &mut conn).await?;
+            self.state.record(permit, self.count_result(&outcome));
+            self.settle(message.receipt, outcome, &mut conn).await?;
         }
         Ok(())
     }
@@ -92,44 +94,44 @@ impl WorkerJob<'_> {
         Duration::from_millis(self.args.visibility_timeout_ms.into())
     }
 
-    /// Returns the result of a request, or `None` after a temporary error. The caller should then repeat the request.
+    /// Returns the result of a request, or `None` after a transient error. The caller should then retry.
     fn unless_transient<T>(
         &self,
         result: Result<T, ClientError>,
     ) -> Option<Result<T, ClientError>> {
         let transient_error = result.as_ref().err().filter(|error| is_transient(error));
-        self.state.note_broker(transient_error);
+        self.state.log_connection_change(transient_error);
         transient_error.is_none().then_some(result)
     }
 
     /// Runs the command, and extends the visibility timeout meanwhile.
     async fn run_with_extension(
         &self,
-        task: &QueueMessage,
+        message: &QueueMessage,
         conn: &mut QueueClient,
     ) -> CommandResult {
         let (ended, stale) = (Notify::new(), Notify::new());
         let running = async {
-            let end = tokio::select! {
+            let outcome = tokio::select! {
                 biased;
-                () = self.state.reached(WorkerPhase::Killing) => CommandResult::Killed,
-                end = self.run(task) => end,
+                () = self.state.wait_for_phase(WorkerPhase::Killing) => CommandResult::Killed,
+                outcome = self.run(message) => outcome,
                 () = stale.notified() => CommandResult::Stale,
             };
             ended.notify_one();
-            end
+            outcome
         };
         let extending = async {
             let interval = self.visibility_timeout() / EXTENSIONS_PER_TIMEOUT;
             let mut pause = interval;
             while timeout(pause, ended.notified()).await.is_err() {
                 let extended =
-                    conn.change_visibility(task.receipt, self.visibility_timeout()).await;
+                    conn.change_visibility(message.receipt, self.visibility_timeout()).await;
                 pause = match self.unless_transient(extended) {
                     Some(Ok(())) => interval,
                     None => conn.retry_delay().min(interval),
                     Some(Err(error)) => {
-                        let id = task.receipt.id;
+                        let id = message.receipt.id;
                         tracing::warn!(id, %error, "the message was redelivered or deleted, so its command is killed");
                         return stale.notify_one();
                     }
@@ -140,11 +142,12 @@ impl WorkerJob<'_> {
     }
 
     /// Runs the command for one message. Dropping the future kills the command.
-    async fn run(&self, task: &QueueMessage) -> CommandResult {
+    async fn run(&self, message: &QueueMessage) -> CommandResult {
         let WorkArgs { queue, command, .. } = self.args;
-        let variables = MessageEnv::new(queue, task.receipt, &task.group, task.attributes.get());
+        let variables =
+            MessageEnv::new(queue, message.receipt, &message.group, message.attributes.get());
         if !variables.omitted.is_empty() {
-            let (id, names) = (task.receipt.id, variables.omitted.join(" "));
+            let (id, names) = (message.receipt.id, variables.omitted.join(" "));
             tracing::warn!(
                 id,
                 names,
@@ -159,7 +162,7 @@ impl WorkerJob<'_> {
             }
         };
         let group = process.id();
-        let finishing = process.finish(&task.payload);
+        let finishing = process.finish(&message.payload);
         tokio::pin!(finishing);
         let limit = self.args.timeout.unwrap_or(Duration::MAX);
         match timeout(limit, &mut finishing).await {
@@ -171,7 +174,7 @@ impl WorkerJob<'_> {
             Err(_) => {
                 // An error means that the command has just ended.
                 let _ = killpg(group, Signal::SIGTERM);
-                let _ = timeout(GRACE, finishing).await;
+                let _ = timeout(GRACE_PERIOD, finishing).await;
                 let limit = humantime::format_duration(limit);
                 CommandResult::Failed(format!("timed out after {limit}"))
             }
@@ -179,8 +182,8 @@ impl WorkerJob<'_> {
     }
 
     /// Counts the command's result in the worker's report, and returns the outcome for the circuit breaker.
-    fn count(&self, end: &CommandResult) -> AttemptOutcome {
-        match end {
+    fn count_result(&self, outcome: &CommandResult) -> AttemptOutcome {
+        match outcome {
             CommandResult::Succeeded => {
                 self.state.update_report(|report| report.done += 1);
                 AttemptOutcome::Success
@@ -202,11 +205,11 @@ impl WorkerJob<'_> {
     async fn settle(
         &self,
         receipt: Receipt,
-        end: CommandResult,
+        outcome: CommandResult,
         conn: &mut QueueClient,
     ) -> anyhow::Result<()> {
         let Receipt { id, attempt, .. } = receipt;
-        match end {
+        match outcome {
             CommandResult::Succeeded => {
                 tracing::debug!(id, attempt, "the command succeeded");
                 self.ack_or_nack(receipt, None, conn).await
@@ -221,7 +224,7 @@ impl WorkerJob<'_> {
             }
             CommandResult::Stale => Ok(()),
             CommandResult::Unstartable(error) => {
-                // The other jobs must not take this message, or any other.
+                // The other loops must not receive this message, or any other.
                 self.state.enter(WorkerPhase::Finishing);
                 let reason = format!("the command was not started: {error}");
                 self.ack_or_nack(receipt, Some((self.args.backoff_ms, &reason)), conn).await?;
@@ -233,7 +236,7 @@ impl WorkerJob<'_> {
     }
 
     /// Acknowledges a message. If `nack` holds a delay and a reason, returns the message to the queue instead. The
-    /// request is repeated until a broker responds.
+    /// request is retried until a broker responds.
     async fn ack_or_nack(
         &self,
         receipt: Receipt,

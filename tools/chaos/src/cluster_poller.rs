@@ -28,10 +28,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(7);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Polls one broker for the end offset of each partition, until the task is cancelled.
-pub async fn poll_end_offsets(context: ChaosContext, number: usize) {
-    let broker = BrokerId(number as u64 + 1);
+pub async fn poll_end_offsets(context: ChaosContext, index: usize) {
+    let broker = BrokerId(index as u64 + 1);
     loop {
-        if let Err(reason) = poll_one_incarnation(&context, number, broker).await {
+        if let Err(reason) = poll_one_incarnation(&context, index, broker).await {
             tracing::debug!(%broker, %reason, "the broker did not report its end offsets");
         }
         sleep(POLL_INTERVAL).await;
@@ -40,11 +40,11 @@ pub async fn poll_end_offsets(context: ChaosContext, number: usize) {
 
 async fn poll_one_incarnation(
     context: &ChaosContext,
-    number: usize,
+    index: usize,
     broker: BrokerId,
 ) -> Result<(), String> {
     let mut conn =
-        LineConnection::open(&context.addresses[number], REPLY_TIMEOUT, &context.clock).await?;
+        LineConnection::open(&context.addresses[index], REPLY_TIMEOUT, &context.clock).await?;
     // The incarnation must change whenever the broker restarts. No connection survives a restart.
     let incarnation = context.recorder.next_connection_id();
     loop {
@@ -68,9 +68,9 @@ pub async fn poll_leaders(context: ChaosContext, timeline: Timeline, http: Chaos
         context.addresses.iter().filter_map(|address| default_http_address(address)).collect();
     loop {
         for address in &addresses {
-            for seen in http.leaders(address).await {
-                if context.recorder.record_leader(seen.number, seen.term, seen.leader) {
-                    let GroupLeader { group, leader, term, .. } = seen;
+            for observed in http.leaders(address).await {
+                if context.recorder.record_leader(observed.number, observed.term, observed.leader) {
+                    let GroupLeader { group, leader, term, .. } = observed;
                     timeline
                         .event(&format!("           broker{leader} leads {group} in term {term}"));
                 }
@@ -113,8 +113,8 @@ impl ChaosHttpClient {
     /// Instructs a broker to simulate a failure. If `fault` is `alive`, the broker stops simulating it.
     ///
     /// # Errors
-    /// The reason why the broker refused or did not respond.
-    pub async fn fault(
+    /// The reason why the broker rejected the request or did not respond.
+    pub async fn set_fault(
         &self,
         broker: BrokerId,
         address: &str,
@@ -153,13 +153,14 @@ mod tests {
 
     #[test]
     fn leaders_are_parsed_from_the_cluster_status() {
-        let read =
-            |group: &Value| parse_leader(group).map(|seen| (seen.number, seen.leader, seen.term));
+        let parse = |group: &Value| {
+            parse_leader(group).map(|observed| (observed.number, observed.leader, observed.term))
+        };
         let partition = json!({"group": "partition 1", "leader": 3, "term": 7});
-        assert_eq!(read(&partition), Some((2, BrokerId(3), Term(7))));
+        assert_eq!(parse(&partition), Some((2, BrokerId(3), Term(7))));
         let metadata = json!({"group": "metadata", "leader": 1, "term": 2});
-        assert_eq!(read(&metadata), Some((0, BrokerId(1), Term(2))));
-        assert_eq!(read(&json!({"group": "metadata", "leader": null, "term": 2})), None);
+        assert_eq!(parse(&metadata), Some((0, BrokerId(1), Term(2))));
+        assert_eq!(parse(&json!({"group": "metadata", "leader": null, "term": 2})), None);
     }
 
     #[test]

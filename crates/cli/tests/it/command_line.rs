@@ -27,7 +27,7 @@ fn check(args: &[&str], code: i32, expected: &[&str]) {
 }
 
 #[test]
-fn every_command_has_help_and_knows_the_common_flags() {
+fn every_command_has_help_with_the_common_flags() {
     let help = String::from_utf8(run(&["--help"]).stdout).expect("text");
     let (_, listed) = help.split_once("Services:").expect("groups");
     let (listed, _) = listed.split_once("Options:").expect("options");
@@ -103,8 +103,8 @@ fn an_unreachable_broker_is_reported_with_a_hint() {
 
 #[test]
 fn a_config_file_is_read_and_all_errors_are_reported_at_once() {
-    let home = temp_dir();
-    let file = home.path().join("broker.toml");
+    let temp = temp_dir();
+    let file = temp.path().join("broker.toml");
     fs::write(&file, "data-dri = 'x'\nmax_connections = 'many'\n").expect("written");
     let path = file.to_str().expect("text");
     check(
@@ -116,8 +116,8 @@ fn a_config_file_is_read_and_all_errors_are_reported_at_once() {
     check(&["broker", "--config", path, "--help"], 0, &["[default: 17]"]);
 }
 
-/// The sample files in `config/` contain every setting, commented out. If the comment signs are
-/// removed, every setting must be known, and the value shown must be accepted.
+/// The sample files in `config/` contain every setting, commented out. If they are uncommented, every setting must be
+/// known, and the value shown must be accepted.
 #[test]
 fn the_sample_config_files_are_valid_and_complete() {
     for command in ["broker", "producer", "consumer"] {
@@ -149,19 +149,19 @@ fn the_sample_config_files_are_valid_and_complete() {
 }
 
 #[test]
-fn completions_and_manual_pages_know_every_command() {
+fn completions_and_manual_pages_cover_every_command() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         check(&["completions", shell], 0, &["aklight", "check-rules", "from-start"]);
     }
     check(&["man"], 0, &[".TH aklight", "aklight\\-up"]);
-    let home = temp_dir();
-    let dir = home.path().to_str().expect("text");
+    let temp = temp_dir();
+    let dir = temp.path().to_str().expect("text");
     check(&["man", dir], 0, &[]);
     for command in COMMANDS {
-        assert!(home.path().join(format!("aklight-{command}.1")).exists(), "{command}");
+        assert!(temp.path().join(format!("aklight-{command}.1")).exists(), "{command}");
     }
     for command in ["users-login-link", "debug-fault", "debug-verify", "rules-check"] {
-        assert!(home.path().join(format!("aklight-{command}.1")).exists(), "{command}");
+        assert!(temp.path().join(format!("aklight-{command}.1")).exists(), "{command}");
     }
     check(&["man", "/no/such/directory"], 1, &["/no/such/directory", "does this directory exist?"]);
 }

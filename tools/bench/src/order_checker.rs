@@ -36,7 +36,7 @@ impl OrderChecker {
         record: ReceivedRecord<'_>,
     ) -> Result<()> {
         let (position, topic) =
-            driver.parse_position(record.head).context("a record without its offset")?;
+            driver.parse_position(record.header).context("a record without its offset")?;
         let expected = load.topic(load.topic_index(number));
         ensure!(topic == expected, "record {number} came with topic {}", topic.escape_ascii());
         let partition = usize::try_from(position.partition)?;
@@ -44,8 +44,8 @@ impl OrderChecker {
         if self.last.len() <= partition {
             self.last.resize(partition + 1, None);
         }
-        if let Some((offset, before)) = self.last[partition] {
-            let is_next = position.offset == offset + 1 && number > before;
+        if let Some((offset, previous_number)) = self.last[partition] {
+            let is_next = position.offset == offset + 1 && number > previous_number;
             ensure!(is_next, "record {number} at {position:?} came after offset {offset}");
         }
         self.last[partition] = Some((position.offset, number));
@@ -63,8 +63,8 @@ mod tests {
     fn check(records: &[(u64, &str)]) -> Result<()> {
         let (driver, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
         let mut checker = OrderChecker::default();
-        records.iter().try_for_each(|(number, head)| {
-            let record = ReceivedRecord { payload: b"", head: head.as_bytes() };
+        records.iter().try_for_each(|(number, header)| {
+            let record = ReceivedRecord { payload: b"", header: header.as_bytes() };
             checker.check(&driver, &load, *number, record)
         })
     }

@@ -12,38 +12,38 @@
 
 use anyhow::{Result, ensure};
 
-use super::{Measurement, Unit, WorkloadContext, costs, float, measure, percentiles};
+use super::{Measurement, Unit, WorkloadContext, costs, measure, percentiles, to_f64};
 use crate::clock::{SECOND_NS, now_ns, seconds_since};
 use crate::connection::wait_ns;
-use crate::sender::{SendStats, histogram};
+use crate::sender::{SendStats, new_histogram};
 use crate::systems::ReadSelection;
 use crate::usage::own_cpu_seconds;
 
-/// The number of records a second.
+/// The number of records per second.
 const RATE: u64 = 10_000;
 
 /// The time, in nanoseconds, from the start of the round to the scheduled send time of the first record.
-const LEAD_NS: u64 = 1_000_000;
+const START_DELAY_NS: u64 = 1_000_000;
 
 /// The round fails if nothing is received for `STALL_TIMEOUT_SECONDS` seconds.
 const STALL_TIMEOUT_SECONDS: f64 = 10.0;
 
 /// Measures the latency of records to one subscriber.
-pub fn one_subscriber(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
+pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let servers = ctx.start(1)?;
     let mut receiver = ctx.receiver(&servers, ReadSelection::Live)?;
     let mut sender = ctx.sender(&servers)?;
     let records = RATE * ctx.sizes.live_seconds;
     // The first tenth of the records is a warm-up and is not counted.
     let counted_from = records / 10;
-    let mut latencies = histogram();
+    let mut latencies = new_histogram();
     let (cpu, client_cpu) = (servers.cpu(), own_cpu_seconds());
-    let first_ns = now_ns() + LEAD_NS;
-    let due_ns = |n: u64| first_ns + n * (SECOND_NS / RATE);
+    let first_ns = now_ns() + START_DELAY_NS;
+    let scheduled_ns = |n: u64| first_ns + n * (SECOND_NS / RATE);
     let (mut sent, mut progress_ns) = (0, first_ns);
     while receiver.records < records {
         let now = now_ns();
-        while sent < records && due_ns(sent) <= now {
+        while sent < records && scheduled_ns(sent) <= now {
             sender.publish();
             sent += 1;
         }
@@ -51,17 +51,17 @@ pub fn one_subscriber(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>>
         sender.receive()?;
         let mut received_ns = None;
         let received = receiver.receive(&mut |n, _| {
-            let at = *received_ns.get_or_insert_with(now_ns);
+            let arrival_ns = *received_ns.get_or_insert_with(now_ns);
             if n >= counted_from {
-                latencies.saturating_record(at.saturating_sub(due_ns(n)));
+                latencies.saturating_record(arrival_ns.saturating_sub(scheduled_ns(n)));
             }
         })?;
         if received {
             progress_ns = now;
         } else {
-            let next_ns = if sent < records { due_ns(sent) } else { now + SECOND_NS };
-            let left_ns = next_ns.saturating_sub(now_ns());
-            wait_ns(&mut [receiver.poll_fd(), sender.poll_fd()], left_ns)?;
+            let next_ns = if sent < records { scheduled_ns(sent) } else { now + SECOND_NS };
+            let remaining_ns = next_ns.saturating_sub(now_ns());
+            wait_ns(&mut [receiver.poll_fd(), sender.poll_fd()], remaining_ns)?;
         }
         ensure!(
             now < progress_ns || seconds_since(progress_ns) < STALL_TIMEOUT_SECONDS,
@@ -69,14 +69,14 @@ pub fn one_subscriber(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>>
             receiver.records
         );
     }
-    ensure!(receiver.has_each_once(records), "not every record was received exactly once");
+    ensure!(receiver.received_each_once(records), "not every record was received exactly once");
     let stats = SendStats {
         records,
         seconds: seconds_since(first_ns),
         client_cpu_seconds: own_cpu_seconds() - client_cpu,
     };
-    let mut measures = percentiles(&latencies).to_vec();
-    measures.push(measure("max", float(latencies.max()) / 1e3, Unit::Micros));
-    measures.extend(costs(&servers, &cpu, &stats));
-    Ok(measures)
+    let mut measurements = percentiles(&latencies).to_vec();
+    measurements.push(measure("max", to_f64(latencies.max()) / 1e3, Unit::Micros));
+    measurements.extend(costs(&servers, &cpu, &stats));
+    Ok(measurements)
 }

@@ -18,24 +18,24 @@ fn produce_lines(broker: &TestBroker, topic: &str, lines: &str) -> String {
 #[test]
 fn produced_records_can_be_fetched_and_listed() {
     let mut broker = TestBroker::start();
-    let to = broker.brokers.clone();
-    assert_eq!(stdout_of(&["produce", "a/b", "key", "one|1", &to]).trim_end(), "p0@0  a/b");
+    let flag = broker.brokers.clone();
+    assert_eq!(stdout_of(&["produce", "a/b", "key", "one|1", &flag]).trim_end(), "p0@0  a/b");
     let stored = produce_lines(&broker, "a/c", "two\nthree");
     assert_eq!(stored.lines().count(), 2, "{stored}");
 
-    let output = stdout_of(&["fetch", "a/+", "--output=json", &to]);
+    let output = stdout_of(&["fetch", "a/+", "--output=json", &flag]);
     let payload = |line: &str| serde_json::from_str::<Value>(line).expect("json")["payload"].take();
     let payloads: Vec<_> = output.lines().map(payload).collect();
     assert_eq!(payloads.len(), 3, "{output}");
     for payload in ["one|1", "two", "three"] {
         assert!(payloads.iter().any(|p| p == payload), "{output}");
     }
-    let one = stdout_of(&["fetch", "a/b", "--max=1", &to]);
+    let one = stdout_of(&["fetch", "a/b", "--max=1", &flag]);
     assert!(one.starts_with("p0@0") && one.contains("one|1"), "{one}");
 
-    let topics = stdout_of(&["topics", "a/#", &to]);
+    let topics = stdout_of(&["topics", "a/#", &flag]);
     assert!(topics.starts_with("TOPIC  RECORDS\n") && topics.contains("a/c    2"), "{topics}");
-    let status = stdout_of(&["cluster", "status", &to]);
+    let status = stdout_of(&["cluster", "status", &flag]);
     assert!(status.contains("alive"), "{status}");
     let http = format!("--http=127.0.0.1:{}", broker.port + 70);
     let events = stdout_of(&["debug", "events", &http]);
@@ -46,18 +46,25 @@ fn produced_records_can_be_fetched_and_listed() {
 }
 
 #[test]
-fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
+fn time_ranges_and_the_newest_records_are_merged_in_timestamp_order() {
     let broker = TestBroker::start();
-    let to = broker.brokers.as_str();
+    let flag = broker.brokers.as_str();
     let start: jiff::Timestamp = "2024-12-17T22:00:00Z".parse().expect("a time");
     for n in 0..12 {
         let ts = start.as_millisecond() + n * 60_000;
         // The two keys are chosen to map to different partitions, so that `fetch` has to merge the records by time.
         let key = ["a", "b"][usize::try_from(n % 2).expect("0 or 1")];
-        stdout_of(&["produce", "shop/orders", key, &format!("{{\"ts\":{ts},\"value\":{n}}}"), to]);
+        stdout_of(&[
+            "produce",
+            "shop/orders",
+            key,
+            &format!("{{\"ts\":{ts},\"value\":{n}}}"),
+            flag,
+        ]);
     }
     let printed = |args: &[&str]| {
-        let output = aklight(&[args, &["--output=table", to]].concat()).env("TZ", "CET-1").output();
+        let output =
+            aklight(&[args, &["--output=table", flag]].concat()).env("TZ", "CET-1").output();
         String::from_utf8(output.expect("ran").stdout).expect("text")
     };
     let values = |text: &str| {
@@ -66,8 +73,8 @@ fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
             .map(|value| value.trim_end_matches('}').parse().expect("a number"))
             .collect::<Vec<u32>>()
     };
-    let span = ["fetch", "shop/#", "--from=2024-12-17T23:03", "--to=2024-12-17T23:06"];
-    let text = printed(&span);
+    let range = ["fetch", "shop/#", "--from=2024-12-17T23:03", "--to=2024-12-17T23:06"];
+    let text = printed(&range);
     assert_eq!(values(&text), [3, 4, 5, 6], "{text}");
     assert!(text.starts_with("2024-12-17 23:03:00  p"), "{text}");
     assert_eq!(values(&printed(&["fetch", "shop/#", "--to=2024-12-17T22:01:00Z"])), [0, 1]);
@@ -75,34 +82,34 @@ fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
     assert_eq!(values(&printed(&["fetch", "shop/#", "--last=50"])), (0..12).collect::<Vec<_>>());
     assert_eq!(printed(&["fetch", "shop/#", "--from=1h"]), "");
 
-    let mut tail = RunningProcess::start(aklight(&["tail", "shop/#", "--last=2", to]));
+    let mut tail = RunningProcess::start(aklight(&["tail", "shop/#", "--last=2", flag]));
     tail.wait_for(&["\"value\":11"]);
     produce_lines(&broker, "shop/new", "fresh\n");
     tail.wait_for(&["fresh"]);
-    assert_eq!(tail.seen.len(), 3, "{:?}", tail.seen);
+    assert_eq!(tail.stdout_lines.len(), 3, "{:?}", tail.stdout_lines);
 }
 
 #[test]
 fn tail_joins_stored_and_live_records_without_gaps() {
     let broker = TestBroker::start();
-    let to = broker.brokers.as_str();
+    let flag = broker.brokers.as_str();
     produce_lines(&broker, "a/b", &(0..1500).map(|n| format!("{n}\n")).collect::<String>());
     let mut tail =
-        RunningProcess::start(aklight(&["tail", "a/#", "--from-start", "--output=json", to]));
+        RunningProcess::start(aklight(&["tail", "a/#", "--from-start", "--output=json", flag]));
     tail.wait_for(&["\"payload\":\"1499\""]);
     produce_lines(&broker, "a/b", "fresh\n");
     tail.wait_for(&["\"payload\":\"fresh\""]);
     tail.signal(Signal::SIGINT);
     assert_eq!(tail.wait().code(), Some(130));
-    assert_eq!(tail.seen.len(), 1501, "each record once");
+    assert_eq!(tail.stdout_lines.len(), 1501, "each record once");
 }
 
 #[test]
 fn tail_starts_at_the_end_and_exits_with_its_reader() {
     let broker = TestBroker::start();
-    let to = broker.brokers.as_str();
+    let flag = broker.brokers.as_str();
     produce_lines(&broker, "a/b", "old\n");
-    let mut tail = RunningProcess::start(aklight(&["tail", "a/b", "--output=json", to]));
+    let mut tail = RunningProcess::start(aklight(&["tail", "a/b", "--output=json", flag]));
     let mut n = 0;
     // The test stores records until one is shown, because the command misses those that are stored before it
     // has subscribed.
@@ -111,10 +118,11 @@ fn tail_starts_at_the_end_and_exits_with_its_reader() {
         produce_lines(&broker, "a/b", &format!("fresh {n}\n"));
         tail.poll().is_some()
     });
-    assert!(tail.seen.iter().all(|line| line.contains("fresh")), "{:?}", tail.seen);
+    assert!(tail.stdout_lines.iter().all(|line| line.contains("fresh")), "{:?}", tail.stdout_lines);
     drop(tail);
 
-    let mut child = aklight(&["tail", "a/b", to]).stdout(Stdio::piped()).spawn().expect("started");
+    let mut child =
+        aklight(&["tail", "a/b", flag]).stdout(Stdio::piped()).spawn().expect("started");
     drop(child.stdout.take());
     assert_eq!(wait_for_end(&mut child).code(), Some(0));
 }
@@ -129,9 +137,9 @@ fn a_refused_request_is_reported_with_exit_code_1() {
 #[test]
 fn headers_are_shown_in_their_order_and_names_may_repeat() {
     let broker = TestBroker::start();
-    let to = &broker.brokers;
-    stdout_of(&["produce", "t", "k", "v", "--header=b=1", "--header=a=x|y", "--header=b=2", to]);
-    let output = stdout_of(&["fetch", "t", "--output=json", to]);
+    let flag = &broker.brokers;
+    stdout_of(&["produce", "t", "k", "v", "--header=b=1", "--header=a=x|y", "--header=b=2", flag]);
+    let output = stdout_of(&["fetch", "t", "--output=json", flag]);
     let record: Value = serde_json::from_str(&output).expect("json");
     assert_eq!(record["headers"], json!([["b", "1"], ["a", "x|y"], ["b", "2"]]));
 }
@@ -139,18 +147,18 @@ fn headers_are_shown_in_their_order_and_names_may_repeat() {
 #[test]
 fn messages_are_sent_received_counted_and_moved() {
     let broker = TestBroker::start();
-    let to = broker.brokers.as_str();
-    let queue = |args: &[&str]| stdout_of(&[&["queue"], args, &[to]].concat());
+    let flag = broker.brokers.as_str();
+    let queue = |args: &[&str]| stdout_of(&[&["queue"], args, &[flag]].concat());
     let json = |args: &[&str]| -> Value {
         serde_json::from_str(&queue(&[args, &["--output=json"]].concat())).expect("JSON")
     };
     queue(&["create", "jobs", "--attempts=1", "--visibility-timeout=1h"]);
-    assert_eq!(run(&["queue", "create", "jobs", to]).status.code(), Some(1));
+    assert_eq!(run(&["queue", "create", "jobs", flag]).status.code(), Some(1));
     let first = ["send", "jobs", "a|b", "--group=g", "--dedup=1", "--ttl=1h", "--header=by=me"];
     queue(&first);
     queue(&first);
     queue(&["send", "jobs", "later", "--delay=1h"]);
-    stdout_with_input(aklight(&["queue", "send", "jobs", to]), "one\ntwo\n");
+    stdout_with_input(aklight(&["queue", "send", "jobs", flag]), "one\ntwo\n");
 
     // The only attempt of the first message times out, so it becomes a dead letter.
     assert_eq!(json(&["receive", "jobs", "--no-ack", "--visibility-timeout=1ms"])["data"], "a|b");
@@ -160,9 +168,9 @@ fn messages_are_sent_received_counted_and_moved() {
     let received = queue(&["receive", "jobs", "--max=10"]);
     assert!(received.contains(".1  one\n") && received.ends_with(".1  two\n"), "{received}");
     wait_until("the dead letter is moved", || json(&["redrive", "jobs.dead"])["moved"] == 1);
-    let back = json(&["receive", "jobs", "--wait=60s"]);
-    assert_eq!([&back["group"], &back["data"]], ["g", "a|b"]);
-    assert_eq!(back["attributes"], json!({ "by": "me" }));
+    let redriven = json(&["receive", "jobs", "--wait=60s"]);
+    assert_eq!([&redriven["group"], &redriven["data"]], ["g", "a|b"]);
+    assert_eq!(redriven["attributes"], json!({ "by": "me" }));
     assert_eq!(queue(&["receive", "jobs"]), "");
 
     let counts =
@@ -171,7 +179,7 @@ fn messages_are_sent_received_counted_and_moved() {
     queue(&["purge", "jobs"]);
     assert_eq!(counts(), "jobs 0 0 0 0 5 5");
     queue(&["delete", "jobs"]);
-    assert_eq!(run(&["queue", "stats", "jobs", to]).status.code(), Some(1));
+    assert_eq!(run(&["queue", "stats", "jobs", flag]).status.code(), Some(1));
 }
 
 #[test]

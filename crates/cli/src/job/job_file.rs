@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use serde::Deserialize;
 
 /// The shortest time between two runs. Each run waits for several writes to the log.
-const EVERY_MIN: Duration = Duration::from_millis(100);
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// How long one process of `map` or `reduce` may run, unless the file says otherwise.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
@@ -44,8 +44,8 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
     let stem = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let name = file.name.clone().unwrap_or_else(stem);
     check_name(&name).map_err(|rule| anyhow!("{rule}; set it with name = \"…\""))?;
-    let every = file.every.as_deref().map(|text| duration("every", text)).transpose()?;
-    ensure!(every.is_none_or(|it| it >= EVERY_MIN), "every must be at least {EVERY_MIN:?}");
+    let every = file.every.as_deref().map(|text| parse_duration("every", text)).transpose()?;
+    ensure!(every.is_none_or(|it| it >= INTERVAL_MIN), "every must be at least {INTERVAL_MIN:?}");
     let into = file.into.as_deref().map_or(OutputTarget::Client, OutputTarget::from_location);
     ensure!(
         every.is_none() || into != OutputTarget::Client,
@@ -58,17 +58,17 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
     Ok(Job {
         id: Job::new_id(Some(&name)),
         name: Some(name),
-        work: file.work(&dir)?,
+        work: file.computation(&dir)?,
         format: file.format(&into)?,
         into,
-        every_ms: every.map(milliseconds),
+        every_ms: every.map(to_millis),
         ends: Vec::new(),
         dir,
     })
 }
 
 impl JobFile {
-    fn work(&self, dir: &Path) -> anyhow::Result<Computation> {
+    fn computation(&self, dir: &Path) -> anyhow::Result<Computation> {
         let (from, last, reduce) = (self.from.clone(), self.last.clone(), self.reduce.clone());
         match (&self.sql, &self.map) {
             (Some(sql), None) => {
@@ -89,18 +89,18 @@ impl JobFile {
                 let from = from.context("map needs from: a pattern of topics, or files")?;
                 let is_topic = matches!(OutputTarget::from_location(&from), OutputTarget::Topic(_));
                 ensure!(is_topic || self.every.is_none(), "with every, from must name topics");
-                let timeout = self.timeout.as_deref().map(|text| duration("timeout", text));
-                let timeout_ms = milliseconds(timeout.transpose()?.unwrap_or(TIMEOUT_DEFAULT));
+                let timeout = self.timeout.as_deref().map(|text| parse_duration("timeout", text));
+                let timeout_ms = to_millis(timeout.transpose()?.unwrap_or(TIMEOUT_DEFAULT));
                 Ok(Computation::Programs { from, map: map.clone(), reduce, timeout_ms })
             }
-            _ => bail!("a job has either sql, or from and map"),
+            _ => bail!("a job must have either sql, or from and map"),
         }
     }
 
     fn format(&self, into: &OutputTarget) -> anyhow::Result<RowFormat> {
         match (into, self.format) {
             (OutputTarget::Topic(_), Some(RowFormat::Table | RowFormat::Parquet)) => {
-                bail!("the records of a topic have the format csv or json")
+                bail!("the records of a topic must have the format csv or json")
             }
             (_, Some(format)) => Ok(format),
             (OutputTarget::Topic(_), None) => Ok(RowFormat::Json),
@@ -112,11 +112,12 @@ impl JobFile {
     }
 }
 
-fn duration(key: &str, text: &str) -> anyhow::Result<Duration> {
-    humantime::parse_duration(text).with_context(|| format!("{key} is a time such as \"30s\""))
+fn parse_duration(key: &str, text: &str) -> anyhow::Result<Duration> {
+    humantime::parse_duration(text)
+        .with_context(|| format!("{key} must be a duration such as \"30s\""))
 }
 
-fn milliseconds(time: Duration) -> u64 {
+fn to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
