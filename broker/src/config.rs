@@ -12,7 +12,7 @@ use aklight_app::settings::state_dir;
 use aklight_common::BrokerId;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::series::PER_SOURCE_MAX;
-use aklight_http::{HttpConfig, MetricNames};
+use aklight_http::{HttpConfig, MetricNamingScheme};
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_net::{ClientLimits, host_of};
 use aklight_protocol::HTTP_PORT_OFFSET;
@@ -85,7 +85,7 @@ pub struct BrokerArgs {
 
     /// Which names /metrics uses for container metrics
     #[arg(long, env = "AKLIGHT_METRIC_NAMES", value_enum, default_value_t, value_name = "NAMES")]
-    pub metric_names: MetricNames,
+    pub metric_names: MetricNamingScheme,
 
     /// Maximum number of series that OTLP and remote write may create; a series counts until retention has deleted it
     #[arg(long, env = "AKLIGHT_MAX_SERIES", default_value_t = SERIES_MAX, value_name = "N")]
@@ -134,7 +134,7 @@ pub struct BrokerArgs {
     )]
     pub segment_size: ByteSize,
 
-    /// How closed segments are stored: compressed, if that saves at least a fifth, or as they were written
+    /// How sealed segments are stored: compressed, if that saves at least a fifth, or as they were written
     #[arg(long, env = "AKLIGHT_COMPRESSION", value_enum, default_value_t)]
     pub compression: Compression,
 
@@ -217,7 +217,7 @@ pub struct BrokerConfig {
     pub(crate) security: SecurityArgs,
 }
 
-/// How closed segments are stored. Compressed segments can be read with either setting.
+/// How sealed segments are stored. Compressed segments can be read with either setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Compression {
     /// Compressed with lz4
@@ -379,7 +379,7 @@ fn to_usize(size: ByteSize) -> usize {
     size.0.try_into().unwrap_or(usize::MAX)
 }
 
-/// The minimum number of log segments that must fit on the disk. Only closed segments can be compressed and deleted,
+/// The minimum number of log segments that must fit on the disk. Only sealed segments can be compressed and deleted,
 /// so the open segment must be small compared with the disk.
 const MIN_SEGMENTS_PER_DISK: u64 = 16;
 

@@ -40,13 +40,13 @@ use crate::alerts::state::{ALERT_EVENTS_MAX, NOTIFICATIONS_MAX};
 use crate::alerts::{ConsumerState, DeadLetterFile, StateFile, state_file};
 use crate::engine::{Engine, EngineParts, NotifierHandle};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
-use crate::load::load_rules;
 use crate::notify::alert_events::publish_alert_events;
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, NotificationSender};
 use crate::rules::RuleEvaluator;
 use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
 use crate::status::ConsumerStatus;
+use crate::user_files::load_rules;
 use crate::watchdog::EvalProgress;
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.

@@ -8,11 +8,11 @@ use anyhow::anyhow;
 use tracing::warn;
 
 use crate::ConsumerArgs;
-use crate::load::load_rules;
 use crate::notify::Notifier;
 use crate::notify::heartbeat::HeartbeatClient;
 use crate::notify::sender::RetryPolicy;
 use crate::rules::{Channel, Rule, RuleSet, defaults};
+use crate::user_files::load_rules;
 
 /// The validated settings of the consumer.
 pub(crate) struct ConsumerSettings {

@@ -306,7 +306,7 @@ fn collect(
     mut read: impl FnMut(u64) -> Result<Vec<Vec<u8>>, ReadError>,
 ) -> i32 {
     let clock = &config.clock;
-    let mut failure_log = FailureLog::new(collector.name());
+    let mut failure_log = FailureLogLimiter::new(collector.name());
     // This reading is the baseline for rates. It is not sent, so the first sample of every metric comes one interval
     // later. By then, the parent process has usually connected to a broker.
     failure_log.observe(read(clock.wall_ms()));
@@ -357,12 +357,12 @@ fn wait_for_parent_exit(pipe: &OwnedFd, wait_ms: u64) -> bool {
 
 /// Logs the first measurement that fails and the first one that succeeds again, but not the failures between them.
 #[derive(Debug)]
-pub struct FailureLog {
+pub struct FailureLogLimiter {
     name: &'static str,
     failing: bool,
 }
 
-impl FailureLog {
+impl FailureLogLimiter {
     /// Creates an instance that has logged no failure yet. `name` names the measurement in log messages.
     pub fn new(name: &'static str) -> Self {
         Self { name, failing: false }

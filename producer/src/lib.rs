@@ -66,7 +66,7 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     // because that is the purpose of such a mount.
     let host = &settings.disks.host;
     let root = if host.host_name().is_some() {
-        groups.container = false;
+        groups.is_container = false;
         host.clone()
     } else {
         system_root
@@ -74,7 +74,7 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     info!(
         "producer {} is monitoring this {} ({}, kernel {}, cgroups {}), sending to {}",
         settings.id,
-        if groups.container { "container" } else { "host" },
+        if groups.is_container { "container" } else { "host" },
         System::long_os_version().unwrap_or_else(|_| "unknown system".to_owned()),
         System::kernel_version().unwrap_or_else(|_| "unknown".to_owned()),
         groups.layout.name(),

@@ -36,7 +36,7 @@ use tracing::{error, info, warn};
 use crate::args::ProducerSettings;
 use crate::backlog::Backlog;
 use crate::collector::{
-    self, CollectorConfig, CollectorKind, CollectorProcess, FailureLog, ForkError,
+    self, CollectorConfig, CollectorKind, CollectorProcess, FailureLogLimiter, ForkError,
 };
 use crate::host::disk::DiskReader;
 use crate::host::network::NetworkReader;
@@ -95,7 +95,7 @@ pub struct Supervisor {
     disk: DiskReader,
     network: NetworkReader,
     self_usage: SelfUsageReader,
-    failure_logs: [FailureLog; 3],
+    failure_logs: [FailureLogLimiter; 3],
     ticker: Ticker,
     self_usage_ticker: Ticker,
     pipeline: RecordPipeline,
@@ -135,7 +135,7 @@ impl Supervisor {
             disk: DiskReader::new(config.root.clone(), &config.groups, config.disks.clone()),
             network: NetworkReader::new(config.root.clone(), &config.groups),
             self_usage: SelfUsageReader::new(FsRoot::system()),
-            failure_logs: ["disk", "network", "cost"].map(FailureLog::new),
+            failure_logs: ["disk", "network", "cost"].map(FailureLogLimiter::new),
             ticker: Ticker::new(now_us, config.interval_us),
             self_usage_ticker: Ticker::new(now_us, SELF_USAGE_INTERVAL_US),
             config,

@@ -133,8 +133,8 @@ impl LoadPlan {
 
     /// Returns whether the threads that load the CPU are busy or idle after `elapsed_ms` milliseconds.
     fn phase(&self, elapsed_ms: u64) -> CpuPhase {
-        let burst = elapsed_ms / 1000 / BURST_SECONDS;
-        if self.bursts && burst % 2 == 1 { CpuPhase::Idle } else { CpuPhase::Busy }
+        let phase_index = elapsed_ms / 1000 / BURST_SECONDS;
+        if self.bursts && phase_index % 2 == 1 { CpuPhase::Idle } else { CpuPhase::Busy }
     }
 }
 
@@ -165,7 +165,7 @@ pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
             }
             result
         });
-        let reason = drive(&plan, &control, &clock, &memory);
+        let reason = run_phases(&plan, &control, &clock, &memory);
         (reason, memory_thread.join())
     });
     match result {
@@ -185,7 +185,7 @@ pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Switches the CPU load on and off until the time is over or something else ends the run.
-fn drive(
+fn run_phases(
     plan: &LoadPlan,
     control: &RunControl,
     clock: &SystemClock,

@@ -1,6 +1,6 @@
 // The view of jobs: the state and the progress of each, and the server with its workers.
 //
-// The records are described in `crates/protocol/src/jobs/reports.rs`. They hold lists, which `records.js` drops, so
+// The records are described in `crates/protocol/src/jobs/records.rs`. They hold lists, which `records.js` drops, so
 // each field is checked here.
 
 import { CLI } from '../generated/settings.js';
@@ -11,7 +11,7 @@ import { isNumber } from '../lib/records.js';
 import { countCell, fillTable } from './queues.js';
 
 const POLL_INTERVAL_MS = 2000;
-// How long a server counts as present after its lease has expired. See `Lease::GRACE_MS`.
+// How long a server counts as present after its lease has expired. See `JobsServerLease::GRACE_MS`.
 const LEASE_GRACE_MS = 5000;
 // The maximum number of stages that a row lists, and the maximum length of a text. More would hide the other jobs.
 const MAX_STAGES = 12;

@@ -7,7 +7,7 @@ import { NO_VALUE, formatBytes, formatCount, formatDuration } from '../lib/forma
 import { parseRecord } from '../lib/records.js';
 
 const POLL_INTERVAL_MS = 2000;
-// How long a worker's report is shown. See `crates/protocol/src/worker.rs`.
+// How long a worker's report is shown. See `crates/protocol/src/worker_report.rs`.
 const WORKER_TIMEOUT_MS = 20000;
 // The maximum number of rows of a table. A browser draws more than this too slowly.
 const MAX_ROWS = 500;

@@ -272,7 +272,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_waiters_for_a_connection_get_the_same_error() {
-        let address = aklight_app::ports::reserve(0).expect("a port").to_string();
+        let address = aklight_app::port_reservation::reserve(0).expect("a port").to_string();
         let connection = H2Connection::new(&address, None);
         let (one, two) = tokio::join!(connection.connected.clone(), connection.connected.clone());
         let (one, two) = (one.expect_err("an error"), two.expect_err("an error"));

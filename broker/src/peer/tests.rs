@@ -116,7 +116,7 @@ struct TestServer {
 
 impl TestServer {
     async fn start() -> Self {
-        Self::start_at(aklight_app::ports::reserve(0).expect("a port")).await
+        Self::start_at(aklight_app::port_reservation::reserve(0).expect("a port")).await
     }
 
     async fn start_at(address: SocketAddr) -> Self {

@@ -663,7 +663,8 @@ fn a_starting_broker_shows_its_events_to_root() {
     let dir = tempfile::tempdir().expect("a directory");
     let secrets = ClusterSecrets::read_or_create(&dir.path().join(SECRET_FILE)).expect("created");
 
-    let [http, own, absent] = [(); 3].map(|()| aklight_app::ports::reserve(0).expect("a port"));
+    let [http, own, absent] =
+        [(); 3].map(|()| aklight_app::port_reservation::reserve(0).expect("a port"));
     let (listen, peers) = (http.to_string(), format!("1@{own},2@{absent}"));
     let own = own.to_string();
     let flags =

@@ -1,4 +1,4 @@
-//! Tests that closed segments are compressed automatically. Readers must get the same records as
+//! Tests that sealed segments are compressed automatically. Readers must get the same records as
 //! before the compression, even after a restart.
 
 use std::path::Path;

@@ -8,7 +8,7 @@ mod mqtt;
 
 use std::net::SocketAddr;
 
-use aklight_app::ports;
+use aklight_app::port_reservation;
 use tempfile::TempDir;
 
 use self::frames::ConnectOptions;
@@ -30,7 +30,7 @@ impl KafkaMqttBroker {
     }
 
     fn start_in(dir: TempDir, flags: &[&str]) -> Self {
-        let [kafka, mqtt] = [(); 2].map(|()| ports::reserve(0).expect("a port"));
+        let [kafka, mqtt] = [(); 2].map(|()| port_reservation::reserve(0).expect("a port"));
         let listeners = [format!("--listen-kafka={kafka}"), format!("--listen-mqtt={mqtt}")];
         let flags = [flags, &[&listeners[0], &listeners[1]]].concat();
         let broker = BrokerProcess::start_with(dir.path(), &flags);

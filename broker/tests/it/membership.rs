@@ -106,7 +106,7 @@ fn a_copy_of_a_data_directory_does_not_join_while_the_original_runs() {
     let dir = copy.path().join("broker2");
     let copied = Command::new("cp").arg("-r").args([&cluster.data_dir(2), &dir]).status();
     assert!(copied.expect("cp is there").success());
-    let free = aklight_app::ports::reserve(0).expect("a port");
+    let free = aklight_app::port_reservation::reserve(0).expect("a port");
     let peers = format!("1@{},2@{free},3@{}", cluster.peer(1), cluster.peer(3));
     let flags = ["--node-id", "2", "--peers", &peers];
     let original = cluster.peer(2).to_string();

@@ -10,7 +10,7 @@ use aklight_broker::peer::PeerRpcServer;
 use aklight_common::BrokerId;
 use aklight_common::clock::SystemClock;
 use aklight_http as http;
-use aklight_http::{HttpConfig, HttpServer, MetricNames};
+use aklight_http::{HttpConfig, HttpServer, MetricNamingScheme};
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_store::{FaultInjector, PeerRpcHandler, SharedPeerRpcHandler, Telemetry};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 #[tokio::test]
 async fn http_is_served_over_a_pipe_until_the_broker_stops() {
     let (clock, stopping) = (SystemClock::shared(), CancellationToken::new());
-    let config = HttpConfig { metric_names: MetricNames::Cadvisor, ..HttpConfig::default() };
+    let config = HttpConfig { metric_names: MetricNamingScheme::Cadvisor, ..HttpConfig::default() };
     let telemetry = Telemetry::new(clock.clone());
     let authenticator = Authenticator::new(AuthConfig::DISABLED, clock.clone());
     let service =

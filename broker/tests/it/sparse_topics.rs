@@ -32,7 +32,7 @@ fn offsets(client: &mut LineClient, topic: &str, next: u64, max: usize) -> Vec<u
 
 #[test]
 fn a_sparse_topic_is_read_completely_from_any_offset() {
-    // The segment size is chosen so that the records fill more than two segments. The reads then cover closed segments
+    // The segment size is chosen so that the records fill more than two segments. The reads then cover sealed segments
     // as well as the newest records, which are still in memory.
     let (_dir, broker) = start_broker(&["--partitions", "1", "--segment-size", "3145728"]);
     let mut client = broker.connect();

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aklight_app::ports;
+use aklight_app::port_reservation;
 use aklight_auth::{AUDIT_TOPIC, ClusterSecrets, IssuedCertificate, ROOT, SECRET_FILE};
 use aklight_common::tls::BROKER_NAME;
 use aklight_store::transport::{Peer, PeerError, RpcKind};
@@ -161,7 +161,7 @@ fn a_broker_on_loopback_requires_authentication_only_if_configured() {
 
 #[test]
 fn a_reachable_single_broker_requires_authentication_and_prints_a_link() {
-    let only_itself = format!("1@{}", ports::reserve(0).expect("a port"));
+    let only_itself = format!("1@{}", port_reservation::reserve(0).expect("a port"));
     for flags in [
         &["--listen", "0.0.0.0:0"][..],
         &["--listen-http", "0.0.0.0:0"],
@@ -199,7 +199,7 @@ fn no_link_is_printed_once_there_is_a_user() {
 #[test]
 fn a_cluster_member_does_not_start_without_a_required_secret() {
     let (dir, file) = secret_dir();
-    let both = format!("1@{},2@127.0.0.1:1", ports::reserve(0).expect("a port"));
+    let both = format!("1@{},2@127.0.0.1:1", port_reservation::reserve(0).expect("a port"));
     for flags in [
         &["--listen", "0.0.0.0:0"][..],
         &["--require-auth"],

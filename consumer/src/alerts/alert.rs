@@ -12,8 +12,8 @@ use crate::notify::fields::{describe_condition, describe_equality, describe_fiel
 use crate::notify::subject::{self, describe_subject};
 use crate::rules::state_machine::AlertInstanceState;
 use crate::rules::{
-    AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, SampleWindow, Severity,
-    Threshold, ValueCondition,
+    AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, Severity, Threshold,
+    ValueCondition, WindowFunction,
 };
 use crate::sample::VALUE;
 
@@ -56,7 +56,8 @@ pub struct Alert {
     /// samples.
     pub limit: String,
     /// Whether the rule fires when no samples arrive.
-    pub absence: bool,
+    #[serde(rename = "absence")]
+    pub is_absence_rule: bool,
     /// The time at which the problem began, in Unix milliseconds.
     pub since_ms: Option<u64>,
     /// The time of this change, in Unix milliseconds.
@@ -93,7 +94,7 @@ impl Alert {
             unit,
             measure,
             limit,
-            absence: rule.is_absence(),
+            is_absence_rule: rule.is_absence(),
             since_ms: change.since_ms,
             at_ms: change.at_ms,
             late: change.late,
@@ -162,7 +163,7 @@ impl Alert {
     pub(crate) fn record_payload(
         &self,
         consumer: &str,
-        actions: &OperatorActions,
+        actions: &AlertHandlingState,
         state: Option<&AlertInstanceState>,
         references: &[String],
     ) -> String {
@@ -215,7 +216,7 @@ impl Alert {
             unit: "percent".to_owned(),
             measure: "memory use".to_owned(),
             limit: "> 90".to_owned(),
-            absence: false,
+            is_absence_rule: false,
             since_ms: Some(0),
             at_ms: 0,
             late: false,
@@ -249,16 +250,16 @@ impl ConditionText {
         let description = || subject::value_description(topic).to_owned();
         let (mut measure, unit) = match (field.as_str(), window) {
             // The increase of a value within a time window is shown as a plain count, without a unit.
-            (VALUE, Some(SampleWindow::Increase(_))) => (description(), ""),
+            (VALUE, Some(WindowFunction::Increase(_))) => (description(), ""),
             (VALUE, _) => (description(), unit),
             (field, _) => describe_field(field),
         };
         let (value_kind, limit) = match (fire, window) {
-            (Predicate::Number(threshold), Some(SampleWindow::Increase(ms))) => (
+            (Predicate::Number(threshold), Some(WindowFunction::Increase(ms))) => (
                 ValueKind::Increase,
                 format!("{} in {}", format_threshold(threshold, unit), format_duration(*ms)),
             ),
-            (Predicate::Number(threshold), Some(SampleWindow::Average(ms))) => (
+            (Predicate::Number(threshold), Some(WindowFunction::Average(ms))) => (
                 ValueKind::Mean,
                 format!("{} over {}", format_threshold(threshold, unit), format_duration(*ms)),
             ),
@@ -294,7 +295,7 @@ fn format_threshold(threshold: &Threshold, unit: &str) -> String {
 
 /// The acknowledgement, the mute and the fallback channels of an alert.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct OperatorActions {
+pub(crate) struct AlertHandlingState {
     pub acknowledged_by: Option<String>,
     /// The time until which the alert is muted, in Unix milliseconds.
     pub muted_until_ms: Option<u64>,
@@ -315,8 +316,10 @@ pub fn describe(alert: &Alert) -> String {
     let late = if alert.late { " (late sample)" } else { "" };
     let elapsed = match (alert.kind, elapsed) {
         (ChangeKind::Resolved, Some(elapsed)) => format!(", after {elapsed}"),
-        (ChangeKind::Reminder, Some(elapsed)) if !alert.absence => format!(", for {elapsed} now"),
-        (ChangeKind::Fired, Some(elapsed)) if !alert.absence && elapsed != "0s" => {
+        (ChangeKind::Reminder, Some(elapsed)) if !alert.is_absence_rule => {
+            format!(", for {elapsed} now")
+        }
+        (ChangeKind::Fired, Some(elapsed)) if !alert.is_absence_rule && elapsed != "0s" => {
             format!(", for {elapsed}")
         }
         _ => String::new(),
@@ -333,7 +336,7 @@ pub(crate) fn summarize(alert: &Alert) -> String {
     let value = format_value(alert.value, &alert.unit);
     let is_resolved = alert.kind == ChangeKind::Resolved;
     let measured = if measure.is_empty() { name.clone() } else { format!("{name}: {measure}") };
-    match (alert.absence, alert.value_kind) {
+    match (alert.is_absence_rule, alert.value_kind) {
         _ if !custom_text.is_empty() => custom_text.clone(),
         _ if !reason.is_empty() => format!("{name}: {reason}"),
         (true, _) if is_resolved => format!("{name} is reporting again"),

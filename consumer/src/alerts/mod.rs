@@ -45,7 +45,7 @@ pub(crate) mod state_file;
 
 pub(crate) use actions::{Acknowledgement, Action, Mute};
 pub use alert::{Alert, ValueKind, describe};
-pub(crate) use alert::{OperatorActions, summarize};
+pub(crate) use alert::{AlertHandlingState, summarize};
 pub use dead_letter::{DeadLetter, DeadLetterFile};
 pub use state::{AlertEvent, ConsumerState, Destination, PendingNotification};
 pub use state_file::StateFile;

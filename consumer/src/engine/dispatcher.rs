@@ -34,7 +34,7 @@ use super::evaluator::AlertEvaluator;
 use super::failover::{AlertRecord, DeliveryLog, PredecessorState};
 use crate::alerts::state::{FALLBACKS_MAX, FallbackDelivery, GROUP_MAX, NOTIFICATIONS_MAX};
 use crate::alerts::{
-    Alert, AlertEvent, ConsumerState, DeadLetter, DeadLetterFile, Destination, OperatorActions,
+    Alert, AlertEvent, AlertHandlingState, ConsumerState, DeadLetter, DeadLetterFile, Destination,
     PendingNotification, describe,
 };
 use crate::notify::console::Console;
@@ -739,7 +739,7 @@ impl Dispatcher {
     /// Queues an alert event with the current state of an alert.
     fn publish_alert(&mut self, evaluator: &AlertEvaluator, alert: &Alert, now_ms: u64) {
         let fallbacks = self.fallbacks.iter().filter(|it| it.matches(alert) && !it.ended);
-        let actions = OperatorActions {
+        let actions = AlertHandlingState {
             acknowledged_by: self.suppressions.acknowledged_by(alert).map(str::to_owned),
             muted_until_ms: self.suppressions.muted_until_ms(alert, now_ms),
             notified_via: fallbacks.map(|it| it.channel).collect(),

@@ -227,7 +227,7 @@ impl AlertRecord {
             unit: self.unit.clone(),
             measure: String::new(),
             limit: self.limit.clone(),
-            absence: false,
+            is_absence_rule: false,
             since_ms: self.since.filter(|_| !is_pending_again),
             at_ms: self.ts,
             late: self.late && !is_pending_again,

@@ -41,14 +41,14 @@ const RESOLVED_STYLE: Style = AnsiColor::Green.on_default().bold();
 pub struct Console {
     out: Box<dyn Write + Send>,
     output: OutputFormat,
-    samples: bool,
+    prints_samples: bool,
 }
 
 impl Console {
-    /// Creates a console that writes to `out`. If `samples` is set, it prints a line for each sample too.
+    /// Creates a console that writes to `out`. If `prints_samples` is set, it prints a line for each sample too.
     #[must_use]
-    pub fn new(out: Box<dyn Write + Send>, output: OutputFormat, samples: bool) -> Self {
-        Self { out, output, samples }
+    pub fn new(out: Box<dyn Write + Send>, output: OutputFormat, prints_samples: bool) -> Self {
+        Self { out, output, prints_samples }
     }
 
     /// Prints the line of a record. `sample` is the content of the record, if the record is a sample. Records that
@@ -60,7 +60,7 @@ impl Console {
     ) -> io::Result<()> {
         let Message { topic, offset, partition, payload, .. } = message;
         let subject = TopicSubject::from_topic(topic);
-        if !self.samples
+        if !self.prints_samples
             || matches!(subject, Some(TopicSubject::Info(_) | TopicSubject::Consumer(_)))
         {
             return Ok(());

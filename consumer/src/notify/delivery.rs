@@ -23,7 +23,7 @@ pub enum DeliveryError {
         /// The delay that the delivery service requests.
         retry_after: Option<Duration>,
         /// Whether the delivery service is failing. False if it only throttles the sender.
-        outage: bool,
+        is_outage: bool,
     },
     /// It is unknown whether the delivery service accepted the notification.
     #[error("{reason}")]

@@ -276,12 +276,12 @@ fn classify_error(error: &lettre::transport::smtp::Error) -> DeliveryError {
         DeliveryError::Permanent { reason: format!("the mail server refuses the mail: {cause}") }
     } else if error.is_transient() {
         let reason = format!("the mail server refuses the mail for now: {cause}");
-        DeliveryError::Transient { reason, retry_after: None, outage: false }
+        DeliveryError::Transient { reason, retry_after: None, is_outage: false }
     } else if error.is_timeout() {
         timeout_error()
     } else {
         let reason = format!("the mail server cannot be reached ({cause})");
-        DeliveryError::Transient { reason, retry_after: None, outage: true }
+        DeliveryError::Transient { reason, retry_after: None, is_outage: true }
     }
 }
 

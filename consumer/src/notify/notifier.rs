@@ -85,17 +85,18 @@ impl Notifier {
         matches!(self, Self::Twilio(twilio) if twilio.settings().content_sid.is_some())
     }
 
-    /// Sends a notification. If `template` is true and a WhatsApp message template is configured, that template is
-    /// used.
+    /// Sends a notification. If `uses_whatsapp_template` is true and a WhatsApp message template is configured,
+    /// that template is used.
     pub(crate) async fn send(
         &self,
         outgoing: OutgoingMessage<'_>,
-        template: bool,
+        uses_whatsapp_template: bool,
     ) -> Result<DeliveryReceipt, DeliveryError> {
         match self {
             Self::Twilio(twilio) => {
                 let to = phone_number(outgoing.notification)?;
-                let template = twilio.settings().content_sid.clone().filter(|_| template);
+                let template =
+                    twilio.settings().content_sid.clone().filter(|_| uses_whatsapp_template);
                 let content = match template {
                     Some(sid) => {
                         let variables =

@@ -238,7 +238,7 @@ pub(crate) mod tests {
             "web: CPU use is back at 12.0 %, limit > 80, after 5s"
         );
         let absent = Alert {
-            absence: true,
+            is_absence_rule: true,
             value: 31.0,
             unit: "s".to_owned(),
             limit: "30s".to_owned(),

@@ -68,7 +68,7 @@ pub(super) fn read_secret(
 ) -> Result<Option<RedactedString>, SecretFileError> {
     let secret = match non_empty(file) {
         Some(path) => {
-            let read = crate::load::load_secret(path.as_ref());
+            let read = crate::user_files::load_secret(path.as_ref());
             Some(RedactedString(read.map_err(|source| SecretFileError { what, path, source })?))
         }
         None => inline.clone(),

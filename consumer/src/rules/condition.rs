@@ -46,13 +46,13 @@ pub struct ValueCondition {
     /// How long `clear` must hold before the alert resolves, in milliseconds.
     pub clear_for_ms: u64,
     /// If set, the rule compares the increase or the mean within this time window, instead of the value of each sample.
-    pub window: Option<SampleWindow>,
+    pub window: Option<WindowFunction>,
 }
 
 /// A value that is computed from the samples of a time window. Each variant holds the length of the
 /// window in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SampleWindow {
+pub enum WindowFunction {
     /// The increase of a counter within this duration.
     Increase(u64),
     /// The mean over this duration.

@@ -14,7 +14,7 @@ use aklight_common::Pattern;
 use aklight_protocol::wire::command::check_client_id;
 use toml::de::{DeTable, DeValue};
 
-use super::condition::{Condition, SampleWindow, ValueCondition};
+use super::condition::{Condition, ValueCondition, WindowFunction};
 use super::error::{ErrorCollector, suggest};
 use super::quiet_hours::{self, QuietHours};
 use super::values::{by_name, overlap_error, parse_duration_ms, parse_predicate};
@@ -281,8 +281,8 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let clear = self.optional("clear", parse_predicate);
         let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
         let clear_for_ms = self.optional("clear_for", parse_duration_ms).unwrap_or(0);
-        let increase = self.optional("increase", parse_duration_ms).map(SampleWindow::Increase);
-        let average = self.optional("average", parse_duration_ms).map(SampleWindow::Average);
+        let increase = self.optional("increase", parse_duration_ms).map(WindowFunction::Increase);
+        let average = self.optional("average", parse_duration_ms).map(WindowFunction::Average);
         if increase.is_some() && average.is_some() {
             self.error_at("average", "a rule has either 'average' or 'increase': write two rules");
         }

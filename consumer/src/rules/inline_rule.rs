@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::condition::{Condition, Predicate, SampleWindow, ValueCondition};
+use super::condition::{Condition, Predicate, ValueCondition, WindowFunction};
 use super::error::suggest;
 use super::values::{overlap_error, parse_duration_ms, parse_predicate};
 
@@ -75,7 +75,7 @@ impl InlineRule {
             return Err(error);
         }
         let (for_ms, clear_for_ms) = (self.for_ms, 0);
-        let window = self.window_ms.map(SampleWindow::Increase);
+        let window = self.window_ms.map(WindowFunction::Increase);
         let field = field.to_owned();
         Ok(ValueCondition { field, fire, clear, for_ms, clear_for_ms, window })
     }

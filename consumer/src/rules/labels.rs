@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aklight_common::metrics::Metric;
 use aklight_common::{Pattern, Topic};
 
-use super::condition::{Condition, Predicate, SampleWindow, ValueCondition};
+use super::condition::{Condition, Predicate, ValueCondition, WindowFunction};
 use super::container::{Container, TopicSubject};
 use super::error::suggest;
 use super::inline_rule::InlineRule;
@@ -196,7 +196,7 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
                     "'in' applies only to restarts: leave it out".to_owned(),
                 ));
             }
-            let default_window = SampleWindow::Increase(RESTARTS_WINDOW_MS);
+            let default_window = WindowFunction::Increase(RESTARTS_WINDOW_MS);
             let window = (aspect == RESTARTS).then(|| condition.window.unwrap_or(default_window));
             (Condition::Value(ValueCondition { window, ..condition }), inline.repeat_ms)
         }

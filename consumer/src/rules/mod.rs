@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use aklight_common::Pattern;
 pub use aklight_protocol::api::Severity;
 pub use condition::Condition;
-pub(crate) use condition::{Predicate, SampleWindow, ValueCondition};
+pub(crate) use condition::{Predicate, ValueCondition, WindowFunction};
 pub(crate) use container::{Container, TopicSubject};
 pub(crate) use duplicate_ids::DUPLICATES_FIELD;
 pub use error::RuleErrors;

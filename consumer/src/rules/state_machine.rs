@@ -44,7 +44,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::condition::{CounterIncrease, FieldValue, SampleWindow, ValueCondition, WindowMean};
+use super::condition::{CounterIncrease, FieldValue, ValueCondition, WindowFunction, WindowMean};
 use super::{Condition, Rule};
 use crate::sample::Sample;
 
@@ -402,13 +402,13 @@ pub fn on_sample(
                 (value_condition.window, field_value)
             {
                 after.value = match window {
-                    SampleWindow::Increase(window_ms) => {
+                    WindowFunction::Increase(window_ms) => {
                         if is_counter {
                             after.increase.detect_reset(number);
                         }
                         after.increase.push(at_ms, number, window_ms)
                     }
-                    SampleWindow::Average(window_ms) => {
+                    WindowFunction::Average(window_ms) => {
                         if after.is_interrupted(gap_ms, window_ms) {
                             after.mean = WindowMean::default();
                         }
@@ -549,7 +549,7 @@ fn evaluate_last_value(
     receiving_since_ms: u64,
 ) -> Option<(AlertInstanceState, Option<StateChange>)> {
     let Condition::Value(value_condition) = &rule.condition else { return None };
-    let is_increase = matches!(value_condition.window, Some(SampleWindow::Increase(_)));
+    let is_increase = matches!(value_condition.window, Some(WindowFunction::Increase(_)));
     let is_idle = before.phase == AlertPhase::Ok && !before.firing_notified && !is_increase;
     if !before.irregular || is_idle {
         return None;
@@ -560,7 +560,7 @@ fn evaluate_last_value(
     let step = EvalStep { at_ms, now_ms, event_ms: now_ms, value_condition, gap_ms: 0 };
     let mut after = before.clone();
     let kind = match value_condition.window {
-        Some(SampleWindow::Increase(window_ms)) => {
+        Some(WindowFunction::Increase(window_ms)) => {
             after.value = before.increase.within(at_ms, window_ms);
             let field_value = FieldValue::Number(after.value);
             step.apply_value(&mut after, field_value)
@@ -605,7 +605,7 @@ impl EvalStep<'_> {
     ) -> Option<ChangeKind> {
         let ValueCondition { for_ms, clear_for_ms, .. } = *self.value_condition;
         // An increase of 0 does not show a stalled counter until the samples cover the window.
-        let is_window_incomplete = matches!(self.value_condition.window, Some(SampleWindow::Increase(window_ms))
+        let is_window_incomplete = matches!(self.value_condition.window, Some(WindowFunction::Increase(window_ms))
             if !state.increase.covers(self.at_ms, window_ms) && self.value_condition.fire.matches(FieldValue::Number(0.0)));
         let fires = fires && !is_window_incomplete;
         let healthy_ms = self.at_ms.saturating_sub(state.ended_ms);

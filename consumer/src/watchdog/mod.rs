@@ -205,7 +205,7 @@ impl Watchdog {
             unit: "s".to_owned(),
             measure: String::new(),
             limit: humantime::format_duration(self.args.watchdog_timeout).to_string(),
-            absence: true,
+            is_absence_rule: true,
             since_ms: Some(at_ms.saturating_sub(for_ms)),
             at_ms,
             custom_text: format!(

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
 use aklight_consumer::alerts::{Alert, DeadLetterFile, Destination, PendingNotification};
+use aklight_consumer::manual_send::resend;
 use aklight_consumer::notify::sender::{DeliveryEvent, RetryPolicy};
 use aklight_consumer::notify::{ChannelArgs, Notifier};
-use aklight_consumer::retry::resend;
 use aklight_consumer::rules::ChangeKind;
 use serde_json::Value;
 use wiremock::matchers::method;
@@ -323,7 +323,7 @@ async fn a_redirect_is_not_followed_and_the_error_names_the_setting() {
 async fn a_url_with_a_token_is_never_shown() {
     // No server listens on this address, so the delivery fails. The error text must not reveal the secret part of the
     // URL (`s3cret`).
-    let unreachable = aklight_app::ports::reserve(0).expect("a port");
+    let unreachable = aklight_app::port_reservation::reserve(0).expect("a port");
     let notifier = webhook(&format!("http://{unreachable}/s3cret"), None);
     let notifications = vec![new_notification(7, webhook_destination())];
     let events = send_all(notifier, short_policy(), notifications, false).await;
@@ -406,7 +406,7 @@ async fn an_unresponsive_smtp_connection_times_out_and_is_retried() {
 
 #[tokio::test]
 async fn delivery_to_an_unreachable_mail_server_expires() {
-    let unreachable = aklight_app::ports::reserve(0).expect("a port");
+    let unreachable = aklight_app::port_reservation::reserve(0).expect("a port");
     let events = send_all(
         email_notifier(unreachable),
         short_policy(),

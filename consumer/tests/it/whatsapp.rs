@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use aklight_common::clock::SystemClock;
 use aklight_consumer::alerts::{Alert, DeadLetterFile, Destination, PendingNotification};
+use aklight_consumer::manual_send::resend;
 use aklight_consumer::notify::ChannelArgs;
 use aklight_consumer::notify::sender::{DeliveryEvent, RetryPolicy};
-use aklight_consumer::retry::resend;
 use serde_json::json;
 use wiremock::matchers::{method, path, path_regex, query_param};
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
@@ -289,7 +289,7 @@ async fn the_breaker_opens_blocks_requests_and_closes_again() {
 #[tokio::test]
 async fn delivery_to_an_unreachable_twilio_expires() {
     // No server listens on this address, so every attempt to send fails, until the message is too old and is abandoned.
-    let address = aklight_app::ports::reserve(0).expect("a port");
+    let address = aklight_app::port_reservation::reserve(0).expect("a port");
     let base_url = format!("http://{address}");
     let age_max = Duration::from_millis(200);
     let policy = RetryPolicy { age_max, breaker_failures: 100, ..test_policy() };

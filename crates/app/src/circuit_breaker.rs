@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-pub use aklight_protocol::worker::BreakerState;
+pub use aklight_protocol::worker_report::BreakerState;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
 /// When a circuit breaker opens and closes.

@@ -7,5 +7,5 @@ pub mod circuit_breaker;
 pub mod file_mode;
 pub mod format;
 pub mod logging;
-pub mod ports;
+pub mod port_reservation;
 pub mod settings;

@@ -1,7 +1,7 @@
 //! Formats the state of a cluster (`GET /cluster`) as tables, and lists the changes between two states.
 //! This module does no I/O.
 
-use aklight_protocol::api::{BrokerView, ClusterView, GroupView};
+use aklight_protocol::api::{BrokerView, ClusterView, RaftGroupView};
 
 use crate::output::printable;
 
@@ -29,7 +29,7 @@ pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
 pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     let mut header = ["GROUP", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
     header.extend(view.brokers.iter().map(|broker| format!("LAG OF {}", broker.id)));
-    let row = |group: &GroupView| {
+    let row = |group: &RaftGroupView| {
         let leader = group.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
         let mut cells = vec![printable(group.group.as_bytes()), leader];
         cells.extend([group.term.to_string(), group.committed.unwrap_or_default().to_string()]);
@@ -79,7 +79,7 @@ fn broker_changes(broker: &BrokerView, before: &BrokerView) -> Vec<String> {
     changes
 }
 
-fn lag_cell(group: &GroupView, broker: u64) -> String {
+fn lag_cell(group: &RaftGroupView, broker: u64) -> String {
     let learner_suffix = if group.learners.contains(&broker) { " (learner)" } else { "" };
     if group.leader == Some(broker) {
         return "leader".to_owned();
@@ -93,7 +93,7 @@ fn lag_cell(group: &GroupView, broker: u64) -> String {
     }
 }
 
-fn group_changes(group: &GroupView, before: &GroupView) -> Vec<String> {
+fn group_changes(group: &RaftGroupView, before: &RaftGroupView) -> Vec<String> {
     let mut changes = Vec::new();
     let (name, term) = (&group.group, group.term);
     match (group.leader, before.leader) {

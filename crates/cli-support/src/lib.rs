@@ -7,7 +7,7 @@ pub mod connect;
 pub mod consumer_status;
 pub mod findings;
 pub mod http;
-pub mod jobs_program;
+pub mod jobs_executable;
 pub mod log_check;
 pub mod login;
 pub mod merge_reader;

@@ -2,10 +2,10 @@
 //!
 //! The command reads the newest records under three topic prefixes, from any broker: `alerts/` (the alerts),
 //! `consumers/` (the state of the consumers), and `deliveries/` (notification results). [`actions`] acknowledges and
-//! mutes alerts, and [`send_test`] sends test notifications.
+//! mutes alerts, and [`test_notification`] sends test notifications.
 
 mod actions;
-mod send_test;
+mod test_notification;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -22,8 +22,8 @@ use aklight_common::Pattern;
 use aklight_consumer::RetryArgs;
 use aklight_consumer::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
-use send_test::SendTestArgs;
 use serde_json::Value;
+use test_notification::SendTestArgs;
 
 #[derive(Debug, Args)]
 pub struct AlertsArgs {
@@ -77,7 +77,7 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
         AlertsCommand::Ack(args) => actions::acknowledge(args)?,
         AlertsCommand::Mute(args) => actions::mute(args)?,
         AlertsCommand::Unmute(args) => actions::unmute(args)?,
-        AlertsCommand::Test(args) => return send_test::run(args),
+        AlertsCommand::Test(args) => return test_notification::run(args),
         AlertsCommand::Deliveries(args) => block_on(list_deliveries(args))?,
         AlertsCommand::Retry(args) => return aklight_consumer::alerts_retry(args),
     }

@@ -13,12 +13,12 @@ mod alerts;
 mod backup;
 mod client_keys;
 mod cluster;
+mod completions_and_man;
 mod debug;
 mod doctor;
 mod fault;
 mod fetch;
 mod forget;
-mod generate;
 mod job;
 mod login_link;
 mod produce;
@@ -116,10 +116,10 @@ enum Command {
     Stress(StressArgs),
     /// Print the completion script for a shell
     #[command(hide = true)]
-    Completions(generate::CompletionsArgs),
+    Completions(completions_and_man::CompletionsArgs),
     /// Print the manual page, or write the pages of all commands into a directory
     #[command(hide = true)]
-    Man(generate::ManArgs),
+    Man(completions_and_man::ManArgs),
     /// The former name of `rules check`
     #[command(hide = true)]
     CheckRules(rules::CheckRulesArgs),
@@ -242,8 +242,8 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Keys(args) => block_on(accounts::keys::run(&args))?,
         Command::Secret(args) => secret::run(&args)?,
         Command::Forget(args) => block_on(forget::run(&args))?,
-        Command::Completions(args) => generate::completions(&args, full_command())?,
-        Command::Man(args) => generate::man(&args, full_command())?,
+        Command::Completions(args) => completions_and_man::completions(&args, full_command())?,
+        Command::Man(args) => completions_and_man::man(&args, full_command())?,
         Command::Chaos { args } => {
             let args = args.join(" ");
             anstream::eprintln!(

@@ -41,7 +41,7 @@ mod dns_cache;
 mod error;
 mod failover;
 #[doc(hidden)]
-pub mod journal;
+pub mod job_journal;
 mod login;
 mod offset_for_time;
 mod pipeline;

@@ -11,7 +11,7 @@ pub struct HttpConfig {
     /// How the command line tool is started for this broker (`--cli-command`).
     pub cli_command: String,
     /// The naming scheme for the metrics of containers.
-    pub metric_names: MetricNames,
+    pub metric_names: MetricNamingScheme,
     /// The maximum number of time series that OTLP and remote write may create (`--max-series`).
     pub series_max: usize,
     /// The maximum number of time series with the same `job` and `instance` labels (`--max-source-series`).
@@ -30,7 +30,7 @@ pub struct HttpConfig {
 
 /// Which names `/metrics` uses for container metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum MetricNames {
+pub enum MetricNamingScheme {
     /// OpenTelemetry's names: container_cpu_usage, container_memory_usage_bytes, …
     #[default]
     Otel,

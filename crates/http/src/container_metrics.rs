@@ -17,8 +17,8 @@ use aklight_common::text::shorten;
 use aklight_common::topic::unescape;
 use serde_json::Value;
 
-use crate::MetricNames;
-use crate::MetricNames::{Cadvisor, Otel};
+use crate::MetricNamingScheme;
+use crate::MetricNamingScheme::{Cadvisor, Otel};
 
 /// The [`ContainerMetric::source`] of the values that come from `info/docker/…`.
 pub(super) const INFO: &str = "info";
@@ -33,7 +33,7 @@ pub(super) struct ContainerMetric {
     pub(super) name: &'static str,
     pub(super) help: &'static str,
     /// The naming scheme (OpenTelemetry or cAdvisor) that has this metric, or `None` if both have it.
-    pub(super) scheme: Option<MetricNames>,
+    pub(super) scheme: Option<MetricNamingScheme>,
     /// Selects the topic that supplies the value: the last level of a metrics topic, such as `cpu`, or [`INFO`].
     pub(super) source: &'static str,
     /// A label that distinguishes metrics of the same name.
@@ -198,7 +198,7 @@ const LABEL_CHARS_MAX: usize = 512;
 
 /// Returns the Prometheus labels of a container in the given naming scheme. Some values may be empty.
 pub(super) fn labels(
-    scheme: MetricNames,
+    scheme: MetricNamingScheme,
     (producer, name): &ContainerKey,
     info: &Value,
 ) -> Vec<(&'static str, String)> {

@@ -60,7 +60,7 @@ pub use auth_layer::RoutePolicy;
 use axum::Router;
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
-pub use config::{HttpConfig, MetricNames};
+pub use config::{HttpConfig, MetricNamingScheme};
 use csrf::OriginPolicy;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;

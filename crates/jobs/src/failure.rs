@@ -4,7 +4,7 @@
 //! the same rule applies to errors from this process.
 
 use aklight_client::ClientError;
-use aklight_client::journal::JournalError;
+use aklight_client::job_journal::JournalError;
 use aklight_protocol::wire::ErrorCode;
 use datafusion::error::DataFusionError;
 

@@ -7,7 +7,7 @@
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 
-use aklight_client::journal::LocalJobInput;
+use aklight_client::job_journal::LocalJobInput;
 use aklight_client::{ClientConfig, ConnectionPool};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_protocol::jobs::{Computation, Job, JobStatus};
@@ -16,7 +16,7 @@ use futures::TryStreamExt;
 use parking_lot::Mutex;
 
 use crate::args::LocalArgs;
-use crate::engine::{Engine, FileAccess, Query, RunInput};
+use crate::engine::{Engine, FileAccess, Query, RunContext};
 use crate::log::OffsetWindow;
 use crate::output;
 use crate::programs::ProgramDir;
@@ -49,7 +49,7 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
         if *verify { engine.journal.end_offsets().await.unwrap_or_default() } else { Vec::new() };
     let (window, now_ms) =
         (OffsetWindow { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
-    let input = RunInput { dir: &job.dir, window, now_ms, progress: Arc::default() };
+    let input = RunContext { dir: &job.dir, window, now_ms, progress: Arc::default() };
     let rows =
         engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;
     let mut out = BufWriter::with_capacity(64 << 10, Stdout);

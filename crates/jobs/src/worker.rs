@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_app::{file_mode, ports};
+use aklight_app::{file_mode, port_reservation};
 use aklight_client::ConnectionPool;
-use aklight_client::journal::JobJournal;
-use aklight_protocol::jobs::Lease;
+use aklight_client::job_journal::JobJournal;
+use aklight_protocol::jobs::JobsServerLease;
 use anyhow::{Context, Result};
 use ballista_core::config::TaskSchedulingPolicy;
 use ballista_executor::executor_process::{ExecutorProcessConfig, start_executor_process};
@@ -83,8 +83,10 @@ async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> (String
     let mut last_logged = String::new();
     loop {
         let status = match journal.active_lease().await {
-            Ok(Some(Lease { instance, .. })) if current == Some(&instance) => String::new(),
-            Ok(Some(Lease { instance, scheduler: Some(address), .. })) => {
+            Ok(Some(JobsServerLease { instance, .. })) if current == Some(&instance) => {
+                String::new()
+            }
+            Ok(Some(JobsServerLease { instance, scheduler: Some(address), .. })) => {
                 return (instance, address);
             }
             Ok(Some(_)) => {
@@ -114,7 +116,7 @@ async fn executor_config(
     };
     let (port, grpc_port) = match args.port {
         Some(port) => (port, port + 1),
-        None => (ports::reserve(0)?.port(), ports::reserve(0)?.port()),
+        None => (port_reservation::reserve(0)?.port(), port_reservation::reserve(0)?.port()),
     };
     let (pool, spills) = (ConnectionPool::new(args.shared.config()), dir.join("spills"));
     let runtime = move |_: &_| {

@@ -48,7 +48,7 @@ enum QueuedRequest {
 }
 
 /// A queued request, and the permit that counts its size against the connection's memory limit.
-type QueueItem = (QueuedRequest, OwnedSemaphorePermit);
+type RequestWithPermit = (QueuedRequest, OwnedSemaphorePermit);
 
 /// Serves one client. `listener` is the index of the listener that accepted the client.
 ///
@@ -98,7 +98,7 @@ async fn read_requests(
     client: &KafkaClient,
     mut input: FrameReader,
     mut first: Option<Frame>,
-    queue: mpsc::Sender<QueueItem>,
+    queue: mpsc::Sender<RequestWithPermit>,
 ) -> io::Result<()> {
     let (principal, memory) =
         (client.handle.principal(), Arc::new(Semaphore::new(QUEUED_BYTES_MAX)));
@@ -139,17 +139,17 @@ async fn read_requests(
 
 /// Waits until the connection's queue and memory have capacity for a request of `bytes`.
 async fn reserve_slot<'a>(
-    queue: &'a mpsc::Sender<QueueItem>,
+    queue: &'a mpsc::Sender<RequestWithPermit>,
     memory: &Arc<Semaphore>,
     bytes: usize,
-) -> io::Result<(mpsc::Permit<'a, QueueItem>, OwnedSemaphorePermit)> {
+) -> io::Result<(mpsc::Permit<'a, RequestWithPermit>, OwnedSemaphorePermit)> {
     let permit = memory.clone().acquire_many_owned(bytes.min(QUEUED_BYTES_MAX) as u32).await;
     Ok((queue.reserve().await.map_err(io::Error::other)?, permit.map_err(io::Error::other)?))
 }
 
 async fn write_responses(
     client: &KafkaClient,
-    mut queued: mpsc::Receiver<QueueItem>,
+    mut queued: mpsc::Receiver<RequestWithPermit>,
     mut output: FrameWriter,
 ) -> io::Result<()> {
     let mut scan_state = FetchScanState::default();

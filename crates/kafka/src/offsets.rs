@@ -20,9 +20,9 @@ use super::topic_names::{to_kafka_name, to_pattern};
 const METADATA_BYTES_MAX: usize = 4096;
 
 /// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and its metadata.
-type Offsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
+type GroupOffsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
 
-fn parse_offsets(state: Option<&ClientState>) -> Offsets {
+fn parse_offsets(state: Option<&ClientState>) -> GroupOffsets {
     state.and_then(|state| serde_json::from_str(&state.value).ok()).unwrap_or_default()
 }
 
@@ -51,7 +51,7 @@ pub(super) async fn commit(
     topics: TopicList<'_, OffsetCommitPartition<'_>>,
     out: &mut Encoder,
 ) {
-    let (mut new, mut codes) = (Offsets::new(), Vec::new());
+    let (mut new, mut codes) = (GroupOffsets::new(), Vec::new());
     let partitions = client.server.shared.store.partitions();
     for (name, offsets) in topics.clone() {
         let pattern = authorize_read(client, name);
@@ -83,7 +83,7 @@ pub(super) async fn commit(
 async fn save_offsets(
     client: &KafkaClient,
     identity: MemberIdentity<'_>,
-    new: Offsets,
+    new: GroupOffsets,
 ) -> Result<(), ErrorCode> {
     let saved = client.state_handle(OFFSETS, identity.group)?;
     let _guard = client.server.shared.lock_state(saved.key()).await;
@@ -128,7 +128,7 @@ pub(super) async fn fetch(
 
 fn put_offsets(
     client: &KafkaClient,
-    offsets: &Offsets,
+    offsets: &GroupOffsets,
     topics: Option<TopicList<'_, i32>>,
     failure: Option<ErrorCode>,
     out: &mut Encoder,

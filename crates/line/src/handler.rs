@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::fetch::{self, CommandError, FetchRequest};
-use super::produce::{ProduceRun, ReceivedBytes, ReplySlot, sequence_gap, sequence_too_old};
+use super::produce::{ProducePipeline, ReceivedBytes, ReplySlot, sequence_gap, sequence_too_old};
 use super::push::PushEncoder;
 use super::reader::{QueuedWork, WorkItem};
 use super::worker::QueueWorker;
@@ -235,8 +235,8 @@ impl CommandHandler {
         self.out.push(&Reply::Err(error));
     }
 
-    async fn reply_to_run(&mut self, run: ProduceRun) -> io::Result<()> {
-        let ProduceRun { text, slots, errors, appends } = run;
+    async fn reply_to_run(&mut self, run: ProducePipeline) -> io::Result<()> {
+        let ProducePipeline { text, slots, errors, appends } = run;
         let mut results: Vec<Option<Result<AppendResult, WireError>>> =
             vec![None; self.ack_lines.len()];
         for mut append in appends {

@@ -56,7 +56,7 @@ impl ReceivedBytes {
 }
 
 /// A run whose records were sent to the partitions, with the data needed to write the replies.
-pub(super) struct ProduceRun {
+pub(super) struct ProducePipeline {
     pub(super) text: ReceivedBytes,
     pub(super) slots: Vec<ReplySlot>,
     pub(super) errors: Vec<WireError>,
@@ -64,7 +64,7 @@ pub(super) struct ProduceRun {
 }
 
 /// Collects the commands of a run.
-pub(super) struct ProduceRunBuilder {
+pub(super) struct ProducePipelineBuilder {
     text: ReceivedBytes,
     slots: Vec<ReplySlot>,
     // The number of PRODUCE commands in the previous run.
@@ -78,7 +78,7 @@ pub(super) struct ProduceRunBuilder {
 /// connection's memory limit.
 const ERROR_BYTES: usize = 256;
 
-impl ProduceRunBuilder {
+impl ProducePipelineBuilder {
     pub(super) fn new(writer: BatchWriter) -> Self {
         Self {
             text: ReceivedBytes::default(),
@@ -161,13 +161,13 @@ impl ProduceRunBuilder {
     /// Sends each partition its batch. Waits up to a few seconds for memory and for space in the partition's queue, and
     /// refuses the batch if either is still unavailable. The result of each batch, including an error, arrives through
     /// its [`AppendHandle`].
-    pub(super) async fn dispatch(&mut self) -> ProduceRun {
+    pub(super) async fn dispatch(&mut self) -> ProducePipeline {
         let appends = self.writer.submit().await;
         self.bytes = 0;
         let slots = std::mem::take(&mut self.slots);
         self.previous_len = slots.len();
         let errors = std::mem::take(&mut self.errors);
-        ProduceRun { text: self.text.clone(), slots, errors, appends }
+        ProducePipeline { text: self.text.clone(), slots, errors, appends }
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::produce::{ProduceRun, ProduceRunBuilder};
+use super::produce::{ProducePipeline, ProducePipelineBuilder};
 use super::{LineServer, errors};
 
 /// The initial limit on the number of bytes in one read of the socket.
@@ -40,7 +40,7 @@ pub(crate) type BoxedReader = Box<dyn AsyncRead + Send + Sync + Unpin>;
 /// Something that the client sent and that needs a reply.
 pub(super) enum WorkItem {
     /// Records that are being stored.
-    Produced(ProduceRun),
+    Produced(ProducePipeline),
     /// The queue and the receipts of a DONE.
     Done(QueueName, Vec<Receipt>),
     /// The protocol line of a command that waits to be executed. The line is known to be valid, because it was already
@@ -70,7 +70,7 @@ pub(super) struct CommandReader {
     headers_allowed: Option<Result<(), WireError>>,
     // The cached result of checking whether the cluster accepts queue messages. It works like `headers_allowed`.
     queues_allowed: Option<Result<(), WireError>>,
-    run: ProduceRunBuilder,
+    run: ProducePipelineBuilder,
     permit: Arc<ConnectionPermit>,
     // Cancelled when the broker stops sending replies on this connection, or when the client disconnects.
     closed: CancellationToken,
@@ -103,7 +103,7 @@ impl CommandReader {
             producer: None,
             headers_allowed: None,
             queues_allowed: None,
-            run: ProduceRunBuilder::new(store.writer()),
+            run: ProducePipelineBuilder::new(store.writer()),
             permit,
             closed,
             long_line: None,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::buffer::ReadBuffer;
 use crate::disk::read_exact_at;
-use crate::report::Corruption;
+use crate::open_report::Corruption;
 use crate::state::SharedLog;
 
 /// Records that were read without reading their whole batch.

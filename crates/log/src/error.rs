@@ -92,7 +92,7 @@ pub enum ReadError {
     Purged {
         /// The offset or the Raft index that was requested.
         requested: u64,
-        /// The first offset that is kept.
+        /// The log start offset.
         first: Offset,
     },
     /// The offset or entry is past the end of the log.

@@ -36,7 +36,7 @@ pub(crate) use sparse::SparseIndex;
 use topics::{Postings, TopicIndex};
 
 use crate::format::{Batch, BatchKind, HEADER_BYTES};
-use crate::report::Corruption;
+use crate::open_report::Corruption;
 use crate::scan::BatchStart;
 use crate::varint::VarintReader;
 

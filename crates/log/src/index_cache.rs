@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::disk::Disk;
 use crate::index::{SegmentIndex, SparseIndex};
 use crate::index_file;
-use crate::report::Corruption;
+use crate::open_report::Corruption;
 use crate::scan::{BatchCursor, ScanStep};
 use crate::segment::Segment;
 

@@ -20,7 +20,7 @@ use crate::disk::DiskFile;
 use crate::error::ReadError;
 use crate::format::{Batch, BatchKind};
 use crate::index::{IndexBlock, SegmentIndex, SegmentSummary};
-use crate::report::Corruption;
+use crate::open_report::Corruption;
 use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
 use crate::segment::{IndexState, Segment, index_path};
 use crate::state::{LogState, SharedLog};

@@ -45,7 +45,7 @@ use crate::disk::{Disk, DiskLock, remove_if_exists};
 use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
 use crate::index::SegmentIndex;
-use crate::report::OpenReport;
+use crate::open_report::OpenReport;
 use crate::scan::BatchStart;
 use crate::segment::{Segment, SegmentName, index_path};
 use crate::watermarks::{CommitHint, LogPosition, decode_position};

@@ -48,14 +48,14 @@ use std::sync::Arc;
 pub use advance_start::advance_start;
 use aklight_common::{Offset, RaftIndex, Term};
 use gaps::{MissingEntries, find_gaps, first_index};
-use log_matching::{MatchedEntries, match_entries};
+use log_matching::{GapReplacement, match_entries};
 use patch::{SegmentPatch, StagedFile};
 
 use crate::disk::{Disk, remove_if_exists};
 use crate::error::OpenError;
 use crate::format::Batch;
+use crate::open_report::{Corruption, MissingTail};
 use crate::recovery::{RecoveredLog, recover_full_scan, remove_segment};
-use crate::report::{Corruption, MissingTail};
 use crate::segment::{Segment, SegmentName, index_path};
 use crate::watermarks::LogPosition;
 
@@ -159,7 +159,7 @@ pub fn repair(
 ) -> Result<RepairReport, RepairError> {
     let mut recovered = recover_full_scan(disk, dir)?;
     let gaps = find_gaps(&recovered);
-    let mut matches: Vec<MatchedEntries<'_>> = Vec::new();
+    let mut matches: Vec<GapReplacement<'_>> = Vec::new();
     for run in runs {
         let Some(first) = run.first().map(|batch| batch.header.index) else { continue };
         let mut candidates = gaps.iter().filter(|gap| !gap.has_no_missing_entries());
@@ -176,7 +176,7 @@ pub fn repair(
     }
     // If no entry is missing in a corrupt range, the repair only removes the corrupt bytes.
     let garbage = gaps.iter().filter(|gap| gap.has_no_missing_entries());
-    matches.extend(garbage.map(|gap| MatchedEntries::filling(gap.corruption.clone(), &[])));
+    matches.extend(garbage.map(|gap| GapReplacement::filling(gap.corruption.clone(), &[])));
     matches.sort_by_key(|matched| matched.corruption.from_index);
     if let Some(end) = matches.iter().position(|matched| matched.truncates_after) {
         matches.truncate(end + 1);
@@ -232,7 +232,7 @@ struct LogRepair<'a> {
 
 impl LogRepair<'_> {
     /// Writes the replacement entries in `matches` into the corrupt or missing ranges of the log.
-    fn apply(&self, matches: &[MatchedEntries<'_>]) -> Result<(), RepairError> {
+    fn apply(&self, matches: &[GapReplacement<'_>]) -> Result<(), RepairError> {
         let (mut patches, mut obsolete): (_, &[_]) = (Vec::new(), &[]);
         for matched in matches {
             let (patch, next_segment) = self.locate(matched)?;
@@ -249,7 +249,7 @@ impl LogRepair<'_> {
     /// in `self.recovered.segments` of the first segment that lies entirely after these entries.
     fn locate<'b>(
         &self,
-        matched: &'b MatchedEntries<'_>,
+        matched: &'b GapReplacement<'_>,
     ) -> Result<(SegmentPatch<'b>, usize), RepairError> {
         let corruption = &matched.corruption;
         let segments = &self.recovered.segments;

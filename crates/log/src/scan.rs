@@ -21,7 +21,7 @@ use crate::compressed;
 use crate::disk::{DiskFile, read_up_to};
 use crate::format::{Batch, BatchHeader, HEADER_BYTES, MAGIC, RawHeader};
 use crate::index::SegmentSummary;
-use crate::report::Corruption;
+use crate::open_report::Corruption;
 
 /// The number of bytes that are read at once, unless a single batch is larger. It equals the size of the reusable
 /// buffers. A larger read would need a new buffer, and allocating one takes longer than the read itself.

@@ -14,8 +14,8 @@ use aklight_common::RaftIndex;
 
 use crate::compress::first_corrupt_index;
 use crate::log::Log;
+use crate::open_report::Corruption;
 use crate::read::missing_start;
-use crate::report::Corruption;
 
 /// The result of checking one segment for corruption.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -23,7 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::compressed::SegmentFile;
 use crate::disk::DiskFile;
 use crate::index::{SegmentIndex, SegmentSummary};
-use crate::report::Corruption;
+use crate::open_report::Corruption;
 
 const DIGITS: usize = 20;
 

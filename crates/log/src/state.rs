@@ -43,7 +43,7 @@ pub struct LogBounds {
     pub first: RaftIndex,
     /// The last entry. If the log is empty, this is the last purged entry.
     pub last: Option<(Term, RaftIndex)>,
-    /// The first offset that is kept.
+    /// The log start offset.
     pub start_offset: Offset,
     /// The next offset to be written.
     pub end_offset: Offset,

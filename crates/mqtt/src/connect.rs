@@ -17,7 +17,7 @@ use super::codec::properties::{
     ASSIGNED_CLIENT_ID, AUTHENTICATION_METHOD, MAXIMUM_PACKET_SIZE, PropertyValue, RECEIVE_MAXIMUM,
     SERVER_KEEP_ALIVE, SESSION_EXPIRY, TOPIC_ALIAS_MAXIMUM, WILL_DELAY, put_property,
 };
-use super::codec::reply::{ALIASES_MAX, ClientEncoder};
+use super::codec::reply::{ALIASES_MAX, PacketEncoder};
 use super::publish::RECEIVE_MAX;
 use super::reason::{
     BAD_AUTHENTICATION_METHOD, BAD_USER_NAME_OR_PASSWORD, CLIENT_IDENTIFIER_NOT_VALID,
@@ -58,12 +58,12 @@ pub(super) async fn open(
     peer_ip: IpAddr,
     input: &mut FrameReader,
     output: &mut FrameWriter,
-) -> io::Result<(ClientEncoder, AcceptedClient)> {
+) -> io::Result<(PacketEncoder, AcceptedClient)> {
     let frame = timeout(LOGIN_TIMEOUT, input.next()).await.map_err(io::Error::other)??;
     let not_mqtt =
         || io::Error::new(io::ErrorKind::InvalidData, "its first packet is not MQTT's CONNECT");
     let (is_v5, connect) = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
-    let encoder = ClientEncoder::new(is_v5, connect.as_ref().ok());
+    let encoder = PacketEncoder::new(is_v5, connect.as_ref().ok());
     let accepted =
         async { accept(server, peer_ip, &encoder, connect?, input, &mut output.bytes).await };
     match accepted.await {
@@ -86,7 +86,7 @@ pub(super) async fn open(
 async fn accept(
     server: &Arc<MqttServer>,
     peer_ip: IpAddr,
-    encoder: &ClientEncoder,
+    encoder: &PacketEncoder,
     connect: ConnectPacket<'_>,
     input: &mut FrameReader,
     out: &mut Vec<u8>,

@@ -22,7 +22,7 @@ use tokio::task::{consume_budget, unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::codec::packet::{self, PINGRESP, PUBREL, Packet, SUBACK, TopicFilters, UNSUBACK};
-use super::codec::reply::ClientEncoder;
+use super::codec::reply::PacketEncoder;
 use super::connect::{self, AcceptedClient, PACKET_BYTES_MAX};
 use super::delivery::MessageSender;
 use super::publish::{PendingPublishes, Publisher};
@@ -98,7 +98,7 @@ struct MqttConnection {
     _connection_guard: ConnectionGuard,
     input: FrameReader,
     output: FrameWriter,
-    encoder: ClientEncoder,
+    encoder: PacketEncoder,
     owner: OwnedSession,
     session: Session,
     publishes: PendingPublishes,

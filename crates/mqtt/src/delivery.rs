@@ -14,7 +14,7 @@ use aklight_store::{RETAIN_HEADER, StoreError, StoreHandle};
 
 use super::codec::packet::{PUBREC, PUBREL};
 use super::codec::properties::{PropertyValue, SUBSCRIPTION_ID, as_valid_str, put_property};
-use super::codec::reply::{ClientEncoder, OutgoingPublish};
+use super::codec::reply::{OutgoingPublish, PacketEncoder};
 use super::headers;
 use super::reason::{PACKET_IDENTIFIER_NOT_FOUND, Reason, UNSPECIFIED_ERROR};
 use super::session::{
@@ -71,7 +71,7 @@ impl MessageSender {
     pub(super) fn resume(
         handle: &StoreHandle,
         session: &mut Session,
-        encoder: &ClientEncoder,
+        encoder: &PacketEncoder,
         out: &mut Vec<u8>,
     ) -> Self {
         let mut this = Self::default();
@@ -146,7 +146,7 @@ impl MessageSender {
     pub(super) fn can_deliver(
         &self,
         session: &Session,
-        encoder: &ClientEncoder,
+        encoder: &PacketEncoder,
         out: &[u8],
     ) -> bool {
         let is_idle = !self.is_catching_up() && self.assigned.is_empty() && self.loaded.is_empty();
@@ -161,7 +161,7 @@ impl MessageSender {
         &mut self,
         handle: &StoreHandle,
         session: &mut Session,
-        encoder: &mut ClientEncoder,
+        encoder: &mut PacketEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, StoreError> {
         if self.loaded.is_empty() {
@@ -299,7 +299,7 @@ impl MessageSender {
     fn send(
         &mut self,
         session: &mut Session,
-        (encoder, out): (&mut ClientEncoder, &mut Vec<u8>),
+        (encoder, out): (&mut PacketEncoder, &mut Vec<u8>),
         reason: SendReason,
         loaded: LoadedRecord,
         now_us: u64,
@@ -380,7 +380,7 @@ impl MessageSender {
     pub(super) fn acknowledge(
         &mut self,
         session: &mut Session,
-        (encoder, out): (&ClientEncoder, &mut Vec<u8>),
+        (encoder, out): (&PacketEncoder, &mut Vec<u8>),
         (kind, id, reason): (u8, u16, u8),
     ) {
         let index = session.sent.iter().position(|sent| sent.id == id);

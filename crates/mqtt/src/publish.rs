@@ -12,7 +12,7 @@ use aklight_store::{BatchWriter, StoreHandle};
 
 use super::codec::packet::{Message, PUBACK, PUBCOMP, PUBREC};
 use super::codec::properties::{TOPIC_ALIAS, is_topic_name};
-use super::codec::reply::{ALIASES_MAX, ClientEncoder};
+use super::codec::reply::{ALIASES_MAX, PacketEncoder};
 use super::reason::{
     PACKET_IDENTIFIER_NOT_FOUND, RECEIVE_MAXIMUM_EXCEEDED, Reason, TOPIC_ALIAS_INVALID,
     TOPIC_NAME_INVALID,
@@ -170,7 +170,7 @@ impl PendingPublishes {
     /// When some messages may not be stored. The client resends the unacknowledged messages on its next connection.
     pub(super) async fn store(
         &mut self,
-        encoder: &ClientEncoder,
+        encoder: &PacketEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, Reason> {
         let (acks, mut failed) = (std::mem::take(&mut self.acks), HashMap::new());

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use crate::ast::Grouping;
 use crate::data::{Error, Labels, ResultSeries};
-use crate::functions::{ChargeFn, check_label_name, values_at};
+use crate::functions::{SeriesAccountingFn, check_label_name, values_at};
 use crate::statistics::rank_order;
 
 fn group_series(
@@ -73,7 +73,7 @@ pub fn count_values(
     vector: Vec<ResultSeries>,
     grouping: &Grouping,
     label: &str,
-    mut charge: impl ChargeFn,
+    mut charge: impl SeriesAccountingFn,
 ) -> Result<Vec<ResultSeries>, Error> {
     check_label_name(label)?;
     // The counts are found by group and then by value, so that long labels are not compared for each sample.

@@ -9,7 +9,7 @@ use std::collections::btree_map::Entry;
 use crate::ast::Grouping::{Only, Without};
 use crate::ast::{BinaryExpr, Operator};
 use crate::data::{Error, Labels, NAME, ResultSeries, label_value, set_label};
-use crate::functions::ChargeFn;
+use crate::functions::SeriesAccountingFn;
 
 /// The series of one operand that agree in the labels by which the operands are matched. `by_step` records for each
 /// time step which of these series has a value.
@@ -68,7 +68,7 @@ impl BinaryExpr {
         &self,
         left: Vec<ResultSeries>,
         right: Vec<ResultSeries>,
-        charge: impl ChargeFn,
+        charge: impl SeriesAccountingFn,
     ) -> Result<Vec<ResultSeries>, Error> {
         match (self.operator, &self.group_modifier) {
             (Operator::And, _) => Ok(self.filter(left, &right, true)),
@@ -129,7 +129,7 @@ impl BinaryExpr {
         vector: &[ResultSeries],
         one_side: &[ResultSeries],
         is_swapped: bool,
-        mut charge: impl ChargeFn,
+        mut charge: impl SeriesAccountingFn,
     ) -> Result<Vec<ResultSeries>, Error> {
         let (one_side, mut joined) = (self.match_groups(one_side), Vec::new());
         for series in vector {

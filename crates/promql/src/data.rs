@@ -67,13 +67,13 @@ pub struct Series {
 
 /// The evenly spaced times at which a query is evaluated, in Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Steps {
+pub struct EvalSteps {
     first_ms: i64,
     step_ms: i64,
     count: i64,
 }
 
-impl Steps {
+impl EvalSteps {
     /// Returns the steps from `start_ms` up to and including `end_ms`.
     ///
     /// # Errors
@@ -136,7 +136,7 @@ impl Steps {
 
 /// Which samples a query depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SelectHints {
+pub enum RequiredSamples {
     /// The last sample before each step.
     Last,
     /// Downsampled data is enough, as for `rate` ([`Sample::spacing_ms`]).
@@ -151,11 +151,11 @@ pub struct SelectRequest<'a> {
     /// A series is selected if it satisfies all of these.
     pub matchers: &'a [Matcher],
     /// The times at which the samples are used. No sample after the last step is needed.
-    pub steps: Steps,
+    pub steps: EvalSteps,
     /// The time of the earliest sample that is needed.
     pub from_ms: i64,
     /// Which samples are needed.
-    pub hints: SelectHints,
+    pub hints: RequiredSamples,
 }
 
 /// A source of samples.

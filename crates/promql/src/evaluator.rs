@@ -8,8 +8,8 @@ use std::collections::btree_map::Entry;
 
 use crate::ast::{Aggregation, BinaryExpr, Expr, Grouping, ValueType};
 use crate::data::{
-    Error, Labels, NAME, Querier, QueryResult, ResultSeries, Sample, SelectHints, SelectRequest,
-    Series, Steps, set_label,
+    Error, EvalSteps, Labels, NAME, Querier, QueryResult, RequiredSamples, ResultSeries, Sample,
+    SelectRequest, Series, set_label,
 };
 use crate::functions::{self, Function, map, values_at};
 use crate::matcher::Matcher;
@@ -36,13 +36,13 @@ struct Evaluator<'a> {
 /// query.
 struct RangeVector {
     series: Vec<Series>,
-    ends: Steps,
+    ends: EvalSteps,
     range_ms: i64,
 }
 
 pub fn evaluate(
     expr: &Expr,
-    steps: Steps,
+    steps: EvalSteps,
     querier: &mut dyn Querier,
 ) -> Result<QueryResult, Error> {
     let mut evaluator = Evaluator { querier, bytes: 0, reads: 0 };
@@ -52,7 +52,7 @@ pub fn evaluate(
         ValueType::Vector => QueryResult::Vector(evaluator.vector(expr, steps)?),
         ValueType::Range => {
             let RangeVector { mut series, ends, range_ms } =
-                evaluator.range_vector(expr, steps, SelectHints::All)?;
+                evaluator.range_vector(expr, steps, RequiredSamples::All)?;
             let span = ends.first_ms() - range_ms..=ends.first_ms();
             series.iter_mut().for_each(|it| it.samples.retain(|sample| span.contains(&sample.ms)));
             series.retain(|it| !it.samples.is_empty());
@@ -97,7 +97,7 @@ fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Err
 
 impl Evaluator<'_> {
     /// Adds the size of a new series to the query's memory use. Fails if the query has used up its memory or its time.
-    fn charge(&mut self, labels: &Labels, steps: Steps) -> Result<(), Error> {
+    fn charge(&mut self, labels: &Labels, steps: EvalSteps) -> Result<(), Error> {
         let labels = labels.iter().map(|(name, value)| LABEL_BYTES + name.len() + value.len());
         self.bytes += labels.sum::<usize>() + steps.count() * size_of::<Option<f64>>();
         if self.bytes > BYTES_MAX {
@@ -107,7 +107,7 @@ impl Evaluator<'_> {
         self.querier.check_time()
     }
 
-    fn scalar(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<f64>, Error> {
+    fn scalar(&mut self, expr: &Expr, steps: EvalSteps) -> Result<Vec<f64>, Error> {
         self.charge(&Labels::new(), steps)?;
         Ok(match expr {
             Expr::Number(number) => vec![*number; steps.count()],
@@ -130,7 +130,7 @@ impl Evaluator<'_> {
         })
     }
 
-    fn vector(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<ResultSeries>, Error> {
+    fn vector(&mut self, expr: &Expr, steps: EvalSteps) -> Result<Vec<ResultSeries>, Error> {
         // Each node counts as one series, because functions such as `absent` create one.
         self.charge(&Labels::new(), steps)?;
         let results = merge_duplicates(match expr {
@@ -166,12 +166,12 @@ impl Evaluator<'_> {
     fn select_instant(
         &mut self,
         matchers: &[Matcher],
-        steps: Steps,
+        steps: EvalSteps,
         value: fn(&Sample) -> f64,
     ) -> Result<Vec<ResultSeries>, Error> {
         let from_ms = steps.first_ms() - LOOKBACK_MS;
         let series =
-            self.select(&SelectRequest { matchers, steps, from_ms, hints: SelectHints::Last })?;
+            self.select(&SelectRequest { matchers, steps, from_ms, hints: RequiredSamples::Last })?;
         let result = |Series { labels, samples }| {
             self.charge(&labels, steps)?;
             let values =
@@ -184,8 +184,8 @@ impl Evaluator<'_> {
     fn range_vector(
         &mut self,
         expr: &Expr,
-        steps: Steps,
-        hints: SelectHints,
+        steps: EvalSteps,
+        hints: RequiredSamples,
     ) -> Result<RangeVector, Error> {
         let (Expr::Range { range_ms, offset_ms, .. } | Expr::Subquery { range_ms, offset_ms, .. }) =
             *expr
@@ -220,7 +220,7 @@ impl Evaluator<'_> {
         if first_ms > to_ms {
             return Ok(Vec::new());
         }
-        let steps = Steps::for_subquery(first_ms, to_ms, step_ms)?;
+        let steps = EvalSteps::for_subquery(first_ms, to_ms, step_ms)?;
         let series = |ResultSeries { labels, values }| {
             let samples =
                 steps.times().zip(values).filter_map(|(ms, it)| Some(Sample::new(ms, it?)));
@@ -233,7 +233,7 @@ impl Evaluator<'_> {
         &mut self,
         function: RangeFunction,
         args: &[Expr],
-        steps: Steps,
+        steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
         let range_arg = usize::from(args[0].kind() != ValueType::Range);
         let parameters =
@@ -265,7 +265,7 @@ impl Evaluator<'_> {
         &mut self,
         function: Function,
         args: &[Expr],
-        steps: Steps,
+        steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
         let times = || steps.times().map(seconds).collect::<Vec<_>>();
         let mut results = match (function, args) {
@@ -329,7 +329,7 @@ impl Evaluator<'_> {
         aggregation: Aggregation,
         grouping: &Grouping,
         args: &[Expr],
-        steps: Steps,
+        steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
         let results = self.vector(&args[args.len() - 1], steps)?;
         Ok(match aggregation {
@@ -353,7 +353,11 @@ impl Evaluator<'_> {
         })
     }
 
-    fn binary(&mut self, binary: &BinaryExpr, steps: Steps) -> Result<Vec<ResultSeries>, Error> {
+    fn binary(
+        &mut self,
+        binary: &BinaryExpr,
+        steps: EvalSteps,
+    ) -> Result<Vec<ResultSeries>, Error> {
         let BinaryExpr { left, right, .. } = binary;
         if left.kind() == ValueType::Scalar {
             let results = self.vector(right, steps)?;
@@ -370,7 +374,7 @@ impl Evaluator<'_> {
 
 /// Evaluates PromQL's `absent`: returns a series that is 1 at each time step at which none of `results` has a value.
 /// The series gets the labels that the selector `expr` tests with `=`.
-fn absent(expr: &Expr, results: &[ResultSeries], steps: Steps) -> ResultSeries {
+fn absent(expr: &Expr, results: &[ResultSeries], steps: EvalSteps) -> ResultSeries {
     let mut labels = Labels::new();
     if let Expr::Selector { matchers, .. } | Expr::Range { matchers, .. } = expr {
         for matcher in matchers.iter().filter(|it| it.name != NAME) {

@@ -20,9 +20,9 @@ const LABEL_BYTES_MAX: usize = 16 << 10;
 const MATCH_COST_MAX: usize = 32 << 20;
 
 /// A callback that gets the labels of each new series. It fails if the query has used up its memory or time.
-pub trait ChargeFn: FnMut(&Labels) -> Result<(), Error> {}
+pub trait SeriesAccountingFn: FnMut(&Labels) -> Result<(), Error> {}
 
-impl<T: FnMut(&Labels) -> Result<(), Error>> ChargeFn for T {}
+impl<T: FnMut(&Labels) -> Result<(), Error>> SeriesAccountingFn for T {}
 
 #[derive(Debug, Clone, Copy)]
 pub enum Function {
@@ -162,7 +162,7 @@ pub fn values_at(vector: &[ResultSeries], step: usize) -> impl Iterator<Item = f
 pub fn label_replace(
     vector: &mut [ResultSeries],
     args: &[&str],
-    charge: impl ChargeFn,
+    charge: impl SeriesAccountingFn,
 ) -> Result<(), Error> {
     let [target, replacement, source, regex] = args[..] else { return Ok(()) };
     let regex_bytes = regex.len();
@@ -188,7 +188,7 @@ pub fn label_replace(
 pub fn label_join(
     vector: &mut [ResultSeries],
     args: &[&str],
-    charge: impl ChargeFn,
+    charge: impl SeriesAccountingFn,
 ) -> Result<(), Error> {
     let [target, separator, sources @ ..] = args else { return Ok(()) };
     relabel(vector, target, charge, |labels| {
@@ -201,7 +201,7 @@ pub fn label_join(
 fn relabel(
     vector: &mut [ResultSeries],
     target: &str,
-    mut charge: impl ChargeFn,
+    mut charge: impl SeriesAccountingFn,
     value: impl Fn(&Labels) -> Result<Option<String>, Error>,
 ) -> Result<(), Error> {
     check_label_name(target)?;

@@ -31,8 +31,8 @@ mod statistics;
 
 use ast::{Expr, ValueType};
 pub use data::{
-    Error, Labels, NAME, Querier, QueryResult, ResultSeries, Sample, SelectHints, SelectRequest,
-    Series, Steps,
+    Error, EvalSteps, Labels, NAME, Querier, QueryResult, RequiredSamples, ResultSeries, Sample,
+    SelectRequest, Series,
 };
 pub use lexer::duration_ms;
 pub use matcher::Matcher;
@@ -64,7 +64,7 @@ impl Query {
     /// # Errors
     /// When the query cannot be evaluated for this data, exceeds a limit, or the querier fails.
     pub fn instant_query(&self, ms: i64, querier: &mut dyn Querier) -> Result<QueryResult, Error> {
-        evaluator::evaluate(&self.0, Steps::new(ms, ms, 1)?, querier)
+        evaluator::evaluate(&self.0, EvalSteps::new(ms, ms, 1)?, querier)
     }
 
     /// Evaluates a range query. The series are sorted by their labels.
@@ -73,7 +73,7 @@ impl Query {
     /// Fails in the same cases as [`Self::instant_query`], and when the result is a range vector or a string.
     pub fn range_query(
         &self,
-        steps: Steps,
+        steps: EvalSteps,
         querier: &mut dyn Querier,
     ) -> Result<Vec<ResultSeries>, Error> {
         let kind = self.0.kind();

@@ -3,7 +3,7 @@
 //!
 //! A window includes both of its ends, as in Prometheus 2.
 
-use crate::data::{Sample, SelectHints};
+use crate::data::{RequiredSamples, Sample};
 use crate::statistics;
 
 /// The lookback delta: the maximum age of a sample that an instant selector returns. Same default as Prometheus.
@@ -128,13 +128,15 @@ impl RangeFunction {
         })
     }
 
-    pub fn hints(self) -> SelectHints {
+    pub fn hints(self) -> RequiredSamples {
         match self {
-            Self::Delta { .. } | Self::Derivative | Self::PredictLinear => SelectHints::Downsampled,
-            Self::InstantDelta { is_counter: true } | Self::Last | Self::Present => {
-                SelectHints::Downsampled
+            Self::Delta { .. } | Self::Derivative | Self::PredictLinear => {
+                RequiredSamples::Downsampled
             }
-            _ => SelectHints::All,
+            Self::InstantDelta { is_counter: true } | Self::Last | Self::Present => {
+                RequiredSamples::Downsampled
+            }
+            _ => RequiredSamples::All,
         }
     }
 

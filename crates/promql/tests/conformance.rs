@@ -1,7 +1,8 @@
 //! Compares the evaluator with recorded results of Prometheus, and tests its limits.
 
 use aklight_promql::{
-    Error, Labels, Querier, Query, QueryResult, ResultSeries, Sample, SelectRequest, Series, Steps,
+    Error, EvalSteps, Labels, Querier, Query, QueryResult, ResultSeries, Sample, SelectRequest,
+    Series,
 };
 
 const SCRIPT: &str = include_str!("expected_results.txt");
@@ -78,12 +79,12 @@ fn results_match_prometheus() {
 
 #[test]
 fn each_step_of_a_range_query_equals_the_instant_query() {
-    let steps = Steps::new(FIRST_MS - 20_000, NOW_MS + 400_000, 20_000).expect("valid");
+    let steps = EvalSteps::new(FIRST_MS - 20_000, NOW_MS + 400_000, 20_000).expect("valid");
     for query in SCRIPT.lines().filter_map(|line| Query::parse(line.strip_prefix("query ")?).ok()) {
         let Ok(results) = query.range_query(steps, &mut querier()) else { continue };
         for (step, ms) in steps.times().enumerate() {
             let single_step = query
-                .range_query(Steps::new(ms, ms, 1).expect("valid"), &mut querier())
+                .range_query(EvalSteps::new(ms, ms, 1).expect("valid"), &mut querier())
                 .expect("a result");
             let describe = |results: &[ResultSeries], step: usize| {
                 let present = results.iter().filter_map(|it| Some((&it.labels, it.values[step]?)));
@@ -102,7 +103,7 @@ fn rate_looks_further_back_in_downsampled_data() {
     };
     let samples = vec![sample(1000, 100.0), sample(400, 1300.0)];
     let source = &mut MemoryQuerier(vec![Series { labels: labels("__name__=a"), samples }]);
-    let steps = Steps::new(NOW_MS - 1_000_000, NOW_MS + 2_000_000, 1_000_000).expect("valid");
+    let steps = EvalSteps::new(NOW_MS - 1_000_000, NOW_MS + 2_000_000, 1_000_000).expect("valid");
     let mut values = |query| {
         Query::parse(query)
             .and_then(|it| it.range_query(steps, source))

@@ -4,7 +4,7 @@
 pub mod api;
 pub mod jobs;
 pub mod wire;
-pub mod worker;
+pub mod worker_report;
 
 /// The default HTTP port is the client port plus this number. For example, client port 7000 gives 7070, and
 /// 7001 gives 7071. So brokers on one host use different HTTP ports.

@@ -1,4 +1,4 @@
-//! Tests three rules of the protocol with random values. Decoding an encoded value returns the
+//! Tests three properties of the protocol with proptest. Decoding an encoded value returns the
 //! original value. Every line that can be decoded has one canonical form. No input makes a decoder
 //! panic.
 
@@ -75,7 +75,7 @@ fn field() -> impl Strategy<Value = Vec<u8>> {
 /// A random field that is sent without escaping, and therefore contains no pipe, newline or
 /// carriage return.
 fn token() -> impl Strategy<Value = Vec<u8>> {
-    vec(any::<u8>().prop_filter("no end", |b| !b"|\n\r".contains(b)), 0..20)
+    vec(any::<u8>().prop_filter("no delimiter", |b| !b"|\n\r".contains(b)), 0..20)
 }
 
 /// Random headers, and random flags for whether the key or the payload is null. The names and
@@ -89,7 +89,7 @@ fn attributes() -> impl Strategy<Value = RecordAttributesBuf> {
     })
 }
 
-fn parts(variants: usize) -> impl Strategy<Value = ProtocolValues> {
+fn values(variants: usize) -> impl Strategy<Value = ProtocolValues> {
     let names = (topic(), pattern(), level());
     let bytes = (field(), field(), token(), "[^\n\r]{0,30}");
     let numbers = (number(), number(), any::<u32>(), any::<bool>());
@@ -120,11 +120,11 @@ fn parts(variants: usize) -> impl Strategy<Value = ProtocolValues> {
 }
 
 /// Returns the key and the payload. If one of them is null, it has no bytes.
-fn content(parts: &ProtocolValues) -> (&[u8], &[u8]) {
-    let attributes = parts.attributes.get();
+fn content(values: &ProtocolValues) -> (&[u8], &[u8]) {
+    let attributes = values.attributes.get();
     let len_of = |bytes: &'_ Vec<u8>, is_null| if is_null { 0 } else { bytes.len() };
-    let key = &parts.key[..len_of(&parts.key, attributes.has_null_key())];
-    (key, &parts.payload[..len_of(&parts.payload, attributes.has_null_payload())])
+    let key = &values.key[..len_of(&values.key, attributes.has_null_key())];
+    (key, &values.payload[..len_of(&values.payload, attributes.has_null_payload())])
 }
 
 /// Returns a valid receipt for `count` messages.
@@ -132,26 +132,26 @@ fn receipt(id: u64, count: u32, attempt: u32) -> Receipt {
     Receipt { id: id / 2, count: count.max(1), attempt: attempt.max(1) }
 }
 
-fn command(parts: &ProtocolValues) -> Command<'_> {
-    let (queue, small) = ("jobs.1", parts.partition);
-    let main_receipt = receipt(parts.a, parts.b as u32, small);
-    let (topic, pattern, id) = (&*parts.topic, &*parts.pattern, &*parts.id);
-    let (offset, partition) = (Offset(parts.a), PartitionId(parts.partition));
-    let (key, payload, token) = ((&*parts.key).into(), (&*parts.payload).into(), &*parts.token);
-    match parts.variant {
+fn command(values: &ProtocolValues) -> Command<'_> {
+    let (queue, any_u32) = ("jobs.1", values.partition);
+    let main_receipt = receipt(values.a, values.b as u32, any_u32);
+    let (topic, pattern, id) = (&*values.topic, &*values.pattern, &*values.id);
+    let (offset, partition) = (Offset(values.a), PartitionId(values.partition));
+    let (key, payload, token) = ((&*values.key).into(), (&*values.payload).into(), &*values.token);
+    match values.variant {
         0 => Command::Auth { token },
         1 => {
-            let mode = if parts.flag { ProducerMode::Cumulative } else { ProducerMode::PerRecord };
+            let mode = if values.flag { ProducerMode::Cumulative } else { ProducerMode::PerRecord };
             Command::RegisterProducer { id, mode }
         }
-        2 => Command::RegisterConsumer { id, persistent: parts.flag },
+        2 => Command::RegisterConsumer { id, persistent: values.flag },
         3 => Command::Produce { topic, key, payload },
-        4 => Command::ProduceOnce { sequence: parts.a.max(1), topic, key, payload },
+        4 => Command::ProduceOnce { sequence: values.a.max(1), topic, key, payload },
         5 => Command::Subscribe { pattern },
         6 => Command::Unsubscribe { pattern },
         7 => {
-            let partition = parts.flag.then_some(partition);
-            Command::Fetch { pattern, offset, partition, max: parts.b, wait_ms: parts.a }
+            let partition = values.flag.then_some(partition);
+            Command::Fetch { pattern, offset, partition, max: values.b, wait_ms: values.a }
         }
         8 => Command::Ack { topic, offset, partition },
         9 => Command::Last { pattern },
@@ -162,49 +162,49 @@ fn command(parts: &ProtocolValues) -> Command<'_> {
         14 => Command::ForgetConsumer { id },
         15 => Command::Headers,
         16 => {
-            let sequence = parts.flag.then_some(parts.a.max(1));
-            let (key, payload) = content(parts);
+            let sequence = values.flag.then_some(values.a.max(1));
+            let (key, payload) = content(values);
             let options =
-                Box::new(ProduceOptions { sequence, attributes: parts.attributes.clone() });
+                Box::new(ProduceOptions { sequence, attributes: values.attributes.clone() });
             Command::ProduceWith { options, topic, key: key.into(), payload: payload.into() }
         }
         17 => {
-            let visibility_timeout_ms = parts.flag.then_some(small % VISIBILITY_TIMEOUT_MS_MAX);
-            let (max, wait_ms) = (1 + small % RECEIVE_MAX, small % WAIT_MS_MAX);
+            let visibility_timeout_ms = values.flag.then_some(any_u32 % VISIBILITY_TIMEOUT_MS_MAX);
+            let (max, wait_ms) = (1 + any_u32 % RECEIVE_MAX, any_u32 % WAIT_MS_MAX);
             Command::Receive { queue, max, wait_ms, visibility_timeout_ms }
         }
         18 => {
-            let others = parts.positions.iter().map(|(attempt, id)| receipt(*id, 1, *attempt));
+            let others = values.positions.iter().map(|(attempt, id)| receipt(*id, 1, *attempt));
             Command::Done { queue, receipts: others.chain([main_receipt]).collect() }
         }
         19 => Command::Return {
             queue,
             receipt: main_receipt,
-            delay_ms: small % DELAY_MS_MAX,
+            delay_ms: any_u32 % DELAY_MS_MAX,
             reason: key,
         },
         20 => Command::Hold {
             queue,
             receipt: main_receipt,
-            visibility_timeout_ms: small % VISIBILITY_TIMEOUT_MS_MAX,
+            visibility_timeout_ms: any_u32 % VISIBILITY_TIMEOUT_MS_MAX,
         },
-        21 => Command::Since { ms: parts.a },
+        21 => Command::Since { ms: values.a },
         _ => Command::Quit,
     }
 }
 
-fn reply(parts: &ProtocolValues) -> Reply<'_> {
-    let topic = &*parts.topic;
-    let (offset, partition) = (Offset(parts.a), PartitionId(parts.partition));
+fn reply(values: &ProtocolValues) -> Reply<'_> {
+    let topic = &*values.topic;
+    let (offset, partition) = (Offset(values.a), PartitionId(values.partition));
     let positions: Vec<_> =
-        parts.positions.iter().map(|(p, o)| (PartitionId(*p), Offset(*o))).collect();
-    match parts.variant {
+        values.positions.iter().map(|(p, o)| (PartitionId(*p), Offset(*o))).collect();
+    match values.variant {
         0 => Reply::Ok,
         1 => Reply::OkPositions(positions),
         2 => Reply::Ack { topic, offset, partition },
-        3 => Reply::Acks(parts.a),
+        3 => Reply::Acks(values.a),
         4 => {
-            let (key, payload) = content(parts);
+            let (key, payload) = content(values);
             let (key, payload) = (key.into(), payload.into());
             Reply::Message {
                 topic,
@@ -212,34 +212,34 @@ fn reply(parts: &ProtocolValues) -> Reply<'_> {
                 partition,
                 key,
                 payload,
-                attributes: parts.attributes.clone(),
+                attributes: values.attributes.clone(),
             }
         }
-        5 => Reply::End { count: parts.a, next: parts.flag.then_some(positions) },
-        6 => Reply::Topic { name: topic, records: parts.a },
-        7 => Reply::Broker { id: BrokerId(parts.a), address: &parts.id, state: "alive" },
+        5 => Reply::End { count: values.a, next: values.flag.then_some(positions) },
+        6 => Reply::Topic { name: topic, records: values.a },
+        7 => Reply::Broker { id: BrokerId(values.a), address: &values.id, state: "alive" },
         8 => {
-            let leader = parts.flag.then_some(BrokerId(parts.b));
-            Reply::Partition { id: partition, leader, start: offset, end: Offset(parts.b) }
+            let leader = values.flag.then_some(BrokerId(values.b));
+            Reply::Partition { id: partition, leader, start: offset, end: Offset(values.b) }
         }
-        9 => Reply::Pong(&parts.token),
+        9 => Reply::Pong(&values.token),
         10 => Reply::Bye,
-        11 => Reply::Time(parts.a),
+        11 => Reply::Time(values.a),
         12 => {
-            let (group, payload) = content(parts);
+            let (group, payload) = content(values);
             let (group, payload) = (group.into(), payload.into());
-            let receipt = receipt(parts.a, 1, parts.partition);
+            let receipt = receipt(values.a, 1, values.partition);
             Reply::Task {
                 queue: "jobs.1",
                 receipt,
                 group,
                 payload,
-                attributes: parts.attributes.clone(),
+                attributes: values.attributes.clone(),
             }
         }
         _ => {
-            let code = ErrorCode::ALL[parts.partition as usize % ErrorCode::ALL.len()];
-            Reply::Err(WireError::new(code, &parts.text))
+            let code = ErrorCode::ALL[values.partition as usize % ErrorCode::ALL.len()];
+            Reply::Err(WireError::new(code, &values.text))
         }
     }
 }
@@ -263,9 +263,9 @@ fn mutated_line() -> impl Strategy<Value = Vec<u8>> {
     let byte = prop_oneof![any::<u8>(), prop::sample::select(b"|\\/+#*0,:1".to_vec())];
     let mutations = vec((any::<prop::sample::Index>(), byte), 0..4);
     prop_oneof![
-        3 => (parts(COMMANDS), mutations.clone())
+        3 => (values(COMMANDS), mutations.clone())
             .prop_map(move |(p, mutations)| mutate(encoded(|out| command(&p).encode(out)), mutations)),
-        3 => (parts(REPLIES), mutations)
+        3 => (values(REPLIES), mutations)
             .prop_map(move |(p, mutations)| mutate(encoded(|out| reply(&p).encode(out)), mutations)),
         1 => vec(any::<u8>(), 0..80),
     ]
@@ -277,8 +277,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn a_command_round_trips(parts in parts(COMMANDS)) {
-        let command = command(&parts);
+    fn a_command_round_trips(values in values(COMMANDS)) {
+        let command = command(&values);
         let line = encoded(|out| command.encode(out));
         let (end, body) = line.split_last().expect("a newline");
         prop_assert_eq!(*end, b'\n');
@@ -287,8 +287,8 @@ proptest! {
     }
 
     #[test]
-    fn a_reply_round_trips(parts in parts(REPLIES)) {
-        let reply = reply(&parts);
+    fn a_reply_round_trips(values in values(REPLIES)) {
+        let reply = reply(&values);
         let line = encoded(|out| reply.encode(out));
         let (end, body) = line.split_last().expect("a newline");
         prop_assert_eq!(*end, b'\n');

@@ -24,7 +24,7 @@ pub struct StoreConfig {
     pub partitions: Option<u32>,
     /// How logs are written.
     pub log: LogOptions,
-    /// Whether closed segments are compressed. Segments that are already compressed can be read in any case.
+    /// Whether sealed segments are compressed. Segments that are already compressed can be read in any case.
     pub compression_enabled: bool,
     /// The limits on the age and the total size of each partition's records. Records beyond these limits are
     /// deleted.

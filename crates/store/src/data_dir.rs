@@ -149,12 +149,12 @@ pub struct BrokerIdentity {
 pub(crate) struct DataDir {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    state: Mutex<IdentityState>,
+    state: Mutex<IdentityFileState>,
     _lock: Box<dyn DiskLock>,
 }
 
 /// The content of `broker.json`.
-struct IdentityState {
+struct IdentityFileState {
     identity: BrokerIdentity,
     /// Whether the incarnation has been written to disk.
     is_persisted: bool,
@@ -209,7 +209,7 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (new, true),
             Err(error) => return Err(failed("broker.json cannot be read")(error)),
         };
-        let state = Mutex::new(IdentityState { identity, is_persisted: !is_new });
+        let state = Mutex::new(IdentityFileState { identity, is_persisted: !is_new });
         Ok(Self { disk, dir: dir.to_owned(), state, _lock: lock })
     }
 
@@ -285,7 +285,7 @@ impl DataDir {
             what: "broker.json cannot be written",
             cause,
         })?;
-        *state = IdentityState { identity, is_persisted: true };
+        *state = IdentityFileState { identity, is_persisted: true };
         Ok(())
     }
 

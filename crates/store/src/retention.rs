@@ -67,7 +67,7 @@ pub struct RetentionTask {
     pub disk_bytes: Option<u64>,
     /// The number of bytes of the disk that records never use.
     pub reserve_bytes: u64,
-    /// Whether closed segments are compressed.
+    /// Whether sealed segments are compressed.
     pub compression_enabled: bool,
     pub events: Arc<EventLog>,
     pub stats: Stats,

@@ -28,9 +28,9 @@ pub struct Stats {
     /// The time at which the last scrub pass ended, in seconds since the Unix epoch. It is 0 until the first pass has
     /// ended.
     pub scrub_finished: Gauge,
-    /// Bytes of closed segments read by the scrubber.
+    /// Bytes of sealed segments read by the scrubber.
     pub scrub_read: Counter,
-    /// Closed segments that were found corrupt.
+    /// Sealed segments that were found corrupt.
     pub scrub_corrupt: Counter,
 }
 
@@ -56,12 +56,12 @@ impl Stats {
         );
         counter(
             "scrub_read_bytes",
-            "Bytes of closed segments read by the scrubber",
+            "Bytes of sealed segments read by the scrubber",
             &self.scrub_read,
         );
         counter(
             "scrub_corrupt_segments",
-            "Closed segments that the scrubber found corrupt",
+            "Sealed segments that the scrubber found corrupt",
             &self.scrub_corrupt,
         );
         counter(

@@ -95,7 +95,7 @@ pub struct App {
     pub loaded: bool,
     pub page: Page,
     /// Whether the help is shown over the page.
-    pub help: bool,
+    pub shows_help: bool,
     pub sort: SortOrder,
     pub filter: RowFilter,
     /// Whether the user is typing the filter.
@@ -284,11 +284,11 @@ impl App {
             }
             KeyCode::Char('q') => return Some(KeyEffect::Exit(EXIT_SUCCESS)),
             // Any other key only closes the help.
-            _ if self.help => {
-                self.help = false;
+            _ if self.shows_help => {
+                self.shows_help = false;
                 return None;
             }
-            KeyCode::Char('?' | 'h') => self.help = true,
+            KeyCode::Char('?' | 'h') => self.shows_help = true,
             KeyCode::Char(digit @ '1'..='6') => {
                 return self.switch_page(PAGES[digit as usize - '1' as usize].0);
             }

@@ -11,7 +11,7 @@ use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_consumer::removed_hosts::RemovedHosts;
 use aklight_protocol::api::{BrokerView, ClusterView};
 use aklight_protocol::jobs::{SERVER, STATUS};
-use aklight_protocol::worker::{REPORT_TTL_MS, REPORTS_PATTERN};
+use aklight_protocol::worker_report::{REPORT_TTL_MS, REPORTS_PATTERN};
 
 use super::alert::AlertAction;
 use super::metrics::{MetricList, MetricsQuery};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use aklight_client::{ClusterInfo, Message};
 use aklight_common::queue::QueueView;
 use aklight_protocol::api::ClusterView;
-use aklight_protocol::jobs::{JobStatus, Lease};
-use aklight_protocol::worker::{WorkerReport, parse_topic};
+use aklight_protocol::jobs::{JobStatus, JobsServerLease};
+use aklight_protocol::worker_report::{WorkerReport, parse_topic};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -59,7 +59,7 @@ impl QueuesSnapshot {
 #[derive(Debug)]
 pub enum ServerState {
     /// A server holds this lease.
-    Present(Lease),
+    Present(JobsServerLease),
     /// No server runs.
     Absent,
     /// The user may not read the lease.
@@ -86,8 +86,9 @@ impl JobsSnapshot {
             Some((name.to_owned(), serde_json::from_slice(&message.payload).ok()?))
         };
         let server = leases.map_or(ServerState::Hidden, |leases| {
-            let lease =
-                leases.last().and_then(|it| serde_json::from_slice::<Lease>(&it.payload).ok());
+            let lease = leases
+                .last()
+                .and_then(|it| serde_json::from_slice::<JobsServerLease>(&it.payload).ok());
             lease
                 .filter(|lease| lease.is_live(now_ms))
                 .map_or(ServerState::Absent, ServerState::Present)

@@ -9,7 +9,7 @@ use tracing::debug;
 
 use super::cgroup::{CgroupHierarchies, ContainerFiles};
 use super::details::{ContainerDetails, EXIT_CODE_SIGKILL, EXIT_CODE_UNKNOWN};
-use super::events::{ContainerEvent, EventAction, EventKind, RecentUsage};
+use super::events::{ContainerEvent, EngineEventKind, RecentUsage, ReportedEvent};
 use super::reading::{ContainerReading, ContainerSampler};
 use super::stop_reason::StopRequests;
 use super::topics::ContainerTopics;
@@ -155,7 +155,7 @@ impl Container {
         }
         // Until the container starts again, keep some of its old details (`before`), such as whether a stop was
         // requested (`stop_requested`).
-        let is_started = cause.is_some_and(|cause| cause.action == EventAction::Start)
+        let is_started = cause.is_some_and(|cause| cause.action == EngineEventKind::Start)
             || (self.details.is_running() && !before.is_running());
         if !is_started && before.started_ms == self.details.started_ms {
             let details = &mut self.details;
@@ -183,58 +183,58 @@ impl Container {
             event.ts_ms <= reconciled_at.wall_ms && since_us < DUPLICATE_EVENT_WINDOW_US
         });
         if is_reported {
-            if let EventAction::Die(code) = event.action {
+            if let EngineEventKind::Die(code) = event.action {
                 self.apply_late_exit(code, event.ts_ms);
             }
             return;
         }
         let health;
         let kind = match &event.action {
-            EventAction::Start => self.start_event_kind(),
-            EventAction::Stop => {
+            EngineEventKind::Start => self.start_event_kind(),
+            EngineEventKind::Stop => {
                 // A `stop` event shows that a stop was requested. This may be the first sign of the request, in two
                 // cases: the container had already failed and was waiting for a restart, or it exited very long after
                 // the stop signal.
                 if !self.details.is_running() {
                     self.details.stop_requested = Some(true);
                 }
-                EventKind::Stop
+                ReportedEvent::Stop
             }
-            EventAction::Die(code) => return self.report_exit(*code, event.ts_ms, out),
-            EventAction::Oom => {
+            EngineEventKind::Die(code) => return self.report_exit(*code, event.ts_ms, out),
+            EngineEventKind::Oom => {
                 self.oom_detected = true;
-                EventKind::Oom
+                ReportedEvent::Oom
             }
-            EventAction::Restart => {
+            EngineEventKind::Restart => {
                 // For an automatic restart, Podman sends a `restart` event and then a `start` event. The restart is
                 // marked as reported here, so that the `start` event is not reported as another restart.
                 self.restarts_reported = self.details.restarts;
-                EventKind::Restart
+                ReportedEvent::Restart
             }
-            EventAction::Destroy => EventKind::Destroy,
-            EventAction::Health(status) => {
+            EngineEventKind::Destroy => ReportedEvent::Destroy,
+            EngineEventKind::Health(status) => {
                 health = status.clone().unwrap_or_else(|| self.details.health.clone());
-                EventKind::Health(&health)
+                ReportedEvent::Health(&health)
             }
-            EventAction::Kill(_) | EventAction::Change => return,
+            EngineEventKind::Kill(_) | EngineEventKind::Change => return,
         };
         self.write_event(kind, event.ts_ms, &self.details, out);
     }
 
     fn write_event(
         &self,
-        kind: EventKind<'_>,
+        kind: ReportedEvent<'_>,
         ts_ms: u64,
         details: &ContainerDetails,
         out: &mut PipeBuffer,
     ) {
-        out.push_retained(&self.topics.events(), &kind.record(ts_ms, details, &self.recent));
+        out.push_retained(&self.topics.events(), &kind.to_sample(ts_ms, details, &self.recent));
     }
 
     /// Reports the exit of the container: writes the event and a state sample for it.
     fn report_exit(&mut self, code: Option<i64>, ts_ms: u64, out: &mut PipeBuffer) {
         let exited = self.exit_details(code, ts_ms);
-        self.write_event(EventKind::Die, ts_ms, &exited, out);
+        self.write_event(ReportedEvent::Die, ts_ms, &exited, out);
         // Write an extra state sample, so that the exit is visible even if the container restarts at once. Its
         // timestamp must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time
         // of the exit (`ts_ms`) may be too early for that, because the container engine reports exits with a delay.
@@ -260,7 +260,7 @@ impl Container {
                 self.report_exit(None, now.wall_ms, out);
             }
             (_, true) if before.started_ms != self.details.started_ms => {
-                let start = ContainerEvent { action: EventAction::Start, ts_ms: now.wall_ms };
+                let start = ContainerEvent { action: EngineEventKind::Start, ts_ms: now.wall_ms };
                 self.report_event(&start, now, out);
             }
             _ => return,
@@ -281,12 +281,12 @@ impl Container {
             None => details.as_exited(EXIT_CODE_UNKNOWN, false, Some(false)),
         };
         let finished_ms = details.finished_ms.unwrap_or(now.wall_ms);
-        self.write_event(EventKind::Die, finished_ms, &exited, out);
+        self.write_event(ReportedEvent::Die, finished_ms, &exited, out);
         // The sample has the current time, because readers mistake an old timestamp for clock skew.
         self.state_ms = now.wall_ms.max(self.state_ms + 1);
         out.push_retained(&self.topics.metric(Metric::State), &exited.state_sample(self.state_ms));
         if let Some(started_ms) = details.started_ms.filter(|_| details.is_running()) {
-            self.write_event(EventKind::Restart, started_ms, details, out);
+            self.write_event(ReportedEvent::Restart, started_ms, details, out);
             self.restarts_reported = details.restarts;
             (self.stop_requests, self.oom_detected) = (StopRequests::default(), false);
         }
@@ -304,11 +304,11 @@ impl Container {
         }
     }
 
-    fn start_event_kind(&mut self) -> EventKind<'static> {
+    fn start_event_kind(&mut self) -> ReportedEvent<'static> {
         let by_engine = self.details.restarts > self.restarts_reported;
         self.restarts_reported = self.details.restarts;
         self.oom_detected = false;
-        if by_engine { EventKind::Restart } else { EventKind::Start }
+        if by_engine { ReportedEvent::Restart } else { ReportedEvent::Start }
     }
 
     /// Detects an OOM kill that the container engine does not report. This happens when Podman restarts the killed
@@ -316,7 +316,7 @@ impl Container {
     /// is assumed if the container was close to its memory limit and the kernel has killed a process on this host since
     /// the last measurement.
     pub(super) fn infer_oom_kill(&mut self, event: &ContainerEvent, root: &FsRoot) {
-        let is_exit = matches!(event.action, EventAction::Die(_));
+        let is_exit = matches!(event.action, EngineEventKind::Die(_));
         if is_exit && self.recent.memory().is_some_and(|percent| percent >= NEAR_LIMIT_PERCENT) {
             let kills = host_oom_kills(root).zip(self.host_oom_kills);
             self.oom_detected |= kills.is_some_and(|(now, before)| now > before);

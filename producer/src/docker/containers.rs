@@ -26,7 +26,7 @@ use super::DockerConfig;
 use super::cgroup::CgroupHierarchies;
 use super::container::{Container, MetricSource, TickContext, host_oom_kills};
 use super::details::{ContainerDetails, presence};
-use super::events::{ContainerEvent, EventAction};
+use super::events::{ContainerEvent, EngineEventKind};
 use super::filter::ContainerFilter;
 use super::networks::resolve_networks;
 use super::reading::ContainerReading;
@@ -143,7 +143,7 @@ impl ContainerRegistry {
                 let removed = self.containers.keys().filter(|id| !ids.contains(*id));
                 for id in removed.cloned().collect::<Vec<_>>() {
                     let destroyed =
-                        ContainerEvent { action: EventAction::Destroy, ts_ms: now.wall_ms };
+                        ContainerEvent { action: EngineEventKind::Destroy, ts_ms: now.wall_ms };
                     self.on_event(&id, &destroyed, now, out);
                 }
                 for (id, saved) in self.state_file.take_missing(&ids) {
@@ -315,14 +315,14 @@ impl ContainerRegistry {
     ) {
         let Some(container) = self.containers.get_mut(id) else { return };
         container.infer_oom_kill(event, self.hierarchies.root());
-        if let EventAction::Die(code) = event.action {
+        if let EngineEventKind::Die(code) = event.action {
             let details = &mut container.details;
             let code = code.unwrap_or(details.exit_code);
             *details = details.as_exited(code, false, details.stop_requested);
             container.source = MetricSource::Stopped;
         }
         container.report_event(event, now, out);
-        if event.action == EventAction::Destroy {
+        if event.action == EngineEventKind::Destroy {
             container.report_info(now, false, out);
             self.containers.remove(id);
         }

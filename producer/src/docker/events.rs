@@ -37,7 +37,7 @@ pub(crate) const EVENT_ACTIONS: [&str; 15] = [
 
 /// The kind of a container's event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EventAction {
+pub enum EngineEventKind {
     /// The container was started.
     Start,
     /// The given signal was sent to the container; `None` if the container engine does not name the signal.
@@ -54,7 +54,7 @@ pub enum EventAction {
     Destroy,
     /// The container's health status changed to the given value; `None` if the container engine does not give it.
     Health(Option<String>),
-    /// The container's description changed. No event record is written for this.
+    /// Any other action, such as create, rename, update or pause. No event record is written for this.
     Change,
 }
 
@@ -62,7 +62,7 @@ pub enum EventAction {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerEvent {
     /// The kind of the event.
-    pub action: EventAction,
+    pub action: EngineEventKind,
     /// Unix time in milliseconds.
     pub ts_ms: u64,
 }
@@ -73,20 +73,20 @@ impl ContainerEvent {
         let attribute = |name| event.actor.as_ref()?.attributes.as_ref()?.get(name);
         let number = |name| attribute(name)?.parse().ok();
         let action = match event.action.as_deref().unwrap_or_default() {
-            "start" => EventAction::Start,
-            "kill" => EventAction::Kill(number("signal")),
-            "stop" => EventAction::Stop,
-            "die" | "died" => EventAction::Die(number("exitCode")),
-            "oom" => EventAction::Oom,
-            "restart" => EventAction::Restart,
-            "destroy" | "remove" => EventAction::Destroy,
+            "start" => EngineEventKind::Start,
+            "kill" => EngineEventKind::Kill(number("signal")),
+            "stop" => EngineEventKind::Stop,
+            "die" | "died" => EngineEventKind::Die(number("exitCode")),
+            "oom" => EngineEventKind::Oom,
+            "restart" => EngineEventKind::Restart,
+            "destroy" | "remove" => EngineEventKind::Destroy,
             action => match action.split_once("health_status") {
                 // Docker writes `health_status: unhealthy`. Podman has the status in a separate attribute.
                 Some((_, status)) if !status.is_empty() => {
-                    EventAction::Health(Some(status.trim_start_matches([':', ' ']).to_owned()))
+                    EngineEventKind::Health(Some(status.trim_start_matches([':', ' ']).to_owned()))
                 }
-                Some(_) => EventAction::Health(attribute("health_status").cloned()),
-                None => EventAction::Change,
+                Some(_) => EngineEventKind::Health(attribute("health_status").cloned()),
+                None => EngineEventKind::Change,
             },
         };
         Self { action, ts_ms: event_nanos(event) / 1_000_000 }
@@ -106,7 +106,7 @@ pub(crate) fn container_id(event: &EventMessage) -> &str {
 
 /// The kinds of event that the producer reports on a container's `events` topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EventKind<'a> {
+pub(crate) enum ReportedEvent<'a> {
     Start,
     Stop,
     /// The container exited. The event record shows the container's state right after it exited.
@@ -121,7 +121,7 @@ pub(crate) enum EventKind<'a> {
     Health(&'a str),
 }
 
-impl EventKind<'_> {
+impl ReportedEvent<'_> {
     fn name(self) -> &'static str {
         match self {
             Self::Start => "start",
@@ -134,7 +134,7 @@ impl EventKind<'_> {
         }
     }
 
-    pub(crate) fn record(
+    pub(crate) fn to_sample(
         self,
         ts_ms: u64,
         container: &ContainerDetails,
@@ -179,9 +179,9 @@ pub(crate) struct RecentUsage {
 #[derive(Debug, Clone, Copy)]
 struct UsageSample {
     ts_ms: u64,
-    cpu: f64,
-    memory: f64,
-    bytes: f64,
+    cpu_percent: f64,
+    memory_percent: f64,
+    memory_bytes: f64,
 }
 
 impl RecentUsage {
@@ -190,14 +190,14 @@ impl RecentUsage {
         if self.samples.len() == RECENT_SAMPLES_MAX {
             self.samples.pop_front();
         }
-        let bytes = memory.field("bytes").unwrap_or(0.0);
-        let (cpu, memory) = (cpu.value(), memory.value());
-        self.samples.push_back(UsageSample { ts_ms, cpu, memory, bytes });
+        let memory_bytes = memory.field("bytes").unwrap_or(0.0);
+        let (cpu_percent, memory_percent) = (cpu.value(), memory.value());
+        self.samples.push_back(UsageSample { ts_ms, cpu_percent, memory_percent, memory_bytes });
     }
 
     /// Returns the last measured memory use, in percent of the limit.
     pub(crate) fn memory(&self) -> Option<f64> {
-        self.samples.back().map(|sample| sample.memory)
+        self.samples.back().map(|sample| sample.memory_percent)
     }
 
     fn add_to(&self, event: Sample, ts_ms: u64) -> Sample {
@@ -206,9 +206,9 @@ impl RecentUsage {
             FieldValue::List(recent().map(|it| field(it).into()).collect())
         };
         event
-            .with("last_cpu", list(|sample| sample.cpu))
-            .with("last_memory", list(|sample| sample.memory))
-            .with("last_memory_bytes", list(|sample| sample.bytes))
+            .with("last_cpu", list(|sample| sample.cpu_percent))
+            .with("last_memory", list(|sample| sample.memory_percent))
+            .with("last_memory_bytes", list(|sample| sample.memory_bytes))
             .with_some("last_ts", recent().next_back().map(|sample| sample.ts_ms))
     }
 }
@@ -229,22 +229,22 @@ mod tests {
             "timeNano": 5_000_000_123_u64,
             "Actor": {"ID": "ab", "Attributes": {"exitCode": "137", "name": "web"}},
         }));
-        assert_eq!(die, ContainerEvent { action: EventAction::Die(Some(137)), ts_ms: 5000 });
+        assert_eq!(die, ContainerEvent { action: EngineEventKind::Die(Some(137)), ts_ms: 5000 });
         let action = |status: &str| event(serde_json::json!({"Action": status, "time": 7})).action;
-        assert_eq!(action("died"), EventAction::Die(None));
-        assert_eq!(action("remove"), EventAction::Destroy);
-        assert_eq!(action("kill"), EventAction::Kill(None));
+        assert_eq!(action("died"), EngineEventKind::Die(None));
+        assert_eq!(action("remove"), EngineEventKind::Destroy);
+        assert_eq!(action("kill"), EngineEventKind::Kill(None));
         let kill = serde_json::json!({"Action": "kill", "Actor": {"Attributes": {"signal": "1"}}});
-        assert_eq!(event(kill).action, EventAction::Kill(Some(1)));
+        assert_eq!(event(kill).action, EngineEventKind::Kill(Some(1)));
         assert_eq!(
             action("health_status: unhealthy"),
-            EventAction::Health(Some("unhealthy".to_owned()))
+            EngineEventKind::Health(Some("unhealthy".to_owned()))
         );
-        assert_eq!(action("health_status"), EventAction::Health(None));
+        assert_eq!(action("health_status"), EngineEventKind::Health(None));
         let podman = serde_json::json!({"Action": "health_status", "time": 7,
             "Actor": {"Attributes": {"health_status": "healthy"}}});
-        assert_eq!(event(podman).action, EventAction::Health(Some("healthy".to_owned())));
-        assert_eq!(action("rename"), EventAction::Change);
+        assert_eq!(event(podman).action, EngineEventKind::Health(Some("healthy".to_owned())));
+        assert_eq!(action("rename"), EngineEventKind::Change);
         assert_eq!(event(serde_json::json!({"Action": "oom", "time": 7})).ts_ms, 7000);
     }
 
@@ -261,7 +261,7 @@ mod tests {
             recent.push(second * 1000, &cpu, &memory);
         }
         let die = |ts_ms| -> serde_json::Value {
-            let record = EventKind::Die.record(ts_ms, &killed(), &recent);
+            let record = ReportedEvent::Die.to_sample(ts_ms, &killed(), &recent);
             serde_json::from_str(&record.to_json()).expect("JSON")
         };
         let full = die(99_500);
@@ -286,7 +286,7 @@ mod tests {
             let memory = Sample::new(0, 99.99, "percent").with("bytes", 1_u64 << 42);
             recent.push(second, &cpu, &memory);
         }
-        let record = EventKind::Die.record(1, &killed(), &recent).to_json();
+        let record = ReportedEvent::Die.to_sample(1, &killed(), &recent).to_json();
         assert!(record.len() < 3000, "{}", record.len());
     }
 }

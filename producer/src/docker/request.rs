@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::client::{DockerClient, EngineError};
 use super::details::{ContainerDetails, EXIT_CODE_SIGKILL};
-use super::events::{ContainerEvent, EventAction, container_id};
+use super::events::{ContainerEvent, EngineEventKind, container_id};
 use super::stop_reason::StopRequests;
 
 /// The timeout for each event while the container engine replays past events. If no event arrives in this time, the
@@ -87,7 +87,7 @@ async fn inspect(
     // A container's events show whether a stop was requested. If this call was caused by the container's `die`
     // event (`exit`), the earlier events have already been received. Otherwise they may have to be fetched from the
     // container engine.
-    let exit = cause.filter(|cause| matches!(cause.action, EventAction::Die(_)));
+    let exit = cause.filter(|cause| matches!(cause.action, EngineEventKind::Die(_)));
     if let Some(details) = &mut details {
         if !with_logs {
             details.health_output.clear();
@@ -95,7 +95,7 @@ async fn inspect(
         match exit {
             // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
             // event, because `details` may already describe the restarted container.
-            Some(exit) if with_logs && exit.action != EventAction::Die(Some(0)) => {
+            Some(exit) if with_logs && exit.action != EngineEventKind::Die(Some(0)) => {
                 // The container's start time is ignored if it is later than the time at which the container exited.
                 // That happens if the container has been started again.
                 let started_ms = details.started_ms.filter(|started| *started <= exit.ts_ms);
@@ -132,15 +132,15 @@ async fn inspect(
 
 /// Returns the code of the last exit among a container's events, and whether it was an OOM kill.
 fn last_exit(past: &[ContainerEvent]) -> Option<(i64, bool)> {
-    let mut runs = past.rsplit(|it| it.action == EventAction::Start);
+    let mut runs = past.rsplit(|it| it.action == EngineEventKind::Start);
     runs.find_map(|run| {
         let code = run.iter().find_map(|it| match it.action {
-            EventAction::Die(code) => code,
+            EngineEventKind::Die(code) => code,
             _ => None,
         })?;
         Some((
             code,
-            code == EXIT_CODE_SIGKILL && run.iter().any(|it| it.action == EventAction::Oom),
+            code == EXIT_CODE_SIGKILL && run.iter().any(|it| it.action == EngineEventKind::Oom),
         ))
     })
 }

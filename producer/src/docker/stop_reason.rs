@@ -18,7 +18,7 @@
 //! This module does no I/O. Requests are forgotten when the container is started again.
 
 use super::details::SIGNAL_EXIT_BASE;
-use super::events::{ContainerEvent, EventAction};
+use super::events::{ContainerEvent, EngineEventKind};
 
 const SIGINT: i64 = 2;
 const SIGKILL: i64 = 9;
@@ -55,21 +55,21 @@ impl StopRequests {
     pub fn observe(&mut self, event: &ContainerEvent, stop_signal: i64) {
         let ts_ms = event.ts_ms;
         match event.action {
-            EventAction::Start => *self = Self { started_ms: Some(ts_ms), ..Self::default() },
-            EventAction::Stop | EventAction::Kill(Some(SIGKILL)) => self.stopped = true,
-            EventAction::Restart => {
+            EngineEventKind::Start => *self = Self { started_ms: Some(ts_ms), ..Self::default() },
+            EngineEventKind::Stop | EngineEventKind::Kill(Some(SIGKILL)) => self.stopped = true,
+            EngineEventKind::Restart => {
                 let since_start = self.started_ms.map(|started_ms| ts_ms.abs_diff(started_ms));
                 self.stopped |= since_start.is_none_or(|ms| ms > RESTART_AFTER_START_MS_MAX);
             }
-            EventAction::Kill(Some(signal))
+            EngineEventKind::Kill(Some(signal))
                 if ![SIGINT, SIGTERM, stop_signal].contains(&signal) =>
             {
                 self.signal = Some((signal, ts_ms));
             }
-            EventAction::Kill(_) => self.stop_signal_ms = Some(ts_ms),
+            EngineEventKind::Kill(_) => self.stop_signal_ms = Some(ts_ms),
             // The container engine reports stop requests before the `die` event. So once `die` has arrived, no stop
             // request has been missed.
-            EventAction::Die(_) => self.missed = false,
+            EngineEventKind::Die(_) => self.missed = false,
             _ => {}
         }
     }
@@ -100,13 +100,13 @@ impl StopRequests {
         for event in history {
             requests.observe(event, stop_signal);
             match event.action {
-                EventAction::Start => requested = None,
-                EventAction::Die(code) => {
+                EngineEventKind::Start => requested = None,
+                EngineEventKind::Die(code) => {
                     requested = requests.was_requested(code.unwrap_or_default(), event.ts_ms);
                 }
                 // A `stop` event may arrive after the `die` event. It then shows that the container was stopped on
                 // request.
-                EventAction::Stop => requested = requested.map(|_| true),
+                EngineEventKind::Stop => requested = requested.map(|_| true),
                 _ => {}
             }
         }
@@ -118,22 +118,22 @@ impl StopRequests {
 mod tests {
     use super::*;
 
-    const START: EventAction = EventAction::Start;
-    const STOP: EventAction = EventAction::Stop;
-    const RESTART: EventAction = EventAction::Restart;
+    const START: EngineEventKind = EngineEventKind::Start;
+    const STOP: EngineEventKind = EngineEventKind::Stop;
+    const RESTART: EngineEventKind = EngineEventKind::Restart;
 
-    const fn kill(signal: i64) -> EventAction {
-        EventAction::Kill(Some(signal))
+    const fn kill(signal: i64) -> EngineEventKind {
+        EngineEventKind::Kill(Some(signal))
     }
 
-    const fn die(code: i64) -> EventAction {
-        EventAction::Die(Some(code))
+    const fn die(code: i64) -> EngineEventKind {
+        EngineEventKind::Die(Some(code))
     }
 
     /// Returns whether these events show that the container's last exit was requested. Each event is paired with its
     /// time, in seconds since the first event.
-    fn is_exit_requested(stop_signal: i64, events: &[(u64, EventAction)]) -> Option<bool> {
-        let to_event = |(seconds, action): &(u64, EventAction)| ContainerEvent {
+    fn is_exit_requested(stop_signal: i64, events: &[(u64, EngineEventKind)]) -> Option<bool> {
+        let to_event = |(seconds, action): &(u64, EngineEventKind)| ContainerEvent {
             action: action.clone(),
             ts_ms: seconds * 1000,
         };
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_requested_exit_is_recognized_from_the_events_of_every_engine() {
-        let cases: &[(&str, &[(u64, EventAction)])] = &[
+        let cases: &[(&str, &[(u64, EngineEventKind)])] = &[
             (
                 "docker stop",
                 &[(0, START), (5, kill(15)), (15, kill(9)), (15, die(137)), (15, STOP)],
@@ -153,7 +153,7 @@ mod tests {
             ("docker kill", &[(0, START), (5, kill(9)), (5, die(137))]),
             ("kill -s TERM", &[(0, START), (5, kill(15)), (6, die(2))]),
             ("kill -s HUP that ends", &[(0, START), (5, kill(1)), (5, die(129))]),
-            ("podman kill", &[(0, START), (5, EventAction::Kill(None)), (5, die(137))]),
+            ("podman kill", &[(0, START), (5, EngineEventKind::Kill(None)), (5, die(137))]),
             ("podman restart", &[(0, START), (5, RESTART), (15, die(137))]),
             ("podman stop", &[(0, START), (15, die(137)), (15, STOP)]),
         ];
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn an_unrequested_exit_is_a_failure_despite_earlier_requests() {
-        let cases: &[(&str, &[(u64, EventAction)])] = &[
+        let cases: &[(&str, &[(u64, EngineEventKind)])] = &[
             ("a crash", &[(0, START), (5, die(1))]),
             ("killed externally", &[(0, START), (5, die(137))]),
             ("after a new configuration", &[(0, START), (5, kill(1)), (6, die(1))]),

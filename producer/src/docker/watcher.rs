@@ -46,7 +46,7 @@ use super::DockerConfig;
 use super::client::{DockerClient, EngineAddress, EngineError, EventStream};
 use super::containers::{CONTAINERS_MAX, DockerUpdate};
 use super::details::{RUNNING, state_name};
-use super::events::{ContainerEvent, EventAction, container_id, event_nanos};
+use super::events::{ContainerEvent, EngineEventKind, container_id, event_nanos};
 use super::filter::ContainerFilter;
 use super::request::{
     ContainerData, DockerRequest, DockerResponse, PAST_EVENTS_MAX, REPLAY_IDLE_TIMEOUT,
@@ -274,9 +274,9 @@ impl<'a> EngineWatcher<'a> {
         }
         match event.action {
             // The container no longer exists, so its details cannot be requested.
-            EventAction::Destroy => self.forward_event(id, event).await,
+            EngineEventKind::Destroy => self.forward_event(id, event).await,
             // A signal alone does not change the container, so its details are not requested.
-            EventAction::Kill(_) => {
+            EngineEventKind::Kill(_) => {
                 self.send_update(DockerUpdate::Event(id.to_owned(), event)).await
             }
             _ => return self.send_request(client, id, DockerRequest::Inspect(Some(event))).await,

@@ -61,7 +61,7 @@ impl Cgroup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessCgroups {
     pub layout: CgroupLayout,
-    pub container: bool,
+    pub is_container: bool,
     /// The group that counts the used CPU time.
     pub cpuacct: Option<Cgroup>,
     pub cpu: Option<Cgroup>,
@@ -84,12 +84,12 @@ impl ProcessCgroups {
         let resolver = CgroupResolver { root, mounts: &mounts, proc_cgroup: &proc_cgroup };
         let memory = resolver.find("memory");
         let cpuacct = resolver.find("cpuacct");
-        let container =
-            [&memory, &cpuacct].into_iter().flatten().any(|resolved| resolved.container);
+        let is_container =
+            [&memory, &cpuacct].into_iter().flatten().any(|resolved| resolved.is_container);
         let group = |resolved: Option<ResolvedCgroup>| resolved.map(|resolved| resolved.group);
         Self {
             layout: layout(&mounts),
-            container,
+            is_container,
             cpu: group(resolver.find("cpu")),
             blkio: group(resolver.find("blkio")),
             memory: group(memory),
@@ -156,7 +156,7 @@ pub fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str
 
 struct ResolvedCgroup {
     group: Cgroup,
-    container: bool,
+    is_container: bool,
 }
 
 struct CgroupResolver<'a> {
@@ -173,9 +173,9 @@ impl CgroupResolver<'_> {
         let path =
             cgroup_path(self.proc_cgroup, if mount.v1 { controller } else { "" }).unwrap_or("/");
         let dir = self.dir(mount, path);
-        let container = self.is_container(mount, path);
+        let is_container = self.is_container(mount, path);
         let group = if mount.v1 { Cgroup::V1(dir) } else { Cgroup::V2(dir) };
-        Some(ResolvedCgroup { group, container })
+        Some(ResolvedCgroup { group, is_container })
     }
 
     fn dir(&self, mount: &CgroupMount<'_>, path: &str) -> PathBuf {
@@ -237,7 +237,7 @@ mod tests {
             ("/sys/fs/cgroup/cgroup.events", "populated 1\n"),
         ]);
         let groups = ProcessCgroups::find(&tree.root());
-        assert!(groups.container);
+        assert!(groups.is_container);
         assert_eq!(groups.layout, CgroupLayout::V2);
         for group in [groups.cpu, groups.cpuacct, groups.memory, groups.blkio] {
             assert_eq!(group, v2("/sys/fs/cgroup"));
@@ -257,7 +257,7 @@ mod tests {
             ("/sys/fs/cgroup/user.slice/user-1000.slice/session-2.scope/cgroup.events", ""),
         ]);
         let groups = ProcessCgroups::find(&tree.root());
-        assert!(!groups.container);
+        assert!(!groups.is_container);
         assert_eq!(groups.memory, v2("/sys/fs/cgroup/user.slice/user-1000.slice/session-2.scope"));
     }
 
@@ -269,7 +269,7 @@ mod tests {
             ("/sys/fs/cgroup/system.slice/docker-1a2b.scope/memory.max", "max\n"),
         ]);
         let groups = ProcessCgroups::find(&tree.root());
-        assert!(groups.container);
+        assert!(groups.is_container);
         assert_eq!(groups.memory, v2("/sys/fs/cgroup/system.slice/docker-1a2b.scope"));
     }
 
@@ -291,7 +291,7 @@ mod tests {
             ("/sys/fs/cgroup/blkio/blkio.throttle.io_service_bytes", ""),
         ]);
         let groups = ProcessCgroups::find(&tree.root());
-        assert!(groups.container);
+        assert!(groups.is_container);
         assert_eq!(groups.layout, CgroupLayout::V1);
         assert_eq!(groups.memory, v1("/sys/fs/cgroup/memory"));
         assert_eq!(groups.cpu, v1("/sys/fs/cgroup/cpu,cpuacct"));
@@ -310,9 +310,9 @@ mod tests {
             ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1\n"),
         ];
         let tree = FakeFs::new(&files);
-        assert!(ProcessCgroups::find(&tree.root()).container);
+        assert!(ProcessCgroups::find(&tree.root()).is_container);
         tree.put("/sys/fs/cgroup/memory/release_agent", "");
-        assert!(!ProcessCgroups::find(&tree.root()).container);
+        assert!(!ProcessCgroups::find(&tree.root()).is_container);
     }
 
     #[test]
@@ -330,7 +330,7 @@ mod tests {
         ]);
         let groups = ProcessCgroups::find(&tree.root());
         assert_eq!(groups.layout, CgroupLayout::Hybrid);
-        assert!(!groups.container);
+        assert!(!groups.is_container);
         assert_eq!(groups.memory, v1("/sys/fs/cgroup/memory/user.slice"));
     }
 
@@ -339,7 +339,7 @@ mod tests {
         let tree = FakeFs::new(&[]);
         let groups = ProcessCgroups::find(&tree.root());
         assert_eq!(groups.layout, CgroupLayout::Absent);
-        assert!(!groups.container);
+        assert!(!groups.is_container);
         assert_eq!(groups.memory, None);
     }
 

@@ -76,8 +76,8 @@ impl CpuReader {
     /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
     /// host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        let usage = groups.container.then(|| groups.cpuacct.clone()).flatten();
-        let quota = groups.container.then(|| groups.cpu.clone()).flatten();
+        let usage = groups.is_container.then(|| groups.cpuacct.clone()).flatten();
+        let quota = groups.is_container.then(|| groups.cpu.clone()).flatten();
         Self { root, usage, quota, counter: CpuCounter::default() }
     }
 
@@ -206,7 +206,7 @@ mod tests {
 
     fn in_group(group: Cgroup) -> ProcessCgroups {
         let cpu = Some(group);
-        ProcessCgroups { container: true, cpuacct: cpu.clone(), cpu, ..NO_CGROUPS }
+        ProcessCgroups { is_container: true, cpuacct: cpu.clone(), cpu, ..NO_CGROUPS }
     }
 
     #[test]

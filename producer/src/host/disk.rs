@@ -39,7 +39,7 @@ pub type DeviceBytes = HashMap<String, [u64; 2]>;
 pub struct DiskReader {
     root: FsRoot,
     group: Option<Cgroup>,
-    container: bool,
+    is_container: bool,
     counters: DeviceCounters<2>,
     /// Measures how full the main file system is (the one at `/`, or at `/var`). `None` if the settings exclude that
     /// file system or it was not found.
@@ -55,8 +55,8 @@ impl DiskReader {
         Self {
             disks: is_selected.then_some(disks),
             root,
-            group: groups.container.then(|| groups.blkio.clone()).flatten(),
-            container: groups.container,
+            group: groups.is_container.then(|| groups.blkio.clone()).flatten(),
+            is_container: groups.is_container,
             counters: DeviceCounters::default(),
         }
     }
@@ -66,7 +66,7 @@ impl DiskReader {
     /// # Errors
     /// When a file cannot be read.
     pub fn read(&mut self, now: ClockReading) -> Result<Option<Sample>, ReadError> {
-        let devices = match (&self.group, self.container) {
+        let devices = match (&self.group, self.is_container) {
             (Some(group), _) => group_bytes(&self.root, group)?,
             (None, true) => None,
             (None, false) => Some(host_bytes(&self.root)?),
@@ -200,10 +200,10 @@ mod tests {
     use super::super::fixture::{FakeFs, NO_CGROUPS, at};
     use super::*;
 
-    fn reader(root: FsRoot, container: bool, blkio: Option<Cgroup>) -> DiskReader {
+    fn reader(root: FsRoot, is_container: bool, blkio: Option<Cgroup>) -> DiskReader {
         let filter = super::super::file_systems::MountFilter::default();
         let disks = DiskConfig { producer: "p".to_owned(), host: FsRoot::system(), filter };
-        DiskReader::new(root, &ProcessCgroups { container, blkio, ..NO_CGROUPS }, disks)
+        DiskReader::new(root, &ProcessCgroups { is_container, blkio, ..NO_CGROUPS }, disks)
     }
 
     /// `rates` and `totals` each hold the bytes read and the bytes written.

@@ -109,7 +109,7 @@ impl MemoryReader {
     /// Creates a reader. It measures the container if the cgroups in `groups` belong to a container. Otherwise it
     /// measures the host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        Self { root, group: groups.container.then(|| groups.memory.clone()).flatten() }
+        Self { root, group: groups.is_container.then(|| groups.memory.clone()).flatten() }
     }
 
     /// Returns a sample of the current memory use.
@@ -145,7 +145,7 @@ mod tests {
         "MemTotal:  1048576 kB\nMemFree: 1 kB\nMemAvailable:  786432 kB\nAnonPages:  131072 kB\n";
 
     fn groups(memory: Option<Cgroup>) -> ProcessCgroups {
-        ProcessCgroups { container: memory.is_some(), memory, ..NO_CGROUPS }
+        ProcessCgroups { is_container: memory.is_some(), memory, ..NO_CGROUPS }
     }
 
     /// `mib` holds the used memory, the limit and the resident size.

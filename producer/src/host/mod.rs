@@ -158,7 +158,7 @@ pub(crate) mod fixture {
 
     pub(crate) const NO_CGROUPS: ProcessCgroups = ProcessCgroups {
         layout: CgroupLayout::Absent,
-        container: false,
+        is_container: false,
         cpu: None,
         cpuacct: None,
         memory: None,

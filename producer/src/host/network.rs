@@ -54,7 +54,7 @@ impl NetworkReader {
         Self {
             root,
             dev,
-            is_host: !groups.container,
+            is_host: !groups.is_container,
             has_device: HashMap::new(),
             counters: DeviceCounters::default(),
         }

@@ -123,9 +123,9 @@ def screenshot_views(context, url, directory, container_view, has_history=False)
     """
     host_view = f"#/h/{container_view.split('/')[2]}"
     views = {
-        "page": "",
+        "overview": "",
         "container": container_view,
-        "machine": host_view,
+        "host": host_view,
         "alerts": "#/alerts",
         "cluster": "#/cluster",
     }

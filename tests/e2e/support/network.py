@@ -14,7 +14,7 @@ _reservations = []
 
 
 def free_port():
-    """Reserves a port of 127.0.0.1 until this process exits. crates/app/src/ports.rs explains the method."""
+    """Reserves a port of 127.0.0.1 until this process exits. crates/app/src/port_reservation.rs explains the method."""
     reservation = socket.socket()
     reservation.bind(("127.0.0.1", 0))
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
-use aklight_app::ports;
+use aklight_app::port_reservation;
 use nix::sys::signal::Signal;
 
 use crate::process::{RunningProcess, program};
@@ -100,7 +100,7 @@ pub fn broker_command(data_dir: &Path, flags: &[&str]) -> Command {
 /// HTTP port (client port + 70) and peer port (client port + 90).
 pub fn free_ports(brokers: u16) -> u16 {
     let offsets: Vec<u16> = (0..brokers).flat_map(|n| [n, n + 70, n + 90]).skip(1).collect();
-    ports::reserve_with_offsets(&offsets).expect("free ports")
+    port_reservation::reserve_with_offsets(&offsets).expect("free ports")
 }
 
 /// Reserves the ports of one broker, and returns its client port.

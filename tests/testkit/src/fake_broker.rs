@@ -222,7 +222,7 @@ impl FakeBroker {
 
     /// Returns a fake broker that is stopped.
     pub fn unreachable() -> Self {
-        let address = aklight_app::ports::reserve(0).expect("a port");
+        let address = aklight_app::port_reservation::reserve(0).expect("a port");
         Self { address, shared: Arc::default(), accept_thread: Mutex::default() }
     }
 

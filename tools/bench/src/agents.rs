@@ -23,7 +23,7 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use crate::connection::Connection;
-use crate::port::ReservedPort;
+use crate::port_reservation::ReservedPort;
 use crate::programs::find_in_path;
 use crate::server::{ServerGroup, spawn};
 use crate::systems::aklight::{Aklight, clear_aklight_env};

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use memchr::memmem;
 
-use crate::load::record_number;
+use crate::record_generator::record_number;
 
 /// Returns the header of a response in lower case, including the final empty line, or `None` if it is incomplete.
 fn parse_head(bytes: &[u8]) -> Result<Option<String>> {

@@ -12,22 +12,22 @@
 mod agents;
 mod clock;
 mod connection;
-mod disk;
 mod http;
 mod instruction_counts;
-mod load;
 mod order_checker;
 mod plan;
-mod port;
+mod port_reservation;
 mod programs;
 mod queue_consumer;
 mod receiver;
+mod record_generator;
 mod report;
 mod rows;
 mod sender;
 mod server;
 mod sizes;
 mod stats;
+mod sync_latency;
 mod systems;
 mod tail_latency;
 #[cfg(test)]
@@ -45,14 +45,14 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::agents::MonitoringAgent;
 use crate::instruction_counts::WorkloadCost;
-use crate::load::Load;
 use crate::plan::{SystemSet, run_row};
 use crate::receiver::RecordReceiver;
+use crate::record_generator::RecordGenerator;
 use crate::rows::{QUEUE_ROWS, ROWS, ReportRow};
 use crate::sender::{RecordSender, send_pipelined};
 use crate::sizes::WorkloadSizes;
 use crate::systems::aklight::{AckMode, AklightFetcher, AklightPublisher, AklightSubscriber};
-use crate::systems::{Durability, LoadShard, ReadCodec, SystemDriver};
+use crate::systems::{ConsumeCodec, Durability, LoadShard, SystemDriver};
 use crate::tail_latency::TailConfig;
 use crate::workloads::pubsub::PubSubClients;
 use crate::workloads::to_f64;
@@ -249,7 +249,7 @@ fn run_tail(args: &TailArgs) -> Result<()> {
         payload_bytes: WorkloadSizes::QUICK.payload_bytes,
         window: WorkloadSizes::QUICK.window,
     };
-    let sync = disk::measure()?;
+    let sync = sync_latency::measure()?;
     let tail = tail_latency::run(&program, config)?;
     report::write_tail(&args.out, &tail, sync)?;
     eprintln!("{}", args.out.join("tail.md").display());
@@ -257,7 +257,7 @@ fn run_tail(args: &TailArgs) -> Result<()> {
 }
 
 fn run_load(args: &LoadArgs) -> Result<()> {
-    let load = Arc::new(Load::new(args.topics, args.size)?);
+    let load = Arc::new(RecordGenerator::new(args.topics, args.size)?);
     let acks = if args.cumulative { AckMode::Cumulative } else { AckMode::PerRecord };
     let senders = (0..args.connections).map(|first| {
         let shard = LoadShard { first, step: args.connections };
@@ -265,7 +265,7 @@ fn run_load(args: &LoadArgs) -> Result<()> {
         RecordSender::connect(args.broker, Box::new(publisher))
     });
     let mut senders = senders.collect::<Result<Vec<_>>>()?;
-    let reader = |codec: Box<dyn ReadCodec>| RecordReceiver::connect(args.broker, codec);
+    let reader = |codec: Box<dyn ConsumeCodec>| RecordReceiver::connect(args.broker, codec);
     if args.follow {
         let subscriber = reader(Box::<AklightSubscriber>::default())?;
         let sender = senders.pop().context("there is one connection")?;
@@ -318,7 +318,7 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Res
         let keys: Vec<_> = rows.iter().map(|row| row.key).collect();
         bail!("there is no row {unknown}; the rows are {}", keys.join(", "));
     }
-    let sync = disk::measure()?;
+    let sync = sync_latency::measure()?;
     let mut outcomes = Vec::new();
     let is_selected = |row: &&ReportRow| match args.only.as_slice() {
         [] => sizes.is_full || !row.is_full_only,

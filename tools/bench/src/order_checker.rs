@@ -11,7 +11,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 use crate::systems::{ReceivedRecord, SystemDriver};
 
 /// The maximum number of partitions of a server.
@@ -31,7 +31,7 @@ impl OrderChecker {
     pub fn check(
         &mut self,
         driver: &dyn SystemDriver,
-        load: &Load,
+        load: &RecordGenerator,
         number: u64,
         record: ReceivedRecord<'_>,
     ) -> Result<()> {
@@ -61,7 +61,7 @@ mod tests {
     use crate::systems::aklight::Aklight;
 
     fn check(records: &[(u64, &str)]) -> Result<()> {
-        let (driver, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
+        let (driver, load) = (Aklight::new(Path::new("aklight")), RecordGenerator::new(4, 16)?);
         let mut checker = OrderChecker::default();
         records.iter().try_for_each(|(number, header)| {
             let record = ReceivedRecord { payload: b"", header: header.as_bytes() };

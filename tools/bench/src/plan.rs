@@ -13,7 +13,7 @@ use anyhow::Result;
 
 use crate::agents::MonitoringAgent;
 use crate::clock::{now_ns, seconds_since};
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 use crate::rows::{ReportRow, Workload};
 use crate::sizes::WorkloadSizes;
 use crate::systems::SystemDriver;
@@ -113,7 +113,7 @@ fn measured_systems<'a>(
     systems: &SystemSet<'a>,
     sizes: &'a WorkloadSizes,
 ) -> Result<Vec<MeasuredSystem<'a>>> {
-    let load = Arc::new(Load::new(sizes.topics, sizes.payload_bytes)?);
+    let load = Arc::new(RecordGenerator::new(sizes.topics, sizes.payload_bytes)?);
     let is_in_row = |name: &str| row.systems.contains(&name);
     Ok(match row.workload {
         Workload::Servers(work) => {

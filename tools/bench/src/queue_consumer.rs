@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use anyhow::{Context, Result, ensure};
 
 use crate::connection::Connection;
-use crate::load::record_number;
+use crate::record_generator::record_number;
 use crate::systems::{BATCH_SIZE, WorkerCodec};
 
 /// A connection that receives and acknowledges messages.

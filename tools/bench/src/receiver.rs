@@ -7,13 +7,13 @@ use anyhow::{Context, Result};
 use nix::poll::PollFd;
 
 use crate::connection::Connection;
-use crate::load::record_number;
-use crate::systems::{ReadCodec, ReceivedRecord};
+use crate::record_generator::record_number;
+use crate::systems::{ConsumeCodec, ReceivedRecord};
 
 /// A connection that receives records.
 pub struct RecordReceiver {
     conn: Connection,
-    codec: Box<dyn ReadCodec>,
+    codec: Box<dyn ConsumeCodec>,
     pub records: u64,
     /// A checksum that shows whether each record arrived exactly once. Each payload begins with a serial number, and
     /// this is the wrapping sum of the numbers received.
@@ -22,7 +22,7 @@ pub struct RecordReceiver {
 
 impl RecordReceiver {
     /// Connects, and waits until the server is ready to deliver, so that the connection misses no new record.
-    pub fn connect(address: SocketAddr, mut codec: Box<dyn ReadCodec>) -> Result<Self> {
+    pub fn connect(address: SocketAddr, mut codec: Box<dyn ConsumeCodec>) -> Result<Self> {
         let mut conn = Connection::connect(address)?;
         codec.authenticate(&mut conn)?;
         codec.start(&mut conn.out);

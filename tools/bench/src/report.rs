@@ -17,11 +17,11 @@ use anyhow::{Context, Result};
 use results::ResultSet;
 use serde::Serialize;
 
-use crate::disk::SyncLatency;
 use crate::instruction_counts::WorkloadCost;
 use crate::plan::{RoundResult, SystemSet};
 use crate::rows;
 use crate::sizes::WorkloadSizes;
+use crate::sync_latency::SyncLatency;
 use crate::tail_latency::TailResults;
 
 /// All results of a run, stored for later comparisons.

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::clock::{now_ns, seconds_since};
 use crate::connection::Connection;
-use crate::port::ReservedPort;
+use crate::port_reservation::ReservedPort;
 use crate::systems::{Durability, ServerAddresses, ServerConfig, SystemDriver};
 use crate::usage::{CpuTime, MemoryUsage, disk_bytes};
 

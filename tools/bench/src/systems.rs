@@ -16,7 +16,7 @@ use std::sync::Arc;
 use anyhow::Result;
 
 use crate::connection::Connection;
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 
 pub mod aklight;
 pub mod kafka;
@@ -126,7 +126,7 @@ fn parse_frames<'a, T>(
 
 /// Parses the records that a connection receives. Either the server pushes the records, or the client
 /// requests them in batches.
-pub trait ReadCodec {
+pub trait ConsumeCodec {
     /// Authenticates a new connection, if the server requires it.
     fn authenticate(&self, _conn: &mut Connection) -> Result<()> {
         Ok(())
@@ -164,7 +164,7 @@ pub trait QueueDriver: SystemDriver {
     fn create(&self, server: SocketAddr) -> Result<()>;
 
     /// Creates the encoder and parser for a connection that sends messages. The only topic of `load` is [`QUEUE_NAME`].
-    fn sender(&self, load: &Arc<Load>) -> Box<dyn PublishCodec> {
+    fn sender(&self, load: &Arc<RecordGenerator>) -> Box<dyn PublishCodec> {
         self.publisher(load, LoadShard::ALL)
     }
 
@@ -281,7 +281,7 @@ pub trait SystemDriver: Sync {
     }
 
     /// Creates the encoder and parser for a connection that sends records.
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec>;
+    fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec>;
 
     /// Parses the bytes before a record's payload, and returns the record's partition, offset and topic.
     /// Returns `None` if the server does not send this information.
@@ -291,7 +291,11 @@ pub trait SystemDriver: Sync {
 
     /// Creates the parser for a connection that reads records, or returns `None` if the server cannot deliver these
     /// records.
-    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>>;
+    fn read_codec(
+        &self,
+        load: &Arc<RecordGenerator>,
+        selection: ReadSelection,
+    ) -> Option<Box<dyn ConsumeCodec>>;
 
     /// Returns the driver for the system's work queue, if it has one.
     fn queue(&self) -> Option<&dyn QueueDriver> {

@@ -21,9 +21,9 @@ use hdrhistogram::Histogram;
 
 use crate::clock::{SECOND_NS, now_ns, seconds, seconds_since};
 use crate::connection::wait_ns;
-use crate::load::Load;
 use crate::order_checker::OrderChecker;
 use crate::receiver::RecordReceiver;
+use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, new_histogram, send_pipelined};
 use crate::server::ServerGroup;
 use crate::systems::aklight::Aklight;
@@ -85,7 +85,7 @@ pub struct TailResults {
     /// that never pauses is measured.
     pub deliveries: Histogram<u64>,
     /// The latencies, memory use and disk use of each second of the run.
-    pub seconds: Vec<SecondStats>,
+    pub seconds: Vec<PerSecondStats>,
     /// The length of the deliberate pause in which the second subscriber read nothing.
     pub pause_seconds: u64,
     /// The second subscriber's lag, in records, at the end of its pause.
@@ -105,7 +105,7 @@ pub struct TailResults {
 /// # Errors
 /// When the broker fails, sends a wrong acknowledgement, or does not deliver each record once in order.
 pub fn run(program: &Path, config: TailConfig) -> Result<TailResults> {
-    let load = Arc::new(Load::new(config.topics, config.payload_bytes)?);
+    let load = Arc::new(RecordGenerator::new(config.topics, config.payload_bytes)?);
     let pause_seconds = PAUSE_SECONDS_MAX.min(config.seconds / 5);
     let max_rate = match config.rate {
         Some(_) => None,
@@ -137,7 +137,11 @@ pub fn run(program: &Path, config: TailConfig) -> Result<TailResults> {
 
 /// Measures the broker's maximum rate, in records per second. The sender always has as many unacknowledged records
 /// as `config.window` allows.
-fn measure_max_rate(driver: &Aklight, load: &Arc<Load>, config: &TailConfig) -> Result<f64> {
+fn measure_max_rate(
+    driver: &Aklight,
+    load: &Arc<RecordGenerator>,
+    config: &TailConfig,
+) -> Result<f64> {
     let servers = ServerGroup::start(driver, config.durability, false, 1)?;
     let publisher = driver.publisher(load, LoadShard::ALL);
     let mut senders = [RecordSender::connect(servers.address(0), publisher)?];
@@ -148,7 +152,7 @@ fn measure_max_rate(driver: &Aklight, load: &Arc<Load>, config: &TailConfig) -> 
 
 struct TailRun<'a> {
     driver: &'a Aklight,
-    load: &'a Load,
+    load: &'a RecordGenerator,
     rate: u64,
     records: u64,
     first_ns: u64,
@@ -170,7 +174,7 @@ struct TailRun<'a> {
 impl<'a> TailRun<'a> {
     fn start(
         driver: &'a Aklight,
-        load: &'a Arc<Load>,
+        load: &'a Arc<RecordGenerator>,
         servers: &ServerGroup<'_>,
         rate: u64,
         seconds: u64,
@@ -356,7 +360,7 @@ const SCAN_INTERVAL_SECONDS: usize = 5;
 
 /// The figures of one second of a run.
 #[derive(Debug, Clone, Copy)]
-pub struct SecondStats {
+pub struct PerSecondStats {
     /// The 99th percentile and the maximum latency of acknowledgements, in microseconds.
     pub acks_us: (f64, f64),
     /// The 99th percentile and the maximum latency of deliveries, in microseconds.
@@ -374,7 +378,7 @@ struct StatsSampler {
     /// The latencies of the current second's deliveries.
     deliveries: Histogram<u64>,
     /// The statistics for each completed second of the run.
-    seconds: Vec<SecondStats>,
+    seconds: Vec<PerSecondStats>,
     segments: SegmentTracker,
     next_ns: u64,
     disk_bytes: u64,
@@ -408,7 +412,7 @@ impl StatsSampler {
         let us = |latencies: &Histogram<u64>| {
             (to_f64(latencies.value_at_quantile(0.99)) / 1e3, to_f64(latencies.max()) / 1e3)
         };
-        self.seconds.push(SecondStats {
+        self.seconds.push(PerSecondStats {
             acks_us: us(&self.acks),
             deliveries_us: us(&self.deliveries),
             memory_bytes: servers.memory().resident,

@@ -15,9 +15,9 @@ use std::thread::spawn;
 use anyhow::Result;
 
 use crate::agents::MonitoringAgent;
-use crate::load::Load;
 use crate::plan::{RoundResult, SystemSet, run_row};
 use crate::receiver::RecordReceiver;
+use crate::record_generator::RecordGenerator;
 use crate::rows;
 use crate::sender::{RecordSender, SendStats, send_pipelined};
 use crate::server::ServerGroup;
@@ -92,7 +92,8 @@ fn value(outcome: &RoundResult, name: &str) -> f64 {
 #[test]
 fn sent_records_are_acknowledged_and_read_back() {
     for kind in [AklightMode::PerRecord, AklightMode::Cumulative] {
-        let (driver, load) = (aklight(kind), Arc::new(Load::new(8, 100).expect("a load")));
+        let (driver, load) =
+            (aklight(kind), Arc::new(RecordGenerator::new(8, 100).expect("a load")));
         let servers = ServerGroup::start(&driver, Durability::Synced, false, 1).expect("a broker");
         let publisher = driver.publisher(&load, LoadShard::ALL);
         let sender = RecordSender::connect(servers.address(0), publisher).expect("connected");
@@ -223,7 +224,7 @@ fn fake_server(offset: fn(u64) -> u64) -> SocketAddr {
 }
 
 fn send_to(server: SocketAddr) -> Result<SendStats> {
-    let load = Arc::new(Load::new(8, 100)?);
+    let load = Arc::new(RecordGenerator::new(8, 100)?);
     let publisher = Aklight::new(Path::new("none")).publisher(&load, LoadShard::ALL);
     send_pipelined(&mut [RecordSender::connect(server, publisher)?], 1_000, 64, f64::INFINITY)
 }

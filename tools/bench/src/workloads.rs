@@ -24,8 +24,8 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use crate::load::Load;
 use crate::receiver::RecordReceiver;
+use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, SendStats};
 use crate::server::ServerGroup;
 use crate::sizes::WorkloadSizes;
@@ -121,7 +121,7 @@ pub struct WorkloadContext<'a> {
     /// Whether the system's servers are configured for low latency and not for high throughput.
     pub low_latency: bool,
     pub sizes: &'a WorkloadSizes,
-    pub load: Arc<Load>,
+    pub load: Arc<RecordGenerator>,
     /// The running servers, if they are kept from one round to the next.
     pub servers: Option<ServerGroup<'a>>,
     /// The number of records that the running servers store.

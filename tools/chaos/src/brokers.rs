@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use aklight_app::ports;
+use aklight_app::port_reservation;
 use aklight_common::BrokerId;
 use aklight_protocol::HTTP_PORT_OFFSET;
 use anyhow::Context;
@@ -37,7 +37,8 @@ pub struct TestBroker {
 /// # Errors
 /// When there are not enough free ports, or a directory cannot be created.
 pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
-    let peer_addresses: io::Result<Vec<_>> = (0..count).map(|_| ports::reserve(0)).collect();
+    let peer_addresses: io::Result<Vec<_>> =
+        (0..count).map(|_| port_reservation::reserve(0)).collect();
     let peer_addresses = peer_addresses.context("no port is free")?;
     let peers: Vec<String> =
         (1..).zip(&peer_addresses).map(|(id, peer)| format!("{id}@{peer}")).collect();
@@ -47,7 +48,8 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
         fs::create_dir_all(&broker_dir)
             .with_context(|| format!("{} cannot be created", broker_dir.display()))?;
         let data = broker_dir.join("data");
-        let port = ports::reserve_with_offsets(&[HTTP_PORT_OFFSET]).context("no port is free")?;
+        let port = port_reservation::reserve_with_offsets(&[HTTP_PORT_OFFSET])
+            .context("no port is free")?;
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let (line, http) = (local(port), local(port + HTTP_PORT_OFFSET));
         let mut args = vec![

@@ -21,7 +21,7 @@ use tokio::time::{interval, sleep};
 
 use super::connection::LineConnection;
 use super::context::{ChaosContext, RunStage};
-use super::recorder::TopicSet;
+use super::recorder::TopicSubset;
 
 /// How long a consumer keeps a connection while producers send records.
 const SESSION_MS: std::ops::Range<u64> = 2_000..20_000;
@@ -46,7 +46,7 @@ pub type ConsumedOffsets = BTreeMap<PartitionId, Offset>;
 pub struct ConsumerTask {
     context: ChaosContext,
     number: u32,
-    topics: TopicSet,
+    topics: TopicSubset,
     /// How long the consumer collects records before it acknowledges them.
     ack_interval_ms: std::ops::Range<u64>,
     rng: SmallRng,
@@ -70,7 +70,7 @@ impl ConsumerTask {
     pub fn new(
         context: ChaosContext,
         number: u32,
-        topics: TopicSet,
+        topics: TopicSubset,
         ack_interval_ms: std::ops::Range<u64>,
     ) -> (Self, watch::Receiver<ConsumedOffsets>) {
         let rng = SmallRng::seed_from_u64(context.seed ^ u64::from(number) << 40);

@@ -24,7 +24,7 @@ use super::connection::{LineConnection, parse_ack};
 use super::consumers::ConsumedOffsets;
 use super::context::{ChaosContext, RunStage};
 use super::producers::encode_fields;
-use super::recorder::{CONVERGENCE_TIMEOUT_S, SendAttempt, TopicSet};
+use super::recorder::{CONVERGENCE_TIMEOUT_S, SendAttempt, TopicSubset};
 use super::report::Timeline;
 
 /// How long a broker may take to respond while no fault is active.
@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FETCH_BATCH_RECORDS: u64 = 5 * FETCH_RECORDS_DEFAULT;
 
 /// The topics that a consumer follows, and the offsets that it has reached.
-pub type ConsumerProgress = (TopicSet, watch::Receiver<ConsumedOffsets>);
+pub type ConsumerProgress = (TopicSubset, watch::Receiver<ConsumedOffsets>);
 
 /// Called after all faults have ended. Waits until the cluster has responded to all clients and all brokers report the
 /// same end offsets. Reports an error if this takes too long.
@@ -125,7 +125,7 @@ async fn write_probes_at(
 /// Waits until a consumer has received the probe records that were written to its topics at the end of the
 /// run. The consumer has then also received all earlier records.
 async fn wait_for_catch_up(
-    topics: TopicSet,
+    topics: TopicSubset,
     mut progress: watch::Receiver<ConsumedOffsets>,
     probes: &ProbeOffsets,
 ) {

@@ -57,7 +57,7 @@ use aklight_app::file_mode;
 use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::findings::Findings;
-use aklight_cli_support::jobs_program::JobsProgramArgs;
+use aklight_cli_support::jobs_executable::JobsExecutableArgs;
 use aklight_cli_support::log_check;
 use aklight_cli_support::log_check::CheckStats;
 use aklight_client::parse_brokers;
@@ -79,7 +79,7 @@ use self::disk::SmallDisk;
 use self::final_check::ConsumerProgress;
 use self::nemesis::Nemesis;
 use self::producers::ProducerTask;
-use self::recorder::{HistoryRecorder, TopicSet};
+use self::recorder::{HistoryRecorder, TopicSubset};
 use self::report::{ChaosReport, Timeline};
 
 /// How long a new cluster may take until it serves clients.
@@ -133,7 +133,7 @@ struct ChaosArgs {
     #[arg(long, conflicts_with_all = ["brokers", "against", "records_per_second"])]
     jobs: bool,
     #[command(flatten)]
-    program: JobsProgramArgs,
+    program: JobsExecutableArgs,
 }
 
 /// A list of broker addresses whose format has been checked.
@@ -396,9 +396,9 @@ impl ChaosRun {
         let mut consumers = Vec::new();
         // One consumer acknowledges records soon after it receives them, and the other two wait longer.
         let profiles = [
-            (TopicSet::All, 200..800),
-            (TopicSet::Even, 1_000..4_000),
-            (TopicSet::Odd, 500..6_000),
+            (TopicSubset::All, 200..800),
+            (TopicSubset::Even, 1_000..4_000),
+            (TopicSubset::Odd, 500..6_000),
         ];
         for (number, (topics, ack_interval_ms)) in (1..).zip(profiles) {
             let (task, progress) =

@@ -41,13 +41,13 @@ const FOREIGN_TOPIC: u16 = u16::MAX;
 
 /// The topics that a consumer follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TopicSet {
+pub enum TopicSubset {
     All,
     Even,
     Odd,
 }
 
-impl TopicSet {
+impl TopicSubset {
     /// Returns the index of each topic in this set.
     pub fn numbers(self) -> Vec<u16> {
         (0..TOPICS).filter(|topic| self.contains(*topic)).collect()
@@ -141,12 +141,12 @@ impl HistoryRecorder {
     ///
     /// # Errors
     /// Never, as long as the run's name is one level of a topic.
-    pub fn pattern(&self, topics: TopicSet) -> anyhow::Result<Pattern> {
+    pub fn pattern(&self, topics: TopicSubset) -> anyhow::Result<Pattern> {
         let run_id = &self.run_id;
         Ok(Pattern::new(&match topics {
-            TopicSet::All => format!("chaos/{run_id}/#"),
-            TopicSet::Even => format!("chaos/{run_id}/even/+"),
-            TopicSet::Odd => format!("chaos/{run_id}/odd/+"),
+            TopicSubset::All => format!("chaos/{run_id}/#"),
+            TopicSubset::Even => format!("chaos/{run_id}/even/+"),
+            TopicSubset::Odd => format!("chaos/{run_id}/odd/+"),
         })?)
     }
 
@@ -312,8 +312,8 @@ mod tests {
         assert_eq!((observed.partition, observed.offset), (PartitionId(1), Offset(4)));
         let keyless = recorder.parse_record(&message(&topic, b"", b"1")).expect("a record");
         assert_eq!(keyless.key, 0);
-        assert!(recorder.pattern(TopicSet::Odd).expect("a pattern").matches(&topic));
-        assert!(!recorder.pattern(TopicSet::Even).expect("a pattern").matches(&topic));
+        assert!(recorder.pattern(TopicSubset::Odd).expect("a pattern").matches(&topic));
+        assert!(!recorder.pattern(TopicSubset::Even).expect("a pattern").matches(&topic));
     }
 
     #[test]

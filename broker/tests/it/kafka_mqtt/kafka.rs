@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use aklight_app::ports;
+use aklight_app::port_reservation;
 use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::wire::Decoder;
 use flate2::Compression;
@@ -293,7 +293,7 @@ fn a_commit_is_stored_although_the_client_disconnects_at_once() {
 #[test]
 fn each_listener_advertises_its_own_address() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ports = [(); 2].map(|()| ports::reserve(0).expect("a port"));
+    let ports = [(); 2].map(|()| port_reservation::reserve(0).expect("a port"));
     let listen = format!("--listen-kafka={},{}", ports[0], ports[1]);
     for invalid in ["--kafka-advertise=a:1", "--kafka-advertise=a:1,0.0.0.0:2"] {
         let output = command(dir.path(), &[&listen, invalid]).output().expect("it runs");

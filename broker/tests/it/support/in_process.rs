@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use aklight_app::ports;
+use aklight_app::port_reservation;
 use aklight_broker::{Broker, BrokerArgs};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_store::Telemetry;
@@ -44,7 +44,7 @@ pub struct InProcessBroker {
 impl InProcessBroker {
     /// Starts a broker whose clock is `skew_ms` ahead.
     pub fn start(dir: &Path, skew_ms: i64) -> Self {
-        let [address, http] = [(); 2].map(|()| ports::reserve(0).expect("a port"));
+        let [address, http] = [(); 2].map(|()| port_reservation::reserve(0).expect("a port"));
         let (listen, listen_http) = (address.to_string(), http.to_string());
         let dir = dir.to_str().expect("UTF-8");
         let flags = ["--data-dir", dir, "--listen", &listen, "--listen-http", &listen_http];

@@ -19,7 +19,7 @@
 //! Limits: there are at most 256 jobs at once, and further notifications wait in the queue. Before a notification is
 //! sent, its age, the circuit breaker and the rate limit are checked. Each request has a timeout.
 
-mod job;
+mod state_machine;
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
@@ -35,7 +35,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::{SendError, TryRecvError};
 use tracing::{info, warn};
 
-use self::job::{DeliveryJob, DeliveryStage, JobOutcome, to_millis};
+use self::state_machine::{DeliveryOutcome, DeliveryStage, NotificationDelivery, to_millis};
 use super::delivery::{DeliveryError, OutgoingMessage};
 use super::notifier::Notifier;
 use super::render::build_link;
@@ -156,7 +156,7 @@ pub struct NotificationSender {
     clock: SharedClock,
     limiter: DefaultDirectRateLimiter,
     breaker: CircuitBreaker,
-    jobs: Vec<DeliveryJob>,
+    jobs: Vec<NotificationDelivery>,
     /// The [`DeliveryEvent::Changed`] events that have yet to be sent to the engine.
     changed: Vec<DeliveryEvent>,
     /// The time before which nothing is sent, because of the rate limit or because the delivery service requested a
@@ -268,8 +268,13 @@ impl NotificationSender {
         let Some(notification) = remaining else { return };
         let now_ms = self.clock.monotonic_ms();
         let supports_lookup = self.notifier.supports_lookup();
-        let mut job =
-            DeliveryJob::new(notification, maybe_sent, supports_lookup, now_ms, &self.policy);
+        let mut job = NotificationDelivery::new(
+            notification,
+            maybe_sent,
+            supports_lookup,
+            now_ms,
+            &self.policy,
+        );
         let blockers =
             self.jobs.iter().filter(|other| other.is_unaccepted() && job.overlaps(other));
         job.blocked_by = blockers.map(|other| other.notification.id).collect();
@@ -307,7 +312,10 @@ impl NotificationSender {
     }
 
     /// Returns the jobs that must be accepted by the delivery service before `job` is sent.
-    fn blockers<'a>(&'a self, job: &'a DeliveryJob) -> impl Iterator<Item = &'a DeliveryJob> {
+    fn blockers<'a>(
+        &'a self,
+        job: &'a NotificationDelivery,
+    ) -> impl Iterator<Item = &'a NotificationDelivery> {
         let unaccepted = self.jobs.iter().filter(|other| other.is_unaccepted());
         unaccepted.filter(|other| job.blocked_by.contains(&other.notification.id))
     }
@@ -353,7 +361,7 @@ impl NotificationSender {
     /// was dropped.
     async fn process(
         &mut self,
-        mut job: DeliveryJob,
+        mut job: NotificationDelivery,
         events: &mpsc::Sender<DeliveryEvent>,
     ) -> Result<(), SendError<DeliveryEvent>> {
         let now_ms = self.clock.monotonic_ms();
@@ -381,7 +389,7 @@ impl NotificationSender {
             _ => None,
         };
         match job_outcome {
-            JobOutcome::Pending => {
+            DeliveryOutcome::Pending => {
                 if let Some(sid) = sid {
                     job.notification.sid = Some(sid.clone());
                     events.send(DeliveryEvent::Accepted { id, sid }).await?;
@@ -389,16 +397,20 @@ impl NotificationSender {
                 self.jobs.push(job);
                 Ok(())
             }
-            JobOutcome::Delivered { confirmed } => {
+            DeliveryOutcome::Delivered { confirmed } => {
                 events.send(DeliveryEvent::Delivered { id, confirmed }).await
             }
-            JobOutcome::Failed { reason } => {
+            DeliveryOutcome::Failed { reason } => {
                 events.send(DeliveryEvent::Failed { id, reason }).await
             }
         }
     }
 
-    async fn request(&mut self, job: &mut DeliveryJob, permit: BreakerPermit) -> JobOutcome {
+    async fn request(
+        &mut self,
+        job: &mut NotificationDelivery,
+        permit: BreakerPermit,
+    ) -> DeliveryOutcome {
         let notification = job.notification.clone();
         let to = notification.destination.display_name();
         let reference = notification.reference(&self.consumer);
@@ -407,11 +419,11 @@ impl NotificationSender {
         let outgoing =
             OutgoingMessage { notification: &notification, consumer, reference: &reference, link };
         let has_template = self.notifier.has_template();
-        job.template |= has_template && self.outside_window.contains(&to);
+        job.uses_whatsapp_template |= has_template && self.outside_window.contains(&to);
         let (policy, now_ms) = (&self.policy, || self.clock.monotonic_ms());
         let (job_outcome, failure) = match job.stage.clone() {
             DeliveryStage::Send => {
-                let result = self.notifier.send(outgoing, job.template).await;
+                let result = self.notifier.send(outgoing, job.uses_whatsapp_template).await;
                 let failure = result.as_ref().err().cloned();
                 (job.on_send_result(result, has_template, now_ms(), policy), failure)
             }
@@ -429,7 +441,7 @@ impl NotificationSender {
                 (job.on_poll_result(result, has_template, now_ms(), policy), failure)
             }
         };
-        if job.template {
+        if job.uses_whatsapp_template {
             self.outside_window.insert(to.clone());
         }
         self.record_outcome(permit, &to, failure.as_ref(), &job_outcome);
@@ -443,12 +455,12 @@ impl NotificationSender {
         permit: BreakerPermit,
         to: &str,
         failure: Option<&DeliveryError>,
-        job_outcome: &JobOutcome,
+        job_outcome: &DeliveryOutcome,
     ) {
         let now_ms = self.clock.monotonic_ms();
-        let outage = matches!(
+        let is_outage = matches!(
             failure,
-            Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { outage: true, .. })
+            Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { is_outage: true, .. })
         );
         let is_transient = matches!(
             failure,
@@ -456,7 +468,7 @@ impl NotificationSender {
         );
         self.last_error = failure.filter(|_| is_transient).map(ToString::to_string);
         if let Some(failure) = failure {
-            let will_retry = *job_outcome == JobOutcome::Pending;
+            let will_retry = *job_outcome == DeliveryOutcome::Pending;
             let channel = self.notifier.channel().as_str();
             warn!(channel, to, reason = %failure, will_retry, "sending a notification failed");
         }
@@ -464,7 +476,7 @@ impl NotificationSender {
             self.paused_until_ms = now_ms + to_millis(*after);
         }
         let was_closed = self.breaker.state() == BreakerState::Closed;
-        let outcome = if outage { AttemptOutcome::Failure } else { AttemptOutcome::Success };
+        let outcome = if is_outage { AttemptOutcome::Failure } else { AttemptOutcome::Success };
         self.breaker.record(permit, outcome, now_ms);
         let name = self.notifier.name();
         if self.breaker.state() == BreakerState::Open {

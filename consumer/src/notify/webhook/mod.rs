@@ -54,7 +54,7 @@ pub enum WebhookError {
     SecretFile(#[from] SecretFileError),
     /// The value is not an HTTP URL. The error message does not show the value, because the value may contain a token.
     #[error(
-        "a webhook's address is not an http:// or https:// address: write AKLIGHT_WEBHOOK_URL=https://host/path"
+        "a webhook's URL is not an http:// or https:// URL: write AKLIGHT_WEBHOOK_URL=https://host/path"
     )]
     Url,
     #[error(transparent)]
@@ -70,7 +70,7 @@ impl WebhookArgs {
         policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> Result<Vec<WebhookClient>, WebhookError> {
-        let urls = read_secret("the webhook's address", &self.webhook_url, &self.webhook_url_file)?;
+        let urls = read_secret("the webhook's URL", &self.webhook_url, &self.webhook_url_file)?;
         let mut webhooks: Vec<WebhookClient> = Vec::new();
         for entry in urls.iter().flat_map(|urls| urls.expose().split_whitespace()) {
             let (service_name, url) = match entry.split_once("+http") {
@@ -147,13 +147,13 @@ impl WebhookClient {
         let reason = format!("the webhook returned {}", status.as_u16());
         Err(match status {
             StatusCode::TOO_MANY_REQUESTS => {
-                DeliveryError::Transient { reason, retry_after, outage: false }
+                DeliveryError::Transient { reason, retry_after, is_outage: false }
             }
             // A gateway in front of the webhook stopped waiting for the response, so the webhook may have accepted the
             // notification.
             StatusCode::GATEWAY_TIMEOUT => DeliveryError::Unknown { reason },
             status if status == StatusCode::REQUEST_TIMEOUT || status.is_server_error() => {
-                DeliveryError::Transient { reason, retry_after, outage: true }
+                DeliveryError::Transient { reason, retry_after, is_outage: true }
             }
             status if status.is_redirection() => DeliveryError::Permanent {
                 reason: format!(
@@ -184,7 +184,7 @@ fn classify_error(error: &reqwest::Error) -> DeliveryError {
         DeliveryError::Permanent { reason }
     } else if error.is_connect() {
         let reason = format!("the webhook cannot be reached ({})", root_cause(error));
-        DeliveryError::Transient { reason, retry_after: None, outage: true }
+        DeliveryError::Transient { reason, retry_after: None, is_outage: true }
     } else if error.is_timeout() {
         DeliveryError::Unknown { reason: "the webhook does not respond in time".to_owned() }
     } else {

@@ -3,8 +3,8 @@
 //!
 //! A template can use `title` (one line), `text` (one line for each alert), `state` (`firing` or `resolved`),
 //! `severity` (the highest of the alerts that fire, or of all alerts if none fires), `priority` (`urgent`, `high`,
-//! `default`, `low`), `consumer`, `reference`, `link` (to the web UI), `more` (the link on a line of its own, or
-//! nothing), `url` (the parameters after the `?` of the webhook's URL, by name), and `alerts`: a list, each with
+//! `default`, `low`), `consumer`, `reference` (the idempotency key), `link` (to the web UI), `more` (the link on a line
+//! of its own, or nothing), `url` (the query parameters of the webhook's URL, by name), and `alerts`: a list, each with
 //! `state`, `rule`, `topic`, `severity`, `value`, `unit`, `limit`, `text`, `since`, `ts`. A body that begins with `{`
 //! or `[` is sent as JSON, any other body as plain text. Filters:
 //!
@@ -42,8 +42,8 @@ use crate::rules::Severity;
 #[derive(Debug, Clone)]
 pub struct WebhookTemplate {
     text: String,
-    ntfy: bool,
-    /// The parameters after the `?` of the webhook's URL.
+    is_ntfy: bool,
+    /// The query parameters of the webhook's URL.
     parameters: BTreeMap<String, String>,
 }
 
@@ -59,7 +59,7 @@ pub enum TemplateError {
     #[error("the webhook's template '{}' is neither one of {} nor a file that can be read", path.display(), service_names())]
     File { path: PathBuf, source: std::io::Error },
     /// The URL lacks a parameter that the service needs.
-    #[error("the address of a {name} webhook needs {missing}=… after the '?': write {example}")]
+    #[error("the URL of a {name} webhook needs {missing}=… in its query string: write {example}")]
     Parameter { name: &'static str, missing: &'static str, example: &'static str },
     #[error("the webhook's template is invalid: {0:#}")]
     Render(#[source] minijinja::Error),
@@ -80,10 +80,10 @@ impl WebhookTemplate {
                 }
                 service.template.to_owned()
             }
-            None => crate::load::load_template(name.as_ref())
+            None => crate::user_files::load_template(name.as_ref())
                 .map_err(|source| TemplateError::File { path: name.into(), source })?,
         };
-        let template = Self { text, ntfy: name == "ntfy", parameters };
+        let template = Self { text, is_ntfy: name == "ntfy", parameters };
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
         let (notification, consumer, reference) = (&notification, "consumer1", "[consumer1-1]");
         template.render(OutgoingMessage { notification, consumer, reference, link: None })?;
@@ -114,7 +114,7 @@ impl WebhookTemplate {
         environment.add_filter("slack", |text: &str| escape_slack(text));
         environment.add_filter("discord", |text: &str| escape_discord(text));
         let text = environment.render_str(&self.text, values).map_err(TemplateError::Render)?;
-        let headers = if self.ntfy { ntfy_headers(notification, link) } else { Vec::new() };
+        let headers = if self.is_ntfy { ntfy_headers(notification, link) } else { Vec::new() };
         Ok(RenderedRequest { text, headers })
     }
 }
@@ -302,7 +302,7 @@ mod tests {
     }
 
     fn custom(text: &str) -> WebhookTemplate {
-        WebhookTemplate { text: text.to_owned(), ntfy: false, parameters: BTreeMap::new() }
+        WebhookTemplate { text: text.to_owned(), is_ntfy: false, parameters: BTreeMap::new() }
     }
 
     #[test]

@@ -184,10 +184,10 @@ impl TwilioClient {
                 DeliveryError::Unknown { reason }
             }
             status if status.is_server_error() => {
-                DeliveryError::Transient { reason, retry_after, outage: true }
+                DeliveryError::Transient { reason, retry_after, is_outage: true }
             }
             StatusCode::TOO_MANY_REQUESTS => {
-                DeliveryError::Transient { reason, retry_after, outage: false }
+                DeliveryError::Transient { reason, retry_after, is_outage: false }
             }
             _ => classify_code(code, reason, retry_after),
         })
@@ -202,7 +202,7 @@ fn classify_code(
     match code {
         Some(code::OUTSIDE_WINDOW) => DeliveryError::OutsideWindow { reason },
         Some(code::CHANNEL_LIMIT | code::TOO_MANY_REQUESTS) => {
-            DeliveryError::Transient { reason, retry_after, outage: false }
+            DeliveryError::Transient { reason, retry_after, is_outage: false }
         }
         _ => DeliveryError::Permanent { reason },
     }
@@ -233,7 +233,7 @@ fn classify_error(error: &reqwest::Error) -> DeliveryError {
         DeliveryError::Permanent { reason: reason("the request cannot be made") }
     } else if error.is_connect() {
         let reason = reason("Twilio cannot be reached");
-        DeliveryError::Transient { reason, retry_after: None, outage: true }
+        DeliveryError::Transient { reason, retry_after: None, is_outage: true }
     } else if error.is_timeout() {
         DeliveryError::Unknown { reason: "Twilio does not respond in time".to_owned() }
     } else {

@@ -69,7 +69,7 @@ pub enum TwilioSettingsError {
     #[error(transparent)]
     SecretFile(#[from] SecretFileError),
     /// The base URL is not an HTTP or HTTPS URL. It is not shown, because it may contain a password.
-    #[error("TWILIO_BASE_URL is not an http:// or https:// address")]
+    #[error("TWILIO_BASE_URL is not an http:// or https:// URL")]
     Url,
     #[error(transparent)]
     Http(#[from] HttpClientError),

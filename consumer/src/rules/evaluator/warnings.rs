@@ -33,12 +33,13 @@ pub struct RuleWarning {
     /// A sentence that names the rule and says what to do.
     pub text: String,
     /// Whether the rule is certainly wrong. Otherwise its source may be idle, or only some topics lack the field.
-    pub error: bool,
+    #[serde(rename = "error")]
+    pub is_error: bool,
 }
 
 impl RuleWarning {
-    pub(crate) fn new(text: &str, error: bool) -> Self {
-        Self { text: shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned(), error }
+    pub(crate) fn new(text: &str, is_error: bool) -> Self {
+        Self { text: shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned(), is_error }
     }
 }
 
@@ -84,7 +85,7 @@ impl RuleEvaluator {
             }
         }
         let mut warnings: Vec<_> = by_name.values().filter_map(RuleMatches::warning).collect();
-        warnings.sort_by_key(|warning| !warning.error);
+        warnings.sort_by_key(|warning| !warning.is_error);
         warnings
     }
 }
@@ -94,7 +95,7 @@ impl RuleMatches<'_> {
     fn warning(&self) -> Option<RuleWarning> {
         let Self { rule, count, skipped } = self;
         let Rule { name, pattern, condition, .. } = rule;
-        let (text, error) = if *count == 0 {
+        let (text, is_error) = if *count == 0 {
             if rule.has_built_in_pattern() {
                 return None;
             }
@@ -124,6 +125,6 @@ impl RuleMatches<'_> {
             );
             (text, skipped.len() == *count)
         };
-        Some(RuleWarning::new(&text, error))
+        Some(RuleWarning::new(&text, is_error))
     }
 }

@@ -71,18 +71,18 @@ pub fn in_unit(value: f64, unit: &str) -> String {
     }
 }
 
-/// Formats any number with three digits, as in `0.0123`, `12.3` or `12.3M`.
-pub fn short(value: f64) -> String {
-    let steps = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
-    let (step, suffix) =
-        steps.into_iter().find(|(step, _)| value.abs() >= step * 10.0).unwrap_or((1.0, ""));
+/// Formats any number with three or four significant digits, as in `0.0123`, `12.3` or `12.3M`.
+pub fn si_prefixed(value: f64) -> String {
+    let prefixes = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
+    let (factor, prefix) =
+        prefixes.into_iter().find(|(factor, _)| value.abs() >= factor * 10.0).unwrap_or((1.0, ""));
     if value != 0.0 && !(1e-4..1e16).contains(&value.abs()) {
         return format!("{value:.1e}");
     }
-    let decimals = (2.0 - (value / step).abs().log10().floor()).clamp(0.0, 6.0) as usize;
-    let text = format!("{:.decimals$}", value / step);
+    let decimals = (2.0 - (value / factor).abs().log10().floor()).clamp(0.0, 6.0) as usize;
+    let text = format!("{:.decimals$}", value / factor);
     let text = if decimals > 0 { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
-    format!("{text}{suffix}")
+    format!("{text}{prefix}")
 }
 
 #[cfg(test)]

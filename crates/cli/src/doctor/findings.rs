@@ -108,7 +108,7 @@ fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     for broker in brokers.iter().filter(|broker| broker.state != BrokerState::Alive) {
         let (id, address) = (broker.id, printable(broker.address.as_bytes()));
-        let text = format!("broker {id} ({address}) does not respond: start it again");
+        let text = format!("broker {id} ({address}) does not respond: restart it");
         findings.push(Finding::problem("broker", text));
     }
     for group in cluster.groups.iter().filter(|group| group.leader.is_none()) {
@@ -365,7 +365,7 @@ mod tests {
     fn each_problem_is_reported_with_a_fix() {
         type Change = fn(&mut Diagnostics);
         let cases: [(Change, &str); 14] = [
-            (|it| it.cluster.brokers[0].state = BrokerState::Dead, "does not respond: start it"),
+            (|it| it.cluster.brokers[0].state = BrokerState::Dead, "does not respond: restart it"),
             (|it| it.cluster.groups[0].leader = None, "partition 0 has no leader"),
             (|it| it.cluster.version = "1.3.0".into(), "the broker is 1.3.0, this program 1.2.3"),
             (|it| it.requested_ms = NOW + 180_000, "180 s ahead of the broker's"),

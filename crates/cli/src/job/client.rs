@@ -8,9 +8,9 @@
 
 use std::process::Stdio;
 
-use aklight_cli_support::jobs_program::{JobsProgramArgs, LocalJobProcess};
+use aklight_cli_support::jobs_executable::{JobsExecutableArgs, LocalJobProcess};
 use aklight_cli_support::output::printable;
-use aklight_client::journal::{JobJournal, LocalJobInput};
+use aklight_client::job_journal::{JobJournal, LocalJobInput};
 use aklight_client::{ClientConfig, ConnectionPool};
 use aklight_protocol::jobs::{Job, JobAction, JobState, JobStatus};
 use anyhow::{bail, ensure};
@@ -23,12 +23,12 @@ pub struct JobsClient<'a> {
     /// Whether the job's definition was read from the log. Only a jobs server may then run it.
     pub needs_server: bool,
     config: ClientConfig,
-    program: &'a JobsProgramArgs,
+    program: &'a JobsExecutableArgs,
 }
 
 impl<'a> JobsClient<'a> {
     /// Creates the client. Connections are opened when they are first needed.
-    pub fn new(config: ClientConfig, program: &'a JobsProgramArgs) -> Self {
+    pub fn new(config: ClientConfig, program: &'a JobsExecutableArgs) -> Self {
         let journal = JobJournal { pool: ConnectionPool::new(config.clone()) };
         Self { journal, needs_server: false, config, program }
     }

@@ -18,11 +18,11 @@ use std::process::ExitCode;
 
 use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::jobs_program::JobsProgramArgs;
+use aklight_cli_support::jobs_executable::JobsExecutableArgs;
 use aklight_cli_support::output::{
     Format, Output, OutputArgs, OutputError, format_local_time, printable,
 };
-use aklight_client::journal::JournalError;
+use aklight_client::job_journal::JournalError;
 use aklight_protocol::jobs::{
     Job, JobAction, JobState, JobStatus, OutputTarget, check_name, unretried,
 };
@@ -81,7 +81,7 @@ enum JobSubcommand {
 #[derive(Debug, Args)]
 struct CommonArgs {
     #[command(flatten)]
-    program: JobsProgramArgs,
+    program: JobsExecutableArgs,
     #[command(flatten)]
     brokers: BrokerListArgs,
     #[command(flatten)]

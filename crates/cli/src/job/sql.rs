@@ -10,10 +10,10 @@ use std::process::{ExitCode, Stdio};
 
 use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::jobs_program::{JobsProgramArgs, current_dir};
+use aklight_cli_support::jobs_executable::{JobsExecutableArgs, current_dir};
 use aklight_cli_support::output::OutputError;
 use aklight_client::ClientError;
-use aklight_client::journal::JournalError;
+use aklight_client::job_journal::JournalError;
 use aklight_protocol::jobs::{Computation, Job, JobAction, OutputTarget, RowFormat};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, ensure};
@@ -42,7 +42,7 @@ pub struct SqlArgs {
     #[arg(long)]
     local: bool,
     #[command(flatten)]
-    program: JobsProgramArgs,
+    program: JobsExecutableArgs,
     #[command(flatten)]
     brokers: BrokerListArgs,
 }

@@ -1,7 +1,7 @@
 //! Prints the output of all processes, each line with the name of its process, as docker-compose does.
 //!
 //! Invariant: a line is printed whole and never mixed with another one. When standard output has no reader any more,
-//! lines are dropped and [`Console::is_closed`] returns true.
+//! lines are dropped and [`PrefixedOutput::is_closed`] returns true.
 
 use std::io::Write;
 
@@ -23,13 +23,13 @@ const COLOURS: [AnsiColor; 6] = [
 ];
 
 /// Standard output, shared by all processes.
-pub struct Console {
+pub struct PrefixedOutput {
     stream: AutoStream<std::io::Stdout>,
     width: usize,
     closed: bool,
 }
 
-impl Console {
+impl PrefixedOutput {
     /// Creates a console for names of at most `width` characters.
     pub fn new(width: usize) -> Self {
         Self { stream: anstream::stdout(), width, closed: false }

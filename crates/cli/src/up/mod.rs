@@ -26,7 +26,7 @@ use aklight_app::logging::{LogArgs, LogFormat};
 use aklight_app::settings::state_dir;
 use aklight_app::{atomic_file, file_mode};
 use aklight_auth::{CONSUMER_KEY, ClusterSecrets, PRODUCER_KEY, ROOT, SECRET_FILE};
-use aklight_cli_support::jobs_program::JobsProgramArgs;
+use aklight_cli_support::jobs_executable::JobsExecutableArgs;
 use aklight_producer::apps::ScrapeArg;
 use anyhow::Context;
 use clap::Args;
@@ -95,7 +95,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "DIR", requires = "workers")]
     files: Option<PathBuf>,
     #[command(flatten)]
-    program: JobsProgramArgs,
+    program: JobsExecutableArgs,
 }
 
 /// Runs all processes until the program is ended.

@@ -42,7 +42,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
-use super::console::Console;
+use super::console::PrefixedOutput;
 use super::key_provisioner::KeyProvisioner;
 use super::layout::ClusterLayout;
 use super::service::{ChildService, ExitReason};
@@ -94,7 +94,7 @@ pub struct Supervisor {
     failed_brokers: BTreeSet<usize>,
     clock: SystemClock,
     signals: SignalFd,
-    console: Console,
+    console: PrefixedOutput,
     phase: SupervisorPhase,
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     force_kill_from_ms: u64,
@@ -129,7 +129,7 @@ impl Supervisor {
             failed_brokers: BTreeSet::new(),
             clock: SystemClock::new(),
             signals,
-            console: Console::new(width),
+            console: PrefixedOutput::new(width),
             phase: SupervisorPhase::Starting {
                 next_probe_ms: 0,
                 next_log_ms: WAIT_LOG_INTERVAL_MS,

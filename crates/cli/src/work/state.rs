@@ -8,7 +8,7 @@ use std::time::Duration;
 use aklight_app::circuit_breaker::{AttemptOutcome, BreakerPermit, BreakerPolicy, CircuitBreaker};
 use aklight_client::ClientError;
 use aklight_common::clock::SharedClock;
-use aklight_protocol::worker::{BreakerState, WorkerReport};
+use aklight_protocol::worker_report::{BreakerState, WorkerReport};
 use tokio::sync::{Notify, watch};
 
 use super::WorkArgs;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use aklight_client::FailoverConnection;
 use aklight_common::Topic;
 use aklight_common::queue::{QueueName, WORKERS_PREFIX};
-use aklight_protocol::worker::REPORT_INTERVAL_MS;
+use aklight_protocol::worker_report::REPORT_INTERVAL_MS;
 use anyhow::{Context, bail};
 use tokio::time::{sleep, timeout};
 

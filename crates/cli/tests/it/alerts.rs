@@ -2,8 +2,8 @@
 //! mute and deliveries, thousands of alerts at once, and backtests of rules.
 
 mod crash_loops;
+mod payload_formats;
 mod protocols;
-mod sources;
 mod test_consumer;
 
 use std::collections::BTreeMap;
@@ -148,7 +148,7 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     let output = test.env("AKLIGHT_WEBHOOK_URL", url).output().expect("run");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
-    assert!(text.contains("No consumer has this channel: webhook. Start c1 again"), "{text}");
+    assert!(text.contains("No consumer has this channel: webhook. Restart c1"), "{text}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("sent"));
     assert!(error_of(&["forget", "c1", &broker.brokers]).contains("stop it first"));
     consumer.signal(Signal::SIGTERM);

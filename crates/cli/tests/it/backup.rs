@@ -165,7 +165,7 @@ fn data_directories_of_earlier_versions_stay_usable() {
         broker.produce("one more");
         assert_eq!(broker.fetch_all().len(), 101);
         // Checks that the consumer can read its old state file, which holds its alerts and mutes. If it could
-        // not, it would set the file aside and print a message.
+        // not, it would quarantine the file and print a message.
         let offsets = format!("--offsets-dir={}", root.path().join("offsets").display());
         let mut consumer = aklight(&["consumer", "--id=consumer1", &offsets, &broker.brokers]);
         consumer.stderr(Stdio::piped());

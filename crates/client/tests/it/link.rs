@@ -393,7 +393,7 @@ fn spooled_records_go_first_and_keep_their_sequences() {
 #[test]
 fn reconnect_backoff_grows_and_uses_the_injected_clock() {
     // The test needs every connection attempt to fail, so it reserves a port on which no server listens.
-    let address = aklight_app::ports::reserve(0).expect("a port");
+    let address = aklight_app::port_reservation::reserve(0).expect("a port");
     let clock = ManualClock::at(0);
     let mut config = ClientConfig::new(vec![address.to_string()], "p");
     config.backoff.initial = Duration::from_millis(100);

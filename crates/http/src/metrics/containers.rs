@@ -13,8 +13,8 @@ use aklight_common::record::Record;
 use aklight_store::{StoreError, StoreHandle};
 use serde_json::Value;
 
-use super::snapshot::{Labels, Snapshot};
-use crate::MetricNames;
+use super::snapshot::{Labels, ScrapeSnapshot};
+use crate::MetricNamingScheme;
 use crate::container_metrics::{
     CONTAINER_METRICS, ContainerKey, ContainerRecord, INFO, container_of, labels, parse_payload,
     readable_pattern,
@@ -42,8 +42,8 @@ type LatestRecords = BTreeMap<String, (u64, Vec<u8>)>;
 /// Adds the newest metrics of the containers that the principal may read.
 pub(super) fn collect(
     store: &StoreHandle,
-    scheme: MetricNames,
-    snapshot: &mut Snapshot,
+    scheme: MetricNamingScheme,
+    snapshot: &mut ScrapeSnapshot,
 ) -> Result<(), StoreError> {
     let now_us = store.now_us();
     let acl = store.principal().acl()?;
@@ -108,8 +108,8 @@ fn is_stale(record: &Record<'_>, now_us: u64) -> bool {
 fn add_container(
     key: &ContainerKey,
     container: &LatestRecords,
-    scheme: MetricNames,
-    snapshot: &mut Snapshot,
+    scheme: MetricNamingScheme,
+    snapshot: &mut ScrapeSnapshot,
 ) {
     let info = container.get(INFO).map(|(_, payload)| parse_payload(payload, &mut 0));
     let info: &Value = &info.unwrap_or_default();

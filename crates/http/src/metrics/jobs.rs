@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use aklight_auth::Acl;
 use aklight_common::record::Record;
-use aklight_protocol::jobs::{JobState, JobStatus, Lease, SERVER, STATUS, StageProgress};
+use aklight_protocol::jobs::{JobState, JobStatus, JobsServerLease, SERVER, STATUS, StageProgress};
 use aklight_store::{StoreError, StoreHandle};
 
-use super::snapshot::{Family, Labels, Snapshot};
+use super::snapshot::{Family, Labels, ScrapeSnapshot};
 use crate::container_metrics::readable_pattern;
 
 const STATE: Family = ("aklight_job_state", "1 for the state that the job is in.");
@@ -51,7 +51,10 @@ pub(super) fn can_read_any(acl: &Acl) -> bool {
 }
 
 /// Adds the metrics of the jobs whose status the principal may read, and of the job server if it may read the lease.
-pub(super) fn collect(store: &StoreHandle, snapshot: &mut Snapshot) -> Result<(), StoreError> {
+pub(super) fn collect(
+    store: &StoreHandle,
+    snapshot: &mut ScrapeSnapshot,
+) -> Result<(), StoreError> {
     let acl = store.principal().acl()?;
     let mut has_jobs = false;
     if let Some(pattern) = readable_pattern(&acl, &format!("{STATUS}/+")) {
@@ -62,7 +65,7 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut Snapshot) -> Result<()
     if let Some(pattern) = readable_pattern(&acl, SERVER) {
         let mut lease = None;
         store.read_latest(&store.latest(&[pattern])?, &mut |_, _, record: &Record<'_>| {
-            lease = serde_json::from_slice::<Lease>(record.payload).ok();
+            lease = serde_json::from_slice::<JobsServerLease>(record.payload).ok();
         })?;
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
@@ -72,7 +75,7 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut Snapshot) -> Result<()
     Ok(())
 }
 
-fn add_job(snapshot: &mut Snapshot, record: &Record<'_>) {
+fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
     let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
     // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
     let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
@@ -96,7 +99,7 @@ fn add_job(snapshot: &mut Snapshot, record: &Record<'_>) {
     }
 }
 
-fn add_server(snapshot: &mut Snapshot, lease: Option<Lease>) {
+fn add_server(snapshot: &mut ScrapeSnapshot, lease: Option<JobsServerLease>) {
     snapshot.add(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
     let Some(lease) = lease else { return };
     snapshot.add(QUERIES, &Labels::default(), Some(lease.queries as f64));

@@ -31,14 +31,14 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
-use snapshot::Snapshot;
+use snapshot::ScrapeSnapshot;
 use tokio::sync::Semaphore;
 
 use super::container_metrics::readable_pattern;
 use super::limits::ConnectionContext;
 use super::problem::Problem;
 use super::{AuthenticatedStore, SharedState};
-use crate::MetricNames;
+use crate::MetricNamingScheme;
 
 /// The maximum number of scrapes that read the log at once. Many scrapes at the same time must not slow down the
 /// broker.
@@ -55,7 +55,7 @@ type PartitionGauges = Family<PartitionLabel, Gauge<i64, AtomicI64>>;
 
 /// The state that all scrapes share.
 pub(super) struct MetricsState {
-    names: MetricNames,
+    names: MetricNamingScheme,
     registry: Registry,
     end_offsets: PartitionGauges,
     start_offsets: PartitionGauges,
@@ -64,14 +64,14 @@ pub(super) struct MetricsState {
 }
 
 impl MetricsState {
-    pub(super) fn new(stats: &Stats, names: MetricNames) -> Self {
+    pub(super) fn new(stats: &Stats, names: MetricNamingScheme) -> Self {
         let mut registry = Registry::with_prefix("aklight");
         stats.register(&mut registry);
         let (end_offsets, start_offsets, bytes) =
             (PartitionGauges::default(), PartitionGauges::default(), PartitionGauges::default());
         let help = "The next offset that readers will see";
         registry.register("partition_end_offset", help, end_offsets.clone());
-        let help = "The first offset that is kept";
+        let help = "The log start offset";
         registry.register("partition_start_offset", help, start_offsets.clone());
         let help = "Size of the partition's log on disk";
         registry.register_with_unit("partition_size", help, Unit::Bytes, bytes.clone());
@@ -121,7 +121,7 @@ pub(super) async fn handler(
     let task = tokio::task::spawn_blocking(move || {
         // The permit is held until the read is done, even if the client no longer waits for the response.
         let _permit = permit;
-        let (mut snapshot, mut registry) = (Snapshot::default(), Registry::default());
+        let (mut snapshot, mut registry) = (ScrapeSnapshot::default(), Registry::default());
         containers::collect(&store, names, &mut snapshot)?;
         queues::collect(&store, &queues, &mut snapshot)?;
         jobs::collect(&store, &mut snapshot)?;
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn families_are_grouped_and_labels_are_escaped() {
-        let (mut snapshot, mut registry) = (Snapshot::default(), Registry::default());
+        let (mut snapshot, mut registry) = (ScrapeSnapshot::default(), Registry::default());
         let (a, b) = (("a", "A."), ("b_total", "B."));
         let special = Labels::new([("name", "we\\b\n\"1\""), ("none", "")]);
         snapshot.add(a, &special, Some(1.5));
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn family_names_match_their_sample_names() {
-        let metrics = MetricsState::new(&Stats::default(), MetricNames::default());
+        let metrics = MetricsState::new(&Stats::default(), MetricNamingScheme::default());
         metrics.bytes.get_or_create(&PartitionLabel { partition: 0 }).set(7);
         let text = to_text(&metrics.registry).expect("encodes");
         for expected in [

@@ -6,12 +6,12 @@
 use aklight_auth::{Acl, Permission};
 use aklight_common::queue::{QueueCounts, QueueView};
 use aklight_common::record::Record;
-use aklight_protocol::worker::{
+use aklight_protocol::worker_report::{
     BreakerState, REPORT_TTL_MS, REPORTS_PATTERN, WorkerReport, parse_topic,
 };
 use aklight_store::{StoreError, StoreHandle};
 
-use super::snapshot::{Family, Labels, Snapshot};
+use super::snapshot::{Family, Labels, ScrapeSnapshot};
 use crate::container_metrics::readable_pattern;
 
 const MESSAGES: Family = ("aklight_queue_messages", "Unfinished messages, by state.");
@@ -42,7 +42,7 @@ pub(super) fn can_read_any(acl: &Acl) -> bool {
 pub(super) fn collect(
     store: &StoreHandle,
     queues: &[QueueView],
-    snapshot: &mut Snapshot,
+    snapshot: &mut ScrapeSnapshot,
 ) -> Result<(), StoreError> {
     let now_ms = store.now_us() / 1000;
     queues.iter().for_each(|queue| add_queue(snapshot, queue, now_ms));
@@ -55,7 +55,7 @@ pub(super) fn collect(
     Ok(())
 }
 
-fn add_queue(snapshot: &mut Snapshot, queue: &QueueView, now_ms: u64) {
+fn add_queue(snapshot: &mut ScrapeSnapshot, queue: &QueueView, now_ms: u64) {
     let labels = Labels::new([("queue", queue.name.as_str())]);
     let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = queue.counts;
     let states =
@@ -70,7 +70,7 @@ fn add_queue(snapshot: &mut Snapshot, queue: &QueueView, now_ms: u64) {
     snapshot.add(OLDEST, &labels, Some(age_ms as f64 / 1000.0));
 }
 
-fn add_worker(snapshot: &mut Snapshot, record: &Record<'_>) {
+fn add_worker(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
     let report = serde_json::from_slice::<WorkerReport>(record.payload).ok().filter(|it| !it.ended);
     let Some((report, (queue, worker))) = report.zip(parse_topic(record.topic)) else { return };
     let labels = Labels::new([("queue", queue), ("worker", worker)]);

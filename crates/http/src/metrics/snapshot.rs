@@ -34,11 +34,11 @@ impl Labels {
 
 /// The values of one scrape, by metric family.
 #[derive(Debug, Default)]
-pub(super) struct Snapshot(BTreeMap<&'static str, (&'static str, Samples)>);
+pub(super) struct ScrapeSnapshot(BTreeMap<&'static str, (&'static str, Samples)>);
 
 type Samples = Vec<(Labels, f64)>;
 
-impl Snapshot {
+impl ScrapeSnapshot {
     /// Adds a value, unless it is missing or not a finite number.
     pub(super) fn add(&mut self, (name, help): Family, labels: &Labels, value: Option<f64>) {
         if let Some(value) = value.filter(|value| value.is_finite()) {
@@ -47,7 +47,7 @@ impl Snapshot {
     }
 }
 
-impl Collector for Snapshot {
+impl Collector for ScrapeSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for (name, (help, series)) in &self.0 {
             let counter = name.strip_suffix("_total");

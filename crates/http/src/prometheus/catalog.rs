@@ -19,7 +19,7 @@ use aklight_store::reading::LatestRecord;
 use serde_json::Value;
 
 use super::{Deadline, store_error};
-use crate::MetricNames::{Cadvisor, Otel};
+use crate::MetricNamingScheme::{Cadvisor, Otel};
 use crate::container_metrics;
 use crate::container_metrics::{
     CONTAINER_METRICS, ContainerMetric, ContainerRecord, INFO, ValueSource, container_of,

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use aklight_promql::{Error, Labels, QueryResult, ResultSeries, Steps};
+use aklight_promql::{Error, EvalSteps, Labels, QueryResult, ResultSeries};
 use axum::Json;
 use serde_json::{Value, json};
 
@@ -68,7 +68,7 @@ fn range_query(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, params.time(name)?));
-    let steps = Steps::new(start_ms?, end_ms?, required("step", params.step()?)?)?;
+    let steps = EvalSteps::new(start_ms?, end_ms?, required("step", params.step()?)?)?;
     let mut querier = LogQuerier::new(deadline);
     let series_list = params.query()?.range_query(steps, &mut querier)?;
     let present = |(ms, value): (i64, &Option<f64>)| Some((ms, (*value)?));

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
 use aklight_common::record::Record;
-use aklight_promql::{Error, Querier, Sample, SelectHints, SelectRequest, Series, Steps};
+use aklight_promql::{Error, EvalSteps, Querier, RequiredSamples, Sample, SelectRequest, Series};
 use aklight_store::TimeRangeReader;
 use foldhash::fast::RandomState;
 
@@ -152,7 +152,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
         if matches!(self.found[0].sample_source, SampleSource::Alert(_)) {
             return self.read_alerts();
         }
-        if hints == SelectHints::Last && steps.step_ms().is_none() {
+        if hints == RequiredSamples::Last && steps.step_ms().is_none() {
             self.take_newest();
         }
         let interval_ms = self.found.iter().map(|it| it.interval_ms).max().unwrap_or(1);
@@ -161,7 +161,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
         let is_over_limit = count > EXACT_PER_SERIES_MAX
             || count.saturating_mul(self.indexes.len() as i64) > EXACT_MAX;
         let spacing_ms = spacing_ms(steps, span_ms).max(2 * interval_ms);
-        if is_over_limit && hints != SelectHints::All && spacing_ms < span_ms {
+        if is_over_limit && hints != RequiredSamples::All && spacing_ms < span_ms {
             (self.spacing_ms, self.querier.is_downsampled) = (spacing_ms, true);
             self.read_probes(interval_ms + interval_ms / 2)?;
         } else {
@@ -347,7 +347,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
     fn read_hourly_rollups(&mut self) -> Result<(), Error> {
         let (SelectRequest { steps, from_ms, hints, .. }, store) =
             (*self.selection, self.querier.deadline.store);
-        let before_ms = if hints == SelectHints::All { 0 } else { 2 * i64::from(HOUR_MS) };
+        let before_ms = if hints == RequiredSamples::All { 0 } else { 2 * i64::from(HOUR_MS) };
         let read = store.hourly_rollups(
             &self.topics(),
             (from_ms - before_ms).max(0).cast_unsigned(),
@@ -356,7 +356,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
                     let (found, ms) = (&self.found[*index], hour.end_ms.cast_signed());
                     self.querier.is_downsampled |= ms >= from_ms;
                     if let Some(divisor) = found.sample_source.divisor()
-                        && (hints != SelectHints::All
+                        && (hints != RequiredSamples::All
                             && ms <= steps.last_ms()
                             && self.querier.budget_left > 0)
                     {
@@ -401,7 +401,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
 
 /// Returns the time between two probes of the log. It divides the query's step, or is a multiple of it, so that probes
 /// and steps coincide.
-fn spacing_ms(steps: Steps, span_ms: i64) -> i64 {
+fn spacing_ms(steps: EvalSteps, span_ms: i64) -> i64 {
     let least_ms = span_ms / PROBES_MAX + 1;
     match steps.step_ms() {
         Some(step_ms) if step_ms >= least_ms => step_ms / (step_ms / least_ms),

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use aklight_client::ConnectionPool;
-use aklight_client::journal::JobJournal;
+use aklight_client::job_journal::JobJournal;
 use anyhow::{Result, ensure};
 use ballista_core::extension::SessionConfigExt;
 use ballista_core::optimizer::ballista_default_optimizer_rules;
@@ -54,7 +54,7 @@ pub struct Engine {
 }
 
 /// The input of one run, which is one computation of a job or query.
-pub struct RunInput<'a> {
+pub struct RunContext<'a> {
     /// The directory from which relative paths start.
     pub dir: &'a Path,
     pub window: OffsetWindow,
@@ -113,7 +113,7 @@ impl Engine {
     }
 
     /// Creates the session of a run. Each session has its own runtime, because a runtime caches file listings.
-    pub fn session(&self, input: &RunInput<'_>, target: ExecutionTarget) -> Result<Session> {
+    pub fn session(&self, input: &RunContext<'_>, target: ExecutionTarget) -> Result<Session> {
         let pool = &self.journal.pool;
         let runtime =
             runtime(pool.clone(), input.progress.clone()).with_memory_pool(self.memory.clone());
@@ -142,7 +142,7 @@ impl Engine {
     /// Executes the statements, and returns the result of the last one.
     pub async fn query(
         &self,
-        input: &RunInput<'_>,
+        input: &RunContext<'_>,
         query: &Query<'_>,
     ) -> Result<SendableRecordBatchStream> {
         let (preceding, statement) = session::parse(query.sql)?;
@@ -173,7 +173,7 @@ impl Engine {
 
     async fn run(
         &self,
-        input: &RunInput<'_>,
+        input: &RunContext<'_>,
         query: &Query<'_>,
         statement: Statement,
         target: ExecutionTarget,

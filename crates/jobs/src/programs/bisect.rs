@@ -4,7 +4,7 @@
 //! failing part is split in halves, until it is a single unit. A unit is a line for `map`, and all lines of a key for
 //! `reduce`.
 
-use aklight_protocol::jobs::DeadLetter;
+use aklight_protocol::jobs::JobDeadLetter;
 use anyhow::{Result, bail, ensure};
 
 use super::process::{ProcessFailure, Program};
@@ -23,7 +23,7 @@ const TEXT_CHARS_MAX: usize = 300;
 pub struct ProgramOutput {
     pub output: Vec<u8>,
     /// One dead letter for each line (in `map`) or key (in `reduce`) for which the program fails.
-    pub dead_letters: Vec<DeadLetter>,
+    pub dead_letters: Vec<JobDeadLetter>,
     /// Whether the program was retried.
     pub was_retried: bool,
 }
@@ -70,7 +70,7 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
                 let (record, error) =
                     (truncate(&String::from_utf8_lossy(record)), truncate(&error));
                 let command = truncate(command);
-                outcome.dead_letters.push(DeadLetter { command, record, exit_code, error });
+                outcome.dead_letters.push(JobDeadLetter { command, record, exit_code, error });
             }
         }
     }

@@ -12,7 +12,7 @@ mod process;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_protocol::jobs::{DeadLetter, OutputTarget};
+use aklight_protocol::jobs::{JobDeadLetter, OutputTarget};
 use anyhow::{Context, Result, ensure};
 use ballista_scheduler::scheduler_server::event::SubmitPlan;
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
@@ -29,7 +29,7 @@ use operator::{ProgramExec, ProgramStep};
 pub use process::ProgramDir;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Engine, ExecutionTarget, RunInput, Session, catalog};
+use crate::engine::{Engine, ExecutionTarget, RunContext, Session, catalog};
 use crate::failure::TEMPORARY;
 use crate::log::{LOG_URL, LineFormat};
 
@@ -48,7 +48,7 @@ pub enum ProgramRole {
 /// An event that a task reports in addition to its output lines.
 #[derive(Debug, Serialize, Deserialize)]
 enum TaskEvent {
-    Dead(DeadLetter),
+    Dead(JobDeadLetter),
     Retried,
 }
 
@@ -69,7 +69,7 @@ pub struct MapReduceOutput {
     /// The lines, without their line breaks. They are sorted if the job has `reduce`.
     pub lines: Vec<Vec<u8>>,
     /// The records for which a program has failed, each with its error.
-    pub dead_letters: Vec<DeadLetter>,
+    pub dead_letters: Vec<JobDeadLetter>,
     /// The number of program retries.
     pub retries: u64,
 }
@@ -84,7 +84,7 @@ impl MapReduce<'_> {
     pub async fn run(
         &self,
         engine: &Engine,
-        input: &RunInput<'_>,
+        input: &RunContext<'_>,
         bytes_max: usize,
     ) -> Result<MapReduceOutput> {
         let target = engine.choose_target().await;
@@ -115,7 +115,9 @@ impl MapReduce<'_> {
                 }
             }
         }
-        if let Some(DeadLetter { command, error, .. }) = output.dead_letters.get(DEAD_LETTERS_MAX) {
+        if let Some(JobDeadLetter { command, error, .. }) =
+            output.dead_letters.get(DEAD_LETTERS_MAX)
+        {
             anyhow::bail!("{command} fails for over {DEAD_LETTERS_MAX} records: {error}");
         }
         if self.reduce.is_some() {

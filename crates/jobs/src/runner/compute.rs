@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 
-use aklight_protocol::jobs::{Commit, Computation, DeadLetter, Job, OutputTarget};
+use aklight_protocol::jobs::{Computation, Job, JobDeadLetter, OutputTarget, RunCommit};
 use anyhow::{Context, Result, ensure};
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::{CastOptions, cast_with_options};
@@ -12,7 +12,7 @@ use datafusion::arrow::ipc::reader::StreamReader;
 use datafusion::arrow::ipc::writer::StreamWriter;
 use futures::StreamExt;
 
-use crate::engine::{Engine, ExecutionTarget, Query, RunInput};
+use crate::engine::{Engine, ExecutionTarget, Query, RunContext};
 use crate::output;
 use crate::programs::MapReduce;
 
@@ -25,10 +25,10 @@ pub struct RunOutput {
     pub bytes: Vec<u8>,
     /// The number of rows in `bytes`.
     pub rows: u64,
-    /// The data that a later run needs. [`Commit::retained`] describes it.
+    /// The data that a later run needs. [`RunCommit::retained`] describes it.
     pub carried_state: Vec<u8>,
     /// The records for which a program has failed, each with its error.
-    pub dead_letters: Vec<DeadLetter>,
+    pub dead_letters: Vec<JobDeadLetter>,
     /// The number of program retries.
     pub retries: u64,
 }
@@ -37,10 +37,10 @@ pub struct RunOutput {
 pub async fn compute(
     engine: &Engine,
     job: &Job,
-    input: &RunInput<'_>,
+    input: &RunContext<'_>,
     prior: PriorCommits<'_>,
 ) -> Result<RunOutput> {
-    let carried_state = async |commit: Option<&Commit>| {
+    let carried_state = async |commit: Option<&RunCommit>| {
         engine.journal.read_staged(commit.map_or(&[], |it| &it.retained)).await
     };
     match &job.work {
@@ -86,15 +86,15 @@ pub async fn compute(
 #[derive(Clone, Copy)]
 pub struct PriorCommits<'a> {
     /// The last commit of the job.
-    pub previous: Option<&'a Commit>,
+    pub previous: Option<&'a RunCommit>,
     /// Set if this run repeats an earlier run in which a program failed for some records. Holds that run's commit.
-    pub repeated: Option<&'a Commit>,
+    pub repeated: Option<&'a RunCommit>,
 }
 
 async fn run_query(
     engine: &Engine,
     job: &Job,
-    input: &RunInput<'_>,
+    input: &RunContext<'_>,
     query: &Query<'_>,
 ) -> Result<RunOutput> {
     let rows = engine.query(input, query).await?;

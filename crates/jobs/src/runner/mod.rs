@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use aklight_client::Backoff;
-use aklight_client::journal::JournalError;
+use aklight_client::job_journal::JournalError;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_protocol::jobs::{
-    Commit, Computation, Job, JobState, JobStatus, OutputTarget, RowFormat, unretried,
+    Computation, Job, JobState, JobStatus, OutputTarget, RowFormat, RunCommit, unretried,
 };
 use anyhow::{Result, anyhow, ensure};
 use compute::{PriorCommits, compute};
@@ -35,7 +35,7 @@ use object_store::ObjectStoreExt;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::engine::{self, Engine, RunInput};
+use crate::engine::{self, Engine, RunContext};
 use crate::log::OffsetWindow;
 use crate::progress::RunProgress;
 use crate::{failure, output};
@@ -226,7 +226,7 @@ impl JobRunner {
     }
 
     /// Repeats the runs in which a program failed for some records (dead letters). Returns the last commit of the job.
-    async fn retry_dead_letters(&self, mut last: Option<Commit>) -> Result<Option<Commit>> {
+    async fn retry_dead_letters(&self, mut last: Option<RunCommit>) -> Result<Option<RunCommit>> {
         let journal = &self.engine.journal;
         for repeated in unretried(journal.commits(&self.job).await?) {
             let starts = self.start_offsets().await?;
@@ -251,7 +251,7 @@ impl JobRunner {
 
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
     /// first, that process's commit is returned.
-    async fn run_once(&self, prior: PriorCommits<'_>) -> Result<Commit> {
+    async fn run_once(&self, prior: PriorCommits<'_>) -> Result<RunCommit> {
         let (journal, progress) = (&self.engine.journal, Arc::<RunProgress>::default());
         match &self.job.into {
             OutputTarget::File(location) => {
@@ -269,7 +269,8 @@ impl JobRunner {
         } else {
             window.from.clone()
         };
-        let input = RunInput { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
+        let input =
+            RunContext { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
         let output = tokio::select! {
             output = compute(&self.engine, &self.job, &input, prior) => output?,
             error = self.report_progress(&progress) => return Err(error),
@@ -288,7 +289,7 @@ impl JobRunner {
         let to = input.window.to;
         let previous = prior.previous.cloned().unwrap_or_default();
         let resolved = prior.repeated.map_or(0, |it| it.dead.len() as u64);
-        let commit = Commit {
+        let commit = RunCommit {
             run: previous.run + 1,
             ts,
             next: if prior.repeated.is_some() { previous.next } else { to.clone() },
@@ -353,7 +354,7 @@ impl JobRunner {
     }
 
     /// Copies the output of a commit to the job's target. It is idempotent.
-    async fn publish(&self, commit: &Commit) -> Result<()> {
+    async fn publish(&self, commit: &RunCommit) -> Result<()> {
         let journal = &self.engine.journal;
         match &self.job.into {
             OutputTarget::Client => {

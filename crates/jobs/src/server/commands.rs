@@ -8,8 +8,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_client::journal::Position;
-use aklight_protocol::jobs::{COMMANDS, Job, JobAction, JobCommand, JobState, JobStatus, Lease};
+use aklight_client::job_journal::Position;
+use aklight_protocol::jobs::{
+    COMMANDS, Job, JobAction, JobCommand, JobState, JobStatus, JobsServerLease,
+};
 use anyhow::Result;
 use datafusion::common::runtime::SpawnedTask;
 
@@ -64,7 +66,7 @@ pub async fn serve(
     activity: &ServerActivity,
     server: ServerInstance,
     lease: Position,
-    previous: Option<Lease>,
+    previous: Option<JobsServerLease>,
 ) -> Result<Infallible> {
     let journal = &engine.journal;
     let start = journal.recent_start(lease.0).await?;

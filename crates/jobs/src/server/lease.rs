@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use aklight_client::journal::{JobJournal, Position};
-use aklight_protocol::jobs::{Lease, SERVER};
+use aklight_client::job_journal::{JobJournal, Position};
+use aklight_protocol::jobs::{JobsServerLease, SERVER};
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
@@ -38,11 +38,12 @@ impl LeaseManager {
     /// Waits until the lease is free, and takes it. Returns the position of the new record, and the previous
     /// lease. `is_new` means that this process has never held the lease. If the holder has the same name,
     /// such a process takes the lease at once, because it is probably that server after a restart.
-    pub async fn acquire(&self, is_new: bool) -> Result<(Position, Option<Lease>)> {
+    pub async fn acquire(&self, is_new: bool) -> Result<(Position, Option<JobsServerLease>)> {
         let (mut last_offset, mut unchanged_since) = (None, Instant::now());
         let previous = loop {
             let requested_at = Instant::now();
-            let Some((offset, lease)) = self.journal.latest::<Lease>(SERVER).await?.pop() else {
+            let Some((offset, lease)) = self.journal.latest::<JobsServerLease>(SERVER).await?.pop()
+            else {
                 break None;
             };
             // The wait restarts after a renewal. It also restarts after a slow response, because slow brokers delay the
@@ -86,13 +87,13 @@ impl LeaseManager {
     }
 
     async fn successor(&self) -> Result<Option<String>> {
-        let newest = self.journal.latest::<Lease>(SERVER).await?.pop();
+        let newest = self.journal.latest::<JobsServerLease>(SERVER).await?.pop();
         Ok(newest.filter(|(_, it)| it.instance != self.instance).map(|(_, lease)| lease.server))
     }
 
     async fn write(&self, ttl: Duration) -> Result<Position> {
         let scheduler = self.activity.scheduler.as_deref();
-        let lease = Lease {
+        let lease = JobsServerLease {
             ts: self.journal.pool.time_ms().await?,
             valid_ms: ttl.as_millis() as u64,
             server: self.name.clone(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::ConnectionPool;
-use aklight_client::journal::JobJournal;
+use aklight_client::job_journal::JobJournal;
 use aklight_protocol::jobs::Job;
 use anyhow::{Context, Result};
 use lease::LeaseManager;

@@ -12,7 +12,7 @@ use crate::disk::DiskFile;
 use crate::error::OpenError;
 use crate::index::{SegmentIndex, SegmentSummary};
 use crate::index_file;
-use crate::report::Corruption;
+use crate::open_report::Corruption;
 use crate::scan::{
     BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, is_zeroed,
     next_valid_batch, read_rest,

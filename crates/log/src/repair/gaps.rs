@@ -2,8 +2,8 @@
 
 use aklight_common::RaftIndex;
 
+use crate::open_report::{Corruption, MissingTail};
 use crate::recovery::RecoveredLog;
-use crate::report::{Corruption, MissingTail};
 
 /// A range of entries that the log lacks. The field `missing_tail` is set if the range is at the end of the log.
 pub(super) struct MissingEntries {

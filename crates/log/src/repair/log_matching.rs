@@ -14,14 +14,14 @@ use aklight_common::{Offset, RaftIndex, Term};
 use super::gaps::{MissingEntries, first_index};
 use super::{RepairError, io_error};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind};
+use crate::open_report::Corruption;
 use crate::recovery::RecoveredLog;
-use crate::report::Corruption;
 use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
 use crate::segment::Segment;
 use crate::watermarks::LogPosition;
 
 /// Entries from another broker that fill a gap of this log, and the position of the gap.
-pub(super) struct MatchedEntries<'a> {
+pub(super) struct GapReplacement<'a> {
     /// The corrupt range of this log. The entries in `run` replace this range.
     pub corruption: Corruption,
     pub run: &'a [Batch],
@@ -32,7 +32,7 @@ pub(super) struct MatchedEntries<'a> {
     pub replaces: Option<RaftIndex>,
 }
 
-impl<'a> MatchedEntries<'a> {
+impl<'a> GapReplacement<'a> {
     /// Entries that fill a gap. The entries after the gap are kept.
     pub(super) const fn filling(corruption: Corruption, run: &'a [Batch]) -> Self {
         Self { corruption, run, truncates_after: false, replaces: None }
@@ -55,7 +55,7 @@ pub(super) fn match_entries<'a>(
     gap: &MissingEntries,
     run: &'a [Batch],
     committed: RaftIndex,
-) -> Result<Vec<MatchedEntries<'a>>, RepairError> {
+) -> Result<Vec<GapReplacement<'a>>, RepairError> {
     check_run(run)?;
     let Corruption { from, from_index, resume, resume_index, .. } = gap.corruption;
     let local_from = run[0].header.index.min(RaftIndex(from_index.0.saturating_sub(1)));
@@ -76,7 +76,7 @@ pub(super) fn match_entries<'a>(
             return Err(RepairError::Diverged(header.index));
         }
         let replaces = Some(header.index);
-        return Ok(vec![MatchedEntries::ending(local.as_corruption(), &run[position..], replaces)]);
+        return Ok(vec![GapReplacement::ending(local.as_corruption(), &run[position..], replaces)]);
     }
     let fills = &run[overlap..];
     let Some(first) = fills.first().map(|batch| batch.header) else {
@@ -97,7 +97,7 @@ pub(super) fn match_entries<'a>(
     }
     if gap.missing_tail.is_some() {
         check_end(gap, fills)?;
-        return Ok(vec![MatchedEntries::ending(gap.ranges[0].clone(), fills, None)]);
+        return Ok(vec![GapReplacement::ending(gap.ranges[0].clone(), fills, None)]);
     }
     let count = fills.partition_point(|batch| batch.header.index < resume_index);
     let (fills, trailing) = fills.split_at(count);
@@ -122,7 +122,7 @@ pub(super) fn match_entries<'a>(
     if resume_index < committed {
         return mismatch(&last, "it conflicts with the next entry, which is committed");
     }
-    Ok(vec![MatchedEntries::ending(gap.ranges[0].clone(), fills, Some(resume_index))])
+    Ok(vec![GapReplacement::ending(gap.ranges[0].clone(), fills, Some(resume_index))])
 }
 
 /// Splits the entries for a gap that spans several segments, so that each segment gets its own entries.
@@ -130,7 +130,7 @@ fn split_by_segment<'a>(
     recovered: &RecoveredLog,
     gap: &MissingEntries,
     run: &'a [Batch],
-) -> Vec<MatchedEntries<'a>> {
+) -> Vec<GapReplacement<'a>> {
     let base_offset = |range: &Corruption| {
         let segment = recovered.segments.iter().find(|segment| segment.path == range.segment);
         segment.map_or(range.from, |segment| segment.name.offset)
@@ -141,7 +141,7 @@ fn split_by_segment<'a>(
     for (range, end) in gap.ranges.iter().zip(ends) {
         let (run, remaining) = rest.split_at(rest.partition_point(|b| b.header.base_offset < end));
         rest = remaining;
-        matches.push(MatchedEntries::filling(range.clone(), run));
+        matches.push(GapReplacement::filling(range.clone(), run));
     }
     matches
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use aklight_common::RaftIndex;
 
-use super::log_matching::MatchedEntries;
+use super::log_matching::GapReplacement;
 use crate::disk::{Disk, DiskFile, read_exact_at, write_all_at};
 use crate::double_write::temp_path;
 use crate::format::{Batch, encode_header};
@@ -31,7 +31,7 @@ pub(super) struct SegmentPatch<'a> {
 
 impl<'a> SegmentPatch<'a> {
     /// Creates a patch that replaces a corrupt range of `segment` with the entries of `matched`.
-    pub(super) fn in_segment(segment: &Segment, matched: &'a MatchedEntries<'_>) -> Self {
+    pub(super) fn in_segment(segment: &Segment, matched: &'a GapReplacement<'_>) -> Self {
         Self {
             path: segment.path.clone(),
             position: matched.corruption.position,
@@ -50,9 +50,9 @@ impl<'a> SegmentPatch<'a> {
     pub(super) fn in_new_segment(
         dir: &Path,
         name: SegmentName,
-        matched: &'a MatchedEntries<'_>,
+        matched: &'a GapReplacement<'_>,
     ) -> Self {
-        let MatchedEntries { run, truncates_after, .. } = *matched;
+        let GapReplacement { run, truncates_after, .. } = *matched;
         Self {
             path: dir.join(name.file_name()),
             position: 0,

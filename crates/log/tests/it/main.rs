@@ -4,7 +4,7 @@
 mod chunks;
 mod compressed;
 mod faults;
-mod fixture;
+mod format_compatibility;
 mod golden;
 mod inline_append;
 mod log;

@@ -19,7 +19,7 @@ const WINDOW_MAX: usize = 256;
 pub(crate) const ALIASES_MAX: u32 = 64;
 
 /// The protocol version and the limits that a client has declared in CONNECT.
-pub(crate) struct ClientEncoder {
+pub(crate) struct PacketEncoder {
     pub(crate) is_v5: bool,
     pub(crate) is_bridge: bool,
     /// The number of messages that may be in flight to the client.
@@ -40,7 +40,7 @@ pub(crate) struct OutgoingPublish<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-impl ClientEncoder {
+impl PacketEncoder {
     /// Reads the properties of CONNECT.
     pub(crate) fn new(is_v5: bool, connect: Option<&ConnectPacket<'_>>) -> Self {
         let properties = connect.map(|it| it.properties).unwrap_or_default();

@@ -25,7 +25,7 @@ pub struct ClusterView {
     /// The brokers in the order of their ids, including those that are expected to join.
     pub brokers: Vec<BrokerView>,
     /// The Raft group of the metadata, followed by those of the partitions.
-    pub groups: Vec<GroupView>,
+    pub groups: Vec<RaftGroupView>,
 }
 
 /// A broker.
@@ -84,8 +84,9 @@ impl BrokerState {
 /// A Raft group (a partition or the metadata), as its leader knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = GroupView))]
 #[serde(default)]
-pub struct GroupView {
+pub struct RaftGroupView {
     /// The name of the group: `metadata`, or `partition` and its number.
     pub group: String,
     /// The broker that leads.
@@ -98,7 +99,7 @@ pub struct GroupView {
     pub learners: Vec<u64>,
     /// The index of the last committed entry.
     pub committed: Option<u64>,
-    /// The offset of the first record that is kept.
+    /// The log start offset.
     pub start: u64,
     /// The high watermark: the offset after the last record that readers may see.
     pub end: u64,

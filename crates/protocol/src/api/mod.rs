@@ -8,5 +8,5 @@ mod cluster;
 mod severity;
 
 pub use account::{AccountKind, AccountLimits, Session};
-pub use cluster::{BrokerState, BrokerView, ClusterView, GroupView, ReplicaView};
+pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 pub use severity::Severity;

@@ -4,9 +4,9 @@
 //! |---|---|---|
 //! | [`COMMANDS`] | [`JobCommand`]: run, stop or retry a job | clients |
 //! | `jobs/status/NAME`; `jobs/status` for queries | [`JobStatus`] | the server |
-//! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the accepted result of each run | the server |
+//! | `jobs/commits/ID`; `jobs/commits` for queries | [`RunCommit`]: the accepted result of each run | the server |
 //! | [`STAGED`] | the output of attempts, in chunks | the server |
-//! | [`SERVER`] | [`Lease`]: the active server and its workers | the server |
+//! | [`SERVER`] | [`JobsServerLease`]: the active server and its workers | the server |
 //! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs`; brokers renew it |
 //!
 //! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and are
@@ -16,12 +16,12 @@
 //! users.
 
 mod job;
-mod reports;
+mod records;
 
 pub use job::{Computation, Job, OutputTarget, RowFormat, check_name};
-pub use reports::{
-    Commit, DeadLetter, JobAction, JobCommand, JobState, JobStatus, Lease, StageProgress,
-    WorkerStatus, unretried,
+pub use records::{
+    JobAction, JobCommand, JobDeadLetter, JobState, JobStatus, JobsServerLease, RunCommit,
+    StageProgress, WorkerStatus, unretried,
 };
 
 /// The record key of all records about jobs, except staged output. It keeps them in one partition, and so in order.

@@ -1,6 +1,6 @@
 //! The line protocol, version 1, between a broker and its clients.
 //!
-//! [`framing`] splits a stream of bytes into lines, [`escape`] replaces the four bytes that a field
+//! [`line_decoder`] splits a stream of bytes into lines, [`escape`] replaces the four bytes that a field
 //! must not contain, [`command`] has the commands of clients and [`reply`] the replies of brokers. None of
 //! these modules does I/O: they only convert between bytes and values.
 //!
@@ -10,13 +10,13 @@ pub mod command;
 mod error;
 pub mod escape;
 mod field;
-pub mod framing;
 mod headers;
-mod lines;
+pub mod line_decoder;
+mod line_encoder;
 pub mod reply;
 
 pub use command::{Command, ProduceOptions, ProducerMode};
 pub use error::{ErrorCode, WireError};
-pub use framing::{Line, LineDecoder, Lines};
-pub use lines::{AckLineEncoder, MessageLineEncoder};
+pub use line_decoder::{Line, LineDecoder, Lines};
+pub use line_encoder::{AckLineEncoder, MessageLineEncoder};
 pub use reply::{Reply, put_task};

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use super::messages::{FetchEntriesRequest, to_json};
 use crate::events::EventLog;
-use crate::message::{get_bytes, verify_checksum};
+use crate::peer_message::{get_bytes, verify_checksum};
 use crate::replication::{
     GroupId, PeerError, Peers, RpcKind, decode_entries, end_of_snapshot, spawn_blocking_io,
 };

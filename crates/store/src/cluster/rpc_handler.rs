@@ -25,9 +25,9 @@ use super::faults::{FaultInjector, InjectedFault, injected_error};
 use super::handshake::{ClusterInfo, HandshakeHandler};
 use super::heartbeat::{BrokerStatus, FailureDetector};
 use super::messages::{FetchEntriesRequest, TransferLeaderRequest, from_json, to_json};
-use crate::message::{put_bytes, seal, with_checksum};
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::{Partition, Partitions};
+use crate::peer_message::{put_bytes, seal, with_checksum};
 use crate::queues;
 use crate::replication::{
     Envelope, GroupId, PeerError, PeerHandler, Peers, RaftGroup, ResponseStream, RpcKind,

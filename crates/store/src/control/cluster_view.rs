@@ -6,7 +6,7 @@
 //! shows the other brokers as dead.
 
 use aklight_common::BrokerId;
-use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, GroupView, ReplicaView};
+use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 
 use crate::cluster::{GroupStatus, short_name};
 use crate::metadata::BrokerInfo;
@@ -70,7 +70,7 @@ fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
     view.collect()
 }
 
-fn group_view(status: GroupStatus) -> GroupView {
+fn group_view(status: GroupStatus) -> RaftGroupView {
     let last = status.last.unwrap_or(0);
     let mut last_indexes = status.replicas;
     if let (true, Some(leader)) = (status.is_leader, status.leader) {
@@ -81,7 +81,7 @@ fn group_view(status: GroupStatus) -> GroupView {
         last: last_index,
         lag: last.saturating_sub(last_index.unwrap_or(0)),
     });
-    GroupView {
+    RaftGroupView {
         group: GroupId::from_number(status.group).to_string(),
         leader: status.leader,
         term: status.term,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use aklight_common::{BrokerId, PartitionId};
 use tokio::time::{sleep, timeout};
 
-use super::consumers::delete_consumer;
+use super::consumer_positions::delete_consumer;
 use super::quorum::{check_quorum_without, format_ids, is_reachable};
 use crate::cluster::{
     FAULT_DELAY_MS_MAX, InjectedFault, TransferLeaderRequest, faults_disabled_message, to_json,
@@ -310,7 +310,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
     let brokers = store.metadata.state().brokers();
     if brokers.get(&store.broker).is_none_or(|own| own.peer.is_empty()) {
         return Err(StoreError::Refused(format!(
-            "broker {} was started without --peers, so no other broker can reach it: start it again with --peers {}@HOST:PORT, its own address for other brokers",
+            "broker {} was started without --peers, so no other broker can reach it: restart it with --peers {}@HOST:PORT, its own address for other brokers",
             store.broker, store.broker
         )));
     }

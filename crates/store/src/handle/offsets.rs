@@ -131,12 +131,16 @@ impl StoreHandle {
             let in_partition = positions.iter().filter(|(id, _)| *id == partition.id);
             let mut offsets: Vec<_> = in_partition.map(|(_, offset)| *offset).collect();
             offsets.sort_unstable();
-            reader::read_offsets(partition, &offsets, &mut |id, offset, record: &Record<'_>| {
-                let record = original(record);
-                if acl.can_read(record.topic.as_bytes()) {
-                    sink(id, offset, &record);
-                }
-            })?;
+            reader::read_at_offsets(
+                partition,
+                &offsets,
+                &mut |id, offset, record: &Record<'_>| {
+                    let record = original(record);
+                    if acl.can_read(record.topic.as_bytes()) {
+                        sink(id, offset, &record);
+                    }
+                },
+            )?;
         }
         Ok(())
     }

@@ -220,7 +220,7 @@ impl StoreHandle {
         let deleted: Vec<_> = deleted
             .map(|partition| {
                 let (id, start) = (partition.id, partition.start());
-                format!("the first offset kept in partition {id} is {start}")
+                format!("the start offset of partition {id} is {start}")
             })
             .collect();
         if !deleted.is_empty() {

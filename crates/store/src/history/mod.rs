@@ -194,7 +194,7 @@ struct TopicSelector<'a> {
 
 /// A group of chart lines that have the same main source of data (`resolution`): the raw samples, or one type of
 /// rollup. Gaps are filled from the other sources.
-struct PartialResult {
+struct ResolutionSeries {
     resolution: Resolution,
     lines: SeriesSet,
     /// For each topic, the periods that are already covered by five-minute or 30-day rollups. The inner map goes
@@ -220,7 +220,7 @@ impl QueryExecution<'_> {
     /// Reads the chart's lines. `resolutions` lists the sources (samples or rollups). Each topic is read from the first
     /// source that has values for it. Gaps in these values are filled from the sources that follow in the list.
     fn execute(&self, resolutions: Vec<Resolution>) -> Result<Vec<SeriesSet>, StoreError> {
-        let mut parts: Vec<PartialResult> = Vec::new();
+        let mut parts: Vec<ResolutionSeries> = Vec::new();
         for resolution in resolutions {
             for part in &mut parts {
                 match resolution.ms {
@@ -229,7 +229,7 @@ impl QueryExecution<'_> {
                 }
             }
             let is_new = |topic: &str| parts.iter().all(|part| !part.ends.contains_key(topic));
-            let mut part = PartialResult::new(resolution, self.series(resolution.source));
+            let mut part = ResolutionSeries::new(resolution, self.series(resolution.source));
             if resolution.ms == ROLLUP_30D.ms {
                 self.read_30d_rollups(&mut part)?;
             } else {
@@ -246,7 +246,7 @@ impl QueryExecution<'_> {
     }
 
     /// Reads the hourly values from each topic's newest 30-day rollup.
-    fn read_30d_rollups(&self, part: &mut PartialResult) -> Result<(), StoreError> {
+    fn read_30d_rollups(&self, part: &mut ResolutionSeries) -> Result<(), StoreError> {
         let patterns = ROLLUP_30D.patterns(&self.query.patterns);
         let to_broker_time = |ts: u64| ts.saturating_add_signed(self.query.clock_offset_ms);
         let mut add = |_, _, record: &Record<'_>| {
@@ -313,7 +313,7 @@ impl QueryExecution<'_> {
     fn read(
         &self,
         resolution: Resolution,
-        into: &mut PartialResult,
+        into: &mut ResolutionSeries,
         predicate: &dyn Fn(&str) -> bool,
         is_new: &dyn Fn(&str, u64) -> bool,
         range: Range<u64>,
@@ -322,20 +322,20 @@ impl QueryExecution<'_> {
         let patterns = resolution.patterns(&self.query.patterns);
         let predicate = |topic: &str| predicate(resolution.topic_of_samples(topic));
         let selector = TopicSelector { patterns: &patterns, predicate: &predicate };
-        let add = |part: &mut PartialResult, topic: &str, ts: u64, payload: &Value| {
+        let add = |part: &mut ResolutionSeries, topic: &str, ts: u64, payload: &Value| {
             let topic = resolution.topic_of_samples(topic);
             if is_new(topic, ts) && grid.contains(ts) {
                 part.add(resolution, topic, ts, payload);
             }
         };
         let budget = resolution.read_bytes_max;
-        let mut part = PartialResult::new(resolution, self.series(resolution.source));
+        let mut part = ResolutionSeries::new(resolution, self.series(resolution.source));
         let mut put = |topic: &str, ts: u64, payload: &Value| add(&mut part, topic, ts, payload);
         if self.scan(&selector, range.clone(), budget, &mut put)? {
             into.merge(part);
             return Ok(());
         }
-        let mut part = PartialResult::new(resolution, self.series(SAMPLED));
+        let mut part = ResolutionSeries::new(resolution, self.series(SAMPLED));
         let steps = grid.starts().map(|start| start..start + grid.step_ms);
         let pieces = steps.chain(std::iter::once(grid.to_ms..range.end));
         let pieces = pieces.map(|piece| piece.start.max(range.start)..piece.end.min(range.end));
@@ -355,7 +355,7 @@ impl QueryExecution<'_> {
     fn read_gaps(
         &self,
         resolution: Resolution,
-        part: &mut PartialResult,
+        part: &mut ResolutionSeries,
     ) -> Result<(), StoreError> {
         let TimeGrid { from_ms, to_ms, .. } = self.query.grid;
         let latest = self.latest(resolution);
@@ -399,7 +399,7 @@ impl QueryExecution<'_> {
     /// Adds the samples that are too new to be in a rollup. For a topic with one-minute rollups, only the last few
     /// minutes are read. For a topic with only 30-day rollups, all samples since its newest rollup are read. The second
     /// case applies to topics that users publish themselves.
-    fn read_recent_samples(&self, part: &mut PartialResult) -> Result<(), StoreError> {
+    fn read_recent_samples(&self, part: &mut ResolutionSeries) -> Result<(), StoreError> {
         let TimeGrid { from_ms, to_ms, .. } = self.query.grid;
         let recent_ms = to_ms.saturating_sub(SAMPLES_MS_MAX).max(from_ms);
         if part.resolution.ms != ROLLUP_30D.ms {
@@ -414,7 +414,7 @@ impl QueryExecution<'_> {
     /// before `since_ms` are left out.
     fn read_tail(
         &self,
-        part: &mut PartialResult,
+        part: &mut ResolutionSeries,
         since_ms: u64,
         selector: &dyn Fn(&str) -> bool,
     ) -> Result<(), StoreError> {
@@ -449,7 +449,7 @@ impl QueryExecution<'_> {
     }
 }
 
-impl PartialResult {
+impl ResolutionSeries {
     fn new(resolution: Resolution, lines: SeriesSet) -> Self {
         Self { resolution, lines, covered: HashMap::new(), ends: HashMap::new() }
     }

@@ -9,7 +9,7 @@
 //! ([`MetadataStore::rewind`]).
 
 mod client_state;
-mod expiry;
+mod consumer_expiry;
 mod format_version;
 mod state_machine;
 mod topics;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId};
 pub use client_state::{ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will};
-pub use expiry::{ConsumerExpiry, OverdueConsumers};
+pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
 pub use format_version::{
     FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_DELETE_CONSUMER, FORMAT_HEADERS,
     FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_VERSION,

@@ -1,4 +1,4 @@
-//! Compresses closed segments in the background, a little at a time.
+//! Compresses sealed segments in the background, a little at a time.
 //!
 //! The task uses at most a tenth of one core. If segments are closed faster than it can compress them, some stay
 //! uncompressed until there is time for them or until retention deletes them. When the disk is nearly full, the task
@@ -22,7 +22,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The length of the pause after a compression, as a multiple of the time that the compression took.
 const PAUSE_FACTOR: u32 = 9;
 
-/// Compresses the closed segments of all partitions until `stop` is cancelled.
+/// Compresses the sealed segments of all partitions until `stop` is cancelled.
 pub async fn run(
     partitions: Arc<Partitions>,
     clock: SharedClock,

@@ -20,7 +20,7 @@
 //!   6 not known        length (u32), text of the error
 //! ```
 //!
-//! `crate::message` describes the rules that all messages between brokers follow.
+//! `crate::peer_message` describes the rules that all messages between brokers follow.
 
 use std::io;
 
@@ -32,7 +32,7 @@ use aklight_protocol::wire::command::check_client_id;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::append_result::{AppendOutcome, AppendResult, ProduceError};
-use crate::message::{
+use crate::peer_message::{
     decode_error, get_bytes, get_record_batch_tail, get_u8, get_u32, get_u64, put_bytes,
     put_record_batch_tail, seal, verify_checksum, with_checksum,
 };

@@ -1,4 +1,4 @@
-//! Scrubs every closed segment once a week, at a limited rate. The aim is to find corruption on the disk while other
+//! Scrubs every sealed segment once a week, at a limited rate. The aim is to find corruption on the disk while other
 //! brokers still have an intact replica.
 //!
 //! The first pass begins soon after the start, because the progress of an earlier pass is not stored. If a pass finds
@@ -18,7 +18,7 @@ use crate::stats::Stats;
 /// How long a broker waits before its first scrub, because it has other work after its start.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
 
-/// The time from the beginning of one pass (a check of all closed segments) to the beginning of the next. A pass that
+/// The time from the beginning of one pass (a check of all sealed segments) to the beginning of the next. A pass that
 /// takes longer is not interrupted.
 const PASS_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -50,7 +50,7 @@ impl Scrubber {
         }
     }
 
-    /// Reads all closed segments of one log.
+    /// Reads all sealed segments of one log.
     async fn scrub_log(&self, name: &str, log: &Log) {
         let mut after = None;
         loop {

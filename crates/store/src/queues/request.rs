@@ -12,10 +12,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::error::StoreError;
-use crate::message::{
+use crate::partition::queues::{QueueWriteResult, ReceiveRequest};
+use crate::peer_message::{
     get_bytes, get_record_batch, put_bytes, put_record_batch, seal, verify_checksum, with_checksum,
 };
-use crate::partition::queues::{QueueWriteResult, ReceiveRequest};
 
 /// A request to the leader. Every request is idempotent.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -99,7 +99,7 @@ pub fn read_latest_by_name(
         let offsets: Vec<_> = candidate.iter().map(|(_, offset, _)| *offset).collect();
         let mut rest = candidate.iter();
         let partition = partitions.find(candidate[0].0)?;
-        reader::read_offsets(partition, &offsets, &mut |_, offset, record| {
+        reader::read_at_offsets(partition, &offsets, &mut |_, offset, record| {
             if let Some((.., index)) = rest.find(|(_, target, _)| *target == offset) {
                 sink(*index, record);
             }
@@ -130,7 +130,7 @@ pub fn read_latest(
         let Some(partition) = partitions.get(id) else { continue };
         // The read is not limited to the high watermark, because the topic statistics include a committed batch just
         // before the high watermark advances past it.
-        let batches = match reader::read_up_to(partition, first, Offset(u64::MAX), 1) {
+        let batches = match reader::read_with_byte_limit(partition, first, Offset(u64::MAX), 1) {
             Err(StoreError::Gap(_)) => continue,
             read => read?,
         };

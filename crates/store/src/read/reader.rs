@@ -51,9 +51,10 @@ pub type RecordSink<'a> = &'a mut dyn FnMut(PartitionId, Offset, &Record<'_>);
 /// The list is empty if no record is stored there yet.
 ///
 /// # Errors
-/// A [`LogGap`] if the records were deleted or are corrupt. Any other error ends the read.
+/// A [`LogGap`] if the records were deleted, or are corrupt and have no other replica; `Unavailable` if they are
+/// corrupt and replicated. Any other error ends the read.
 pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch>, StoreError> {
-    read_up_to(partition, from, to, READ_BYTES)
+    read_with_byte_limit(partition, from, to, READ_BYTES)
 }
 
 /// Reads the one batch that holds an offset.
@@ -61,14 +62,14 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch
 /// # Errors
 /// Fails in the same cases as [`read`].
 pub fn read_one(partition: &Partition, offset: Offset) -> Result<Vec<Batch>, StoreError> {
-    read_up_to(partition, offset, partition.end(), 1)
+    read_with_byte_limit(partition, offset, partition.end(), 1)
 }
 
 /// Reads like [`read`], but stops after about `bytes_max` bytes.
 ///
 /// # Errors
 /// Fails in the same cases as [`read`].
-pub fn read_up_to(
+pub fn read_with_byte_limit(
     partition: &Partition,
     from: Offset,
     to: Offset,
@@ -82,18 +83,18 @@ pub fn read_up_to(
         Ok(batches) => Ok(batches),
         Err(ReadError::Purged { first, .. }) => Err(StoreError::Gap(LogGap {
             resume: first,
-            text: format!("the first offset kept in partition {id} is {first}"),
+            text: format!("the start offset of partition {id} is {first}"),
         })),
         Err(ReadError::Corrupt { from, file, .. }) if partition.group().is_replicated() => {
             Err(StoreError::Unavailable(format!(
-                "the records from offset {from} on in partition {id} are corrupt on this broker's disk (set aside in {}) and are being fetched from another broker: try again, or use another broker",
+                "the records from offset {from} on in partition {id} are corrupt on this broker's disk (quarantined in {}) and are being fetched from another broker: try again, or use another broker",
                 file.display()
             )))
         }
         Err(ReadError::Corrupt { from, resume, file, .. }) => Err(StoreError::Gap(LogGap {
             resume,
             text: format!(
-                "the records from offset {from} on in partition {id} are corrupt on disk (set aside in {}): the next offset that can be read is {resume}",
+                "the records from offset {from} on in partition {id} are corrupt on disk (quarantined in {}): the next offset that can be read is {resume}",
                 file.display()
             ),
         })),
@@ -109,7 +110,7 @@ pub fn read_up_to(
 ///
 /// # Errors
 /// When a disk read fails, or the stored records do not decode.
-pub fn read_offsets(
+pub fn read_at_offsets(
     partition: &Partition,
     mut offsets: &[Offset],
     sink: RecordSink<'_>,
@@ -117,7 +118,7 @@ pub fn read_offsets(
     while let Some(&first) = offsets.first() {
         // The read is not limited to the high watermark, because the caller may learn of a committed batch just before
         // the high watermark advances past it.
-        let batch = match read_up_to(partition, first, Offset(u64::MAX), 1) {
+        let batch = match read_with_byte_limit(partition, first, Offset(u64::MAX), 1) {
             Err(StoreError::Gap(_)) => None,
             read => read?.into_iter().next(),
         };

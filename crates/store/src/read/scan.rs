@@ -203,7 +203,7 @@ impl<'a> TopicScan<'a> {
             self.bytes_since_yield += part.bytes.len();
             return Ok(self.filter.may_match_batch(&part.bytes).then_some(part));
         }
-        let batches = reader::read_up_to(partition, self.from, *end, bytes)?;
+        let batches = reader::read_with_byte_limit(partition, self.from, *end, bytes)?;
         if batches.is_empty() {
             *next = *end;
         }

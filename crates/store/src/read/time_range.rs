@@ -195,14 +195,15 @@ fn scan_monotonic_range<'a>(
             // decompress non-matching records.
             read_ahead = ReadAheadSize::default();
         }
-        let batches = match reader::read_up_to(partition, from, end, read_ahead.next(next, from)) {
-            // Lost records cannot be shown, but the records after them can.
-            Err(StoreError::Gap(gap)) => {
-                next = gap.resume.max(from.next());
-                continue;
-            }
-            read => read?,
-        };
+        let batches =
+            match reader::read_with_byte_limit(partition, from, end, read_ahead.next(next, from)) {
+                // Lost records cannot be shown, but the records after them can.
+                Err(StoreError::Gap(gap)) => {
+                    next = gap.resume.max(from.next());
+                    continue;
+                }
+                read => read?,
+            };
         if batches.is_empty() {
             return Ok(true);
         }

@@ -47,13 +47,12 @@ pub(super) struct SingleReplica {
     pending: Mutex<VecDeque<PendingEntry>>,
     /// Held while entries are applied, so that they are applied one after another.
     applying: Mutex<()>,
-    /// The index of the first entry that is not synced to disk yet.
-    synced: AtomicU64,
+    first_unsynced_index: AtomicU64,
     /// Wakes the background task that applies synced entries. The task handles the entries that their proposers do not
     /// apply themselves.
     wakeup: Notify,
     /// Why no more entries can be written, or `None` if they can.
-    failed: watch::Sender<Option<String>>,
+    failure_reason: watch::Sender<Option<String>>,
 }
 
 /// The position at which the next entry is appended: its index in the Raft log, and the offset of its first record.
@@ -71,7 +70,7 @@ struct PendingEntry {
 
 /// When this guard is dropped, it reports whether an entry was written. The log drops the guard after it has written
 /// the entry, or earlier if the log fails or is closed.
-struct WriteGuard {
+struct AppendGuard {
     replica: Arc<SingleReplica>,
     index: u64,
     /// Whether the caller that proposed the entry will check for the result itself. If so, the task that
@@ -80,18 +79,20 @@ struct WriteGuard {
     result: Option<io::Result<()>>,
 }
 
-impl WriteGuard {
+impl AppendGuard {
     fn complete(mut self, result: io::Result<()>) {
         self.result = Some(result);
     }
 }
 
-impl Drop for WriteGuard {
+impl Drop for AppendGuard {
     fn drop(&mut self) {
         match &self.result {
-            Some(Ok(())) => drop(self.replica.synced.fetch_max(self.index + 1, Ordering::SeqCst)),
+            Some(Ok(())) => {
+                drop(self.replica.first_unsynced_index.fetch_max(self.index + 1, Ordering::SeqCst))
+            }
             Some(Err(error)) => self.replica.fail(error),
-            None => self.replica.fail(&"the log has failed or was closed before"),
+            None => self.replica.fail(&"the log failed or was closed before the entry was written"),
         }
         if !self.is_inline.load(Ordering::SeqCst) {
             self.replica.wakeup.notify_one();
@@ -113,8 +114,8 @@ impl SingleReplica {
             return Ok(None);
         }
         let last = log.bounds().last;
-        let voted = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-        let term = voted.max(last.map_or(0, |(term, _)| term.0)) + 1;
+        let voted_term = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+        let term = voted_term.max(last.map_or(0, |(term, _)| term.0)) + 1;
         // The broker's vote for itself must be on disk before the first entry of the new term is written.
         store.save_vote(&Vote::new_committed(term, me.0)).await?;
         let end = last.map_or(0, |(_, index)| index.0 + 1);
@@ -139,11 +140,11 @@ impl SingleReplica {
             position: AsyncMutex::new(position),
             pending: Mutex::default(),
             applying: Mutex::default(),
-            synced: AtomicU64::new(end),
+            first_unsynced_index: AtomicU64::new(end),
             wakeup: Notify::new(),
-            failed: watch::channel(None).0,
+            failure_reason: watch::channel(None).0,
         });
-        tokio::spawn(this.clone().run_apply_task(this.failed.subscribe()));
+        tokio::spawn(this.clone().run_apply_task(this.failure_reason.subscribe()));
         Ok(Some(this))
     }
 
@@ -154,7 +155,7 @@ impl SingleReplica {
 
     /// Returns why no more entries can be written, or `None` if they can.
     pub(super) fn failure(&self) -> Option<String> {
-        self.failed.borrow().clone()
+        self.failure_reason.borrow().clone()
     }
 
     /// Appends an entry after all entries that were proposed before it. Returns the channel for the response. If the
@@ -177,8 +178,12 @@ impl SingleReplica {
         let (reply, receiver) = oneshot::channel();
         self.pending.lock().push_back(PendingEntry { entry, reply });
         let is_inline = Arc::new(AtomicBool::new(true));
-        let guard =
-            WriteGuard { replica: self.clone(), index, is_inline: is_inline.clone(), result: None };
+        let guard = AppendGuard {
+            replica: self.clone(),
+            index,
+            is_inline: is_inline.clone(),
+            result: None,
+        };
         let done = Box::new(move |result| guard.complete(result));
         if self.log.append_inline(vec![batch], done).is_err() {
             // The entry was not appended, and will not be.
@@ -191,7 +196,7 @@ impl SingleReplica {
         // If the entry is already synced, apply it here. Otherwise a background task applies it later. Setting
         // `is_inline` to false makes the callback `done` wake that task when the sync ends.
         is_inline.store(false, Ordering::SeqCst);
-        if self.synced.load(Ordering::SeqCst) > index {
+        if self.first_unsynced_index.load(Ordering::SeqCst) > index {
             self.apply();
         }
         Ok(receiver)
@@ -199,7 +204,7 @@ impl SingleReplica {
 
     fn fail(&self, error: &dyn std::fmt::Display) {
         tracing::error!(%error, "a log accepts no more writes until the broker is restarted");
-        self.failed.send_if_modified(|failed| failed.replace(error.to_string()).is_none());
+        self.failure_reason.send_if_modified(|reason| reason.replace(error.to_string()).is_none());
     }
 
     /// Applies the entries that the log has synced to disk.
@@ -217,9 +222,10 @@ impl SingleReplica {
         let _guard = self.applying.lock();
         let mut has_applied = false;
         // Once an entry has failed to apply, no later entry may be applied.
-        while self.failed.borrow().is_none() {
-            let synced = self.synced.load(Ordering::SeqCst);
-            let is_synced = |pending: &mut PendingEntry| pending.entry.log_id.index < synced;
+        while self.failure_reason.borrow().is_none() {
+            let first_unsynced_index = self.first_unsynced_index.load(Ordering::SeqCst);
+            let is_synced =
+                |pending: &mut PendingEntry| pending.entry.log_id.index < first_unsynced_index;
             let Some(PendingEntry { entry, reply }) = self.pending.lock().pop_front_if(is_synced)
             else {
                 break;
@@ -239,11 +245,11 @@ impl SingleReplica {
         has_applied
     }
 
-    async fn run_apply_task(self: Arc<Self>, mut failed: watch::Receiver<Option<String>>) {
+    async fn run_apply_task(self: Arc<Self>, mut failure_reason: watch::Receiver<Option<String>>) {
         loop {
             tokio::select! {
                 () = self.wakeup.notified() => self.apply(),
-                _ = failed.changed() => break,
+                _ = failure_reason.changed() => break,
             }
             if self.position.lock().await.is_closed && self.pending.lock().is_empty() {
                 return;
@@ -262,11 +268,12 @@ impl SingleReplica {
             position.is_closed = true;
             position.index
         };
-        let (mut applied, mut failed) = (self.state.subscribe_applied(), self.failed.subscribe());
+        let (mut applied, mut failure_reason) =
+            (self.state.subscribe_applied(), self.failure_reason.subscribe());
         tokio::select! {
             biased;
             _ = applied.wait_for(|id| id.map_or(0, |id| id.index + 1) >= end) => {}
-            Ok(reason) = failed.wait_for(Option::is_some) => {
+            Ok(reason) = failure_reason.wait_for(Option::is_some) => {
                 return Err(io::Error::other(reason.clone().unwrap_or_default()));
             }
         }

@@ -4,7 +4,7 @@
 //! A log id is `u8` 1, `u64` term, `u64` index; a missing log id is only `u8` 0. A vote is `u64` term, `u64` broker,
 //! `u8` committed. An entry is `u64` index, `u64` term, `u8` kind (the same number as in the log), `u32` records, `u64`
 //! first time, `u64` last time, `u32` length, and the body. The message that announces a snapshot has the checksum of
-//! the snapshot's bytes. `crate::message` describes the rules that all messages follow.
+//! the snapshot's bytes. `crate::peer_message` describes the rules that all messages follow.
 
 use std::io;
 
@@ -19,7 +19,7 @@ use openraft::vote::RaftVote as _;
 
 use super::codec;
 use super::types::{Entry, LogId, Proposal, RaftTypes, SnapshotMeta, Vote, log_id};
-use crate::message::{
+use crate::peer_message::{
     decode_error, get_bytes, get_record_batch, get_u8, get_u32, get_u64, put_bytes,
     put_record_batch, seal, verify_checksum, with_checksum,
 };

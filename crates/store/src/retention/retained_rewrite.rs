@@ -38,7 +38,7 @@ pub(super) async fn rewrite_retained(
     let mut batches =
         RewriteBatchBuilder { now_us: partition.now_us(), ..RewriteBatchBuilder::default() };
     let (now_us, mut recent) = (batches.now_us, 0);
-    reader::read_offsets(partition, &offsets, &mut |_, offset, stored| {
+    reader::read_at_offsets(partition, &offsets, &mut |_, offset, stored| {
         let record = original(stored);
         recent += u64::from(
             stored.topic == RETAINED_COPIES_TOPIC

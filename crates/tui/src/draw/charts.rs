@@ -32,7 +32,7 @@ impl AxisUnit {
         match self {
             Self::Percent => format!("{:>5}", format!("{}%", compact::number(value))),
             Self::Bytes => format!("{:>5}", compact::bytes(value)),
-            Self::Plain => format!("{:>6}", compact::short(value)),
+            Self::Plain => format!("{:>6}", compact::si_prefixed(value)),
         }
     }
 

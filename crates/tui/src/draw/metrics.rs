@@ -80,6 +80,6 @@ fn format_value(row: &MetricRow) -> String {
     match (row.value, row.unit.as_str()) {
         (None, _) => "-".to_owned(),
         (Some(value), unit @ ("percent" | "bytes")) => compact::in_unit(value, unit),
-        (Some(value), _) => compact::short(value),
+        (Some(value), _) => compact::si_prefixed(value),
     }
 }

@@ -55,7 +55,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
         (Page::Metrics, _) => metrics::draw(app, theme, frame, page),
     }
     draw_footer(app, theme, frame, bottom);
-    if app.help {
+    if app.shows_help {
         help::draw(theme, frame, page);
     }
 }

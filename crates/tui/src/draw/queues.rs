@@ -3,7 +3,7 @@
 use aklight_app::format::compact;
 use aklight_cli_support::output::printable;
 use aklight_common::queue::{QueueCounts, QueueView};
-use aklight_protocol::worker::BreakerState;
+use aklight_protocol::worker_report::BreakerState;
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::{Modifier, Style};

@@ -27,17 +27,17 @@ const UTILIZATION_CRITICAL: f64 = 0.9;
 /// The styles of the screen.
 #[derive(Debug, Clone, Copy)]
 pub struct Theme {
-    colours: bool,
+    uses_colours: bool,
 }
 
 impl Theme {
     /// Creates the styles, with or without colours.
-    pub fn new(colours: bool) -> Self {
-        Self { colours }
+    pub fn new(uses_colours: bool) -> Self {
+        Self { uses_colours }
     }
 
     fn fg(self, colour: Color) -> Style {
-        if self.colours { Style::new().fg(colour) } else { Style::new() }
+        if self.uses_colours { Style::new().fg(colour) } else { Style::new() }
     }
 
     /// Returns the style of names and titles.
@@ -47,12 +47,12 @@ impl Theme {
 
     /// Returns the style of less important text.
     pub fn dim(self) -> Style {
-        if self.colours { self.fg(DIM_TEXT) } else { Style::new().add_modifier(Modifier::DIM) }
+        if self.uses_colours { self.fg(DIM_TEXT) } else { Style::new().add_modifier(Modifier::DIM) }
     }
 
     /// Returns the style of borders, separators and axes, and of the empty part of a bar.
     pub fn track(self) -> Style {
-        if self.colours { self.fg(TRACK) } else { Style::new().add_modifier(Modifier::DIM) }
+        if self.uses_colours { self.fg(TRACK) } else { Style::new().add_modifier(Modifier::DIM) }
     }
 
     /// Returns the style of lines for received or read data.
@@ -91,12 +91,12 @@ impl Theme {
 
     /// Returns the background of the selected line. The text on it keeps its colours.
     pub fn selected_background(self) -> Style {
-        if self.colours { Style::new().bg(SELECTED.1) } else { self.selected() }
+        if self.uses_colours { Style::new().bg(SELECTED.1) } else { self.selected() }
     }
 
     /// Returns the style of selected text that has no colour of its own.
     pub fn selected(self) -> Style {
-        if self.colours {
+        if self.uses_colours {
             Style::new().fg(SELECTED.0).bg(SELECTED.1)
         } else {
             Style::new().add_modifier(Modifier::REVERSED)

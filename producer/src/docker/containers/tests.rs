@@ -101,14 +101,14 @@ impl Fixture {
         self.take_records()
     }
 
-    fn inspected(&mut self, details: ContainerDetails, action: Option<EventAction>) -> Records {
+    fn inspected(&mut self, details: ContainerDetails, action: Option<EngineEventKind>) -> Records {
         let ts_ms = self.seconds * 1000 + 500;
         let event = action.map(|action| ContainerEvent { action, ts_ms });
         self.apply(DockerUpdate::Inspected(Box::new(details), event))
     }
 
     /// Applies an event of `web` for which the container's details are not available.
-    fn event(&mut self, action: EventAction, ts_ms: u64) -> Records {
+    fn event(&mut self, action: EngineEventKind, ts_ms: u64) -> Records {
         self.apply(DockerUpdate::Event(ID.to_owned(), ContainerEvent { action, ts_ms }))
     }
 
@@ -186,8 +186,8 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
 fn a_stop_request_survives_restarts_of_the_engine_and_the_producer() {
     for (signal, failed) in [(Some(9), 0), (None, 1)] {
         let mut fixture = Fixture::with_web();
-        let kill = signal.map(|signal| EventAction::Kill(Some(signal)));
-        for action in kill.into_iter().chain([EventAction::Die(Some(3))]) {
+        let kill = signal.map(|signal| EngineEventKind::Kill(Some(signal)));
+        for action in kill.into_iter().chain([EngineEventKind::Die(Some(3))]) {
             fixture.inspected(exited(3), Some(action));
         }
         fixture.tick();
@@ -218,8 +218,8 @@ fn an_exit_detected_before_its_event_is_classified_when_the_event_arrives() {
         fixture.tick();
         let records = fixture.inspected(exited(137), None);
         assert_eq!((events(&records), &records[0].1["failed"]), (vec!["die"], &0.into()));
-        let kill = signal.map(|signal| EventAction::Kill(Some(signal)));
-        for action in kill.into_iter().chain([EventAction::Die(Some(137))]) {
+        let kill = signal.map(|signal| EngineEventKind::Kill(Some(signal)));
+        for action in kill.into_iter().chain([EngineEventKind::Die(Some(137))]) {
             let event = ContainerEvent { action, ts_ms: fixture.seconds * 1000 - 1 };
             let records =
                 fixture.apply(DockerUpdate::Inspected(Box::new(exited(137)), Some(event)));
@@ -242,7 +242,7 @@ fn an_oom_kill_is_inferred_near_the_memory_limit() {
         fixture.inspected(running(ID, "web"), None);
         fixture.tick();
         fixture.tree.put("/proc/vmstat", &format!("pgfault 1\noom_kill {kills}\n"));
-        let records = fixture.inspected(restarted(1), Some(EventAction::Die(Some(137))));
+        let records = fixture.inspected(restarted(1), Some(EngineEventKind::Die(Some(137))));
         assert_eq!(records[0].1["oom_killed"], expected, "{bytes} of 1024 bytes, {kills} kills");
     }
 }
@@ -250,9 +250,9 @@ fn an_oom_kill_is_inferred_near_the_memory_limit() {
 #[test]
 fn a_podman_restart_event_is_reported_once() {
     let mut fixture = Fixture::with_web();
-    let mut records = fixture.inspected(restarted(1), Some(EventAction::Die(Some(1))));
-    records.extend(fixture.inspected(restarted(1), Some(EventAction::Restart)));
-    records.extend(fixture.inspected(restarted(1), Some(EventAction::Start)));
+    let mut records = fixture.inspected(restarted(1), Some(EngineEventKind::Die(Some(1))));
+    records.extend(fixture.inspected(restarted(1), Some(EngineEventKind::Restart)));
+    records.extend(fixture.inspected(restarted(1), Some(EngineEventKind::Start)));
     assert_eq!(events(&records), ["die", "restart", "start"]);
 }
 
@@ -285,7 +285,7 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
     let mut records = Vec::new();
     for second in 1..=11 {
         if second == 9 {
-            fixture.inspected(restarted(1), Some(EventAction::Start));
+            fixture.inspected(restarted(1), Some(EngineEventKind::Start));
         }
         let samples = fixture.tick().into_iter();
         records.extend(samples.filter_map(|(topic, sample)| {
@@ -318,7 +318,7 @@ fn info_is_repeated_each_minute() {
 fn an_exit_is_reported_before_the_state_shows_it() {
     let mut fixture = Fixture::with_web();
     (0..3).for_each(|_| drop(fixture.tick()));
-    let die = ContainerEvent { action: EventAction::Die(Some(137)), ts_ms: 3500 };
+    let die = ContainerEvent { action: EngineEventKind::Die(Some(137)), ts_ms: 3500 };
     let update = DockerUpdate::Inspected(Box::new(exited(137)), Some(die));
     fixture.containers.apply(update, at(3), &mut fixture.lines);
     let records = fixture.tick();
@@ -338,7 +338,7 @@ fn a_late_exit_is_no_older_than_the_previous_state() {
     let mut fixture = Fixture::with_web();
     let before = fixture.tick();
     let state = find(&before, "/state");
-    let die = ContainerEvent { action: EventAction::Die(Some(1)), ts_ms: 900 };
+    let die = ContainerEvent { action: EngineEventKind::Die(Some(1)), ts_ms: 900 };
     let records = fixture.apply(DockerUpdate::Inspected(Box::new(restarted(1)), Some(die)));
     assert_eq!((&records[0].1["event"], &records[0].1["ts"]), (&"die".into(), &900.into()));
     assert_eq!((&state["ts"], &records[1].1["ts"]), (&1000.into(), &1001.into()));
@@ -350,18 +350,18 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
     let by_engine = |fixture: &mut Fixture| {
         let mut details = exited(137);
         details.oom_killed = true;
-        fixture.inspected(details, Some(EventAction::Die(Some(137))))
+        fixture.inspected(details, Some(EngineEventKind::Die(Some(137))))
     };
     let by_event = |fixture: &mut Fixture| {
-        let records = fixture.inspected(running(ID, "web"), Some(EventAction::Oom));
+        let records = fixture.inspected(running(ID, "web"), Some(EngineEventKind::Oom));
         assert_eq!(events(&records), ["oom"]);
         assert!(records[0].1["last_cpu"].is_array());
-        fixture.inspected(exited(137), Some(EventAction::Die(Some(137))))
+        fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))))
     };
     let by_kernel = |fixture: &mut Fixture| {
         fixture.tree.put(&format!("/sys/fs/cgroup/docker/{ID}/memory.events"), "oom_kill 1\n");
         fixture.tick();
-        fixture.inspected(exited(137), Some(EventAction::Die(Some(137))))
+        fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))))
     };
     let scenarios: [&dyn Fn(&mut Fixture) -> Records; 3] = [&by_engine, &by_event, &by_kernel];
     for scenario in scenarios {
@@ -373,9 +373,9 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
         // the container is started again.
         fixture.inspected(exited(137), None);
         assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 1);
-        fixture.inspected(restarted(0), Some(EventAction::Start));
+        fixture.inspected(restarted(0), Some(EngineEventKind::Start));
         assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 0);
-        let records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
+        let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
         assert_eq!(records[0].1["oom_killed"], 0, "the kill was before the last start");
     }
 }
@@ -401,7 +401,7 @@ fn a_temporarily_unreadable_oom_counter_is_not_a_kill() {
     for scenario in scenarios {
         let mut fixture = Fixture::new();
         scenario(&mut fixture);
-        let records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
+        let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
         assert_eq!(records[0].1["oom_killed"], 0);
     }
     let mut fixture = Fixture::with_web();
@@ -409,7 +409,7 @@ fn a_temporarily_unreadable_oom_counter_is_not_a_kill() {
         kills(&fixture, text);
         fixture.tick();
     }
-    let records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
+    let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
     assert_eq!(records[0].1["oom_killed"], 1, "a kill between two readings counts");
 }
 
@@ -418,17 +418,17 @@ fn an_automatic_restart_is_reported_instead_of_a_start() {
     let mut fixture = Fixture::with_web();
     // Simulate a restart so fast that the container is running again by the time the producer queries the container
     // engine about the exit. The exit must still be reported.
-    let records = fixture.inspected(restarted(1), Some(EventAction::Die(Some(1))));
+    let records = fixture.inspected(restarted(1), Some(EngineEventKind::Die(Some(1))));
     assert_eq!(events(&records), ["die"]);
     assert_eq!(records[0].1["exit_code"], 1);
     let (topic, state) = &records[1];
     assert!(topic.ends_with("/state"), "the exit has a state sample: {topic}");
     assert_eq!((&state["state"], &state["failed"]), (&"exited".into(), &1.into()));
-    let records = fixture.inspected(restarted(1), Some(EventAction::Start));
+    let records = fixture.inspected(restarted(1), Some(EngineEventKind::Start));
     assert_eq!(events(&records), ["restart"]);
     assert_eq!(records[0].1["restarts"], 1);
     assert_eq!(find(&fixture.tick(), "/restarts")["value"], 1);
-    assert_eq!(events(&fixture.inspected(restarted(0), Some(EventAction::Start))), ["start"]);
+    assert_eq!(events(&fixture.inspected(restarted(0), Some(EngineEventKind::Start))), ["start"]);
 }
 
 #[test]
@@ -438,7 +438,7 @@ fn missed_events_are_inferred_and_reported_once() {
     assert_eq!(events(&fixture.inspected(exited(3), None)), ["die"]);
     // The container engine's `die` event arrives after the producer has already reported the exit. The exit must not be
     // reported again.
-    let late = ContainerEvent { action: EventAction::Die(Some(3)), ts_ms: 900 };
+    let late = ContainerEvent { action: EngineEventKind::Die(Some(3)), ts_ms: 900 };
     let records = fixture.apply(DockerUpdate::Inspected(Box::new(exited(3)), Some(late)));
     assert_eq!(events(&records), [""; 0]);
     fixture.tick();
@@ -459,7 +459,7 @@ fn a_clock_that_is_set_back_suppresses_no_records() {
     assert_eq!(events(&records), ["die"]);
     // The test sets the wall clock back by an hour, and lets half a minute pass, after which the producer no longer
     // ignores events that look old. Events and `info` records must still be sent.
-    let event = ContainerEvent { action: EventAction::Start, ts_ms: 33_000 };
+    let event = ContainerEvent { action: EngineEventKind::Start, ts_ms: 33_000 };
     let started = DockerUpdate::Inspected(Box::new(restarted(0)), Some(event));
     assert_eq!(events(&apply(&mut fixture, started, at(33))), ["start"]);
     let infos = (34..100).flat_map(|seconds| {
@@ -471,7 +471,7 @@ fn a_clock_that_is_set_back_suppresses_no_records() {
 
 #[test]
 fn a_removed_container_has_a_final_record_and_no_more_samples() {
-    let destroyed = ContainerEvent { action: EventAction::Destroy, ts_ms: 1500 };
+    let destroyed = ContainerEvent { action: EngineEventKind::Destroy, ts_ms: 1500 };
     for update in
         [DockerUpdate::Event(ID.to_owned(), destroyed), DockerUpdate::Listed(HashSet::new())]
     {
@@ -491,7 +491,7 @@ fn a_removed_container_has_a_final_record_and_no_more_samples() {
 #[test]
 fn a_container_removed_on_exit_is_reported_with_its_last_details() {
     let mut fixture = Fixture::with_web();
-    let records = fixture.event(EventAction::Die(Some(9)), 700);
+    let records = fixture.event(EngineEventKind::Die(Some(9)), 700);
     assert_eq!((&records[0].1["event"], &records[0].1["exit_code"]), (&"die".into(), &9.into()));
     assert_eq!(fixture.tick().len(), 2, "state and restarts only");
 }
@@ -499,7 +499,7 @@ fn a_container_removed_on_exit_is_reported_with_its_last_details() {
 #[test]
 fn a_rename_switches_topics_and_marks_the_old_name_absent() {
     let mut fixture = Fixture::with_web();
-    let records = fixture.inspected(running(ID, "shop"), Some(EventAction::Change));
+    let records = fixture.inspected(running(ID, "shop"), Some(EngineEventKind::Change));
     assert_eq!(topics(&records), ["info/docker/p/web", "info/docker/p/shop"]);
     assert_eq!((&records[0].1["value"], &records[1].1["value"]), (&0.into(), &1.into()));
     assert_eq!(
@@ -515,9 +515,9 @@ fn a_container_that_stops_matching_is_reported_as_removed() {
     let filter =
         ContainerFilter { include: Vec::new(), exclude: vec!["tmp-*".parse().expect("a pattern")] };
     let mut fixture = Fixture::with_filter(filter);
-    assert_eq!(fixture.inspected(running(ID, "tmp-1"), Some(EventAction::Start)), []);
+    assert_eq!(fixture.inspected(running(ID, "tmp-1"), Some(EngineEventKind::Start)), []);
     fixture.inspected(running(ID, "web"), None);
-    let records = fixture.inspected(running(ID, "tmp-2"), Some(EventAction::Change));
+    let records = fixture.inspected(running(ID, "tmp-2"), Some(EngineEventKind::Change));
     assert_eq!(topics(&records), ["info/docker/p/web"]);
     assert_eq!(records[0].1["value"], 0);
     assert_eq!(fixture.tick(), []);
@@ -589,17 +589,17 @@ fn failed(records: &[(String, Json)]) -> (Json, Json) {
 #[test]
 fn a_requested_stop_is_no_failure_but_the_next_crash_is() {
     let mut fixture = Fixture::with_web();
-    assert_eq!(fixture.event(EventAction::Kill(Some(9)), 500), []);
-    let mut records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
-    records.extend(fixture.inspected(exited(137), Some(EventAction::Stop)));
+    assert_eq!(fixture.event(EngineEventKind::Kill(Some(9)), 500), []);
+    let mut records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
+    records.extend(fixture.inspected(exited(137), Some(EngineEventKind::Stop)));
     // The producer inspects the container again. The engine's response does not show that a stop was requested, so the
     // producer must remember that from the earlier events.
     records.extend(fixture.inspected(exited(137), None));
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (0.into(), 0.into()));
-    fixture.inspected(restarted(0), Some(EventAction::Start));
-    fixture.event(EventAction::Kill(Some(1)), 1500);
-    let mut records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
+    fixture.inspected(restarted(0), Some(EngineEventKind::Start));
+    fixture.event(EngineEventKind::Kill(Some(1)), 1500);
+    let mut records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (1.into(), 1.into()));
 }
@@ -607,8 +607,8 @@ fn a_requested_stop_is_no_failure_but_the_next_crash_is() {
 #[test]
 fn a_force_removed_container_has_not_failed() {
     let mut fixture = Fixture::with_web();
-    let mut records = fixture.event(EventAction::Kill(Some(9)), 700);
-    records.extend(fixture.event(EventAction::Die(Some(137)), 700));
+    let mut records = fixture.event(EngineEventKind::Kill(Some(9)), 700);
+    records.extend(fixture.event(EngineEventKind::Die(Some(137)), 700));
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (0.into(), 0.into()));
 }
@@ -618,10 +618,10 @@ fn a_crash_looping_container_has_not_failed_once_it_is_stopped() {
     let mut fixture = Fixture::with_web();
     let mut restarting = exited(1);
     "restarting".clone_into(&mut restarting.state);
-    let mut records = fixture.inspected(restarting, Some(EventAction::Die(Some(1))));
+    let mut records = fixture.inspected(restarting, Some(EngineEventKind::Die(Some(1))));
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (1.into(), 1.into()));
-    fixture.inspected(exited(1), Some(EventAction::Stop));
+    fixture.inspected(exited(1), Some(EngineEventKind::Stop));
     records.extend(fixture.tick());
     assert_eq!(failed(&records).0, 0);
 }
@@ -672,7 +672,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
         [(Json::Null, true), of_db, ("host".into(), false)]
     );
     // `app` shares the network of `db`. After `db` is removed, the network's traffic is counted for `app`.
-    let destroyed = ContainerEvent { action: EventAction::Destroy, ts_ms: 1500 };
+    let destroyed = ContainerEvent { action: EngineEventKind::Destroy, ts_ms: 1500 };
     fixture.apply(DockerUpdate::Event("db".repeat(8), destroyed));
     assert_eq!(networks_of(&mut fixture, ["app", "far", "db"])[0], (Json::Null, true));
 }

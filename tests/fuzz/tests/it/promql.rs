@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use aklight_promql::{Error, Querier, Query, Sample, SelectRequest, Series, Steps};
+use aklight_promql::{Error, EvalSteps, Querier, Query, Sample, SelectRequest, Series};
 
 const VALUES: [f64; 8] =
     [0.0, 1.0, -2.5, 7.0, f64::NAN, f64::INFINITY, f64::MAX, f64::MIN_POSITIVE];
@@ -73,7 +73,7 @@ impl Querier for FuzzQuerier<'_> {
 #[test]
 fn queries() {
     let seconds = std::env::var("FUZZ_SECONDS").map_or(5, |text| text.parse().expect("seconds"));
-    let steps = Steps::new(0, 600_000, 100_000).expect("valid");
+    let steps = EvalSteps::new(0, 600_000, 100_000).expect("valid");
     bolero::check!().with_test_time(Duration::from_secs(seconds)).for_each(|input: &[u8]| {
         let built = expand_query("V", &mut input.iter().copied(), 0);
         // Replacing one character of a valid query exercises the parser's error handling.

@@ -7,7 +7,7 @@ use super::HostInfo;
 use super::number::format_number;
 use super::svg::{AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor};
 use crate::systems::Durability;
-use crate::tail_latency::{SecondStats, TailResults};
+use crate::tail_latency::{PerSecondStats, TailResults};
 use crate::workloads::to_f64;
 
 /// The number of seconds that one line of the table covers.
@@ -57,7 +57,7 @@ fn write_header(out: &mut String, tail: &TailResults, host: &HostInfo) -> std::f
         config.topics,
         config.retention_bytes.unwrap_or_default() >> 20,
     )?;
-    let memory = |seconds: &[SecondStats]| {
+    let memory = |seconds: &[PerSecondStats]| {
         let (min, max) = min_max(seconds, |second| to_f64(second.memory_bytes) / 1e6);
         format!("{}–{} MB", format_number(min), format_number(max))
     };
@@ -101,7 +101,7 @@ fn write_minutes(out: &mut String, tail: &TailResults) -> std::fmt::Result {
     writeln!(out, "|---|---|---|---|---|")?;
     for (minute, seconds) in (1..).zip(tail.seconds.chunks(MINUTE)) {
         let (min, max) = min_max(seconds, |second| to_f64(second.memory_bytes) / 1e6);
-        let max_of = |select: fn(&SecondStats) -> f64| format_number(min_max(seconds, select).1);
+        let max_of = |select: fn(&PerSecondStats) -> f64| format_number(min_max(seconds, select).1);
         writeln!(
             out,
             "| {minute} | {}–{} | {} | {} | {} |",
@@ -115,7 +115,7 @@ fn write_minutes(out: &mut String, tail: &TailResults) -> std::fmt::Result {
     Ok(())
 }
 
-fn min_max(seconds: &[SecondStats], select: impl Fn(&SecondStats) -> f64) -> (f64, f64) {
+fn min_max(seconds: &[PerSecondStats], select: impl Fn(&PerSecondStats) -> f64) -> (f64, f64) {
     let min = seconds.iter().map(&select).fold(f64::INFINITY, f64::min);
     let max = seconds.iter().map(&select).fold(0.0, f64::max);
     (min.min(max), max)
@@ -136,7 +136,7 @@ pub fn draw(tail: &TailResults) -> String {
     let ticks = [(10.0, "10 µs"), (1e3, "1 ms"), (1e5, "100 ms"), (1e7, "10 s")];
     let ticks = ticks.map(|(us, name)| (decades(us), name.to_owned()));
     for (top, label, select) in [
-        (0.0, "ACK", (|second| second.acks_us) as fn(&SecondStats) -> (f64, f64)),
+        (0.0, "ACK", (|second| second.acks_us) as fn(&PerSecondStats) -> (f64, f64)),
         (HEIGHT, "delivery", |second| second.deliveries_us),
     ] {
         let title = format!("{label}: p99 and longest (pale) of each second");
@@ -144,7 +144,7 @@ pub fn draw(tail: &TailResults) -> String {
         draw_series(&mut svg, top, tail, AKLIGHT_PALE_COLOUR, |second| decades(select(second).1));
         draw_series(&mut svg, top, tail, AKLIGHT_COLOUR, |second| decades(select(second).0));
     }
-    let megabytes = |second: &SecondStats| to_f64(second.memory_bytes) / 1e6;
+    let megabytes = |second: &PerSecondStats| to_f64(second.memory_bytes) / 1e6;
     let (_, max) = min_max(&tail.seconds, megabytes);
     let ticks = [(0.0, "0".to_owned()), (1.0, format!("{} MB", format_number(max)))];
     draw_axes(&mut svg, 2.0 * HEIGHT, "the broker's memory", &ticks, tail.seconds.len());
@@ -174,7 +174,7 @@ fn draw_series(
     top: f64,
     tail: &TailResults,
     colour: &str,
-    fraction: impl Fn(&SecondStats) -> f64,
+    fraction: impl Fn(&PerSecondStats) -> f64,
 ) {
     let steps = to_f64(tail.seconds.len().saturating_sub(1).max(1) as u64);
     let points = tail.seconds.iter().enumerate().map(|(index, second)| {

@@ -19,11 +19,11 @@ pub use queue::QueueSender;
 pub use reader::{AklightFetcher, AklightSubscriber};
 
 use super::{
-    Durability, LoadShard, PublishCodec, QueueDriver, ReadCodec, ReadSelection, RecordPosition,
+    ConsumeCodec, Durability, LoadShard, PublishCodec, QueueDriver, ReadSelection, RecordPosition,
     ServerConfig, SystemDriver, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::{Load, RecordEncoder};
+use crate::record_generator::{RecordEncoder, RecordGenerator};
 use crate::valgrind::ValgrindTool;
 
 /// How records are acknowledged.
@@ -191,7 +191,7 @@ impl SystemDriver for Aklight {
         Ok(leader)
     }
 
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+    fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
         let acks = if self.kind == AklightMode::Cumulative {
             AckMode::Cumulative
         } else {
@@ -210,7 +210,11 @@ impl SystemDriver for Aklight {
         Some(self)
     }
 
-    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
+    fn read_codec(
+        &self,
+        load: &Arc<RecordGenerator>,
+        selection: ReadSelection,
+    ) -> Option<Box<dyn ConsumeCodec>> {
         let key = self.key(CONSUMER_KEY);
         let pattern = match selection {
             ReadSelection::All => b"metrics/#".to_vec(),
@@ -306,7 +310,7 @@ pub struct AklightPublisher {
 }
 
 impl AklightPublisher {
-    pub fn new(load: &Arc<Load>, shard: LoadShard, acks: AckMode) -> Self {
+    pub fn new(load: &Arc<RecordGenerator>, shard: LoadShard, acks: AckMode) -> Self {
         Self {
             records: RecordEncoder::new(load, shard, |topic| [b"PRODUCE|", topic, b"||"].concat()),
             acks,

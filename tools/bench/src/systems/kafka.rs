@@ -9,10 +9,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    LoadShard, PublishCodec, ReadCodec, ReadSelection, ReceivedRecord, RecordSink, parse_frames,
+    ConsumeCodec, LoadShard, PublishCodec, ReadSelection, ReceivedRecord, RecordSink, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 
 /// The request types. Each constant holds the API key and the API version, as they appear in a request header.
 const PRODUCE: [u8; 4] = [0, 0, 0, 3];
@@ -104,14 +104,14 @@ pub fn handshake(conn: &mut Connection) -> Result<()> {
 
 /// Encodes each record as a Kafka produce request, and parses the responses.
 pub struct KafkaProducer {
-    load: Arc<Load>,
+    load: Arc<RecordGenerator>,
     shard: LoadShard,
     sent: u64,
     record: Vec<u8>,
 }
 
 impl KafkaProducer {
-    pub fn new(load: &Arc<Load>, shard: LoadShard) -> Self {
+    pub fn new(load: &Arc<RecordGenerator>, shard: LoadShard) -> Self {
         Self { load: Arc::clone(load), shard, sent: 0, record: Vec::new() }
     }
 }
@@ -190,7 +190,7 @@ impl KafkaConsumer {
     }
 }
 
-impl ReadCodec for KafkaConsumer {
+impl ConsumeCodec for KafkaConsumer {
     fn start(&mut self, out: &mut Vec<u8>) {
         put_request(out, FETCH, |out| {
             let wait_ms = if self.is_live { 500 } else { 0 };

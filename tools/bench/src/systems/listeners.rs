@@ -14,11 +14,11 @@ use anyhow::Result;
 use super::aklight::{Aklight, AklightMode};
 use super::mosquitto::Mosquitto;
 use super::{
-    LoadShard, PublishCodec, ReadCodec, ReadSelection, ServerAddresses, ServerConfig, SystemDriver,
-    kafka,
+    ConsumeCodec, LoadShard, PublishCodec, ReadSelection, ServerAddresses, ServerConfig,
+    SystemDriver, kafka,
 };
 use crate::connection::Connection;
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 
 /// The protocol with which clients connect to the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,14 +80,18 @@ impl SystemDriver for AklightListener {
         }
     }
 
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+    fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
         match self.protocol {
             ListenerProtocol::Mqtt => Mosquitto::Qos1.publisher(load, shard),
             ListenerProtocol::Kafka => Box::new(kafka::KafkaProducer::new(load, shard)),
         }
     }
 
-    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
+    fn read_codec(
+        &self,
+        load: &Arc<RecordGenerator>,
+        selection: ReadSelection,
+    ) -> Option<Box<dyn ConsumeCodec>> {
         match self.protocol {
             ListenerProtocol::Mqtt => Mosquitto::Qos1.read_codec(load, selection),
             ListenerProtocol::Kafka => {

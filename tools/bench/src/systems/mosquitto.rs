@@ -12,12 +12,12 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{
-    LoadShard, PublishCodec, ReadCodec, ReadSelection, ReceivedRecord, RecordSink, ServerConfig,
+    ConsumeCodec, LoadShard, PublishCodec, ReadSelection, ReceivedRecord, RecordSink, ServerConfig,
     SystemDriver, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::Load;
 use crate::programs::find_in_path;
+use crate::record_generator::RecordGenerator;
 
 const CONNACK: u8 = 0x20;
 const PUBLISH: u8 = 0x30;
@@ -79,16 +79,16 @@ impl SystemDriver for Mosquitto {
         })
     }
 
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+    fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
         let load = Arc::clone(load);
         Box::new(MqttPublisher { load, shard, qos: *self, sent: 0, ready: false })
     }
 
     fn read_codec(
         &self,
-        _load: &Arc<Load>,
+        _load: &Arc<RecordGenerator>,
         selection: ReadSelection,
-    ) -> Option<Box<dyn ReadCodec>> {
+    ) -> Option<Box<dyn ConsumeCodec>> {
         (selection == ReadSelection::Live)
             .then(|| Box::new(MqttSubscriber { qos: *self, ready: false }) as _)
     }
@@ -151,7 +151,7 @@ fn check_connack(packet: &MqttPacket<'_>) -> Result<()> {
 }
 
 struct MqttPublisher {
-    load: Arc<Load>,
+    load: Arc<RecordGenerator>,
     shard: LoadShard,
     qos: Mosquitto,
     sent: u64,
@@ -208,7 +208,7 @@ struct MqttSubscriber {
     ready: bool,
 }
 
-impl ReadCodec for MqttSubscriber {
+impl ConsumeCodec for MqttSubscriber {
     fn start(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(&encode_connect(""));
         let mut body = vec![0, 1];

@@ -23,12 +23,12 @@ use memchr::{memchr, memmem};
 use serde_json::json;
 
 use super::{
-    LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec, ReadSelection, ReceivedRecord,
+    ConsumeCodec, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadSelection, ReceivedRecord,
     RecordSink, ServerConfig, SystemDriver, WorkerCodec, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::{Load, RecordEncoder};
 use crate::programs::find_in_path;
+use crate::record_generator::{RecordEncoder, RecordGenerator};
 
 /// The name of the JetStream stream that stores all records.
 const STREAM: &str = "BENCH";
@@ -150,7 +150,7 @@ impl SystemDriver for Nats {
             .map(|digit| usize::from(digit.wrapping_sub(b'0'))))
     }
 
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+    fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
         let reply = match self {
             Self::JetStream => format!(" _INBOX.p{}", shard.first),
             Self::Core => String::new(),
@@ -165,7 +165,11 @@ impl SystemDriver for Nats {
         (*self == Self::JetStream).then_some(self)
     }
 
-    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
+    fn read_codec(
+        &self,
+        load: &Arc<RecordGenerator>,
+        selection: ReadSelection,
+    ) -> Option<Box<dyn ConsumeCodec>> {
         let filter = match selection {
             ReadSelection::All | ReadSelection::Live => "metrics.>".to_owned(),
             ReadSelection::Quarter => "metrics.docker.*.cpu".to_owned(),
@@ -358,7 +362,7 @@ struct NatsSubscriber {
     ready: bool,
 }
 
-impl ReadCodec for NatsSubscriber {
+impl ConsumeCodec for NatsSubscriber {
     fn start(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(CONNECT);
         if self.mode == Nats::Core {

@@ -19,13 +19,13 @@ use amqp::{Frame, Method, long_string, ok_method, parse_frame, put_method, short
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{
-    BATCH_SIZE, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec, ReadSelection,
+    BATCH_SIZE, ConsumeCodec, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadSelection,
     ReceivedRecord, RecordSink, ServerAddresses, ServerConfig, SystemDriver, WorkerCodec,
     parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::Load;
 use crate::programs::find_in_path;
+use crate::record_generator::RecordGenerator;
 
 /// The start script that Linux packages install. The script of the same name in `PATH` is not suitable, because it
 /// switches to the user and the directories of the system-wide RabbitMQ service.
@@ -107,7 +107,7 @@ impl SystemDriver for RabbitMq {
         call(conn, amqp::CHANNEL_OPEN, &[&short_string("")])
     }
 
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+    fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
         let mut prefix = Vec::new();
         // The default exchange routes a message to the queue that the routing key names.
         put_method(
@@ -125,9 +125,9 @@ impl SystemDriver for RabbitMq {
 
     fn read_codec(
         &self,
-        _load: &Arc<Load>,
+        _load: &Arc<RecordGenerator>,
         _selection: ReadSelection,
-    ) -> Option<Box<dyn ReadCodec>> {
+    ) -> Option<Box<dyn ConsumeCodec>> {
         None
     }
 }
@@ -169,7 +169,7 @@ fn exchange(conn: &mut Connection, request: &[u8], expected: Method) -> Result<(
 
 /// A connection that sends messages with publisher confirms.
 struct ConfirmPublisher {
-    load: Arc<Load>,
+    load: Arc<RecordGenerator>,
     shard: LoadShard,
     // The frames before the payload, which are the same for all messages.
     prefix: Vec<u8>,

@@ -20,12 +20,12 @@ use anyhow::{Result, bail, ensure};
 
 use super::resp::{Token, parse_token, put_bulk, put_command};
 use super::{
-    Durability, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec, ReadSelection,
+    ConsumeCodec, Durability, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadSelection,
     ReceivedRecord, RecordSink, ServerConfig, SystemDriver, WorkerCodec, parse_frames,
 };
 use crate::connection::Connection;
-use crate::load::{Load, RecordEncoder};
 use crate::programs::find_in_path;
+use crate::record_generator::{RecordEncoder, RecordGenerator};
 
 /// The name of the stream that holds all topics.
 const STREAM: &[u8] = b"metrics";
@@ -81,7 +81,7 @@ impl SystemDriver for Redis {
         conn.round_trip(b"PING\r\n", |bytes| Ok(parse_token(bytes)?.map(|(_, length)| length)))
     }
 
-    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+    fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
         let records = RecordEncoder::new(load, shard, |topic| {
             let words: &[&[u8]] = match self {
                 Self::Streams => &[b"XADD", topic, b"*", b"p"],
@@ -100,7 +100,11 @@ impl SystemDriver for Redis {
         (*self == Self::Streams).then_some(self)
     }
 
-    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
+    fn read_codec(
+        &self,
+        load: &Arc<RecordGenerator>,
+        selection: ReadSelection,
+    ) -> Option<Box<dyn ConsumeCodec>> {
         let topics = match selection {
             ReadSelection::All => (0..load.topics()).collect(),
             ReadSelection::Topic(topic) => VecDeque::from([topic]),
@@ -195,7 +199,7 @@ impl EntryParser {
 
 /// Reads the stored records of some topics with `XRANGE`, several streams at the same time.
 struct RangeReader {
-    load: Arc<Load>,
+    load: Arc<RecordGenerator>,
     // `in_flight` holds the topics with an outstanding request, in the order in which the responses will arrive.
     // `topics` holds the topics that are not read yet.
     in_flight: VecDeque<usize>,
@@ -222,7 +226,7 @@ impl RangeReader {
     }
 }
 
-impl ReadCodec for RangeReader {
+impl ConsumeCodec for RangeReader {
     fn start(&mut self, out: &mut Vec<u8>) {
         for _ in 0..CONCURRENT_READS {
             let Some(topic) = self.topics.pop_front() else { return };
@@ -272,7 +276,7 @@ impl BlockingReader {
     }
 }
 
-impl ReadCodec for BlockingReader {
+impl ConsumeCodec for BlockingReader {
     fn start(&mut self, out: &mut Vec<u8>) {
         self.request(out);
     }
@@ -306,7 +310,7 @@ struct PubSubReader {
     ready: bool,
 }
 
-impl ReadCodec for PubSubReader {
+impl ConsumeCodec for PubSubReader {
     fn start(&mut self, out: &mut Vec<u8>) {
         put_command(out, &[b"PSUBSCRIBE", b"*"]);
     }

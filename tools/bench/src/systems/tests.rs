@@ -14,11 +14,11 @@ use super::nats::Nats;
 use super::rabbitmq::RabbitMq;
 use super::redis::Redis;
 use super::{LoadShard, ReadSelection, SystemDriver};
-use crate::load::{Load, record_number};
 use crate::queue_consumer::QueueConsumer;
+use crate::record_generator::{RecordGenerator, record_number};
 
-fn load() -> Arc<Load> {
-    Arc::new(Load::new(4, 16).expect("a load"))
+fn load() -> Arc<RecordGenerator> {
+    Arc::new(RecordGenerator::new(4, 16).expect("a load"))
 }
 
 fn aklight(kind: AklightMode) -> Aklight {

@@ -22,7 +22,7 @@ use nix::unistd::Pid;
 use super::{Measurement, Unit, WorkloadContext, measure, to_f64};
 use crate::clock::now_ns;
 use crate::connection::{is_io_error, wait};
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 use crate::sender::RecordSender;
 use crate::systems::{LoadShard, ReadSelection, ReceivedRecord, RecordPosition, SystemDriver};
 
@@ -141,7 +141,7 @@ fn record_acks(statuses: &mut Vec<RecordStatus>, sender: &RecordSender) {
 fn check_record(
     statuses: &mut [RecordStatus],
     driver: &dyn SystemDriver,
-    load: &Load,
+    load: &RecordGenerator,
     number: u64,
     record: ReceivedRecord<'_>,
 ) -> Result<()> {
@@ -176,7 +176,7 @@ mod tests {
     /// Checks the records in `found` as if they had been read back from a server. The check assumes that two records
     /// were acknowledged, at offsets 7 and 8 of partition 0.
     fn read(found: &[(u64, &str)]) -> Result<()> {
-        let (driver, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
+        let (driver, load) = (Aklight::new(Path::new("aklight")), RecordGenerator::new(4, 16)?);
         let acked_at = |offset| Some(RecordPosition { partition: 0, offset });
         let status = |position| RecordStatus { is_acknowledged: true, position, is_found: false };
         let mut statuses = [status(acked_at(7)), status(acked_at(8)), RecordStatus::default()];

@@ -16,8 +16,8 @@ use super::{
     MESSAGE_CPU, Measurement, Unit, WorkloadContext, costs, measure, megabytes, percentiles, to_f64,
 };
 use crate::clock::{now_ns, seconds_since};
-use crate::load::Load;
 use crate::queue_consumer::QueueConsumer;
+use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, SendStats, new_histogram, send_pipelined};
 use crate::server::ServerGroup;
 use crate::systems::aklight::QueueSender;
@@ -38,7 +38,7 @@ const PAUSE: Duration = Duration::from_micros(500);
 struct QueueFixture<'a> {
     servers: ServerGroup<'a>,
     queue: &'a dyn QueueDriver,
-    load: Arc<Load>,
+    load: Arc<RecordGenerator>,
     // The server that clients connect to.
     address: SocketAddr,
 }
@@ -46,7 +46,7 @@ struct QueueFixture<'a> {
 impl<'a> QueueFixture<'a> {
     fn start(ctx: &WorkloadContext<'a>, server_count: usize) -> Result<Self> {
         let queue = ctx.driver.queue().context("it has no work queue")?;
-        let load = Arc::new(Load::with_topic(QUEUE_NAME, ctx.sizes.payload_bytes)?);
+        let load = Arc::new(RecordGenerator::with_topic(QUEUE_NAME, ctx.sizes.payload_bytes)?);
         let servers = ctx.start(server_count)?;
         let address = servers.address(0);
         queue.create(address).context("creating the queue")?;

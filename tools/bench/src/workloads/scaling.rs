@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 
 use super::{Measurement, SERVER_CPU, Unit, WorkloadContext, costs, measure, to_f64};
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, send_pipelined};
 use crate::systems::LoadShard;
 
@@ -72,7 +72,7 @@ fn measure_series(
     let mut measurements = Vec::with_capacity(2 * points.len());
     for DataPoint(x, rate, cpu) in points {
         let (topics, payload_bytes, connections) = parameters(*x);
-        let load = Arc::new(Load::new(topics, payload_bytes)?);
+        let load = Arc::new(RecordGenerator::new(topics, payload_bytes)?);
         let servers = ctx.start(1)?;
         let step = connections as u64;
         let senders = (0..step).map(|first| {

@@ -16,7 +16,7 @@ use super::{Measurement, Unit, WorkloadContext, measure, to_f64};
 use crate::clock::{now_ns, seconds_since};
 use crate::connection::{Connection, wait};
 use crate::http;
-use crate::load::{Load, record_number};
+use crate::record_generator::{RecordGenerator, record_number};
 use crate::server::ServerGroup;
 use crate::systems::QUEUE_NAME;
 
@@ -115,7 +115,7 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     ]))
 }
 
-fn payloads(load: &Load, count: u64) -> Result<Vec<String>> {
+fn payloads(load: &RecordGenerator, count: u64) -> Result<Vec<String>> {
     let payload = |number| {
         let mut payload = Vec::new();
         load.payload(number, &mut payload);

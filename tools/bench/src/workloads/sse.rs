@@ -21,7 +21,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::{Measurement, Unit, WorkloadContext, measure, megabytes, to_f64};
 use crate::clock::{SECOND_NS, now_ns, seconds_since};
 use crate::http::SseParser;
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, new_histogram, send_pipelined};
 use crate::systems::{BATCH_SIZE, LoadShard};
 
@@ -91,7 +91,7 @@ struct SseClients {
 impl SseClients {
     fn connect(
         sender: RecordSender,
-        load: &Load,
+        load: &RecordGenerator,
         server: SocketAddr,
         count: usize,
     ) -> Result<Self> {
@@ -160,7 +160,7 @@ impl SseClients {
 pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-    let (servers, load) = (ctx.start(1)?, Arc::new(Load::new(topics, EVENT_BYTES)?));
+    let (servers, load) = (ctx.start(1)?, Arc::new(RecordGenerator::new(topics, EVENT_BYTES)?));
     let mut sender =
         RecordSender::connect(servers.address(0), ctx.driver.publisher(&load, LoadShard::ALL))?;
     send_pipelined(std::slice::from_mut(&mut sender), BACKLOG, BATCH_SIZE, f64::INFINITY)?;

@@ -12,7 +12,7 @@ use aklight_producer::docker::DockerConfig;
 use aklight_producer::docker::cgroup::CgroupHierarchies;
 use aklight_producer::docker::containers::{ContainerRegistry, DockerUpdate};
 use aklight_producer::docker::details::ContainerDetails;
-use aklight_producer::docker::events::{ContainerEvent, EventAction};
+use aklight_producer::docker::events::{ContainerEvent, EngineEventKind};
 use aklight_producer::host::{ClockReading, FsRoot};
 use aklight_producer::pipe::PipeBuffer;
 use aklight_producer::record::{PipeMessage, parse_line};
@@ -95,7 +95,7 @@ impl Pipeline {
         ClockReading { wall_ms: START_MS + self.at_ms, monotonic_us: self.at_ms * 1000 }
     }
 
-    fn event(&mut self, action: Option<EventAction>) {
+    fn event(&mut self, action: Option<EngineEventKind>) {
         let now = self.now();
         let details =
             ContainerDetails::new(serde_json::from_value(self.inspected.clone()).expect("valid"));
@@ -107,7 +107,7 @@ impl Pipeline {
     fn set_health(&mut self, status: &str) {
         let log = json!([{"ExitCode": 7, "Output": "Failed to connect to localhost port 9200\n"}]);
         self.inspected["State"]["Health"] = json!({"Status": status, "Log": log});
-        self.event(Some(EventAction::Health(Some(status.to_owned()))));
+        self.event(Some(EngineEventKind::Health(Some(status.to_owned()))));
     }
 
     /// The container exits, and Docker restarts it before the next measurement.
@@ -117,23 +117,23 @@ impl Pipeline {
         self.inspected["State"] = json!({"Status": "restarting", "ExitCode": code, "FinishedAt": now,
             "OOMKilled": code == 137, "StartedAt": self.inspected["State"]["StartedAt"]});
         if code == 137 {
-            self.event(Some(EventAction::Oom));
+            self.event(Some(EngineEventKind::Oom));
         }
-        self.event(Some(EventAction::Die(Some(code))));
+        self.event(Some(EngineEventKind::Die(Some(code))));
         self.inspected["State"] = json!({"Status": "running", "StartedAt": now, "FinishedAt": now});
-        self.event(Some(EventAction::Start));
+        self.event(Some(EngineEventKind::Start));
     }
 
     /// The container exits with code 1 and is not restarted.
     fn exit(&mut self) {
         self.inspected["State"] = json!({"Status": "exited", "ExitCode": 1,
             "FinishedAt": timestamp(self.at_ms), "StartedAt": self.inspected["State"]["StartedAt"]});
-        self.event(Some(EventAction::Die(Some(1))));
+        self.event(Some(EngineEventKind::Die(Some(1))));
     }
 
     fn remove(&mut self) {
         let (now, id) = (self.now(), self.inspected["Id"].as_str().expect("an id").to_owned());
-        let destroyed = ContainerEvent { action: EventAction::Destroy, ts_ms: now.wall_ms };
+        let destroyed = ContainerEvent { action: EngineEventKind::Destroy, ts_ms: now.wall_ms };
         self.containers.apply(DockerUpdate::Event(id, destroyed), now, &mut self.lines);
     }
 
@@ -141,7 +141,7 @@ impl Pipeline {
     fn create(&mut self) {
         self.inspected["Id"] = json!(format!("{:x}", self.at_ms));
         self.inspected["State"] = json!({"Status": "running", "StartedAt": timestamp(self.at_ms)});
-        self.event(Some(EventAction::Start));
+        self.event(Some(EngineEventKind::Start));
     }
 
     /// Advances the clock by one interval, measures the container, and delivers all records.

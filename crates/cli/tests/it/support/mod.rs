@@ -124,7 +124,7 @@ pub fn now_ms() -> u64 {
 
 /// Returns an address on which no server listens.
 pub fn unused_address() -> String {
-    aklight_app::ports::reserve(0).expect("a port").to_string()
+    aklight_app::port_reservation::reserve(0).expect("a port").to_string()
 }
 
 /// Prefixes a text with its length in two bytes, as MQTT and Kafka do.

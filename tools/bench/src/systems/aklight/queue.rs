@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use memchr::{memchr, memrchr};
 
 use super::{ATTEMPTS_MAX, Aklight, RETRY_INTERVAL, excerpt, first_line, parse_number, unexpected};
-use crate::load::Load;
+use crate::record_generator::RecordGenerator;
 use crate::systems::{
     PublishCodec, QUEUE_NAME, QueueDriver, ReceivedRecord, RecordSink, WorkerCodec, parse_frames,
 };
@@ -39,7 +39,7 @@ impl QueueDriver for Aklight {
         bail!("the broker accepts no queue: {response}")
     }
 
-    fn sender(&self, load: &Arc<Load>) -> Box<dyn PublishCodec> {
+    fn sender(&self, load: &Arc<RecordGenerator>) -> Box<dyn PublishCodec> {
         Box::new(QueueSender::new(load, false))
     }
 
@@ -50,7 +50,7 @@ impl QueueDriver for Aklight {
 
 /// A connection that sends messages to the queue. Each message gets an `ACK` of its own.
 pub struct QueueSender {
-    load: Arc<Load>,
+    load: Arc<RecordGenerator>,
     is_grouped: bool,
     produce: String,
     ack: String,
@@ -59,7 +59,7 @@ pub struct QueueSender {
 
 impl QueueSender {
     /// Creates the encoder and parser. If `is_grouped` is set, each message belongs to a different message group.
-    pub fn new(load: &Arc<Load>, is_grouped: bool) -> Self {
+    pub fn new(load: &Arc<RecordGenerator>, is_grouped: bool) -> Self {
         let (produce, ack) =
             (format!("PRODUCE|$queue/{QUEUE_NAME}|"), format!("ACK|$queue/{QUEUE_NAME}|"));
         Self { load: Arc::clone(load), is_grouped, produce, ack, sent: 0 }

@@ -7,7 +7,7 @@ use memchr::{memchr, memrchr};
 
 use super::{authenticate, first_line, parse_number, unexpected};
 use crate::connection::Connection;
-use crate::systems::{ReadCodec, ReceivedRecord, RecordPosition, RecordSink, parse_frames};
+use crate::systems::{ConsumeCodec, ReceivedRecord, RecordPosition, RecordSink, parse_frames};
 
 /// The number of records that one FETCH requests. The same request size was used when Iggy was measured for comparison.
 const FETCH_RECORDS: u64 = 10_000;
@@ -43,7 +43,7 @@ pub struct AklightSubscriber {
     pub(super) key: Option<&'static str>,
 }
 
-impl ReadCodec for AklightSubscriber {
+impl ConsumeCodec for AklightSubscriber {
     fn authenticate(&self, conn: &mut Connection) -> Result<()> {
         authenticate(conn, self.key)
     }
@@ -121,7 +121,7 @@ fn parse_next_offset(list: &[u8]) -> Option<(u64, u64, &[u8])> {
     Some((partition, offset, rest.strip_prefix(b",").unwrap_or(rest)))
 }
 
-impl ReadCodec for AklightFetcher {
+impl ConsumeCodec for AklightFetcher {
     fn authenticate(&self, conn: &mut Connection) -> Result<()> {
         authenticate(conn, self.key)
     }

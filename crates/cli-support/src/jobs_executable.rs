@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use aklight_client::journal::LocalJobInput;
+use aklight_client::job_journal::LocalJobInput;
 use anyhow::{Context, ensure};
 use clap::Args;
 use nix::sys::signal::Signal;
@@ -19,13 +19,13 @@ const PROGRAM_NAME: &str = "aklight-jobs";
 
 /// The flag that names the program.
 #[derive(Debug, Clone, Args)]
-pub struct JobsProgramArgs {
+pub struct JobsExecutableArgs {
     /// The program aklight-jobs [default: the one next to this program, or in PATH]
     #[arg(long, env = "AKLIGHT_JOBS_PROGRAM", value_name = "FILE")]
     pub jobs_program: Option<PathBuf>,
 }
 
-impl JobsProgramArgs {
+impl JobsExecutableArgs {
     /// Returns the path of `aklight-jobs`. If the program is not found, the error says how to install it.
     pub fn find(&self) -> anyhow::Result<PathBuf> {
         if let Some(path) = &self.jobs_program {
@@ -64,7 +64,7 @@ pub struct LocalJobProcess(pub Child);
 impl LocalJobProcess {
     /// Starts the process. If the job is a query, the process writes its result to `output`.
     pub fn start(
-        program: &JobsProgramArgs,
+        program: &JobsExecutableArgs,
         job: &LocalJobInput,
         output: Stdio,
     ) -> anyhow::Result<Self> {

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, Pattern, PatternError};
 use aklight_protocol::jobs::{
-    COMMANDS, Commit, Job, JobAction, JobCommand, JobStatus, KEY, Lease, SERVER, STAGED, STATUS,
+    COMMANDS, Job, JobAction, JobCommand, JobStatus, JobsServerLease, KEY, RunCommit, SERVER,
+    STAGED, STATUS,
 };
 use aklight_protocol::wire::ErrorCode;
 use serde::de::DeserializeOwned;
@@ -87,9 +88,9 @@ impl JobJournal {
     }
 
     /// Returns the lease of the active jobs server, or `None` if no server is active.
-    pub async fn active_lease(&self) -> Result<Option<Lease>> {
+    pub async fn active_lease(&self) -> Result<Option<JobsServerLease>> {
         let now_ms = self.pool.time_ms().await?;
-        let lease = self.latest::<Lease>(SERVER).await?.pop().map(|(_, lease)| lease);
+        let lease = self.latest::<JobsServerLease>(SERVER).await?.pop().map(|(_, lease)| lease);
         Ok(lease.filter(|lease| lease.is_live(now_ms)))
     }
 
@@ -122,19 +123,19 @@ impl JobJournal {
     }
 
     /// Returns the commits of a named job.
-    pub async fn commits(&self, job: &Job) -> Result<Vec<Commit>> {
+    pub async fn commits(&self, job: &Job) -> Result<Vec<RunCommit>> {
         let records = self.pool.fetch_all(&Pattern::new(&job.commit_topic())?).await?;
         Ok(decode_all(records).into_iter().map(|(_, commit)| commit).collect())
     }
 
     /// Returns the last commit of a named job.
-    pub async fn last_commit(&self, job: &Job) -> Result<Option<Commit>> {
+    pub async fn last_commit(&self, job: &Job) -> Result<Option<RunCommit>> {
         Ok(self.latest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
     }
 
     /// Stores `commit` as the result of its run, unless the run already has a commit. Returns the commit that is
     /// stored, which may be one that another process wrote earlier.
-    pub async fn commit(&self, job: &Job, commit: &Commit) -> Result<Commit> {
+    pub async fn commit(&self, job: &Job, commit: &RunCommit) -> Result<RunCommit> {
         let (producer, topic) = (format!("jobs.{}", job.id), job.commit_topic());
         let payload = serde_json::to_vec(commit)?;
         let payloads = [&payload[..]];

@@ -54,14 +54,14 @@ impl PackedStrings {
 }
 
 /// The topics and the payloads of a run.
-pub struct Load {
+pub struct RecordGenerator {
     names: PackedStrings,
     tails: Vec<u8>,
     tail_bytes: usize,
     tails_count: u64,
 }
 
-impl Load {
+impl RecordGenerator {
     /// Creates a load of `topics` topics and payloads of `payload_bytes` bytes.
     ///
     /// # Errors
@@ -120,7 +120,7 @@ impl Load {
 /// Encodes the records of one connection, for protocols in which a request begins with a prefix that depends only on
 /// the topic, and continues with the payload.
 pub struct RecordEncoder {
-    pub load: Arc<Load>,
+    pub load: Arc<RecordGenerator>,
     pub shard: LoadShard,
     pub sent: u64,
     prefixes: PackedStrings,
@@ -128,7 +128,11 @@ pub struct RecordEncoder {
 
 impl RecordEncoder {
     /// Calls `prefix` once with the name of each topic.
-    pub fn new(load: &Arc<Load>, shard: LoadShard, prefix: impl Fn(&[u8]) -> Vec<u8>) -> Self {
+    pub fn new(
+        load: &Arc<RecordGenerator>,
+        shard: LoadShard,
+        prefix: impl Fn(&[u8]) -> Vec<u8>,
+    ) -> Self {
         let prefixes =
             PackedStrings::new((0..load.topics()).map(|index| prefix(load.topic(index))));
         Self { load: Arc::clone(load), shard, sent: 0, prefixes }
@@ -194,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_payload_contains_its_record_number() {
-        let load = Load::new(1_000, 100).expect("a load");
+        let load = RecordGenerator::new(1_000, 100).expect("a load");
         for n in [0, 1, 999, 1_000_000, u64::MAX] {
             let mut payload = Vec::new();
             load.payload(n, &mut payload);
@@ -207,7 +211,7 @@ mod tests {
 
     #[test]
     fn topics_are_named_like_container_metrics() {
-        let load = Load::new(1_000, 16).expect("a load");
+        let load = RecordGenerator::new(1_000, 16).expect("a load");
         assert_eq!(load.topics(), 1_000);
         assert_eq!(load.topic(0), b"metrics/docker/web0/cpu");
         assert_eq!(load.topic(999), b"metrics/docker/web249/disk");

@@ -41,7 +41,8 @@ impl Installation {
         let dir = temp_dir();
         let archive = flate2::read::GzDecoder::new(File::open(ARCHIVE).expect("opened"));
         tar::Archive::new(archive).unpack(&dir).expect("unpacked");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/stored_data/shift_clock.c");
+        let source =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/data_compatibility/shift_clock.c");
         let mut cc = Command::new("cc");
         cc.args(["-shared", "-fPIC", source, "-o", "shift_clock.so"]).current_dir(&dir);
         assert!(cc.status().expect("a C compiler").success());

@@ -30,7 +30,7 @@ pub enum JobAction {
 
 /// The accepted result of one run of a job. If a run is computed several times, PRODUCE_ONCE keeps the first commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Commit {
+pub struct RunCommit {
     /// The number of the run, from 1.
     pub run: u64,
     /// When the run chose the range of offsets that it reads, in Unix milliseconds by the broker's clock.
@@ -54,14 +54,14 @@ pub struct Commit {
     /// The number of rows in the output of all earlier runs.
     pub rows_before: u64,
     /// The records for which a program has failed in this run.
-    pub dead: Vec<DeadLetter>,
+    pub dead: Vec<JobDeadLetter>,
     /// The total number of dead letters in this run and earlier ones. A run that has been repeated no longer counts.
     pub dead_total: u64,
 }
 
 /// Returns the commits of the runs that still need a retry: they have dead letters, and no later run has repeated them.
 #[must_use]
-pub fn unretried(mut commits: Vec<Commit>) -> Vec<Commit> {
+pub fn unretried(mut commits: Vec<RunCommit>) -> Vec<RunCommit> {
     let repeated: Vec<_> = commits.iter().filter_map(|commit| commit.repeats).collect();
     commits.retain(|commit| !commit.dead.is_empty() && !repeated.contains(&commit.run));
     commits
@@ -69,7 +69,7 @@ pub fn unretried(mut commits: Vec<Commit>) -> Vec<Commit> {
 
 /// An input for which a program has failed in every attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeadLetter {
+pub struct JobDeadLetter {
     /// The command that failed.
     pub command: String,
     /// The beginning of the input that caused the failure. The input is a line for `map`, and a key for `reduce`.
@@ -141,8 +141,8 @@ pub struct JobStatus {
     pub stages: Vec<StageProgress>,
     /// Why the job has failed, or why its run is being repeated.
     pub error: Option<String>,
-    /// The server processes ([`Lease::instance`]) that have begun the current run and have not ended it. A server
-    /// that takes over learns from this list how many servers have died during the run.
+    /// The server processes ([`JobsServerLease::instance`]) that have begun the current run and have not ended it. A
+    /// server that takes over learns from this list how many servers have died during the run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempted_by: Vec<String>,
 }
@@ -193,7 +193,7 @@ pub struct StageProgress {
 
 /// The record with which a server declares that it is the active one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
+pub struct JobsServerLease {
     /// When the record was written, in Unix milliseconds by the broker's clock.
     pub ts: u64,
     /// How long the lease lasts without a new record, in milliseconds. It is 0 if the server has ended.
@@ -210,7 +210,7 @@ pub struct Lease {
     pub workers: Vec<WorkerStatus>,
 }
 
-impl Lease {
+impl JobsServerLease {
     /// How long a server still counts as present after its lease has expired. Another server may be about to take over.
     pub const GRACE_MS: u64 = 5_000;
 
@@ -247,12 +247,12 @@ mod tests {
     fn only_runs_with_unretried_dead_letters_are_returned() {
         let text = String::new;
         let dead_letter =
-            DeadLetter { command: text(), record: text(), exit_code: None, error: text() };
-        let commit = |run, dead, repeats| Commit {
+            JobDeadLetter { command: text(), record: text(), exit_code: None, error: text() };
+        let commit = |run, dead, repeats| RunCommit {
             run,
             dead: vec![dead_letter.clone(); dead],
             repeats,
-            ..Commit::default()
+            ..RunCommit::default()
         };
         let runs = [(1, 2, None), (2, 0, None), (3, 1, None), (4, 1, Some(1)), (5, 0, Some(3))];
         let remaining =

@@ -60,7 +60,7 @@ pub enum DeliveryStage {
 
 /// What happens to a notification after the delivery service has responded, or has failed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JobOutcome {
+pub enum DeliveryOutcome {
     /// The delivery is not finished. The next request is made when it is due.
     Pending,
     /// The notification is delivered, as far as can be known.
@@ -74,14 +74,14 @@ pub enum JobOutcome {
 
 /// A notification and the state of its delivery.
 #[derive(Debug)]
-pub struct DeliveryJob {
+pub struct NotificationDelivery {
     pub notification: PendingNotification,
     /// The next request to the delivery service.
     pub stage: DeliveryStage,
     /// Whether an earlier attempt with an unknown result may have passed the notification to the delivery service.
     pub maybe_sent: bool,
     /// Whether the notification is sent as an approved WhatsApp template instead of as free text.
-    pub template: bool,
+    pub uses_whatsapp_template: bool,
     /// The earliest time of the next request, in milliseconds of a monotonic clock.
     pub due_ms: u64,
     /// The reason why the last attempt failed, if the failure may be temporary.
@@ -98,7 +98,7 @@ pub struct DeliveryJob {
     backoff_in_doubt: ExponentialBackoff,
 }
 
-impl DeliveryJob {
+impl NotificationDelivery {
     /// Creates the job that delivers `notification`. `maybe_sent` is true if the notification may have been sent
     /// before.
     pub fn new(
@@ -121,7 +121,7 @@ impl DeliveryJob {
         Self {
             stage,
             maybe_sent,
-            template: false,
+            uses_whatsapp_template: false,
             due_ms: now_ms,
             last_error: None,
             fallback_at_ms: (!notification.fell_back).then_some(fallback_at_ms),
@@ -188,30 +188,34 @@ impl DeliveryJob {
         has_template: bool,
         now_ms: u64,
         policy: &RetryPolicy,
-    ) -> JobOutcome {
+    ) -> DeliveryOutcome {
         self.maybe_sent |= matches!(result, Err(DeliveryError::Unknown { .. }));
         match result {
             Ok(DeliveryReceipt { confirmed: true, .. }) => {
-                JobOutcome::Delivered { confirmed: true }
+                DeliveryOutcome::Delivered { confirmed: true }
             }
-            Ok(DeliveryReceipt { sid: None, .. }) => JobOutcome::Delivered { confirmed: false },
+            Ok(DeliveryReceipt { sid: None, .. }) => {
+                DeliveryOutcome::Delivered { confirmed: false }
+            }
             Ok(DeliveryReceipt { sid: Some(sid), .. }) => {
                 self.last_error = None;
                 self.stage = DeliveryStage::Poll { sid, polls: 0 };
                 self.schedule_poll(now_ms, policy)
             }
-            Err(DeliveryError::OutsideWindow { .. }) if has_template && !self.template => {
-                self.template = true;
+            Err(DeliveryError::OutsideWindow { .. })
+                if has_template && !self.uses_whatsapp_template =>
+            {
+                self.uses_whatsapp_template = true;
                 self.stage = DeliveryStage::Send;
                 self.due_ms = now_ms;
-                JobOutcome::Pending
+                DeliveryOutcome::Pending
             }
-            Err(DeliveryError::OutsideWindow { reason }) => JobOutcome::Failed {
+            Err(DeliveryError::OutsideWindow { reason }) => DeliveryOutcome::Failed {
                 reason: format!(
                     "{reason} (the recipient has not written to this number for 24 hours: set TWILIO_CONTENT_SID to an approved template, or let the recipient write once)"
                 ),
             },
-            Err(DeliveryError::Permanent { reason }) => JobOutcome::Failed { reason },
+            Err(DeliveryError::Permanent { reason }) => DeliveryOutcome::Failed { reason },
             Err(DeliveryError::Unknown { reason }) if self.supports_lookup => {
                 self.stage = DeliveryStage::Lookup;
                 self.retry(reason, None, now_ms)
@@ -234,21 +238,21 @@ impl DeliveryJob {
         has_template: bool,
         now_ms: u64,
         policy: &RetryPolicy,
-    ) -> JobOutcome {
+    ) -> DeliveryOutcome {
         match result {
             Ok(Some(receipt)) => self.on_send_result(receipt, has_template, now_ms, policy),
             Ok(None) => {
                 self.stage = DeliveryStage::Send;
                 self.maybe_sent = false;
                 self.due_ms = now_ms;
-                JobOutcome::Pending
+                DeliveryOutcome::Pending
             }
             Err(DeliveryError::Transient { reason, retry_after, .. }) => {
                 self.retry(reason, retry_after, now_ms)
             }
             Err(DeliveryError::Unknown { reason }) => self.retry(reason, None, now_ms),
             Err(DeliveryError::OutsideWindow { reason } | DeliveryError::Permanent { reason }) => {
-                JobOutcome::Failed {
+                DeliveryOutcome::Failed {
                     reason: format!("it is not known whether it was sent: {reason}"),
                 }
             }
@@ -261,11 +265,11 @@ impl DeliveryJob {
         has_template: bool,
         now_ms: u64,
         policy: &RetryPolicy,
-    ) -> JobOutcome {
+    ) -> DeliveryOutcome {
         match result {
             Ok(Err(failure)) => self.on_send_result(Err(failure), has_template, now_ms, policy),
             Ok(Ok(DeliveryReceipt { confirmed: true, .. })) => {
-                JobOutcome::Delivered { confirmed: true }
+                DeliveryOutcome::Delivered { confirmed: true }
             }
             // The notification has not arrived yet, or there was no response. The status is polled a limited number of
             // times.
@@ -278,28 +282,35 @@ impl DeliveryJob {
             // The delivery service refuses the status request. It had already accepted the notification, so the
             // notification counts as delivered, although this is not confirmed.
             Err(DeliveryError::OutsideWindow { .. } | DeliveryError::Permanent { .. }) => {
-                JobOutcome::Delivered { confirmed: false }
+                DeliveryOutcome::Delivered { confirmed: false }
             }
         }
     }
 
-    fn schedule_poll(&mut self, now_ms: u64, policy: &RetryPolicy) -> JobOutcome {
-        let DeliveryStage::Poll { polls, .. } = &self.stage else { return JobOutcome::Pending };
+    fn schedule_poll(&mut self, now_ms: u64, policy: &RetryPolicy) -> DeliveryOutcome {
+        let DeliveryStage::Poll { polls, .. } = &self.stage else {
+            return DeliveryOutcome::Pending;
+        };
         match policy.status_polls.get(*polls) {
             Some(wait) => {
                 self.due_ms = now_ms + to_millis(*wait);
-                JobOutcome::Pending
+                DeliveryOutcome::Pending
             }
-            None => JobOutcome::Delivered { confirmed: false },
+            None => DeliveryOutcome::Delivered { confirmed: false },
         }
     }
 
     /// Schedules the next attempt after a backoff that is not shorter than `min_delay`.
-    fn retry(&mut self, reason: String, min_delay: Option<Duration>, now_ms: u64) -> JobOutcome {
+    fn retry(
+        &mut self,
+        reason: String,
+        min_delay: Option<Duration>,
+        now_ms: u64,
+    ) -> DeliveryOutcome {
         let wait = self.backoff.next().max(min_delay).unwrap_or_default();
         self.due_ms = now_ms + to_millis(wait);
         self.last_error = Some(reason);
-        JobOutcome::Pending
+        DeliveryOutcome::Pending
     }
 }
 
@@ -316,7 +327,7 @@ mod tests {
     fn count_attempts(failure: &DeliveryError) -> usize {
         let policy = RetryPolicy::default();
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
-        let mut job = DeliveryJob::new(notification, false, false, 0, &policy);
+        let mut job = NotificationDelivery::new(notification, false, false, 0, &policy);
         let mut sent = 0;
         while job.expiry_reason(None, job.next_due_ms(0), &policy).is_none() {
             sent += 1;
@@ -329,7 +340,7 @@ mod tests {
     fn an_outage_is_retried_each_minute_and_an_unknown_result_rarely() {
         let reason = "why".to_owned();
         let outage =
-            DeliveryError::Transient { reason: reason.clone(), retry_after: None, outage: true };
+            DeliveryError::Transient { reason: reason.clone(), retry_after: None, is_outage: true };
         let tries = count_attempts(&outage);
         assert!((33..=65).contains(&tries), "{tries}");
         let duplicates = count_attempts(&DeliveryError::Unknown { reason });

@@ -16,8 +16,8 @@ use aklight_client::{Client, Message};
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::alerts::actions::{self, ALL_RULES};
+use aklight_consumer::manual_send::{ChannelTestResult, test_channels};
 use aklight_consumer::notify::ChannelArgs;
-use aklight_consumer::retry::{ChannelTestResult, test_channels};
 use aklight_consumer::rules::Channel;
 use clap::Args;
 use serde_json::{Value, json};
@@ -63,7 +63,8 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
         consumers.iter().any(|it| it.channels().any(|configured| configured == name))
     };
     let local_results = test_channels(&args.channels, &args.by, |channel| !has_consumer(channel))?;
-    let missing: Vec<_> = local_results.iter().map(|result| result.channel.as_str()).collect();
+    let channels_without_consumer: Vec<_> =
+        local_results.iter().map(|result| result.channel.as_str()).collect();
     let local_json = local_results.iter().map(|ChannelTestResult { channel, to, error }| {
         json!({
             "consumer": "this command", "channel": channel.as_str(), "to": to,
@@ -77,24 +78,25 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     let rows: Vec<_> = results.iter().map(row).collect();
     let is_delivered =
         |result: &Value| result["status"] == "sent" || result["status"] == "delivered";
-    let mut is_success =
-        results.iter().all(is_delivered) && missing.is_empty() && !consumers.is_empty();
+    let mut is_success = results.iter().all(is_delivered)
+        && channels_without_consumer.is_empty()
+        && !consumers.is_empty();
     let header = ["FROM", "CHANNEL", "TO", "STATUS", "REASON"];
     if !rows.is_empty() {
         Output::new(&args.output).table(&header, &rows, &results.into())?;
     }
     if consumers.is_empty() {
         anstream::eprintln!("{NO_CONSUMER_MESSAGE}");
-    } else if !missing.is_empty() {
+    } else if !channels_without_consumer.is_empty() {
         anstream::eprintln!(
-            "No consumer has this channel: {}. Start {} again with the variables that are set here",
-            missing.join(", "),
+            "No consumer has this channel: {}. Restart {} with this shell's environment variables",
+            channels_without_consumer.join(", "),
             printable(consumers[0].id.as_bytes())
         );
     } else if rows.is_empty() {
         is_success = false;
         anstream::eprintln!(
-            "The consumer only prints alerts: to get messages, set AKLIGHT_WEBHOOK_URL, AKLIGHT_SMTP_… or TWILIO_…, and start the consumer again"
+            "The consumer only prints alerts: to get notifications, set AKLIGHT_WEBHOOK_URL, AKLIGHT_SMTP_… or TWILIO_…, and restart the consumer"
         );
     }
     Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -126,7 +128,7 @@ async fn request_tests(
     by: &str,
 ) -> anyhow::Result<Vec<Value>> {
     let clock = SystemClock::new();
-    let before = fetch_deliveries(client).await?;
+    let earlier_deliveries = fetch_deliveries(client).await?;
     let record = json!({
         "ts": clock.wall_ms(), "action": "test", "rule": ALL_RULES, "match": "#", "by": by,
     });
@@ -137,13 +139,13 @@ async fn request_tests(
     let expected: usize = consumers.iter().map(external_channels).sum();
     let start_ms = clock.monotonic_ms();
     loop {
-        let mut messages = fetch_deliveries(client).await?;
-        messages.retain(|id, _| !before.contains_key(id));
+        let mut deliveries = fetch_deliveries(client).await?;
+        deliveries.retain(|id, _| !earlier_deliveries.contains_key(id));
         let is_final = |record: &Value| record["status"] != "queued";
         let waited = Duration::from_millis(clock.monotonic_ms().saturating_sub(start_ms));
-        let is_complete = messages.len() >= expected && messages.values().all(is_final);
+        let is_complete = deliveries.len() >= expected && deliveries.values().all(is_final);
         if is_complete || waited > DELIVERY_TIMEOUT {
-            let mut results: Vec<_> = messages.into_values().collect();
+            let mut results: Vec<_> = deliveries.into_values().collect();
             for queued in results.iter_mut().filter(|result| result["status"] == "queued") {
                 queued["reason"] = json!("no response yet, still retrying: is the address right?");
             }
@@ -156,7 +158,7 @@ async fn request_tests(
 /// Returns a map from the id of each test notification to the newest record about its delivery.
 async fn fetch_deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, Value>> {
     let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
-    let read = |message: &Message| {
+    let parse_delivery = |message: &Message| {
         let mut record: Value = serde_json::from_slice(&message.payload).ok()?;
         let mut levels = message.topic.as_str().split('/').skip(1);
         record["consumer"] = json!(levels.next()?);
@@ -164,5 +166,5 @@ async fn fetch_deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String
         (record["topic"] == actions::TOPIC)
             .then(|| Some((record["id"].as_str()?.to_owned(), record.clone())))?
     };
-    Ok(messages.iter().filter_map(read).collect())
+    Ok(messages.iter().filter_map(parse_delivery).collect())
 }

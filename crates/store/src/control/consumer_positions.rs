@@ -1,5 +1,5 @@
 //! Deletes the positions of persistent consumers: when a user requests it, or when they have expired
-//! (`metadata/expiry.rs`). Also rewinds positions. The positions of a connected consumer are not changed.
+//! (`metadata/consumer_expiry.rs`). Also rewinds positions. The positions of a connected consumer are not changed.
 
 use std::sync::Arc;
 
