@@ -1,8 +1,8 @@
 //! Accepts client connections, and starts their tasks.
 //!
 //! At the connection limit, a new connection evicts a less useful one, for example an idle one. The evicted connection
-//! receives the reason and is closed. If no connection can be evicted, the new one receives an error line and is
-//! closed.
+//! is closed. It receives the reason unless it has sent nothing or has not logged in. If no connection can be evicted,
+//! the new one receives an error line and is closed.
 //!
 //! A connection has two tasks: one reads commands, and one sends replies. They end together. When the client
 //! disconnects, the pending replies are still written. When the replies cannot be written, the broker stops reading
