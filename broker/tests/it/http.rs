@@ -368,7 +368,7 @@ fn invalid_requests_get_a_reason() {
         ("/api/last", "match"),
         ("/api/last?match=a%23", "whole levels"),
         ("/api/last?match=a&wrong=1", "wrong"),
-        ("/api/last?match=a&where=state", "a field"),
+        ("/api/last?match=a&where=state", "FIELD=TEXT"),
         ("/api/history?match=a&points=0", "from 1 to 1000"),
         ("/api/history?match=a&from=2&to=1", "before to"),
         ("/api/history?match=a&from=yesterday", "from"),

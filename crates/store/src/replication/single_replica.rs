@@ -89,7 +89,7 @@ impl Drop for AppendGuard {
     fn drop(&mut self) {
         match &self.result {
             Some(Ok(())) => {
-                drop(self.replica.first_unsynced_index.fetch_max(self.index + 1, Ordering::SeqCst))
+                self.replica.first_unsynced_index.fetch_max(self.index + 1, Ordering::SeqCst);
             }
             Some(Err(error)) => self.replica.fail(error),
             None => self.replica.fail(&"the log failed or was closed before the entry was written"),

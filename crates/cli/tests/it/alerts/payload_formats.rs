@@ -311,7 +311,9 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     let action = json!({"action": "add_rule", "rule": "r", "match": "a", "fire": "= 1"});
     consumer.record(0, "actions/alerts", action.to_string().as_bytes());
     let warnings = consumer.engine.status().rule_warnings;
-    assert!(matches!(&warnings[..], [it] if it.error && it.text.contains("rule r was not added")));
+    assert!(
+        matches!(&warnings[..], [it] if it.is_error && it.text.contains("rule r was not added"))
+    );
     let consumer = TestConsumer::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
     assert!(consumer.engine.status().rule_warnings[0].text.contains("notifies nobody"));
 }
