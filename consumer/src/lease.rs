@@ -13,8 +13,8 @@
 //! active, but another consumer stores the next lease record ─▶ no longer active
 //! ```
 //!
-//! Invariant: the active consumer evaluates records for at most [`LEASE_DURATION`] after it *sent* its newest lease
-//! record. Before another consumer takes over, it waits [`TAKEOVER_TIMEOUT`] from the time when it *saw* that record.
+//! Invariant: the active consumer evaluates records for at most `LEASE_DURATION` after it *sent* its newest lease
+//! record. Before another consumer takes over, it waits `TAKEOVER_TIMEOUT` from the time when it *saw* that record.
 //! So the first consumer stops before the second one begins, because `LEASE_DURATION < TAKEOVER_TIMEOUT` and a
 //! process's clock keeps running while the process is suspended. The consumer checks the clock before it evaluates a
 //! record. The guarantee does not hold if the process is suspended in the few microseconds between that check and the
@@ -214,7 +214,7 @@ impl Lease {
     /// Releases the lease, so that another consumer with the same id can take over at once.
     ///
     /// # Errors
-    /// [`LeaseError`]: if the lease could not be released, another consumer takes over only after [`TAKEOVER_TIMEOUT`].
+    /// [`LeaseError`]: if the lease could not be released, another consumer takes over only after `TAKEOVER_TIMEOUT`.
     pub async fn release(&mut self) -> Result<(), LeaseError> {
         if self.sent_ms.take().is_some() {
             self.attempt_with_timeout(true).await?;

@@ -209,7 +209,7 @@ const INTERVAL_US_DEFAULT: u64 = 1_000_000;
 const INTERVAL_FIELD: &str = "interval_ms";
 
 /// Adds `"interval_ms":…` to the payload of a sample that is measured every `interval_us` microseconds. Does nothing if
-/// that is the default interval or if the sample already contains the field ([`Sample::with_interval`]).
+/// that is the default interval or if the sample already contains the field (`Sample::with_interval`).
 pub fn mark_interval(payload: &mut Vec<u8>, interval_us: u64) {
     if interval_us != INTERVAL_US_DEFAULT && number(payload, INTERVAL_FIELD).is_none() {
         append_field(payload, &format!("\"{INTERVAL_FIELD}\":{}", interval_us.div_ceil(1000)));

@@ -34,7 +34,7 @@
 //! entries are given.
 //!
 //! This module does not fetch the entries, or fill a part of a gap. If the other replicas have purged the entries of a
-//! gap, [`advance_start`] purges them here too.
+//! gap, [`advance_start()`] purges them here too.
 
 mod advance_start;
 mod gaps;

@@ -46,8 +46,8 @@ const LOOKBACK_MS: u64 = 24 * HOUR_MS;
 /// memory.
 const TOPICS_PER_READ: usize = 128;
 
-/// The values of `LATE_MS` and `TOPICS_PER_READ` for time series (metrics with labels). Time series have no one-minute
-/// or five-minute rollups, so each read goes through all their samples.
+/// The values of `LOOKBACK_MS` and `TOPICS_PER_READ` for time series (metrics with labels). Time series have no
+/// one-minute or five-minute rollups, so each read goes through all their samples.
 const SERIES_LOOKBACK_MS: u64 = HOUR_MS;
 const SERIES_PER_READ: usize = 1024;
 
