@@ -440,7 +440,8 @@ def test_hosts_with_clock_skew_are_not_stale(page, broker):
         page.reload()
         wait_for(lambda: send_and_check(lambda: lines.count() >= 4), interval=0.5)
         # All samples are less than two minutes old, so the line begins in the right half.
-        assert lines.first.evaluate("p => p.getBBox().x > p.closest('svg').clientWidth / 2")
+        # `evaluate` would find the element in a separate step, and a new sample may replace it in between.
+        assert lines.evaluate_all("([p]) => p.getBBox().x > p.closest('svg').clientWidth / 2")
         assert "stale" not in page.inner_text("main")
 
 
