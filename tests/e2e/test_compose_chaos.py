@@ -108,4 +108,4 @@ def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestcon
         fault(project, rng, brokers)
         project.docker("start", *BROKERS)
         wait_for_leaders(project)
-    assert load.wait(RECOVERY_SECONDS + FINAL_CHECK_SECONDS) == 0, load.output()
+    assert load.wait(seconds + FINAL_CHECK_SECONDS) == 0, load.output()

@@ -137,7 +137,7 @@ fn unfinished_long_lines_are_evicted_for_others() {
     // These limits allow a line whose record does not fit into a batch.
     let mut client = broker.connect();
     let response = client.request(&format!("PRODUCE|t|k|{}", "x".repeat(33 << 20)));
-    assert!(response.contains("a record") && response.contains("at most"), "{response}");
+    assert!(response.contains("a record must have at most"), "{response}");
     assert!(client.request(&partial_line).starts_with("ACK|t|"));
 }
 

@@ -80,7 +80,7 @@ async fn send_email(server: &MailServer) -> Vec<DeliveryEvent> {
 /// Starts a fake webhook server. It sends `responses` to the first requests, one each, and accepts all later requests.
 async fn webhook_server(responses: Vec<ResponseTemplate>) -> MockServer {
     let server = MockServer::start().await;
-    respond_first(&server, responses).await;
+    respond_first(&server, None, responses).await;
     let accept = Mock::given(method("POST")).respond_with(ResponseTemplate::new(204));
     accept.with_priority(100).mount(&server).await;
     server

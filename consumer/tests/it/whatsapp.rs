@@ -77,7 +77,7 @@ fn refused(status: u16, code: u32) -> ResponseTemplate {
 /// reports accepted messages as delivered. Its list of messages is empty.
 async fn twilio(responses: Vec<ResponseTemplate>) -> MockServer {
     let server = MockServer::start().await;
-    respond_first(&server, responses).await;
+    respond_first(&server, Some(MESSAGES), responses).await;
     let ok = |body: serde_json::Value| ResponseTemplate::new(200).set_body_json(body);
     let delivered = ok(json!({"sid": "SM1", "status": "delivered", "error_code": null}));
     for mock in [

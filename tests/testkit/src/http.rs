@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use crate::TIMEOUT;
 
@@ -26,8 +27,18 @@ pub fn post(address: SocketAddr, path: &str, body: &str) -> (u16, String) {
 /// Sends an HTTP request. `head` holds the request line and any headers that the test needs. Returns the
 /// status and the body of the response.
 pub fn try_http(address: SocketAddr, head: &str, body: &str) -> io::Result<(u16, String)> {
+    try_http_within(TIMEOUT, address, head, body)
+}
+
+/// Like [`try_http`], and waits at most `timeout` for each part of the response.
+pub fn try_http_within(
+    timeout: Duration,
+    address: SocketAddr,
+    head: &str,
+    body: &str,
+) -> io::Result<(u16, String)> {
     let mut socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_read_timeout(Some(timeout))?;
     let length = body.len();
     let host = if head.contains("\r\nHost: ") { "" } else { "Host: x\r\n" };
     write!(socket, "{head}{host}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}")?;

@@ -119,10 +119,12 @@ impl LineClient {
                 let offset = fields[2].parse().expect(message);
                 records.push(FetchedRecord { topic, offset, key, payload });
             }
-            if messages.is_empty() {
+            let resume: u64 = end.rsplit(':').next().and_then(|it| it.parse().ok()).expect(end);
+            // A response without records is not the end if the broker has skipped records of other topics.
+            if messages.is_empty() && resume <= next {
                 return records;
             }
-            next = end.rsplit(':').next().and_then(|next| next.parse().ok()).expect(end);
+            next = resume;
         }
     }
 

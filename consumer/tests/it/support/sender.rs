@@ -9,7 +9,7 @@ use aklight_consumer::notify::sender::{
 };
 use aklight_consumer::notify::{ChannelArgs, Notifier};
 use tokio::sync::mpsc;
-use wiremock::matchers::method;
+use wiremock::matchers::{method, path};
 use wiremock::{Mock, MockServer, ResponseTemplate};
 
 /// A timeout that no test reaches unless something hangs, even on a busy host.
@@ -73,10 +73,17 @@ pub fn dead_letter(notification: PendingNotification) -> DeadLetter {
     DeadLetter { at, consumer, reason: "503".to_owned(), notification }
 }
 
-/// Lets `server` send `responses` to the first POSTs, one each.
-pub async fn respond_first(server: &MockServer, responses: Vec<ResponseTemplate>) {
+/// Lets `server` send `responses` to the first POSTs, one each. With `only_path`, other paths do not count.
+pub async fn respond_first(
+    server: &MockServer,
+    only_path: Option<&str>,
+    responses: Vec<ResponseTemplate>,
+) {
     for (priority, response) in (1..100).zip(responses) {
-        let post = Mock::given(method("POST")).respond_with(response);
-        post.up_to_n_times(1).with_priority(priority).mount(server).await;
+        let mut post = Mock::given(method("POST"));
+        if let Some(only_path) = only_path {
+            post = post.and(path(only_path));
+        }
+        post.respond_with(response).up_to_n_times(1).with_priority(priority).mount(server).await;
     }
 }

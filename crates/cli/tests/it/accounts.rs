@@ -8,7 +8,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use aklight_testkit::http;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -16,7 +15,7 @@ use tempfile::TempDir;
 use crate::support::terminal::Terminal;
 use crate::support::{
     RunningProcess, aklight, children, free_port, free_ports, run, stdout_of, stdout_with_input,
-    temp_dir, wait_until,
+    temp_dir, try_http, wait_until,
 };
 
 /// `aklight serve` on its own directory and ports.
@@ -72,7 +71,9 @@ impl TestServer {
 
     /// Sends a POST request without a credential, and returns the status.
     fn post(&self, path: &str, body: &Value) -> u16 {
-        http::post(([127, 0, 0, 1], self.port + 70).into(), path, &body.to_string()).0
+        let head = format!("POST {path} HTTP/1.1\r\nContent-Type: application/json\r\n");
+        let address = ([127, 0, 0, 1], self.port + 70).into();
+        try_http(address, &head, &body.to_string()).expect("a response").0
     }
 
     fn open_link(&self, link: &str) -> u16 {

@@ -8,13 +8,12 @@ use std::process::Command;
 
 use aklight_producer::docker::state_file::StateFile;
 use aklight_protocol::jobs::{self, JobAction, JobCommand};
-use aklight_testkit::http::try_http;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::{
     RunningProcess, TEST_TIMEOUT, aklight, free_ports, http_server, length_prefixed, temp_dir,
-    wait_until,
+    try_http, wait_until,
 };
 
 const ARCHIVE: &str =

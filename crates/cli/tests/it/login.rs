@@ -205,7 +205,7 @@ fn services_continue_with_a_renewed_key() {
     fixture.wait_until_stored("alerts/any/metrics/docker/web2/memory");
     fixture.wait_until_logged("producer", "connected again");
     let log = fixture.log("producer");
-    assert!(!log.contains("for good") && !log.contains("lost"), "{log}");
+    assert!(!log.contains("permanently rejected") && !log.contains("lost"), "{log}");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn services_wait_for_a_missing_permission() {
     }
     fixture.wait_until_stored("alerts/any/#");
     let log = fixture.log("web1");
-    assert!(log.contains("late samples to send") && !log.contains("for good"), "{log}");
+    assert!(log.contains("late samples to send") && !log.contains("permanently rejected"), "{log}");
 }
 
 #[test]

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use aklight_testkit::http::try_http;
 use nix::sys::signal::Signal;
 
-use crate::support::{RunningProcess, TestBroker, aklight, is_alive, wait_until};
+use crate::support::{
+    RunningProcess, TEST_TIMEOUT, TestBroker, aklight, is_alive, try_http, wait_until,
+};
 
 /// A script that starts a child process, prints the child's id, and waits for the child. It ends when the file `go`
 /// exists, or when the test's directory is removed.
@@ -182,6 +183,7 @@ fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() 
     });
     worker.signal(Signal::SIGSTOP);
     let mut other_worker = broker.process.connect();
+    other_worker.socket.set_read_timeout(Some(TEST_TIMEOUT)).expect("set");
     let task = other_worker.request("RECEIVE|jobs|1|90000|3600000");
     assert!(task.starts_with("TASK|"), "{task}");
     worker.signal(Signal::SIGCONT);

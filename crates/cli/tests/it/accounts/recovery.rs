@@ -5,12 +5,13 @@ use std::io::Read;
 use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
 
-use aklight_testkit::http::try_http;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::{TestServer, read, stdout_text};
-use crate::support::{RunningProcess, aklight, children, free_port, send, temp_dir, wait_until};
+use crate::support::{
+    RunningProcess, aklight, children, free_port, send, temp_dir, try_http, wait_until,
+};
 
 /// Sends a GET request without a credential. Returns the status and the body, which are 0 and empty if there is no
 /// response.

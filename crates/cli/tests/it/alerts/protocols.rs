@@ -3,13 +3,12 @@
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};
 
-use aklight_testkit::http::try_http;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::support::{
     RunningProcess, aklight, free_port, http_server, length_prefixed, now_ms, run, serve_command,
-    stdout_of, temp_dir, wait_until,
+    stdout_of, temp_dir, try_http, wait_until,
 };
 
 const RULES: &str = r#"rule = [

@@ -3,7 +3,7 @@
 pub mod terminal;
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
@@ -12,7 +12,7 @@ use aklight_client::ClientConfig;
 use aklight_common::clock::{Clock as _, SystemClock};
 pub use aklight_testkit::process::{RunningProcess, children, is_alive, send, wait_for_end};
 pub use aklight_testkit::{BrokerProcess, LONG_TIMEOUT as TEST_TIMEOUT, free_port, free_ports};
-use aklight_testkit::{PollResult, process, wait_within};
+use aklight_testkit::{PollResult, http, process, wait_within};
 use tempfile::TempDir;
 
 /// A broker with its own port and directory. Its data is in the subdirectory `data`.
@@ -90,13 +90,13 @@ pub fn stdout_of(args: &[&str]) -> String {
 pub fn stdout_with_input(mut command: Command, input: &str) -> String {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
     let mut stdin = child.stdin.take().expect("piped");
-    // The input is written on another thread, because the command may print more than a pipe holds meanwhile.
-    let output = std::thread::scope(|scope| {
-        scope.spawn(move || stdin.write_all(input.as_bytes()).expect("written"));
-        child.wait_with_output().expect("ran")
-    });
-    assert!(output.status.success(), "{command:?}");
-    String::from_utf8(output.stdout).expect("text")
+    let (stdout, input) = (child.stdout.take().expect("piped"), input.to_owned());
+    // Each pipe has its own thread, because the input and the output may be longer than a pipe holds.
+    let writer = std::thread::spawn(move || stdin.write_all(input.as_bytes()));
+    let reader = std::thread::spawn(move || std::io::read_to_string(stdout));
+    assert!(wait_for_end(&mut child).success(), "{command:?}");
+    writer.join().expect("no panic").expect("written");
+    reader.join().expect("no panic").expect("text")
 }
 
 /// Runs the command, which must fail with exit code 1, and returns its standard error.
@@ -111,6 +111,11 @@ pub fn error_of(args: &[&str]) -> String {
 #[track_caller]
 pub fn wait_until<P: PollResult>(what: &str, poll: impl FnMut() -> P) -> P::Value {
     wait_within(TEST_TIMEOUT, what, poll)
+}
+
+/// Sends an HTTP request, and waits at most [`TEST_TIMEOUT`] for the status and the body of the response.
+pub fn try_http(address: SocketAddr, head: &str, body: &str) -> std::io::Result<(u16, String)> {
+    http::try_http_within(TEST_TIMEOUT, address, head, body)
 }
 
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
