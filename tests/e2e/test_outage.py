@@ -17,7 +17,18 @@ pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 OUTAGE_SECONDS = 150
 # There is one sample per second. A busy host delays it a little.
 SAMPLE_GAP_MS_MAX = 1900
-RULES = '[[rule]]\nname = "failed"\nmatch = "metrics/docker/p/+/state"\nfield = "failed"\nfire = "== 1"\n'
+# The built-in rule stays firing for 12 minutes after a crash, so it would notify when the outage ends.
+RULES = """
+[[rule]]
+name = "container-failed"
+enabled = false
+
+[[rule]]
+name = "failed"
+match = "metrics/docker/p/+/state"
+field = "failed"
+fire = "== 1"
+"""
 
 
 @pytest.fixture
@@ -32,6 +43,11 @@ def container():
 def twilio():
     with FakeTwilio("127.0.0.1") as server:
         yield server
+
+
+def crash(container):
+    """Kills the container's processes from inside. After `docker kill`, the exit would be a requested one."""
+    run("docker", "exec", container, "sh", "-c", "kill -KILL -1", check=False)
 
 
 def test_late_samples_are_stored_and_evaluated_without_notifications(broker, processes, aklight, container, twilio):
@@ -55,7 +71,7 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
     broker.kill()
     down_at = time.time()
     time.sleep(3)
-    run("docker", "kill", container)
+    crash(container)
     time.sleep(5)
     run("docker", "start", container)
     time.sleep(max(0, down_at + OUTAGE_SECONDS - time.time()))
@@ -71,12 +87,12 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
         assert gaps[0] > 0, f"{metric}: a sample is stored twice"
         spooled = [sample for sample in samples if down_at * 1000 < sample["ts"] < up_at * 1000]
         assert sum(not sample.get("late") for sample in spooled) <= 2, metric
-    wait_for(lambda: {"firing", "ok"} <= {event["state"] for event in payloads("alerts/#")})
-    assert FIRING in consumer.output()
+    wait_for(lambda: {"firing", "ok"} <= {event["state"] for event in payloads("alerts/failed/#")})
+    assert any(FIRING in line and container in line for line in consumer.output().splitlines())
 
     # The watchdog reports the outage and its end. The container's past failure is not sent, but a new one is.
     wait_for(lambda: len(twilio.posts) >= 2)
     assert ["alerting-down" in form["Body"] for form in twilio.accepted()] == [True, True], twilio.posts
-    run("docker", "kill", container)
+    crash(container)
     wait_for(lambda: len(twilio.posts) > 2)
     assert len(twilio.posts) == 3, twilio.posts
