@@ -60,7 +60,7 @@ enum ReadinessCheck {
 #[utoipa::path(get, path = "/readyz", params(ReadyQuery),
     responses((status = 200, body = String,
             description = "`ready`. A second line warns if the broker was started with `--insecure`"),
-        (status = 400, body = String, description = "`exclude` names an unknown check"),
+        (status = 400, description = "`exclude` names an unknown check"),
         (status = 503, body = String,
             description = "The failed checks, one per line. Details are omitted when authentication is required")))]
 pub(super) async fn readyz(
@@ -68,7 +68,7 @@ pub(super) async fn readyz(
     query: Result<Query<ReadyQuery>, QueryRejection>,
 ) -> (StatusCode, String) {
     let alerting = match query.map(|Query(query)| query.exclude) {
-        Err(_) => return (StatusCode::BAD_REQUEST, "exclude must be `alerting`\n".to_owned()),
+        Err(_) => return (StatusCode::BAD_REQUEST, "exclude must be `alerting`".to_owned()),
         Ok(Some(ReadinessCheck::Alerting)) => AlertingCheck::Skip,
         Ok(None) if state.config.expects_consumer => AlertingCheck::Required,
         Ok(None) => AlertingCheck::IfKnown,
