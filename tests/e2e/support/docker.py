@@ -24,7 +24,7 @@ BUILD_IMAGES = {"Dockerfile": "aklight-e2e-build", "crates/jobs/Dockerfile": "ak
 
 def pytest_addoption(parser):
     option = parser.getgroup("aklight").addoption
-    option("--build-images", action="store_true", help="compile the programs in the images (70 CPU minutes)")
+    option("--build-images", action="store_true", help="compile the programs in the images (100 CPU minutes)")
 
 
 @pytest.hookimpl(wrapper=True)
