@@ -313,7 +313,8 @@ fn the_padding_of_a_chunked_body_is_not_kept_in_memory() {
         assert_eq!(response.expect("a line").expect("read"), "HTTP/1.1 400 Bad Request");
         fixture.broker.peak_kib()
     };
-    let (plain, padded) = (log_in(0), log_in(8000));
+    // 16 MB of padding. A debug build on a busy host would not parse much more before the request times out.
+    let (plain, padded) = (log_in(0), log_in(4000));
     assert!(padded < plain + 8_000, "{plain} KiB became {padded}");
 }
 

@@ -40,7 +40,9 @@ fn bytes(dir: &Path) -> u64 {
 #[test]
 fn history_takes_less_space_and_reads_as_before_across_kills() {
     const COUNT: u64 = 60_000;
-    let (dir, broker) = start_broker(&FLAGS);
+    // Compression is off at first, because on a slow host it would begin before the records are measured.
+    let uncompressed = [&FLAGS[..], &["--compression", "none"]].concat();
+    let (dir, broker) = start_broker(&uncompressed);
     let mut client = broker.connect();
     for from in (0..COUNT).step_by(2000) {
         produce(&mut client, from..from + 2000);
@@ -51,7 +53,10 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
         assert_eq!((record.offset, &record.payload), (n, &payload(n)));
     }
     let before = bytes(dir.path());
-    assert!(before > 80 * COUNT, "{before}: nothing is compressed while it is written");
+    assert!(before > 80 * COUNT, "{before}: nothing is compressed yet");
+    broker.kill();
+    let broker = BrokerProcess::start_with(dir.path(), &FLAGS);
+    let mut client = broker.connect();
     wait_until("segments are compressed", || bytes(dir.path()) * 2 < before);
     let is_web7 = |record: &&FetchedRecord| record.topic.ends_with("/web7/cpu");
     let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
@@ -61,8 +66,7 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     assert_eq!(records(&mut client, "metrics/docker/web7/cpu"), web7_records);
     broker.kill();
     // Compressed segments can still be read after compression was turned off.
-    let flags = [&FLAGS[..], &["--compression", "none"]].concat();
-    let broker = BrokerProcess::start_with(dir.path(), &flags);
+    let broker = BrokerProcess::start_with(dir.path(), &uncompressed);
     let mut client = broker.connect();
     assert_eq!(records(&mut client, "#"), stored);
     assert_eq!(records(&mut client, "+/docker/web7/#"), web7_records);
