@@ -47,7 +47,7 @@ impl Mute {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Acknowledgement {
+pub(crate) struct AlertAcknowledgement {
     pub rule: String,
     /// The topic of the samples that caused the alert.
     #[serde(with = "as_text")]
@@ -57,7 +57,7 @@ pub(crate) struct Acknowledgement {
 
 /// An action of a user on alerts or rules.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Action {
+pub(crate) enum AlertAction {
     /// Acknowledges the alerts that are firing.
     Acknowledge {
         /// The rule's name, or `+` for every rule.
@@ -122,7 +122,7 @@ struct ActionRecord {
     severity: Option<String>,
 }
 
-impl Action {
+impl AlertAction {
     /// Parses an action from the payload of a record. `now_ms` is the current time if the record has just arrived, and
     /// `None` if it is older.
     ///
@@ -192,29 +192,31 @@ mod tests {
 
     #[test]
     fn valid_actions_are_parsed_and_others_rejected() {
-        let parse = |text: &str| Action::parse(text.as_bytes(), None);
+        let parse = |text: &str| AlertAction::parse(text.as_bytes(), None);
         let bare = |action: &str, pattern: &str| {
             parse(&format!(r#"{{"action":"{action}","rule":"r","match":"{pattern}"}}"#))
         };
         let mute =
             parse(r#"{"ts":1,"action":"mute","rule":"+","match":"metrics/#","by":"a","until":5}"#);
-        let Ok(Action::Mute(mute)) = mute else { panic!("{mute:?}") };
+        let Ok(AlertAction::Mute(mute)) = mute else { panic!("{mute:?}") };
         assert!(mute.covers("cpu-high", "metrics/docker/web/cpu") && !mute.covers("x", "a/b"));
         let text = br#"{"ts":1,"action":"mute","rule":"+","match":"a","until":5}"#;
-        let Ok(Action::Mute(received)) = Action::parse(text, Some(1_000)) else { panic!("a mute") };
+        let Ok(AlertAction::Mute(received)) = AlertAction::parse(text, Some(1_000)) else {
+            panic!("a mute")
+        };
         assert_eq!((mute.until_ms, received.until_ms), (5, 1_004), "the duration stays the same");
         let named = Mute { rule: "cpu-high".to_owned(), ..mute };
         assert!(named.covers("cpu-high", "metrics/a") && !named.covers("other", "metrics/a"));
         assert!(matches!(
             parse(r#"{"action":"acknowledge","rule":"r","match":"a/b","by":"me"}"#),
-            Ok(Action::Acknowledge { .. })
+            Ok(AlertAction::Acknowledge { .. })
         ));
-        assert!(matches!(bare("unmute", "a/b"), Ok(Action::Unmute { .. })));
+        assert!(matches!(bare("unmute", "a/b"), Ok(AlertAction::Unmute { .. })));
         let test = parse(r##"{"action":"test","rule":"+","match":"#","by":"me"}"##);
-        assert_eq!(test, Ok(Action::Test { by: "me".to_owned() }));
+        assert_eq!(test, Ok(AlertAction::Test { by: "me".to_owned() }));
         let rule =
             parse(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
-        let Ok(Action::AddRule(rule)) = rule else { panic!("{rule:?}") };
+        let Ok(AlertAction::AddRule(rule)) = rule else { panic!("{rule:?}") };
         assert_eq!((rule.r#match.as_str(), rule.fire.as_str()), ("a/b", "> 2"));
         assert_eq!(bare("add_rule", "a/b"), Err(ActionError::MissingFire));
         assert_eq!(bare("mute", "a"), Err(ActionError::MissingUntil));

@@ -164,7 +164,7 @@ pub(super) mod tests {
     use aklight_common::Pattern;
 
     use super::*;
-    use crate::alerts::actions::{Acknowledgement, Mute};
+    use crate::alerts::actions::{AlertAcknowledgement, Mute};
     use crate::alerts::state::{
         AlertEvent, AlertState, Destination, FallbackDelivery, PendingNotification,
     };
@@ -251,7 +251,7 @@ pub(super) mod tests {
             until_ms: 13,
             reason: String::new(),
         });
-        state.acknowledged.push(Acknowledgement {
+        state.acknowledged.push(AlertAcknowledgement {
             rule: "cpu-high".to_owned(),
             topic: topic.clone(),
             by: "anna".to_owned(),

@@ -43,7 +43,7 @@ mod encoding;
 pub(crate) mod state;
 pub(crate) mod state_file;
 
-pub(crate) use actions::{Acknowledgement, Action, Mute};
+pub(crate) use actions::{AlertAcknowledgement, AlertAction, Mute};
 pub use alert::{Alert, ValueKind, describe};
 pub(crate) use alert::{AlertHandlingState, summarize};
 pub use dead_letter::{DeadLetter, DeadLetterFile};

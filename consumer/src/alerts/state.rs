@@ -11,7 +11,7 @@ use aklight_common::{Offset, PartitionId, Topic};
 use serde::{Deserialize, Serialize};
 
 use super::Alert;
-use super::actions::{Acknowledgement, Mute};
+use super::actions::{AlertAcknowledgement, Mute};
 use crate::notify::whatsapp::mask_number;
 use crate::rules::Channel;
 use crate::rules::container_names::NamedContainer;
@@ -277,7 +277,7 @@ pub struct ConsumerState {
     /// The rules that users added.
     pub(crate) runtime_rules: Vec<RuntimeRule>,
     pub(crate) mutes: Vec<Mute>,
-    pub(crate) acknowledged: Vec<Acknowledgement>,
+    pub(crate) acknowledged: Vec<AlertAcknowledgement>,
     /// The channels that notified users of alerts because another channel had failed.
     pub(crate) fallbacks: VecDeque<FallbackDelivery>,
     /// The pending notifications.

@@ -34,7 +34,9 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::alerts::actions::{self, ALL_RULES};
-use crate::alerts::{Action, AlertEvent, ConsumerState, DeadLetterFile, Destination, StateFile};
+use crate::alerts::{
+    AlertAction, AlertEvent, ConsumerState, DeadLetterFile, Destination, StateFile,
+};
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, SendRequest};
 use crate::rules::container::{BROKERS, belongs_to_host};
@@ -146,7 +148,7 @@ impl Engine {
         self.checkpointer.clear_offsets();
         // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
         for message in &predecessor.actions {
-            if let Ok(action) = Action::parse(&message.payload, None) {
+            if let Ok(action) = AlertAction::parse(&message.payload, None) {
                 self.apply_action(action, now_ms);
             }
         }
@@ -440,12 +442,12 @@ impl Engine {
 
     /// Handles the record of a user's action. `delayed` is true if it was stored while no consumer was running.
     fn on_action(&mut self, payload: &[u8], delayed: bool, now_ms: u64) {
-        match Action::parse(payload, (!delayed).then_some(now_ms)) {
+        match AlertAction::parse(payload, (!delayed).then_some(now_ms)) {
             Err(error) => warn!(%error, "a record of {} is ignored", actions::TOPIC),
             // The user is no longer waiting for the test notification.
-            Ok(Action::Test { .. }) if delayed => {}
-            Ok(Action::Test { by }) => self.dispatcher.test_channels(&by, now_ms),
-            Ok(Action::Acknowledge { rule, pattern, by }) => {
+            Ok(AlertAction::Test { .. }) if delayed => {}
+            Ok(AlertAction::Test { by }) => self.dispatcher.test_channels(&by, now_ms),
+            Ok(AlertAction::Acknowledge { rule, pattern, by }) => {
                 for (rule, topic, _) in self.evaluator.firing(&rule, &pattern) {
                     self.dispatcher.suppressions.acknowledge(&rule.name, topic, &by);
                 }
@@ -461,16 +463,16 @@ impl Engine {
 
     /// Applies an action that changes the rules or the mutes. Returns the rule name and the topic pattern of the alerts
     /// whose mutes have changed.
-    fn apply_action(&mut self, action: Action, now_ms: u64) -> Option<(String, Pattern)> {
+    fn apply_action(&mut self, action: AlertAction, now_ms: u64) -> Option<(String, Pattern)> {
         match action {
-            Action::AddRule(rule) => self.evaluator.add_rule(rule),
-            Action::RemoveRule { rule } => self.evaluator.remove_rule(&rule),
-            Action::Mute(mute) => return self.dispatcher.suppressions.mute(mute, now_ms),
-            Action::Unmute { rule, pattern } => {
+            AlertAction::AddRule(rule) => self.evaluator.add_rule(rule),
+            AlertAction::RemoveRule { rule } => self.evaluator.remove_rule(&rule),
+            AlertAction::Mute(mute) => return self.dispatcher.suppressions.mute(mute, now_ms),
+            AlertAction::Unmute { rule, pattern } => {
                 self.dispatcher.suppressions.unmute(&rule, &pattern);
                 return Some((rule, pattern));
             }
-            Action::Acknowledge { .. } | Action::Test { .. } => {}
+            AlertAction::Acknowledge { .. } | AlertAction::Test { .. } => {}
         }
         None
     }

@@ -12,14 +12,14 @@ use aklight_common::{Pattern, Topic};
 use tracing::{info, warn};
 
 use crate::alerts::actions::MUTES_MAX;
-use crate::alerts::{Acknowledgement, Alert, ConsumerState, Mute};
+use crate::alerts::{Alert, AlertAcknowledgement, ConsumerState, Mute};
 use crate::rules::{ChangeKind, Container, QuietHours};
 
 /// Everything that keeps users from being notified of an alert.
 pub(in crate::engine) struct Suppressions {
     pub quiet_hours: Option<QuietHours>,
     mutes: Vec<Mute>,
-    acknowledged: Vec<Acknowledgement>,
+    acknowledged: Vec<AlertAcknowledgement>,
 }
 
 impl Suppressions {
@@ -78,7 +78,7 @@ impl Suppressions {
     pub fn acknowledge(&mut self, rule: &str, topic: &Topic, by: &str) {
         self.remove_acknowledgement(rule, topic);
         let (rule, topic, by) = (rule.to_owned(), topic.clone(), by.to_owned());
-        self.acknowledged.push(Acknowledgement { rule, topic, by });
+        self.acknowledged.push(AlertAcknowledgement { rule, topic, by });
     }
 
     pub(super) fn remove_acknowledgement(&mut self, rule: &str, topic: &Topic) {

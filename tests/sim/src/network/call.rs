@@ -6,7 +6,7 @@ use aklight_store::transport::{Envelope, PeerError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{Arrival, NetworkState, SimNetwork, trace_message};
+use super::{InboundRpc, NetworkState, SimNetwork, trace_message};
 use crate::trace::Trace;
 
 type CallResult = Result<Bytes, PeerError>;
@@ -78,7 +78,7 @@ impl NetworkState {
     }
 
     /// Delivers the responses that have arrived, and returns the calls that have arrived.
-    pub(super) fn step_calls(&mut self, now_us: u64, trace: &Trace) -> Vec<Arrival> {
+    pub(super) fn step_calls(&mut self, now_us: u64, trace: &Trace) -> Vec<InboundRpc> {
         self.calls.waiting.retain(|_, waiting| !waiting.response.is_closed());
         let later = self.calls.packets.split_off(&(now_us + 1, 0));
         let arrived = std::mem::replace(&mut self.calls.packets, later);
@@ -113,7 +113,7 @@ impl NetworkState {
         message: Envelope,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<Arrival> {
+    ) -> Option<InboundRpc> {
         let (from, to) = (message.from, message.to);
         if self.link(from, to).is_cut {
             self.stats.lost += 1;
@@ -126,7 +126,7 @@ impl NetworkState {
             return None;
         }
         trace_message(trace, "call", &message);
-        Some(Arrival::Call { id, to, message })
+        Some(InboundRpc::Call { id, to, message })
     }
 
     /// Sends the response to call `id` back to the calling broker.

@@ -91,7 +91,7 @@ pub(crate) struct NetworkState {
 
 /// A call or stream that has arrived. The simulation delivers it after it has released all locks, because the delivery
 /// may run code of brokers.
-pub(crate) enum Arrival {
+pub(crate) enum InboundRpc {
     Call { id: u64, to: u64, message: Envelope },
     Stream(stream::OpenedStream),
 }
@@ -180,8 +180,8 @@ impl SimNetwork {
         };
         for delivery in arrived {
             match delivery {
-                Arrival::Call { id, to, message } => self.dispatch_call(id, to, message),
-                Arrival::Stream(opened) => self.serve(opened),
+                InboundRpc::Call { id, to, message } => self.dispatch_call(id, to, message),
+                InboundRpc::Stream(opened) => self.serve(opened),
             }
         }
     }

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::pipe::{Pipe, PipeItem};
-use super::{Arrival, NetworkState, SimNetwork, trace_message};
+use super::{InboundRpc, NetworkState, SimNetwork, trace_message};
 use crate::injected_bugs::{InjectedBug, with_changed_producer};
 use crate::trace::Trace;
 
@@ -270,7 +270,7 @@ impl NetworkState {
     }
 
     /// Delivers the messages and responses that have arrived. Returns the streams that have just opened.
-    pub(super) fn step_streams(&mut self, now_us: u64, trace: &Trace) -> Vec<Arrival> {
+    pub(super) fn step_streams(&mut self, now_us: u64, trace: &Trace) -> Vec<InboundRpc> {
         let mut deliveries = Vec::new();
         for (id, mut stream) in std::mem::take(&mut self.streams) {
             deliveries.extend(self.step_stream(id, &mut stream, now_us, trace));
@@ -287,7 +287,7 @@ impl NetworkState {
         stream: &mut PeerStream,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<Arrival> {
+    ) -> Option<InboundRpc> {
         let (from, to) = (stream.from, stream.to);
         let (forward_cut, backward_cut) = (self.link(from, to).is_cut, self.link(to, from).is_cut);
         // A cut in either direction stops the stream, because TCP sends data in one direction and
@@ -323,7 +323,7 @@ impl NetworkState {
         is_cut: bool,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<Arrival> {
+    ) -> Option<InboundRpc> {
         if stream.opens_at_us > now_us || is_cut || self.is_paused(stream.to) {
             return None;
         }
@@ -338,7 +338,11 @@ impl NetworkState {
         self.stats.snapshots += u64::from(stream.kind == RpcKind::Snapshot);
         let _ = connecting.send(Ok(()));
         let messages = stream.messages.take()?;
-        Some(Arrival::Stream(OpenedStream { id, to: stream.to, messages: into_stream(messages) }))
+        Some(InboundRpc::Stream(OpenedStream {
+            id,
+            to: stream.to,
+            messages: into_stream(messages),
+        }))
     }
 
     /// Checks whether the sender or the receiver detects a failure of the stream now. If so, breaks the stream
