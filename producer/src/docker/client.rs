@@ -19,9 +19,7 @@ use std::{fmt, io};
 
 use bollard::errors::Error;
 use bollard::models::{
-    ContainerInspectResponse, ContainerStateStatusEnum, ContainerStatsResponse, ContainerSummary,
-    ContainerSummaryHealthStatusEnum, ContainerSummaryStateEnum, EventMessage, HealthStatusEnum,
-    HostConfigIsolationEnum, RestartPolicyNameEnum,
+    ContainerInspectResponse, ContainerStatsResponse, ContainerSummary, EventMessage,
 };
 use bollard::query_parameters::{EventsOptions, ListContainersOptions, StatsOptions};
 use bollard::{ClientVersion, Docker};
@@ -29,6 +27,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_path_to_error::Segment;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -220,11 +219,9 @@ impl DockerClient {
     pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
         let options = ListContainersOptions { all: true, ..Default::default() };
         self.call("/containers/json", |docker| async move {
-            repair_and_reparse(docker.list_containers(Some(options)).await, |list| {
-                for container in list.as_array_mut().into_iter().flatten() {
-                    clear_unknown::<ContainerSummaryStateEnum>(container, "/State");
-                    clear_unknown::<ContainerSummaryHealthStatusEnum>(container, "/Health/Status");
-                }
+            docker.list_containers(Some(options)).await.or_else(|error| {
+                let containers: Vec<Value> = rejected_json(error)?;
+                containers.into_iter().map(parse_valid_fields).collect()
             })
         })
         .await
@@ -236,12 +233,8 @@ impl DockerClient {
     /// When there is no response, or the response is not valid.
     pub async fn inspect(&self, id: &str) -> Result<Option<ContainerInspectResponse>, EngineError> {
         let inspect = |docker: Docker| async move {
-            repair_and_reparse(docker.inspect_container(id, None).await, |container| {
-                clear_unknown::<ContainerStateStatusEnum>(container, "/State/Status");
-                clear_unknown::<HealthStatusEnum>(container, "/State/Health/Status");
-                clear_unknown::<HostConfigIsolationEnum>(container, "/HostConfig/Isolation");
-                clear_unknown::<RestartPolicyNameEnum>(container, "/HostConfig/RestartPolicy/Name");
-            })
+            let response = docker.inspect_container(id, None).await;
+            response.or_else(|error| parse_valid_fields(rejected_json(error)?))
         };
         none_if_not_found(self.call(&format!("/containers/{id}/json"), inspect).await.map(Some))
     }
@@ -280,7 +273,7 @@ impl DockerClient {
         }
     }
 
-    /// Requests a event stream. `since` and `until` are Unix times in nanoseconds. The stream begins at `since`, or now
+    /// Requests an event stream. `since` and `until` are Unix times in nanoseconds. The stream begins at `since`, or now
     /// if `since` is `None`. It ends at `until`, or never if `until` is `None`. It includes past events only if the
     /// container engine still retains them.
     ///
@@ -380,26 +373,44 @@ fn unversioned(docker: Docker) -> Docker {
     })
 }
 
-/// If bollard rejected a response, applies `repair` to it and parses it again.
-///
-/// bollard rejects a whole response for one value that its enums lack, and engines send such values: Docker returns
-/// `--isolation Default` as it was typed, and Podman has states of its own. One container must not hide all others.
-fn repair_and_reparse<T: DeserializeOwned>(
-    response: Result<T, Error>,
-    repair: impl FnOnce(&mut Value),
-) -> Result<T, Error> {
-    let Err(Error::JsonDataError { contents, .. }) = &response else { return response };
-    let mut json = serde_json::from_str(contents)?;
-    repair(&mut json);
-    Ok(serde_json::from_value(json)?)
+/// Returns the JSON of a response that does not fit bollard's types. Other errors are passed on.
+fn rejected_json<T: DeserializeOwned>(error: Error) -> Result<T, Error> {
+    let Error::JsonDataError { contents, .. } = error else { return Err(error) };
+    Ok(serde_json::from_str(&contents)?)
 }
 
-/// Sets the field at a JSON pointer to null unless it is a variant of the enum `E`.
-fn clear_unknown<E: DeserializeOwned>(json: &mut Value, pointer: &str) {
-    if let Some(field) = json.pointer_mut(pointer).filter(|field| E::deserialize(&**field).is_err())
-    {
-        *field = Value::Null;
+/// Parses the description of a container without the fields that do not fit bollard's types.
+///
+/// bollard rejects a whole response for one such field, and engines send them: Docker accepts `--expose 80/http` and
+/// `--isolation Default`, and Podman has states of its own. One container must not hide all others.
+fn parse_valid_fields<T: DeserializeOwned>(mut json: Value) -> Result<T, Error> {
+    loop {
+        let error = match serde_path_to_error::deserialize(&json) {
+            Ok(parsed) => return Ok(parsed),
+            Err(error) => error,
+        };
+        if remove_field(&mut json, error.path().iter().collect()).is_none() {
+            return Err(error.into_inner().into());
+        }
+        debug!("a field in the description of a container is ignored: {error}");
     }
+}
+
+/// Removes the innermost named field on `path`, and returns its value.
+fn remove_field(mut json: &mut Value, mut path: Vec<&Segment>) -> Option<Value> {
+    let name = loop {
+        if let Segment::Map { key } = path.pop()? {
+            break key;
+        }
+    };
+    for segment in path {
+        json = match segment {
+            Segment::Map { key } => json.get_mut(key)?,
+            Segment::Seq { index } => json.get_mut(index)?,
+            Segment::Enum { .. } | Segment::Unknown => return None,
+        };
+    }
+    json.as_object_mut()?.remove(name)
 }
 
 fn none_if_not_found<T>(

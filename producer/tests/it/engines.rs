@@ -185,14 +185,15 @@ fn events_are_requested_with_a_filter_before_the_list() {
 }
 
 #[test]
-fn unknown_enum_values_do_not_hide_containers() {
+fn values_outside_the_api_specification_do_not_hide_containers() {
     let fixture = Fixture::new(podman());
-    let host_config = json!({"Isolation": "Default", "RestartPolicy": {"Name": "never"}});
+    let host_config = json!({"Isolation": "Default", "RestartPolicy": {"Name": "never"},
+        "Mounts": [{"Consistency": 1}], "BlkioWeight": -1});
     let state = json!({"Status": "running", "Health": {"Status": "reset"}});
     fixture.engine.put(ID, "web", json!({"HostConfig": host_config, "State": state}));
     fixture.engine.put("aaaa", "odd", json!({"State": {"Status": "initialized"}}));
     let list = json!([{"Id": ID, "Names": null, "Labels": null, "Health": {"Status": "reset"}},
-        {"Id": "aaaa", "State": "initialized"}]);
+        {"Id": "aaaa", "State": "initialized", "Ports": [{"PrivatePort": 80, "Type": "0"}, {}]}]);
     fixture.engine.set_response("/containers/json", list);
     let _producer = fixture.watch(&[]);
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "running");
