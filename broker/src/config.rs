@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use aklight_app::settings::state_dir;
+use aklight_app::settings::{parse_size_limit, state_dir};
 use aklight_common::BrokerId;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::series::PER_SOURCE_MAX;
@@ -140,13 +140,8 @@ pub struct BrokerArgs {
 
     /// Maximum size of each partition on disk; all partitions together take at most four fifths of the disk. 0 removes
     /// both limits: records may fill the disk
-    #[arg(
-        long,
-        alias = "retention-bytes",
-        env = "AKLIGHT_RETENTION_SIZE",
-        default_value = "4GiB",
-        value_name = "SIZE"
-    )]
+    #[arg(long, alias = "retention-bytes", env = "AKLIGHT_RETENTION_SIZE", default_value = "4GiB",
+          value_name = "SIZE", value_parser = parse_size_limit)]
     pub retention_size: ByteSize,
 
     /// How long records are kept, by the records' own times. A pause between two records counts as ten minutes at most,
@@ -579,6 +574,7 @@ mod tests {
         assert_eq!(retention(&flags), (Some(2 << 20), Some(24)));
         assert_eq!(retention(&["--retention-size=0", "--retention=0"]), (None, None));
         assert!(Cli::try_parse_from(["broker", "--retention=24"]).is_err());
+        assert!(Cli::try_parse_from(["broker", "--retention-size=0.5"]).is_err());
         let config = resolve(&["--mqtt-max-keepalive=2m"]).expect("resolves");
         assert_eq!(config.listeners.mqtt_keep_alive_max, 120);
         assert_eq!(config.limits.line_bytes_max, LINE_BYTES_MAX);

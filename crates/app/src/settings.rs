@@ -33,6 +33,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{env, fs};
 
+use bytesize::ByteSize;
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
@@ -214,6 +215,18 @@ type DefaultOverrides = BTreeMap<String, DefaultValue>;
 pub fn with_default_unit(text: &str, unit: &str) -> String {
     let is_number = text.parse::<f64>().is_ok();
     format!("{text}{}", if is_number { unit } else { "" })
+}
+
+/// Parses a size, such as `1.5GiB`, for a setting in which 0 removes the limit.
+///
+/// # Errors
+/// When the text is not a size, or is a fraction of a byte, which would be rounded to 0.
+pub fn parse_size_limit(text: &str) -> Result<ByteSize, String> {
+    let size: ByteSize = text.parse()?;
+    if size.0 == 0 && text.contains(|digit| ('1'..='9').contains(&digit)) {
+        return Err("this is less than one byte: add a unit, or write 0 for no limit".to_owned());
+    }
+    Ok(size)
 }
 
 /// Converts a value that was given under `name`, which may be a former name that ends in a unit.

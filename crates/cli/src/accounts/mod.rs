@@ -10,12 +10,12 @@ pub mod keys;
 mod password;
 pub mod users;
 
+use aklight_app::settings::parse_size_limit;
 use aklight_auth::{AccountKind, PermissionGrant};
 use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Output, OutputArgs, elements, printable, printable_str};
 use aklight_client::Method;
 use anyhow::Context;
-use bytesize::ByteSize;
 use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
 
@@ -87,7 +87,7 @@ pub fn parse_name(text: &str) -> Result<String, String> {
 }
 
 fn parse_rate(text: &str) -> Result<u32, String> {
-    text.parse::<ByteSize>()?.0.try_into().map_err(|_| "write less than 4GiB".to_owned())
+    parse_size_limit(text)?.0.try_into().map_err(|_| "write less than 4GiB".to_owned())
 }
 
 fn parse_permission(text: &str) -> Result<String, String> {
