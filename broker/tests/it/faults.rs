@@ -131,7 +131,7 @@ fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
         producer.acked(&format!("PRODUCE|t|k|{payload}"));
         assert!(fast.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
     }
-    broker.wait_for_log("was cut off");
+    broker.wait_for_log("was disconnected: it read nothing");
     let rss = resident_bytes(broker.pid());
     assert!(rss < 200 << 20, "a slow reader costs no memory: {rss}");
     // The disconnected client now reads what was sent to it. The last complete line must be a record or the reason for

@@ -289,7 +289,7 @@ fn log_close(server: &LineServer, peer: SocketAddr, error: &io::Error) {
     if error.kind() == io::ErrorKind::TimedOut {
         server.store.stats().slow_clients_disconnected.inc();
         let seconds = server.limits.stall_timeout.as_secs();
-        let text = format!("{peer} was cut off: it read nothing for {seconds} s");
+        let text = format!("{peer} was disconnected: it read nothing for {seconds} s");
         server.store.events().warn("slow_client", text);
     } else {
         tracing::debug!(%peer, %error, "a connection broke");

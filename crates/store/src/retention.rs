@@ -143,7 +143,7 @@ impl RetentionTask {
             if !warned {
                 let (used, bytes_max) = (used >> 20, bytes_max >> 20);
                 let text = format!(
-                    "records take {used} MiB of the {bytes_max} MiB that they may use on this disk, and the oldest records are deleted when they need more: give the broker a larger disk, or lower --retention-hours or --retention-size"
+                    "records take {used} MiB of the {bytes_max} MiB that they may use on this disk, and the oldest records are deleted when they need more: give the broker a larger disk, or lower --retention or --retention-size"
                 );
                 self.events.warn("retention", text);
             }

@@ -64,7 +64,7 @@ pub async fn raise_format_version(store: &Store, version: u32) -> Result<(), Sto
     // data is too new for it, and refuses to start.
     store.metadata.group().request_checkpoint();
     let text = format!("all brokers support format {version}: it is used from now on");
-    store.events.info("level", text);
+    store.events.info("format_version", text);
     Ok(())
 }
 
