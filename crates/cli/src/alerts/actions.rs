@@ -95,6 +95,7 @@ async fn submit(
     let pattern = resolve_pattern(&mut client, args).await?;
     let consumers = fetch_consumers(&mut client).await?;
     match action {
+        "unmute" if is_mute_stored(&mut client, &args.rule, &pattern).await? => {}
         "unmute" => check_mute(&consumers, &args.rule, &pattern)?,
         _ => check_rule(&mut client, &consumers, &args.rule).await?,
     }
@@ -181,7 +182,22 @@ async fn is_firing(client: &mut Client, rule: &str, pattern: &Pattern) -> anyhow
     }))
 }
 
-/// Fails if there is no mute with exactly this rule and this pattern.
+/// Whether the log holds this mute, and nothing has ended it. Consumers list a mute only after they have read it.
+async fn is_mute_stored(
+    client: &mut Client,
+    rule: &str,
+    pattern: &Pattern,
+) -> anyhow::Result<bool> {
+    let messages = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
+    let mut actions = messages.iter().flat_map(|it| serde_json::from_slice::<Value>(&it.payload));
+    let newest = actions.rfind(|it| {
+        it["action"] != "acknowledge" && it["rule"] == rule && it["match"] == pattern.as_str()
+    });
+    let now_ms = SystemClock::new().wall_ms();
+    Ok(newest.is_some_and(|it| it["action"] == "mute" && it["until"].as_u64() > Some(now_ms)))
+}
+
+/// Fails if no consumer lists a mute with exactly this rule and this pattern.
 fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> anyhow::Result<()> {
     let mutes: Vec<_> = consumers.iter().flat_map(ConsumerStatus::mutes).collect();
     if mutes.iter().any(|mute| mute["rule"] == rule && mute["match"] == pattern.as_str()) {

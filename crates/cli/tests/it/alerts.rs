@@ -321,3 +321,13 @@ fn rules_are_replayed_from_an_offset_or_a_time() {
     let invalid = run(&["rules", "test", &rules, "--from", "soon", &broker.brokers]);
     assert_eq!(invalid.status.code(), Some(2));
 }
+
+#[test]
+fn a_mute_can_be_removed_before_a_consumer_has_read_it() {
+    let broker = start_with_rules(RULES);
+    broker.produce_sample("web", now_ms(), 1.0);
+    broker.cli(&["alerts", "mute", "--container=web"]);
+    broker.cli(&["alerts", "unmute", "--container=web"]);
+    let error = error_of(&["alerts", "unmute", "--container=web", &broker.brokers]);
+    assert!(error.contains("nothing is muted"), "{error}");
+}
