@@ -42,8 +42,7 @@ fn prompt(text: &str) -> anyhow::Result<String> {
 fn read_typed(input: impl Read) -> anyhow::Result<String> {
     let mut reader = RecordingReader { input, bytes: Vec::new() };
     let config = ConfigBuilder::new().input_reader(&mut reader).output_discard().build();
-    let password = read_password_with_config(config)
-        .context("no password was entered: nothing was changed")?;
+    let password = read_password_with_config(config).context("no password was entered")?;
     let typed = str::from_utf8(&reader.bytes).context("the password is not UTF-8")?;
     ensure!(!typed.contains('\t'), "a typed password cannot contain a tab: nothing was changed");
     Ok(password)
