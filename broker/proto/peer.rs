@@ -36,6 +36,32 @@ pub mod reply {
         Unknown(::prost::alloc::string::String),
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Batch {
+    /// Messages of one type, each preceded by its length as a varint. This is not a repeated field,
+    /// because the receiver must be able to decode one message at a time: a batch of millions of
+    /// empty messages would otherwise take gigabytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub messages: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallRequest {
+    /// Identifies the call within its stream.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// How long the sender still waits. The receiver cancels the call after this time.
+    #[prost(uint32, tag = "3")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallResponse {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub reply: ::core::option::Option<Reply>,
+}
 /// Generated client implementations.
 pub mod peer_client {
     #![allow(
@@ -129,7 +155,7 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::peer::wire::Codec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/aklight.peer.v1.Peer/Call",
             );
@@ -154,13 +180,40 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::peer::wire::Codec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/aklight.peer.v1.Peer/Stream",
             );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("aklight.peer.v1.Peer", "Stream"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Carries any number of calls. The sender's batches hold `CallRequest`s, and the receiver's hold
+        /// `CallResponse`s, in any order. It can be opened once on each connection. If the receiver
+        /// answers UNIMPLEMENTED, the sender uses `Call` instead.
+        pub async fn calls(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::Batch>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Batch>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::peer::wire::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/aklight.peer.v1.Peer/Calls",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("aklight.peer.v1.Peer", "Calls"));
             self.inner.streaming(req, path, codec).await
         }
     }
@@ -195,6 +248,19 @@ pub mod peer_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::Envelope>>,
         ) -> std::result::Result<tonic::Response<Self::StreamStream>, tonic::Status>;
+        /// Server streaming response type for the Calls method.
+        type CallsStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::Batch, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Carries any number of calls. The sender's batches hold `CallRequest`s, and the receiver's hold
+        /// `CallResponse`s, in any order. It can be opened once on each connection. If the receiver
+        /// answers UNIMPLEMENTED, the sender uses `Call` instead.
+        async fn calls(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::Batch>>,
+        ) -> std::result::Result<tonic::Response<Self::CallsStream>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -300,7 +366,7 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CallSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::peer::wire::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -344,7 +410,51 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StreamSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::peer::wire::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/aklight.peer.v1.Peer/Calls" => {
+                    #[allow(non_camel_case_types)]
+                    struct CallsSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::StreamingService<super::Batch>
+                    for CallsSvc<T> {
+                        type Response = super::Batch;
+                        type ResponseStream = T::CallsStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::Batch>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::calls(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CallsSvc(inner);
+                        let codec = crate::peer::wire::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

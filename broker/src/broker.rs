@@ -47,9 +47,16 @@ use crate::auth_mode::{AuthConfigError, AuthMode, web_ui_url};
 use crate::config::{BrokerArgs, BrokerConfig};
 use crate::{peer, runtime};
 
-/// The number of file descriptors reserved for the logs' small files, listeners, connections to other
-/// brokers, and the runtime. Clients, HTTP and log segments are counted separately.
+/// The number of file descriptors reserved for the metadata's files, listeners, connections to other
+/// brokers, and the runtime. Clients, HTTP, partitions and log segments are counted separately.
 const RESERVED_FDS: u64 = 256;
+
+/// The number of files that a partition keeps open, without its sealed segments.
+const PARTITION_FDS: u64 = 5;
+
+/// At most `1 / PARTITION_FDS_DIVISOR` of the limit on open files is reserved for partitions that do not exist yet. Few
+/// clusters have thousands, and a low limit must still leave room for clients.
+const PARTITION_FDS_DIVISOR: u64 = 3;
 
 /// How long a shutdown waits for the HTTP server to stop, and then for the peer server. The time is short, because
 /// containers are killed if they do not stop in time.
@@ -108,6 +115,8 @@ impl Broker {
         clock: SharedClock,
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
+        // The limit is raised first, because the node opens the files of all partitions.
+        let fd_limit = raise_fd_limit();
         let listener = listen("--listen", config.listen)?;
         let http_listener = listen("--listen-http", config.listen_http)?;
         let peer_listener =
@@ -169,16 +178,20 @@ impl Broker {
             AbortOnDropHandle::new(tokio::spawn(line::reject_while_starting(listener.clone())));
         let node = Node::start(config, addresses, environment, handler, telemetry).await?;
         drop(reject_task);
-        let partitions = node.store().partitions();
-        let reserved = RESERVED_FDS + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
+        let partitions = node.store().default_partitions();
+        let reserved = RESERVED_FDS
+            + http::CONNECTIONS_MAX as u64
+            + segments * partitions as u64
+            + reserve_partition_fds(fd_limit, node.store(), &events);
         let connections_max = fit_connections_to_fd_limit(
             limits.connections_max,
             protocols.protocol_count(),
-            reserved,
+            (fd_limit, reserved),
             &events,
         );
         let needed = (connections_max * protocols.protocol_count()) as u64 + reserved;
-        http_handler.set_messaging_fd_budget(messaging_fd_budget(needed));
+        let messaging_fds = fd_limit.saturating_sub(needed).min(http::MESSAGING_MAX as u64);
+        http_handler.set_messaging_fd_budget(messaging_fds as usize);
         let limits = ClientLimits { connections_max, ..limits };
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
@@ -408,8 +421,8 @@ fn advertised_http_address(advertised: &str, http: SocketAddr) -> String {
     format!("{host}:{}", http.port())
 }
 
-/// Returns the maximum number of log segments that retention leaves in a partition. Each segment keeps a
-/// file open. If retention has no byte limit, the result assumes an hour of data at one gigabyte a minute.
+/// Returns the maximum number of log segments that retention leaves in a partition of the stream `default`. Each
+/// keeps a file open. If retention has no byte limit, the result assumes an hour of data at one gigabyte a minute.
 fn segments_max(config: &StoreConfig) -> u64 {
     const ASSUMED_BYTES: u64 = 60 << 30;
     let bytes = config.retention.bytes.unwrap_or(ASSUMED_BYTES);
@@ -417,31 +430,40 @@ fn segments_max(config: &StoreConfig) -> u64 {
     bytes / config.log.segment_bytes + 2
 }
 
-/// Raises the limit of open files to `required`, or as far as the system allows. Returns the new limit.
-fn raise_fd_limit(required: u64) -> Option<u64> {
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
-    let raised = required.min(hard).max(soft);
-    Some(setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised))
+/// Raises the limit of open files as far as the system allows, because streams can be created at any time. Returns the
+/// new limit, or `u64::MAX` if it is not known.
+fn raise_fd_limit() -> u64 {
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return u64::MAX };
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard)
 }
 
-/// Raises the open file limit for HTTP messaging clients. Returns the descriptors left for them beyond `needed`.
-fn messaging_fd_budget(needed: u64) -> usize {
-    let limit = raise_fd_limit(needed + http::MESSAGING_MAX as u64).unwrap_or_default();
-    limit.saturating_sub(needed).min(http::MESSAGING_MAX as u64) as usize
+/// Returns the number of file descriptors that clients must leave to the open partitions and to future ones, and limits
+/// the partitions to that number.
+fn reserve_partition_fds(fd_limit: u64, store: &aklight_store::Store, events: &EventLog) -> u64 {
+    let partitions_max = u64::from(aklight_store::PARTITIONS_MAX);
+    let affordable = fd_limit / PARTITION_FDS_DIVISOR / PARTITION_FDS;
+    let partitions = affordable.min(partitions_max).max(store.open_partitions() as u64);
+    store.set_partitions_max(partitions as usize);
+    if partitions < partitions_max {
+        events.info(
+            "limits",
+            format!("the system allows {fd_limit} open files, of which this broker reserves enough for {partitions} partitions: raise `ulimit -Hn` before you create more"),
+        );
+    }
+    partitions * PARTITION_FDS
 }
 
-/// Raises the limit of open files, if necessary, so that every connection can have a descriptor. Returns the number of
-/// connections that the system allows for each protocol. `protocols` is the number of protocols.
+/// Returns the number of connections that the limit of open files allows for each protocol, up to `connections`.
+/// `protocols` is the number of protocols.
 fn fit_connections_to_fd_limit(
     connections: usize,
     protocols: usize,
-    reserved: u64,
+    (soft, reserved): (u64, u64),
     events: &EventLog,
 ) -> usize {
-    let required = (connections * protocols) as u64 + reserved;
-    let Some(soft) = raise_fd_limit(required).filter(|soft| *soft < required) else {
+    if (connections * protocols) as u64 + reserved <= soft {
         return connections;
-    };
+    }
     // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
     // most half of the limit on open files is reserved for it.
     let allowed =

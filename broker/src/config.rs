@@ -25,7 +25,7 @@ pub use listeners::{ListenerArgs, ListenerConfig};
 use listeners::{parse_address, port_of, split_list};
 pub use security::{SecurityArgs, TlsMode};
 
-/// The maximum number of partitions. Each costs a writer thread and a Raft group.
+/// The maximum number of partitions of the stream `default`. Every read of a pattern covers all of them.
 const PARTITIONS_MAX: u32 = 256;
 
 /// The lowest value of `--max-line`, in bytes. A topic, a key and a payload must fit into a line.
@@ -111,7 +111,7 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     pub allow_faults: bool,
 
-    /// Number of partitions of a new cluster; an existing cluster keeps its number [default: 2]
+    /// Number of partitions of the stream default in a new cluster; an existing cluster keeps its number [default: 2]
     #[arg(long, env = "AKLIGHT_PARTITIONS", value_name = "N")]
     pub partitions: Option<u32>,
 
@@ -138,14 +138,14 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_COMPRESSION", value_enum, default_value_t)]
     pub compression: Compression,
 
-    /// Maximum size of each partition on disk; all partitions together take at most four fifths of the disk. 0 removes
-    /// both limits: records may fill the disk
+    /// Maximum size on disk of each partition of the stream default, and of streams that set no retention; all streams
+    /// together take at most four fifths of the disk. 0 removes both limits: records may fill the disk
     #[arg(long, alias = "retention-bytes", env = "AKLIGHT_RETENTION_SIZE", default_value = "4GiB",
           value_name = "SIZE", value_parser = parse_size_limit)]
     pub retention_size: ByteSize,
 
-    /// How long records are kept, by the records' own times. A pause between two records counts as ten minutes at most,
-    /// and records that no newer one follows are kept. 0 removes this limit
+    /// How long records are kept in the stream default, and in streams that set no time of their own. A quiet partition
+    /// keeps them up to a tenth longer. 0 removes this limit
     #[arg(long, alias = "retention-hours", env = "AKLIGHT_RETENTION", default_value = "7d",
           value_name = "DURATION", value_parser = parse_duration)]
     pub retention: Duration,

@@ -11,8 +11,10 @@ pub mod ids;
 pub mod limits;
 pub mod matcher;
 pub mod metrics;
+pub mod mqtt_topic;
 pub mod partitioner;
 pub mod pattern;
+mod positions;
 pub mod queue;
 pub mod record;
 mod renamed_field;
@@ -24,4 +26,5 @@ pub mod tree;
 
 pub use ids::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 pub use pattern::{Pattern, PatternError};
+pub use positions::Positions;
 pub use topic::{Topic, TopicError};

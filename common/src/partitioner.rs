@@ -14,7 +14,7 @@ use crate::PartitionId;
 
 /// Returns the DJB2 hash of a key's unescaped bytes.
 #[must_use]
-pub(crate) fn djb2(key: &[u8]) -> u32 {
+pub fn djb2(key: &[u8]) -> u32 {
     key.iter().fold(5381_u32, |h, byte| h.wrapping_mul(33).wrapping_add(u32::from(*byte)))
 }
 

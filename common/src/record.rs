@@ -71,7 +71,7 @@ pub struct Record<'a> {
     pub payload: &'a [u8],
     /// The producer and the sequence number, only for records of PRODUCE_ONCE.
     pub sequence: Option<ProducerSequence<'a>>,
-    /// The headers, and whether the key or the payload is null.
+    /// The headers, whether the key or the payload is null, and the producer's timestamp.
     pub attributes: RecordAttributes<'a>,
 }
 
@@ -153,7 +153,8 @@ impl RecordBatchBuilder {
                 flags |= INLINE_PRODUCER;
             }
         }
-        if !record.attributes.is_none() {
+        let attributes = record.attributes.bytes();
+        if !attributes.is_empty() {
             flags |= HAS_ATTRIBUTES;
         }
         self.bytes.push(flags);
@@ -167,8 +168,7 @@ impl RecordBatchBuilder {
         self.bytes.extend_from_slice(record.key);
         put_varint(&mut self.bytes, record.payload.len() as u64);
         self.bytes.extend_from_slice(record.payload);
-        if !record.attributes.is_none() {
-            let attributes = record.attributes.bytes();
+        if !attributes.is_empty() {
             put_varint(&mut self.bytes, attributes.len() as u64);
             self.bytes.extend_from_slice(attributes);
         }

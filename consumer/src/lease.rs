@@ -20,16 +20,21 @@
 //! record. The guarantee does not hold if the process is suspended in the few microseconds between that check and the
 //! write of its state file.
 //!
-//! Invariant: sequence numbers only grow, and the sequence number of a lease record is at most one higher than its
-//! offset. So a consumer that finds no lease record in the log starts with the start offset of the partition plus one.
-//! This number is above the sequence numbers of all deleted lease records.
+//! The sequence number of a lease record counts as at most one higher than its offset. So the numbers begin again when
+//! the topic moves to the stream `state`. Consumers of all releases must agree on this rule, or both of two competitors
+//! could store a record. A consumer that finds no lease record begins with 1.
+//!
+//! Brokers keep the newest lease record beyond their retention, and it includes the rules and mutes that users have
+//! entered. So a consumer that takes over copies these fields into its own records, and marks them as `restoring`,
+//! until its engine has restored them. If it is restarted before that, it takes over again.
 //!
 //! A renewal is also the proof that rules are evaluated, on which health checks and standby consumers rely. So the
 //! lease is not renewed until the consumer has been ready to evaluate since the previous renewal (see `EvalProgress`).
 //!
-//! A sequence number may be taken by a record that is not the next lease record, because another client has used the
-//! producer id. The lease then continues under a new producer id, with the next *epoch* in its name. Every consumer
-//! finds the same number taken and chooses the same epoch, so the broker still stores only one of their records.
+//! A sequence number may be taken by a record that is not the next lease record, because the numbers have begun
+//! again, or another client has used the producer id. The lease then continues under a new producer id, with the next
+//! *epoch* in its name. Every consumer finds the same number taken and chooses the same epoch, so the broker still
+//! stores only one of their records.
 //!
 //! Consumers with the same id are distinguished by their state files, not by their processes. So a process that is
 //! restarted with the same file keeps its lease. Consumers that keep no state use no lease.
@@ -42,14 +47,13 @@ use std::time::Duration;
 
 use aklight_client::{Backoff, Client, ClientConfig, ClientError, FetchRequest, Message, Producer};
 use aklight_common::clock::SharedClock;
-use aklight_common::partitioner::Partitioner;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::wire::{ErrorCode, WireError};
 use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
-use crate::status::ConsumerStatus;
+use crate::status::{ConsumerStatus, INHERITED_FIELDS};
 use crate::watchdog::{EvalProgress, FailureSource};
 
 /// How often the active consumer renews its lease.
@@ -86,7 +90,7 @@ pub enum LeaseError {
     #[error("the broker does not have the newest lease record yet")]
     StaleRecord,
     /// The sequence number belongs to a record that is not the next lease record.
-    #[error("another client has used the sequence number of the lease: changing the producer id")]
+    #[error("the sequence number of the lease is already used: changing the producer id")]
     SequenceTaken,
     /// The broker responds to requests, but has not stored the lease record in time.
     #[error("the broker responds but stores no records: is its disk full or failing?")]
@@ -112,6 +116,8 @@ struct LeaseRecord {
     /// one consumer from each other.
     attempt: u64,
     released: bool,
+    /// Whether the consumer had not yet restored the state of its predecessor.
+    restoring: bool,
 }
 
 /// The result of an attempt to acquire or renew the lease.
@@ -151,6 +157,8 @@ pub struct Lease {
     is_ready: bool,
     /// Whether this consumer has evaluated rules since its last lease record.
     has_evaluated: bool,
+    /// How many times this consumer has taken over from another one.
+    takeovers: u32,
     /// This consumer's status, such as its rules and mutes. Each of its lease records includes the status.
     status: watch::Receiver<ConsumerStatus>,
 }
@@ -192,6 +200,7 @@ impl Lease {
             is_storing: false,
             is_ready: true,
             has_evaluated: false,
+            takeovers: 0,
             status,
         })
     }
@@ -241,8 +250,8 @@ impl Lease {
         let connected_index =
             self.config.brokers.iter().position(|broker| broker == client.broker());
         self.config.brokers.rotate_left(connected_index.unwrap_or(0));
-        let newest = client.last(&self.pattern).await?.pop();
-        let newest = newest.as_ref().map(parse_record);
+        let message = client.last(&self.pattern).await?.pop();
+        let newest = message.as_ref().map(parse_record);
         let now_ms = self.clock.monotonic_ms();
         if self.last_seen.as_ref().map(|(record, _)| record) != newest.as_ref() {
             self.last_seen = newest.clone().map(|record| (record, now_ms));
@@ -263,20 +272,23 @@ impl Lease {
         if !self.is_ready && !releasing {
             return Ok(LeaseOutcome::NotReady);
         }
-        let sequence = match &newest {
-            Some(record) => record.sequence.saturating_add(1),
-            None => self.first_sequence(&mut client).await?,
-        };
+        let sequence = newest.as_ref().map_or(1, |record| record.sequence.saturating_add(1));
+        let is_interrupted =
+            self.sent_ms.is_none() && newest.as_ref().is_some_and(|it| it.restoring);
+        let took_over = !is_holder || is_interrupted && !releasing;
+        let is_restoring = took_over || self.status.borrow().takeovers < self.takeovers;
+        let predecessor = message.as_ref().filter(|_| is_restoring);
         let attempt = self.clock.wall_us();
         let epoch = match self.conflict {
             Some((conflict, epoch)) if conflict == sequence => epoch.wrapping_add(1),
             _ => newest.as_ref().map_or(0, |record| record.epoch),
         };
-        let stored = self.store(&mut client, (sequence, epoch), attempt, releasing).await?;
-        // A competitor's record would be newer than the one that both have read.
+        let stored =
+            self.store(&mut client, (sequence, epoch), attempt, releasing, predecessor).await?;
+        // A competitor's record would be newer than the one that both have read. A topic moves to higher partition ids.
         let is_older = |stored: &LeaseRecord| {
             let is_before =
-                |it: &LeaseRecord| it.partition == stored.partition && stored.offset <= it.offset;
+                |it: &LeaseRecord| (stored.partition, stored.offset) <= (it.partition, it.offset);
             newest.as_ref().is_some_and(is_before)
         };
         let Some(stored) = stored.filter(|stored| !is_older(stored)) else {
@@ -300,31 +312,21 @@ impl Lease {
         if !releasing {
             self.sent_ms = Some(now_ms);
         }
-        Ok(LeaseOutcome::Acquired { took_over: !is_holder })
-    }
-
-    /// Returns the sequence number to start with when the log contains no lease record. The number is above the
-    /// sequence numbers of all lease records that were deleted from the log.
-    async fn first_sequence(&self, client: &mut Client) -> Result<u64, LeaseError> {
-        let partitions = client.cluster().await?.partitions;
-        let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX).max(1);
-        // Use the start offset of the partition that holds the lease records (`lease_partition`). Another partition's
-        // start offset could be far higher. After a sequence number that high, the broker would refuse records with
-        // lower numbers as too old.
-        let lease_partition = Partitioner::new(count).route(self.topic.as_bytes());
-        let lease_partition = partitions.iter().find(|partition| partition.id == lease_partition);
-        Ok(lease_partition.map_or(0, |partition| partition.start.0) + 1)
+        self.takeovers += u32::from(took_over);
+        Ok(LeaseOutcome::Acquired { took_over })
     }
 
     /// Tries to store a lease record that acquires or renews the lease. Returns the record that the broker has stored
     /// under `sequence`. If another consumer used this sequence number first, the result is that consumer's record.
-    /// Returns `None` if the sequence number is used up and there is no lease record under it.
+    /// Returns `None` if the sequence number is used up and there is no lease record under it. `predecessor` is the
+    /// record from which the consumer has yet to restore its state, if there is one.
     async fn store(
         &mut self,
         client: &mut Client,
         (sequence, epoch): (u64, u64),
         attempt: u64,
         releasing: bool,
+        predecessor: Option<&Message>,
     ) -> Result<Option<LeaseRecord>, LeaseError> {
         let mut payload = json!({
             "ts": self.clock.wall_ms(),
@@ -341,6 +343,17 @@ impl Lease {
             (payload.as_object_mut(), serde_json::to_value(&*self.status.borrow_and_update()))
         {
             payload.extend(status);
+            if let Some(predecessor) = predecessor {
+                let inherited: Value =
+                    serde_json::from_slice(&predecessor.payload).unwrap_or_default();
+                for name in INHERITED_FIELDS {
+                    match inherited.get(name) {
+                        Some(value) => payload.insert(name.to_owned(), value.clone()),
+                        None => payload.remove(name),
+                    };
+                }
+                payload.insert("restoring".to_owned(), true.into());
+            }
         }
         let payload = payload.to_string();
         let mut config = self.config.clone();
@@ -408,7 +421,18 @@ fn parse_record(message: &Message) -> LeaseRecord {
     let epoch = record["epoch"].as_u64().unwrap_or_default();
     // Earlier releases do not write this field.
     let evaluating = !released && record["evaluating"] != false;
-    LeaseRecord { partition, offset, sequence, epoch, evaluating, instance, attempt, released }
+    let restoring = record["restoring"] == true;
+    LeaseRecord {
+        partition,
+        offset,
+        sequence,
+        epoch,
+        evaluating,
+        instance,
+        attempt,
+        released,
+        restoring,
+    }
 }
 
 /// Whether this consumer holds the lease.
@@ -432,14 +456,13 @@ pub(crate) async fn run_lease_task(
     progress: EvalProgress,
     mut stop: oneshot::Receiver<()>,
 ) {
-    let mut takeovers = 0;
     let mut failing = false;
     // The last failed login that was logged, and the number of consecutive failures.
     let (mut last_login_error, mut login_failures) = (None, 0_u32);
     loop {
         lease.is_ready = progress.ready_ms() >= lease.sent_ms;
         lease.has_evaluated = lease.sent_ms.is_some() && progress.evaluated_ms() >= lease.sent_ms;
-        let previous_offset = lease.last_seen.as_ref().map(|(record, _)| record.offset);
+        let previous = lease.last_seen.as_ref().map(|(it, _)| (it.partition, it.offset));
         let outcome = tokio::select! {
             outcome = lease.acquire_or_renew() => outcome,
             _ = &mut stop => break,
@@ -449,16 +472,15 @@ pub(crate) async fn run_lease_task(
             (failing, last_login_error, login_failures) = (false, None, 0);
         }
         let wait = match outcome {
-            Ok(LeaseOutcome::Acquired { took_over }) => {
-                takeovers += u32::from(took_over);
-                let until_ms = lease.valid_until_ms();
+            Ok(LeaseOutcome::Acquired { .. }) => {
+                let (until_ms, takeovers) = (lease.valid_until_ms(), lease.takeovers);
                 status_tx.send_replace(LeaseStatus::Active { until_ms, takeovers });
                 RENEW_INTERVAL
             }
             Ok(LeaseOutcome::HeldByOther) => {
                 // The first record that is read may be of any age, so only a later one shows progress.
-                if let (Some(before), Some((record, _))) = (previous_offset, &lease.last_seen)
-                    && record.offset != before
+                if let (Some(before), Some((record, _))) = (previous, &lease.last_seen)
+                    && (record.partition, record.offset) != before
                     && record.evaluating
                 {
                     progress.mark_evaluated();
@@ -474,6 +496,11 @@ pub(crate) async fn run_lease_task(
                 }
                 login_failures = login_failures.saturating_add(1);
                 POLL_INTERVAL.max(Backoff::default().delay(login_failures))
+            }
+            // This is normal after the topic has moved to the stream `state`.
+            Err(error @ LeaseError::SequenceTaken) => {
+                info!("{error}");
+                POLL_INTERVAL
             }
             Err(error) => {
                 // The error is logged once, because the check is repeated every second and the reason seldom changes.

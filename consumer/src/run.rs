@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use activity::{LoopActivity, send_heartbeats};
 use aklight_app::file_mode;
-use aklight_client::{BrokerInfo, Client, ClientConfig, Consumer, ConsumerEvent};
+use aklight_client::{BrokerInfo, Client, ClientConfig, Consumer, ConsumerEvent, PartitionInfo};
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
@@ -311,9 +311,14 @@ impl MainLoop {
     /// Prepares to read the records that were stored while this consumer was not connected. `positions` are the offsets
     /// at which the broker will resume delivery. The consumer may already have processed records beyond such an offset.
     /// If an acknowledgement did not reach the broker, it is resent. If the broker's log was replaced by a shorter one,
-    /// the consumer starts again at the broker's offset.
+    /// the consumer starts again at the broker's offset. The offsets of deleted partitions are discarded.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
-        let end_offsets = self.end_offsets().await;
+        let partitions = self.partitions().await;
+        // For a partition without a known leader, the broker reports the end of its own replica, which may lag.
+        let with_leader = partitions.iter().filter(|partition| partition.leader.is_some());
+        let end_offsets: Vec<_> =
+            with_leader.map(|partition| (partition.id, partition.end)).collect();
+        let is_complete = !partitions.is_empty() && end_offsets.len() == partitions.len();
         self.engine.set_backlog(&end_offsets);
         let lagging = self.engine.lagging_partitions(positions);
         if lagging.is_empty() {
@@ -322,7 +327,9 @@ impl MainLoop {
         self.commit();
         for (partition, position, next) in lagging {
             let end = end_offsets.iter().find(|(p, _)| *p == partition).map(|(_, end)| *end);
-            if end.is_some_and(|end| end < next) {
+            if end.is_none() && is_complete {
+                self.engine.reset_partition(partition, position);
+            } else if end.is_some_and(|end| end < next) {
                 warn!(%partition, processed = %next, %position, "the log of this partition ends before the last processed record: was its data removed? Resetting to the broker's position");
                 self.engine.reset_partition(partition, position);
             } else if let Some((topic, offset, partition)) = self.engine.last_processed(partition) {
@@ -331,19 +338,14 @@ impl MainLoop {
         }
     }
 
-    /// Returns the end offset of each partition, or an empty list if no broker replies. Partitions without a known
-    /// leader are omitted, because the broker then reports the end of its own replica, which may lag.
-    async fn end_offsets(&self) -> Vec<(PartitionId, Offset)> {
+    /// Returns the partitions, or an empty list if no broker replies.
+    async fn partitions(&self) -> Vec<PartitionInfo> {
         let request = async {
             let mut client = Client::connect(self.config.clone()).await?;
             client.cluster().await
         };
         match tokio::time::timeout(self.config.request_timeout, request).await {
-            Ok(Ok(cluster)) => {
-                let with_leader =
-                    cluster.partitions.iter().filter(|partition| partition.leader.is_some());
-                with_leader.map(|partition| (partition.id, partition.end)).collect()
-            }
+            Ok(Ok(cluster)) => cluster.partitions,
             Ok(Err(error)) => {
                 warn!(%error, "cannot get the end offsets");
                 Vec::new()

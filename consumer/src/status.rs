@@ -1,11 +1,13 @@
 //! The status that a consumer reports in its records under `consumers/{id}`: the numbers of hosts, containers and
 //! rules, the channels that it notifies, and the mutes. The web UI, `aklight top` and `aklight alerts list` use this
-//! status to show whether a consumer is active.
+//! status to show whether a consumer is active. A consumer that takes over restores the added rules and the mutes from
+//! it, because retention deletes the actions that created them.
 
 use std::fmt;
 
+use aklight_common::Pattern;
 use aklight_common::text::shorten;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::alerts::actions::Mute;
 use crate::rules::Channel;
@@ -21,6 +23,29 @@ const TEXT_CHARS_MAX: usize = 300;
 
 /// The maximum number of rule names that a consumer reports.
 pub(crate) const NAMES_MAX: usize = 100;
+
+/// The fields of a status record that [`InheritedStatus`] reads.
+pub(crate) const INHERITED_FIELDS: [&str; 3] = ["added", "mutes", "notifications"];
+
+/// The part of a consumer's status that its successor restores.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct InheritedStatus {
+    /// `None` if the record is not a status, as after `aklight forget`.
+    #[serde(rename = "added")]
+    pub runtime_rules: Option<Vec<RuntimeRule>>,
+    pub mutes: Vec<MuteStatus>,
+    pub notifications: NotificationIds,
+}
+
+/// Says which notifications are finished, also after retention has deleted the records of their deliveries.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NotificationIds {
+    /// The id of the next notification.
+    pub next: u64,
+    /// The lower ids whose notifications are neither sent nor failed.
+    pub pending: Vec<u64>,
+}
 
 /// The status that a consumer reports about itself: what it monitors, its rules and its channels.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -43,6 +68,11 @@ pub struct ConsumerStatus {
     pub channels: Vec<Channel>,
     /// The mutes in effect.
     pub mutes: Vec<MuteStatus>,
+    /// The ids of the notifications.
+    pub notifications: NotificationIds,
+    /// The number of the lease's takeovers that this status reflects.
+    #[serde(skip)]
+    pub takeovers: u32,
 }
 
 impl ConsumerStatus {
@@ -72,13 +102,20 @@ impl fmt::Display for ConsumerStatus {
 }
 
 /// A user's request to mute alerts. The field names are the same as in the records of the topic `actions/alerts`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MuteStatus {
     rule: String,
     r#match: String,
     by: String,
     until: u64,
     reason: String,
+}
+
+impl MuteStatus {
+    pub(crate) fn into_mute(self) -> Option<Mute> {
+        let Self { rule, r#match, by, until, reason } = self;
+        Some(Mute { rule, pattern: Pattern::new(&r#match).ok()?, by, until_ms: until, reason })
+    }
 }
 
 /// Converts mutes for the consumer's status report. If there are more than `MUTES_MAX`, those that expire last are

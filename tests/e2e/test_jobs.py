@@ -391,6 +391,26 @@ def test_a_queue_is_an_input_and_a_target(jobs):
     assert sorted(line.rsplit("|", 1)[1] for line in jobs.listing("RECEIVE|squares|10")) == ["16", "9"]
 
 
+def test_a_continuous_job_reads_streams_that_are_created_and_deleted(jobs):
+    def produce_and_count(lines, total):
+        jobs.produce("moving/a", lines)
+        wait_for_job(lambda: jobs.payloads("out/moving")[-1:] == [str(total)], f"the sum is {total}")
+
+    jobs.run_only("server1")
+    jobs.sql(create_table("moving", "(n INT)", "CSV", "aklight:///moving/"))
+    query = "SELECT coalesce(sum(n), 0) FROM (SELECT n FROM last UNION ALL SELECT n FROM new)"
+    job = f"sql = '{query}'\nfrom = 'moving'\nlast = 'n BIGINT'\ninto = 'out/moving'\nformat = 'csv'\nevery = '200ms'"
+    jobs.aklight("job", "run", jobs.write("moving.toml", job))
+    produce_and_count([1, 2], 3)
+    jobs.cluster[1].http("/streams", json={"name": "moving", "topics": ["moving/#"], "partitions": 2})
+    produce_and_count([10, 20], 33)
+    assert jobs.rows("SELECT sum(n) AS n FROM moving") == [{"n": 33}]
+    jobs.cluster[1].http("/streams/moving", method="DELETE")
+    produce_and_count([100], 133)
+    assert jobs.rows("SELECT sum(n) AS n FROM moving") == [{"n": 103}]
+    jobs.aklight("job", "stop", "moving")
+
+
 @pytest.mark.full
 def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
     rate = scaled(50_000) if request.node.callspec.params["deployment"] == "large" else 2_000

@@ -19,7 +19,7 @@ import pytest
 from confluent_kafka import admin
 
 from support import ROOT, TIMEOUT, free_port, run, wait_for
-from support.kafka_clients import consume, consumer, kcat, produce, producer
+from support.kafka_clients import admin_client, consume, consumer, create_topic, kcat, produce, producer
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 # Clients send a batch uncompressed if compression does not make it smaller.
@@ -96,13 +96,14 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
     records = consume(reader, 3)
     assert [(record.key(), record.value(), record.headers()) for record in records] == sent
     kind, time_ms = records[0].timestamp()
-    assert kind == confluent.TIMESTAMP_LOG_APPEND_TIME and abs(time_ms / 1000 - time.time()) < 60
+    assert kind == confluent.TIMESTAMP_CREATE_TIME and abs(time_ms / 1000 - time.time()) < 60
     assert reader.offsets_for_times([confluent.TopicPartition("edge", 0, time_ms)])[0].offset == records[0].offset()
     reader.close()
 
 
 def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
     for strategy in ("range", "cooperative-sticky"):
+        create_topic(cluster, strategy, 2)
         members = [consumer(cluster, strategy, {"partition.assignment.strategy": strategy}) for _ in range(2)]
         for member in members:
             member.subscribe([strategy])
@@ -117,7 +118,7 @@ def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
         produce(cluster, strategy, ["x", "y"])
         assert sorted(record.value() for record in consume(members[0], 2)) == [b"x", b"y"]
         members[0].close()
-    client = admin.AdminClient({"bootstrap.servers": cluster.kafka_addresses})
+    client = admin_client(cluster)
     groups = client.list_consumer_groups().result().valid
     assert sorted(group.group_id for group in groups) == ["cooperative-sticky", "range"]
     assert client.describe_consumer_groups(["range"])["range"].result().state == confluent.ConsumerGroupState.EMPTY
@@ -136,17 +137,92 @@ def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
 
 
 def test_an_admin_client_manages_topics(single_broker):
-    client = admin.AdminClient({"bootstrap.servers": single_broker.kafka_addresses})
-    client.create_topics([admin.NewTopic("new.one", 7, 1)])["new.one"].result()
-    error = client.create_topics([admin.NewTopic("new.one", 1)])["new.one"].exception()
-    assert error.args[0].name() == "TOPIC_ALREADY_EXISTS"
-    assert len(client.list_topics().topics["new.one"].partitions) == 2
-    (settings,) = client.describe_configs([admin.ConfigResource("topic", "new.one")]).values()
-    assert settings.result()["message.timestamp.type"].value == "LogAppendTime"
-    produce(single_broker, "new.one", ["old"])
-    client.delete_topics(["new.one"])["new.one"].result()
+    client, resource = admin_client(single_broker), admin.ConfigResource("topic", "new.one")
+
+    def result(futures):
+        (future,) = futures.values()
+        return future.result()
+
+    def error(futures):
+        (future,) = futures.values()
+        return future.exception().args[0]
+
+    result(client.create_topics([admin.NewTopic("new.one", 7, 1, config={"retention.ms": "60000"})]))
+    assert error(client.create_topics([admin.NewTopic("new.one", 1)])).name() == "TOPIC_ALREADY_EXISTS"
+    refused = error(client.create_topics([admin.NewTopic("new.two", 1, config={"min.insync.replicas": "2"})]))
+    assert refused.name() == "INVALID_CONFIG" and "majority" in refused.str()
+    assert len(client.list_topics().topics["new.one"].partitions) == 7
+    result(client.create_partitions([admin.NewPartitions("new.one", 9)]))
+    assert len(client.list_topics().topics["new.one"].partitions) == 9
+    change = admin.ConfigEntry("retention.bytes", "1000000", incremental_operation=admin.AlterConfigOpType.SET)
+    result(client.incremental_alter_configs([admin.ConfigResource("topic", "new.one", incremental_configs=[change])]))
+    settings = result(client.describe_configs([resource]))
+    names = ("retention.ms", "retention.bytes", "message.timestamp.type")
+    assert [(settings[name].value, settings[name].is_default) for name in names] == [
+        ("60000", False),
+        ("1000000", False),
+        ("CreateTime", True),
+    ]
+    assert result(client.describe_configs([admin.ConfigResource("broker", "1")]))["num.partitions"].value == "2"
+    produce(single_broker, "new.one", ["0", "1", "2"])
+    assert result(client.delete_records([confluent.TopicPartition("new.one", 0, 1)])).low_watermark == 1
+    assert sorted(kcat(single_broker, "-C", "-t", "new.one", "-e").split()) == ["1", "2"]
+    result(client.delete_topics(["new.one"]))
     assert "new.one" not in client.list_topics().topics
-    assert kcat(single_broker, "-C", "-t", "new.one", "-e") == ""
+    assert "Unknown topic" in kcat(single_broker, "-C", "-t", "new.one", "-e", fails=True)
+
+
+def test_a_topic_with_one_partition_has_a_total_order(cluster):
+    create_topic(cluster, "ordered", 1)
+    writer, reader = producer(cluster), consumer(cluster, "g")
+    assert len(writer.list_topics("ordered", TIMEOUT).topics["ordered"].partitions) == 1
+    for n in range(20):
+        writer.produce("ordered", str(n), f"key{n}")
+        assert writer.flush(TIMEOUT) == 0
+    reader.subscribe(["ordered"])
+    assert [(record.offset(), int(record.value())) for record in consume(reader, 20)] == [(n, n) for n in range(20)]
+    reader.close()
+
+
+def test_unlimited_retention_keeps_a_record_while_another_topic_fills_the_log(start_cluster):
+    flags = ("--segment-size=1MiB", "--retention-size=2MiB", "--compression=none")
+    single_broker = start_cluster(1, *flags, kafka=True)
+    create_topic(single_broker, "kept", 1, {"retention.ms": "-1", "retention.bytes": "-1"})
+    produce(single_broker, "kept", ["first"])
+    reader = consumer(single_broker, "g")
+    # The first topic is in the stream default, and the second has a stream of its own.
+    for topic in ("metrics.flood", "flood"):
+        produce(single_broker, topic, ["x" * 100_000] * 100)
+        wait_for(lambda: reader.get_watermark_offsets(confluent.TopicPartition(topic, 0), TIMEOUT)[0] > 0)
+    reader.close()
+    assert kcat(single_broker, "-C", "-t", "kept", "-e") == "first\n"
+
+
+def test_the_lag_of_a_group_counts_only_the_records_of_its_topic(single_broker):
+    produce(single_broker, "orders", ["1"])
+    reader, partition = consumer(single_broker, "g"), confluent.TopicPartition("orders", 0)
+    reader.subscribe(["orders"])
+    reader.commit(consume(reader, 1)[0], asynchronous=False)
+    produce(single_broker, "other", ["x"] * 5000)
+    produce(single_broker, "orders", ["2"])
+    assert reader.get_watermark_offsets(partition, TIMEOUT)[1] - reader.committed([partition], TIMEOUT)[0].offset == 1
+    reader.close()
+
+
+def test_a_reader_reaches_the_end_although_compaction_has_removed_the_last_records(single_broker):
+    config = {"cleanup.policy": "compact", "segment.ms": "1", "delete.retention.ms": "0"}
+    create_topic(single_broker, "table", 1, config)
+    writer = producer(single_broker)
+    for key, value in (("a", "old"), ("a", "new"), ("b", "old"), ("b", None)):
+        writer.produce("table", value, key)
+    assert writer.flush(TIMEOUT) == 0
+    # kcat ends only when its position is the high watermark.
+    wait_for(lambda: kcat(single_broker, "-C", "-t", "table", "-e", "-f", "%o %s\n") == "1 new\n", interval=1)
+    reader = kafka.KafkaConsumer(bootstrap_servers=single_broker.kafka_addresses, auto_offset_reset="earliest")
+    partition = kafka.TopicPartition("table", 0)
+    reader.assign([partition])
+    wait_for(lambda: not reader.poll(100) and reader.position(partition) == 4)
+    reader.close()
 
 
 def test_transactions_fail_with_a_fatal_error(single_broker):
@@ -200,14 +276,15 @@ def test_sarama_writes_and_reads_with_each_compression(cluster):
 
 
 def test_the_end_offset_of_an_idle_topic_follows_its_last_record(single_broker):
-    produce(single_broker, "busy", ["x"] * 3000)
-    produce(single_broker, "idle", ["1", "2"])
-    produce(single_broker, "busy", ["x"] * 3000)
+    # Topics below metrics/ share their partitions.
+    produce(single_broker, "metrics.busy", ["x"] * 3000)
+    produce(single_broker, "metrics.idle", ["1", "2"])
+    produce(single_broker, "metrics.busy", ["x"] * 3000)
     started = time.monotonic()
-    assert sorted(kcat(single_broker, "-C", "-t", "idle", "-e").split()) == ["1", "2"]
+    assert sorted(kcat(single_broker, "-C", "-t", "metrics.idle", "-e").split()) == ["1", "2"]
     print(f"kcat -e ended after {time.monotonic() - started:.2f} s")
     reader = consumer(single_broker, "g")
-    reader.subscribe(["idle"])
+    reader.subscribe(["metrics.idle"])
     consume(reader, 2)
     positions = reader.position(reader.assignment())
     assert [reader.get_watermark_offsets(position)[1] - position.offset for position in positions] == [0, 0]
@@ -262,7 +339,7 @@ def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills
         for n in range(scaled(kills)):
             backlog_end = sent
             wait_for(lambda: sent - len(writer) > backlog_end, what="the producer has caught up")
-            leader = cluster[cluster[1].leader(n % 2) or 1]
+            leader = cluster[writer.list_topics("kills", TIMEOUT).topics["kills"].partitions[n % 2].leader]
             leader.kill()
             before = sent
             wait_for(lambda: sent - len(writer) > before + 1000, what="records are stored again")
@@ -283,6 +360,7 @@ def test_a_group_continues_without_a_rebalance_when_its_coordinator_is_killed(cl
     assignments = []
     # The timeouts are librdkafka's defaults.
     settings = {"enable.auto.commit": False, "heartbeat.interval.ms": 3000, "fetch.wait.max.ms": 500}
+    create_topic(cluster, "t", 2)
     reader = consumer(cluster, "g", settings)
     reader.subscribe(["t"], on_assign=lambda _, partitions: assignments.append(partitions))
     for _ in range(scaled(kills)):

@@ -142,6 +142,23 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
     print(f"{sent} messages each, {len(reader.numbers('q/1')) - sent} duplicates with QoS 1, none with QoS 2")
 
 
+def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(cluster, mqtt_client):
+    wait_for(lambda: '"state"' in cluster[1].http("/streams").text, what="the cluster supports streams")
+    reader = mqtt_client(cluster[3], "reader").subscribe("edge/#", 1)
+    writer, sent = mqtt_client(cluster[2], "writer"), 0
+    with ThreadPoolExecutor() as pool:
+        created = pool.submit(cluster[1].http, "/streams", json={"name": "edge", "topics": ["edge/#"]})
+        remaining = 200
+        while remaining:
+            wait_for(lambda: sent - len(reader.messages) < 50, what="messages arrive", interval=0.001)
+            writer.publish(f"edge/{sent % 7}", sent, 0)
+            sent, remaining = sent + 1, remaining - created.done()
+    assert created.result().status == 201
+    wait_for(lambda: len(reader.messages) >= sent, what="all messages have arrived")
+    assert reader.numbers() == list(range(sent))
+    assert len(writer.connacks) == len(reader.connacks) == 1
+
+
 def test_a_will_is_published_when_its_broker_is_killed(cluster, mqtt_client):
     subscriber = mqtt_client(cluster[2], "subscriber").subscribe("status/#", 1)
     device = mqtt_client(cluster[1], "device", will="status/device")
@@ -178,8 +195,8 @@ def test_a_shared_subscription_spans_brokers_and_loses_nothing(cluster, mqtt_cli
 
 @pytest.mark.full
 def test_thousands_of_idle_connections_are_served(open_files_limit, start_cluster, scaled):
-    # The broker divides its file descriptors among its protocols, and keeps a few hundred for itself.
-    count = min(scaled(10_000), open_files_limit // 2 - 400)
+    # The broker keeps a little more than a third of its file descriptors, and divides the rest among its protocols.
+    count = min(scaled(10_000), open_files_limit // 3 - 400)
     broker = start_cluster(1, f"--max-connections={max(count, 10_000)}", mqtt=True)[1]
     before = memory_mb(broker)
     with ThreadPoolExecutor(32) as pool:

@@ -32,6 +32,14 @@ hooks = "hooks"
 HOOKS = """
 import schemathesis
 schemathesis.serializer.alias("application/x-amz-json-1.0", "application/json")
+
+# Thousands of generated partitions would use up the broker's file descriptors.
+@schemathesis.hook
+def before_call(context, case, kwargs):
+    if case.path.startswith("/streams") and isinstance(case.body, dict):
+        for name in ("partitions", "count"):
+            if isinstance(case.body.get(name), int) and 4 < case.body[name] <= 1000:
+                case.body[name] = 4
 """
 
 

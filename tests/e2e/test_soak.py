@@ -225,7 +225,7 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
                 ("/livez", LIVEZ_SECONDS_MAX, pool.submit(probes.repeat, [probes.livez], 1)),
                 ("alert", ALERT_SECONDS_MAX, pool.submit(probes.repeat, fire_and_resolve, 60)),
             ]
-            # The caches of the newest records are full on any broker in use. 32 MiB fill those of both partitions.
+            # The caches of the newest records are full on any broker in use. 32 MiB fill those of `default`.
             with cluster[1].connect() as connection:
                 for number in range(512):
                     assert connection.request(f"PRODUCE|soak/filling|{number}|{'x' * 65_000}").startswith("ACK|")

@@ -333,6 +333,19 @@ def test_the_cluster_view_shows_brokers_partitions_and_throughput(page):
         expect(page.locator("main")).to_contain_text(text)
 
 
+def test_the_cluster_view_names_streams_and_limits_its_rows(page, broker):
+    broker.http("/streams", json={"name": "clicks", "topics": ["clicks/#"], "partitions": 60})
+    open_view(page, "cluster")
+    streams = page.locator(".partitions tbody td:nth-child(2)")
+    expect(streams).to_have_text(["–", "default", "default", "audit", "state", *["clicks"] * 45])
+    expect(page.locator("main")).to_contain_text("metadata, 64 partitions")
+    expect(page.locator(".partitions")).to_contain_text("15 more partitions match")
+    page.get_by_label("Search partitions and streams").fill("clicks 63")
+    expect(page.locator(".partitions tbody th")).to_have_text(["partition 63"])
+    broker.http("/streams/clicks", method="DELETE")
+    expect(page.locator(".partitions")).to_contain_text("No matching partitions")
+
+
 def test_the_queues_view_shows_counts_and_running_workers(page, broker):
     open_view(page, "queues")
     expect(page.locator(".empty:visible")).to_contain_text("aklight queue send")

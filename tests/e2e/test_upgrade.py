@@ -1,8 +1,11 @@
 """Upgrades three brokers of an older release one at a time under load, and rolls one of them back on the way.
 
+A rollback is possible only until the last broker is upgraded. The cluster then begins to use the new format.
+
 The older programs are built from the repository's history, unless --previous-program and --oldest-program name them.
 """
 
+import contextlib
 import itertools
 import os
 import shutil
@@ -15,12 +18,13 @@ from concurrent.futures import ThreadPoolExecutor
 import confluent_kafka
 import pytest
 
-from support import ROOT, TIMEOUT, Cluster, Connection, kafka_clients, new_secret, run, wait_for
+from support import ROOT, TIMEOUT, Cluster, Connection, Record, kafka_clients, new_secret, run, wait_for
+from support.flood import SMALL_RETENTION, SMALL_SEGMENTS, flood
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
 # Once there are tagged releases, use the last tag.
-PREVIOUS_RELEASE = "9779373f"
+PREVIOUS_RELEASE = "e4d7f69b"
 # It predates format versions, authentication, queues, Kafka and MQTT.
 OLDEST_RELEASE = "67732c3"
 # The longest time between two ACKs. A broker that stops transfers its leaderships, and an election takes a second.
@@ -99,6 +103,48 @@ class RecordLoad:
                     stored[int(record.payload)].append((record.partition, record.offset))
             assert [number for number, position in self.positions.items() if stored[number] != [position]] == []
         assert gap < ACK_GAP_SECONDS_MAX
+
+
+class ConsumerLoad:
+    """A persistent consumer of a `RecordLoad`. In each step, it resumes at the next broker and acks some records."""
+
+    BATCH_SIZE = 10
+
+    def __init__(self, records, name):
+        self.records, self.name, self.brokers = records, name, itertools.cycle(records.cluster)
+        self.received, self.acked, self.received_after_ack = set(), set(), []
+        assert records.cluster[1].request(f"REGISTER_CONSUMER|{name}|1").startswith("OK|")
+
+    def step(self):
+        with contextlib.suppress(OSError), Connection(next(self.brokers).port, self.records.key, timeout=3) as client:
+            for line in (f"REGISTER_CONSUMER|{self.name}|1", "SUBSCRIBE|upgrade/load"):
+                if not client.request(line).startswith("OK"):
+                    return
+            numbers = set()
+            while len(numbers) < self.BATCH_SIZE:
+                if not (line := client.receive()).startswith("MESSAGE"):
+                    return
+                record = Record.parse(line)
+                number = int(record.payload)
+                self.received_after_ack += [number] if number in self.acked else []
+                self.received.add(number)
+                numbers.add(number)
+                client.send(f"ACK|{record.topic}|{record.offset}|{record.partition}")
+            # PONG confirms that the ACKs are durable.
+            line = client.request("PING|x")
+            while line.startswith("MESSAGE"):
+                line = client.receive()
+            if line == "PONG|x":
+                self.acked |= numbers
+
+    def progress(self):
+        return len(self.acked)
+
+    def verify(self):
+        """Its offsets have moved neither forward nor back: it got every record, and none again after a durable ACK."""
+        numbers = self.records.positions.keys()
+        wait_for(lambda: self.step() or self.received >= numbers, what=f"{self.name} has all records", interval=0.01)
+        assert self.acked and self.received_after_ack == []
 
 
 class QueueLoad:
@@ -227,6 +273,53 @@ class MqttLoad:
         assert all(connack.session_present for connack in resumed)
 
 
+class IdleQueue:
+    """A queue that nobody uses during the upgrade. One message is finished, one has failed once, and one is new."""
+
+    def __init__(self, cluster):
+        self.broker = cluster[1]
+        with self.broker.connect() as connection:
+            for payload in ("finished", "failed", "new"):
+                assert connection.request(f"PRODUCE|$queue/idle||{payload}").startswith("ACK|")
+            finished, failed = (line.split("|")[2] for line in connection.listing("RECEIVE|idle|2|5000")[:-1])
+            assert connection.request(f"DONE|idle|{finished}") == connection.request(f"RETURN|idle|{failed}") == "OK"
+
+    def verify(self):
+        tasks = [line.split("|") for line in self.broker.listing("RECEIVE|idle|10|5000")[:-1]]
+        assert [(payload, int(attempt)) for _, _, _, attempt, _, payload in tasks] == [("failed", 2), ("new", 1)]
+
+
+class RetainedMessages:
+    """Retained messages of numbered topics. The previous release stores even and odd topics in different partitions."""
+
+    def __init__(self, cluster, key, mqtt_client):
+        self.cluster, self.expected, names = cluster, {}, (f"retained{n}" for n in itertools.count())
+        self.connect = lambda broker: contextlib.closing(mqtt_client(broker, next(names), key=key))
+        self.publish("original", *range(10))
+        partitions = [Record.parse(line).partition for line in cluster[1].listing("LAST|retained/+")[:-1]]
+        assert partitions in ([0, 1] * 5, [1, 0] * 5)
+
+    def publish(self, payload, *numbers):
+        """An empty payload clears the retained messages."""
+        with self.connect(self.cluster[1]) as client:
+            for number in numbers:
+                client.publish(f"retained/{number}", payload, 1, retain=True)
+                self.expected[f"retained/{number}"] = payload
+            wait_for(lambda: len(client.acks) == len(numbers), what="the retained messages are acknowledged")
+            assert not any(code.is_failure for code in client.acks)
+
+    def verify(self):
+        """A new subscriber of each broker gets the current message of each topic once, and nothing else."""
+        expected = sorted((topic, payload) for topic, payload in self.expected.items() if payload)
+        for broker in self.cluster:
+            with self.connect(broker) as client:
+                # This message follows the retained ones.
+                client.subscribe("retained/#", 1).publish("retained/end", 0, 1)
+                wait_for(lambda: client.numbers("retained/end"), what="the retained messages have arrived")
+            retained = [(message.topic, message.payload.decode()) for message in client.messages if message.retain]
+            assert sorted(retained) == expected, f"broker {broker.id}"
+
+
 class Workload:
     """Calls `step` of each load repeatedly, in a thread of its own, until the `with` block ends."""
 
@@ -260,22 +353,68 @@ def restart(broker, command, workload):
     workload.wait_for_progress()
 
 
+def stream_names(broker):
+    return [stream["name"] for stream in broker.http("/streams").json()["streams"]]
+
+
+def assert_streams_are_refused(broker):
+    def create():
+        response = broker.http("/streams", json={"name": "early", "topics": ["early/#"]}, check=False)
+        # The status is 503 until the other brokers have reported their format versions.
+        return response.status != 503 and response
+
+    response = wait_for(create, what="the broker knows the releases of the others")
+    assert response.status == 409 and "runs an older release" in response.text, response.text
+    assert stream_names(broker) == ["default"]
+
+
 def test_the_previous_release_is_upgraded_under_load_and_loses_nothing(
     previous_program, aklight, processes, mqtt_client
 ):
     previous, current = [previous_program, "broker"], [aklight, "broker"]
-    cluster = Cluster(processes, previous_program, 3, auth=True, kafka=True, mqtt=True).start()
+    cluster = Cluster(processes, previous_program, 3, *SMALL_SEGMENTS, auth=True, kafka=True, mqtt=True).start()
     # Accounts can be created only after every broker has reported its format version.
     key = wait_for(lambda: cluster.add_key("load", "--role=admin"))
-    loads = [QueueLoad(cluster, key), KafkaLoad(cluster, key), MqttLoad(cluster, key, mqtt_client)]
-    with Workload(RecordLoad(cluster, key), *loads) as workload:
+    records = RecordLoad(cluster, key)
+    active, paused = ConsumerLoad(records, "active"), ConsumerLoad(records, "paused")
+    loads = [active, QueueLoad(cluster, key), KafkaLoad(cluster, key), MqttLoad(cluster, key, mqtt_client)]
+    idle_queue, retained = IdleQueue(cluster), RetainedMessages(cluster, key, mqtt_client)
+    with Workload(records, *loads) as workload:
         workload.wait_for_progress()
-        for node_id, command in [(1, current), (2, current), (2, previous), (2, current), (3, current)]:
+        wait_for(lambda: paused.step() or paused.acked, what="the paused consumer has stored offsets")
+        for node_id, command in [(1, current), (2, current), (2, previous), (2, current)]:
             restart(cluster[node_id], command, workload)
             with Connection(cluster[node_id].port) as anonymous:
                 assert anonymous.request("CLUSTER").startswith("ERR|unauthorized")
-    for load in workload.loads:
+            assert_streams_are_refused(cluster[1])
+        retained.publish("replaced during the upgrade", 2, 3)
+        retained.publish("", 4, 5)
+        retained.verify()
+
+        restart(cluster[3], current, workload)
+        for broker in cluster:
+            wait_for(lambda: stream_names(broker) == ["default", "audit", "state"], what="the built-in streams exist")
+        retained.verify()
+        retained.publish("replaced after the upgrade", 6, 7)
+        retained.publish("", 8, 9)
+        retained.verify()
+        # The producer and the consumers must continue in the partitions of the new stream.
+        stream = cluster[3].http("/streams", json={"name": "load", "topics": ["upgrade/load"], "partitions": 2}).json()
+        workload.wait_for_progress()
+    for load in (*workload.loads, paused):
         load.verify()
+    assert {partition["id"] for partition in stream["partitions"]} < {id_ for id_, _ in records.positions.values()}
+
+    for broker in cluster:
+        assert broker.stop() == 0
+        assert "panicked" not in broker.process.output()
+    cluster[3].start(command=previous)
+    assert cluster[3].process.wait(TIMEOUT) != 0, "the previous release must reject the new format"
+
+    # What the previous release has stored must also outlive retention, and what was replaced must not come back.
+    flood(cluster.start(SMALL_RETENTION, command=current))
+    retained.verify()
+    idle_queue.verify()
     assert not any("panicked" in broker.process.output() for broker in cluster)
 
 

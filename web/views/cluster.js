@@ -7,26 +7,37 @@ import { formatBytes, formatCompact, formatCount, formatTime } from '../lib/form
 
 const POLL_INTERVAL_MS = 2000;
 const MAX_EVENTS = 12;
+// A cluster may have thousands of partitions. The table shows this many, and a search finds the others.
+const MAX_ROWS = 50;
+// If a broker leads more groups than this, only their number is shown.
+const MAX_LED_GROUPS = 6;
+const MAX_RATE_POINTS = 60;
 // The maximum number of log entries that a replica may lag without being marked. Some entries are always in flight.
 const MAX_HEALTHY_LAG = 100;
 const BROKER_KINDS = { alive: 'good', dead: 'bad', expected: 'busy' };
 const LEVEL_KINDS = { ERROR: 'bad', WARN: 'warn', INFO: 'good' };
 
+const lagOf = (replica) => replica.lag ?? replica.behind;
+const isHealthy = ({ leader, replicas }) => leader !== null && replicas.every((replica) => lagOf(replica) <= MAX_HEALTHY_LAG);
+
 export class ClusterView {
   constructor(store) {
     this.store = store;
     this.title = 'Cluster';
-    this.endOffsets = new Map();
+    this.groups = [];
     this.rates = new Map();
     this.totals = el('p', { class: 'totals' });
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.brokers = table(['Broker', 'State', 'Leader of', 'Address', 'HTTP address', 'Disk']);
-    this.partitions = table(['Partition', 'Leader', 'Records/s', 'Offsets', 'Replica lag']);
+    this.partitions = table(['Partition', 'Stream', 'Leader', 'Records/s', 'Offsets', 'Replica lag']);
+    this.search = el('input', { type: 'search', placeholder: 'Search partitions and streams', 'aria-label': 'Search partitions and streams', spellcheck: 'false', oninput: () => this.renderPartitions() });
+    this.note = el('p', { class: 'muted', role: 'status' });
     this.events = el('ol', { class: 'events' });
     this.noEvents = el('p', { class: 'muted' });
     this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'visually-hidden' }, 'Cluster'), this.totals, this.statusLine,
       el('section', { class: 'card padded' }, el('h2', {}, 'Brokers'), this.brokers.root),
-      el('section', { class: 'card padded' }, el('h2', {}, 'Partitions'), this.partitions.root),
+      el('section', { class: 'card padded partitions' },
+        el('div', { class: 'heading' }, el('h2', {}, 'Partitions'), el('div', { class: 'filter' }, this.search)), this.partitions.root, this.note),
       el('section', { class: 'card padded' }, el('h2', {}, 'Recent broker events'), this.noEvents, this.events));
     this.load();
     this.timer = setInterval(() => this.load(), POLL_INTERVAL_MS);
@@ -59,30 +70,53 @@ export class ClusterView {
 
   render(cluster, now) {
     const reportedBy = cluster.reported_by ?? cluster.answered_by;
-    const ledBy = (id) => cluster.groups.filter((group) => group.leader === id).map(({ group }) => group);
+    const ledBy = (id) => {
+      const names = cluster.groups.filter((group) => group.leader === id).map(({ group }) => group);
+      if (names.length <= MAX_LED_GROUPS) return names.join(', ');
+      return names[0] === 'metadata' ? `metadata, ${formatCount(names.length - 1)} partitions` : `${formatCount(names.length)} partitions`;
+    };
     this.brokers.body.replaceChildren(...cluster.brokers.map((broker) => el('tr', {},
       el('th', { scope: 'row' }, String(broker.id), broker.id === reportedBy ? el('small', {}, 'this broker') : null),
       el('td', {}, badge(broker.fault ? 'warn' : BROKER_KINDS[broker.state], broker.state), broker.fault ? el('small', {}, broker.fault) : null),
-      el('td', {}, ledBy(broker.id).join(', ') || '–'),
+      el('td', {}, ledBy(broker.id) || '–'),
       el('td', {}, broker.address || '–'), el('td', {}, broker.http || '–'),
       el('td', { class: 'num' }, formatBytes(broker.disk_bytes ?? undefined)))));
-    this.partitions.body.replaceChildren(...cluster.groups.map((group) => this.partitionRow(group, now)));
+    this.setGroups(cluster.groups, now);
+    this.renderPartitions();
     const totalRate = [...this.rates.values()].map((points) => points.at(-1)?.[1] ?? 0).reduce((sum, rate) => sum + rate, 0);
     const parts = [`Cluster ${cluster.cluster}`, `version ${cluster.version}`, `reported by broker ${reportedBy}`, `${formatCompact(Math.round(totalRate))} records/s`];
     setText(this.totals, parts.join(' · '));
   }
 
-  partitionRow({ group, leader, start, end, replicas }, now) {
+  /** Stores the groups, and adds a point to the rate of each partition. The rates of deleted partitions are dropped. */
+  setGroups(groups, now) {
+    const previousEnds = new Map(this.groups.map(({ group, end }) => [group, end]));
+    this.rates = new Map(groups.filter(({ group }) => group !== 'metadata').map(({ group, end }) => {
+      const points = this.rates.get(group) ?? [];
+      if (previousEnds.has(group) && now > this.loadedAt) points.push([now, Math.max(0, end - previousEnds.get(group)) * 1000 / (now - this.loadedAt)]);
+      return [group, points.slice(-MAX_RATE_POINTS)];
+    }));
+    this.groups = groups;
+    this.loadedAt = now;
+  }
+
+  renderPartitions() {
+    const words = this.search.value.toLowerCase().split(/\s+/);
+    const matching = this.groups.filter(({ group, stream = '' }) => words.every((word) => `${group} ${stream}`.toLowerCase().includes(word)));
+    const omitted = matching.length - MAX_ROWS;
+    // The limit must not hide a partition that has no leader or a lagging replica.
+    if (omitted > 0) matching.sort((a, b) => Number(isHealthy(a)) - Number(isHealthy(b)));
+    this.partitions.body.replaceChildren(...matching.slice(0, MAX_ROWS).map((group) => this.partitionRow(group)));
+    setText(this.note, omitted > 0 ? `${formatCount(omitted)} more partitions match. Refine the search.` : matching.length ? '' : 'No matching partitions.');
+  }
+
+  partitionRow({ group, stream, leader, start, end, replicas }) {
     const isMetadata = group === 'metadata';
-    const previous = this.endOffsets.get(group);
     const points = this.rates.get(group) ?? [];
-    if (!isMetadata && previous && now > previous.now) points.push([now, Math.max(0, end - previous.end) * 1000 / (now - previous.now)]);
-    this.endOffsets.set(group, { end, now });
-    this.rates.set(group, points.slice(-60));
     const miniChart = sparkline('cpu');
-    miniChart.draw(points, now, 10);
-    const lagBadges = replicas.map(({ broker, behind, lag = behind }) => badge(lag > MAX_HEALTHY_LAG ? 'warn' : 'good', `${broker}: ${formatCount(lag)}`));
-    return el('tr', {}, el('th', { scope: 'row' }, group),
+    miniChart.draw(points, this.loadedAt, 10);
+    const lagBadges = replicas.map((replica) => badge(lagOf(replica) > MAX_HEALTHY_LAG ? 'warn' : 'good', `${replica.broker}: ${formatCount(lagOf(replica))}`));
+    return el('tr', {}, el('th', { scope: 'row' }, group), el('td', {}, stream ?? '–'),
       el('td', {}, leader === null ? badge('bad', 'no leader') : `broker ${leader}`),
       el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, miniChart, el('b', {}, points.length ? formatCount(points.at(-1)[1]) : '–'))),
       el('td', { class: 'num' }, isMetadata ? '–' : `${formatCount(start)} to ${formatCount(end)}`),

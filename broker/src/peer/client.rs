@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
 use super::links::{LinkPool, PeerLink};
@@ -29,7 +29,7 @@ use super::wire::{self, check_length};
 /// Sends messages over gRPC, by default without TLS. Its futures must be polled within a tokio runtime.
 #[derive(Default)]
 pub struct GrpcTransport {
-    links: Arc<LinkPool>,
+    pub(super) links: Arc<LinkPool>,
 }
 
 impl GrpcTransport {
@@ -52,10 +52,8 @@ impl PeerTransport for GrpcTransport {
             let lane = RpcKind::from_number(message.kind).map_or(RpcLane::Control, RpcKind::lane);
             let link = links.get(&address, lane)?;
             let message = wire::Envelope::from(message);
-            let result = timeout(ttl, link.client().call(message)).await;
-            let reply = check_result(&links, &link, result, ttl)?;
-            link.record_response();
-            reply.into_inner().into()
+            let result = timeout(ttl, link.call(message, ttl)).await;
+            check_result(&links, &link, result, ttl)?.into()
         }
         .boxed()
     }
@@ -74,8 +72,7 @@ impl PeerTransport for GrpcTransport {
             let messages = until_oversized(messages, oversize_error.clone());
             let opened = timeout(ttl, link.client().stream(messages)).await;
             let replies = check_result(&links, &link, opened, ttl)?.into_inner();
-            link.record_response();
-            let reader = ReplyReader { links, link, replies, oversize_error };
+            let reader = ReplyReader { link, replies, oversize_error };
             Ok(stream::unfold(Some(reader), ReplyReader::next).boxed())
         }
         .boxed()
@@ -84,7 +81,6 @@ impl PeerTransport for GrpcTransport {
 
 /// Reads the replies to a stream until they end.
 struct ReplyReader {
-    links: Arc<LinkPool>,
     link: Arc<PeerLink>,
     replies: Streaming<wire::Reply>,
     /// The error for a message that could not be sent. The caller receives it after the replies to all earlier
@@ -97,16 +93,12 @@ impl ReplyReader {
         let mut reader = reader?;
         match reader.replies.message().await {
             Ok(Some(reply)) => {
-                reader.link.record_response();
                 let response = Result::from(reply);
                 let rest = response.is_ok().then_some(reader);
                 Some((response, rest))
             }
             Ok(None) => reader.oversize_error.get().map(|error| (Err(error.clone()), None)),
-            Err(status) => {
-                reader.links.remove(&reader.link);
-                Some((Err(unreachable_error(&reader.link, &status)), None))
-            }
+            Err(status) => Some((Err(unreachable_error(&reader.link, &status)), None)),
         }
     }
 }
@@ -123,8 +115,7 @@ fn until_oversized(
     })
 }
 
-/// Returns the reply or the error of a call. The link is discarded after several timeouts in a
-/// row, or at once after any other failure.
+/// Returns the reply or the error of a call. A timeout is recorded, because a link that keeps timing out is dropped.
 fn check_result<T>(
     links: &LinkPool,
     link: &Arc<PeerLink>,
@@ -133,12 +124,9 @@ fn check_result<T>(
 ) -> Result<T, PeerError> {
     match sent {
         Ok(Ok(response)) => Ok(response),
-        Ok(Err(status)) => {
-            links.remove(link);
-            Err(unreachable_error(link, &status))
-        }
+        Ok(Err(status)) => Err(unreachable_error(link, &status)),
         Err(_) => {
-            links.record_timeout(link);
+            links.record_timeout(link, Instant::now());
             let message = format!("{}: no response within {} ms", link.address, ttl.as_millis());
             Err(PeerError::Unreachable(message))
         }

@@ -26,15 +26,19 @@ use h2::client::SendRequest;
 use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
 use hyper::body::{Body, Frame};
 use hyper::{Request, Response};
+use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::body::Body as RequestBody;
 use tonic::codegen::Service;
 
-use super::{CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW};
+use super::{
+    CONNECTION_WINDOW, ERROR_RESETS_MAX, FRAME_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT,
+    STREAM_WINDOW, STREAMS_MAX,
+};
 
 /// The time limit for each of two steps: resolving a host name, and connecting to one of its addresses. A longer limit
 /// is not useful. If the first packet of a connection is lost, the kernel retransmits it only after a second, and by
@@ -51,6 +55,8 @@ pub(super) struct H2Connection {
     /// The result of connecting, which all waiting callers share.
     connected: Shared<BoxFuture<'static, Result<SendRequest<Bytes>, Arc<io::Error>>>>,
     broken: CancellationToken,
+    /// The time of the first timeout since the other side last sent a part of a response.
+    first_timeout: Mutex<Option<Instant>>,
 }
 
 impl H2Connection {
@@ -61,12 +67,29 @@ impl H2Connection {
         let connecting = tokio::spawn(connect(address.to_owned(), tls, broken.clone()));
         let connected =
             async move { connecting.await.map_err(io::Error::other)?.map_err(Arc::new) };
-        Self { connected: connected.boxed().shared(), broken }
+        Self { connected: connected.boxed().shared(), broken, first_timeout: Mutex::new(None) }
     }
 
-    /// Returns whether the connection could not be made, or has ended.
+    /// Returns whether the connection could not be made, has ended, or accepts no new streams because the other side is
+    /// closing it. The failure of a single stream does not break it.
     pub(super) fn is_broken(&self) -> bool {
+        if let Some(Ok(sender)) = self.connected.peek()
+            && let Some(Err(_)) = sender.clone().ready().now_or_never()
+        {
+            return true;
+        }
         self.broken.is_cancelled()
+    }
+
+    /// Records that a call timed out. Returns for how long calls have been timing out without any response in between.
+    pub(super) fn record_timeout(&self, now: Instant) -> Duration {
+        let first = *self.first_timeout.lock().get_or_insert(now);
+        now.saturating_duration_since(first)
+    }
+
+    /// Records that the other side responds. An error, a late response and a part of a long one count too.
+    pub(super) fn record_response(&self) {
+        *self.first_timeout.lock() = None;
     }
 
     #[cfg(test)]
@@ -88,6 +111,8 @@ async fn connect(
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_MAX)
+        .max_concurrent_reset_streams(STREAMS_MAX as usize)
+        .max_local_error_reset_streams(Some(ERROR_RESETS_MAX))
         .enable_push(false);
     let (sender, mut connection) = builder.handshake(socket).await.map_err(io::Error::other)?;
     let pings = connection.ping_pong();
@@ -183,15 +208,15 @@ impl Service<Request<RequestBody>> for H2Service {
     }
 
     fn call(&mut self, request: Request<RequestBody>) -> Self::Future {
-        let connected = self.0.connected.clone();
-        Box::pin(async move { send(connected.await?, request).await })
+        Box::pin(send(self.0.clone(), request))
     }
 }
 
 async fn send(
-    sender: SendRequest<Bytes>,
+    connection: Arc<H2Connection>,
     request: Request<RequestBody>,
 ) -> Result<Response<ResponseBody>, BoxError> {
+    let sender = connection.connected.clone().await?;
     let (parts, body) = request.into_parts();
     // This waits if the other side's limit on open streams has been reached.
     let (response, stream) =
@@ -206,7 +231,8 @@ async fn send(
         }
     });
     let response = response.await?;
-    Ok(response.map(|stream| ResponseBody { stream, data_done: false, _guard: guard }))
+    connection.record_response();
+    Ok(response.map(|stream| ResponseBody { connection, stream, data_done: false, _guard: guard }))
 }
 
 async fn send_body(body: RequestBody, stream: &mut SendStream<Bytes>) -> Result<(), BoxError> {
@@ -235,6 +261,7 @@ async fn send_body(body: RequestBody, stream: &mut SendStream<Bytes>) -> Result<
 
 /// The body of a reply, as it arrives. Dropping it ends the whole call.
 pub(super) struct ResponseBody {
+    connection: Arc<H2Connection>,
     stream: RecvStream,
     data_done: bool,
     _guard: DropGuard,
@@ -251,6 +278,7 @@ impl Body for ResponseBody {
         if !self.data_done {
             match ready!(self.stream.poll_data(context)) {
                 Some(Ok(data)) => {
+                    self.connection.record_response();
                     self.stream.flow_control().release_capacity(data.len())?;
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }

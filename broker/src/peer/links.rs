@@ -1,34 +1,43 @@
 //! The pool of connections to other brokers. There is one link for each address and lane (a traffic class, such as
 //! heartbeats or snapshots), which connects on first use.
 //!
-//! A connection that fails is dropped. The next message makes a new connection without backoff. The
-//! new connection resolves the broker's name again, because the old address may no longer be valid. If the
-//! other host is down or the network is partitioned, a connection may accept messages but deliver no replies.
-//! Such a connection is dropped after [`TIMEOUTS_MAX`] timeouts.
+//! A connection that fails is replaced by the next message, but at most once in [`CONNECT_INTERVAL_MIN`]. All callers
+//! share that attempt and its error. The new connection resolves the broker's name again, because the old address may
+//! no longer be valid. If the other host is down or the network is partitioned, a connection may accept messages but
+//! deliver no replies. Such a connection is dropped when its calls have kept timing out for [`UNRESPONSIVE_TIMEOUT`].
 //!
 //! Invariant: At most [`LINKS_MAX`] links are kept. Dropping a link does no harm, because calls in progress
 //! continue and the connection closes only after the last of them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use aklight_net::tls::PeerTls;
 use aklight_store::transport::{PeerError, RpcLane};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::codegen::http::Uri;
+use tonic::{Code, Status};
 
 use super::WIRE_BYTES_MAX;
+use super::batch_client::BatchClient;
 use super::connection::{H2Connection, H2Service};
 use super::wire::peer_client::PeerClient;
+use super::wire::{Envelope, Reply};
 
 /// The maximum number of links. This is enough for sixteen brokers with four lanes each. At this limit, a new
 /// connection replaces the least recently used one, such as a connection to a removed broker.
 const LINKS_MAX: usize = 64;
 
-/// The number of consecutive timeouts after which a connection is dropped. For heartbeats, this many timeouts take
-/// about a second. If a broker is merely slow, some of its replies arrive in time, so its connection is kept.
-const TIMEOUTS_MAX: u32 = 4;
+/// A connection is dropped when two timeouts are this far apart and no response came in between. The timeouts are not
+/// counted, because thousands of groups can time out in the same moment at a broker that is merely slow. Heartbeats
+/// detect a dead connection in about one and a half seconds.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(750);
+
+/// The minimum time between two attempts to replace a broken connection. Until then, calls fail at once. Otherwise,
+/// every group would make its own attempts at a broker that is down. It is short compared with an election.
+pub(super) const CONNECT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// A connection to one broker, for one lane.
 pub(super) struct PeerLink {
@@ -36,7 +45,9 @@ pub(super) struct PeerLink {
     lane: RpcLane,
     client: PeerClient<H2Service>,
     connection: Arc<H2Connection>,
-    timeouts: AtomicU32,
+    /// The stream that all calls share. Only the control lane has one.
+    batch_client: Option<BatchClient>,
+    created: Instant,
 }
 
 /// All connections to other brokers.
@@ -66,17 +77,26 @@ impl LinkPool {
     /// Returns the connection for this address and lane. If no connection works, creates
     /// a new one, which starts to connect.
     pub(super) fn get(&self, address: &str, lane: RpcLane) -> Result<Arc<PeerLink>, PeerError> {
+        self.get_at(address, lane, Instant::now())
+    }
+
+    fn get_at(
+        &self,
+        address: &str,
+        lane: RpcLane,
+        now: Instant,
+    ) -> Result<Arc<PeerLink>, PeerError> {
         let key = (address.to_owned(), lane);
         let mut state = self.state.lock();
         state.use_counter += 1;
         let use_counter = state.use_counter;
         if let Some(entry) = state.links.get_mut(&key)
-            && !entry.link.connection.is_broken()
+            && (now < entry.link.created + CONNECT_INTERVAL_MIN || !entry.link.is_broken())
         {
             entry.last_used = use_counter;
             return Ok(entry.link.clone());
         }
-        let link = Arc::new(PeerLink::new(address, lane, self.tls.clone())?);
+        let link = Arc::new(PeerLink::new(address, lane, self.tls.clone(), now)?);
         state.links.insert(key, PoolEntry { link: link.clone(), last_used: use_counter });
         if state.links.len() > LINKS_MAX {
             let oldest = state.links.iter().min_by_key(|(_, entry)| entry.last_used);
@@ -87,33 +107,39 @@ impl LinkPool {
         Ok(link)
     }
 
-    /// Drops a connection that failed, unless another one has already replaced it.
-    pub(super) fn remove(&self, link: &Arc<PeerLink>) {
+    /// Records that a message timed out. Drops the link if it is unresponsive, unless another has already replaced it.
+    pub(super) fn record_timeout(&self, link: &Arc<PeerLink>, now: Instant) {
+        if link.connection.record_timeout(now) < UNRESPONSIVE_TIMEOUT {
+            return;
+        }
         let key = (link.address.clone(), link.lane);
         let mut state = self.state.lock();
         if state.links.get(&key).is_some_and(|entry| Arc::ptr_eq(&entry.link, link)) {
             state.links.remove(&key);
         }
     }
-
-    /// Records that a message timed out.
-    pub(super) fn record_timeout(&self, link: &Arc<PeerLink>) {
-        if link.timeouts.fetch_add(1, Ordering::Relaxed) + 1 >= TIMEOUTS_MAX {
-            self.remove(link);
-        }
-    }
 }
 
 impl PeerLink {
-    fn new(address: &str, lane: RpcLane, tls: Option<PeerTls>) -> Result<Self, PeerError> {
+    fn new(
+        address: &str,
+        lane: RpcLane,
+        tls: Option<PeerTls>,
+        created: Instant,
+    ) -> Result<Self, PeerError> {
         let origin: Uri = format!("http://{address}").parse().map_err(|error| {
             PeerError::Unreachable(format!("{address:?} is not of the form host:port: {error}"))
         })?;
         let connection = Arc::new(H2Connection::new(address, tls));
         let client = PeerClient::with_origin(H2Service(connection.clone()), origin)
             .max_decoding_message_size(WIRE_BYTES_MAX);
-        let (address, timeouts) = (address.to_owned(), AtomicU32::new(0));
-        Ok(Self { address, lane, client, connection, timeouts })
+        let batch_client = (lane == RpcLane::Control).then(|| BatchClient::new(client.clone()));
+        Ok(Self { address: address.to_owned(), lane, client, connection, batch_client, created })
+    }
+
+    fn is_broken(&self) -> bool {
+        self.connection.is_broken()
+            || self.batch_client.as_ref().is_some_and(BatchClient::is_broken)
     }
 
     /// Returns a client that sends messages over this connection.
@@ -121,16 +147,23 @@ impl PeerLink {
         self.client.clone()
     }
 
-    /// Resets the count of consecutive timeouts, because the broker has replied. An error reply counts too.
-    pub(super) fn record_response(&self) {
-        self.timeouts.store(0, Ordering::Relaxed);
+    /// Sends a message and waits for its reply. The caller must drop this future after `ttl`.
+    pub(super) async fn call(&self, message: Envelope, ttl: Duration) -> Result<Reply, Status> {
+        if let Some(batch_client) = &self.batch_client {
+            match batch_client.call(message.clone(), ttl).await {
+                // The other broker is of the previous release. An upgrade restarts it, which replaces this link.
+                Err(status) if status.code() == Code::Unimplemented => {}
+                result => return result,
+            }
+        }
+        let mut client = self.client();
+        let response = client.call(message).await?;
+        Ok(response.into_inner())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::net::TcpListener;
     use tokio::time::timeout;
 
@@ -181,28 +214,33 @@ mod tests {
         let links = LinkPool::default();
         let get = || links.get(&address(0), RpcLane::Control).expect("an address");
         let link = get();
+        let mut now = Instant::now();
         for _ in 0..3 {
-            (1..TIMEOUTS_MAX).for_each(|_| links.record_timeout(&link));
-            link.record_response();
+            (0..1000).for_each(|_| links.record_timeout(&link, now));
+            links.record_timeout(&link, now + UNRESPONSIVE_TIMEOUT / 2);
+            link.connection.record_response();
+            now += UNRESPONSIVE_TIMEOUT;
         }
+        links.record_timeout(&link, now);
         assert!(Arc::ptr_eq(&link, &get()));
-        (0..TIMEOUTS_MAX).for_each(|_| links.record_timeout(&link));
+        links.record_timeout(&link, now + UNRESPONSIVE_TIMEOUT);
         let new = get();
         assert!(!Arc::ptr_eq(&link, &new));
         // The old connection (`link`) is reported as failed after it was replaced. This must not remove `new`.
-        links.remove(&link);
+        links.record_timeout(&link, now + UNRESPONSIVE_TIMEOUT);
         assert!(Arc::ptr_eq(&new, &get()));
     }
 
     #[tokio::test]
-    async fn a_broken_link_is_replaced_before_anything_is_sent_on_it() {
+    async fn a_broken_link_is_replaced_once_the_connect_interval_has_passed() {
         let (listener, address) = listener().await;
         let links = LinkPool::default();
         let link = links.get(&address(0), RpcLane::Control).expect("an address");
         drop(listener.accept().await.expect("connected"));
         timeout(TEST_TIMEOUT, link.connection.until_broken()).await.expect("it breaks");
-        let new = links.get(&address(0), RpcLane::Control).expect("an address");
-        assert!(!Arc::ptr_eq(&link, &new));
+        let get = |now| links.get_at(&address(0), RpcLane::Control, now).expect("an address");
+        assert!(Arc::ptr_eq(&link, &get(link.created + CONNECT_INTERVAL_MIN / 2)));
+        assert!(!Arc::ptr_eq(&link, &get(link.created + CONNECT_INTERVAL_MIN)));
     }
 
     #[tokio::test]

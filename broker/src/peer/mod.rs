@@ -5,7 +5,8 @@
 //! receiving broker   network ─▶ serve ─▶ PeerHandler
 //! ```
 //!
-//! - `client` makes unary and bidirectional streaming calls.
+//! - `client` makes calls and opens streams.
+//! - `batch_client` and `batch_server` carry all calls of the control lane over one stream.
 //! - `links` keeps one connection for each address and lane, and drops those that fail.
 //! - `connection` is a single connection, over h2.
 //! - `server` accepts connections and passes their messages to a handler.
@@ -13,6 +14,13 @@
 //!
 //! This module does not read the contents of a message. The handler does, and checks whether the message is for this
 //! broker and from this cluster.
+//!
+//! # Many Raft groups
+//!
+//! The limits allow for 10,000 groups. Each group has streams of its own for entries and for forwarded records. Its
+//! heartbeats, votes and read barriers are calls on the control lane, and all those share one stream. With an HTTP/2
+//! stream for each call, every timeout would be a reset, and h2 closes a connection that has too many resets. A broker
+//! of the previous release does not know the shared stream, so it gets unary calls, as on the other lanes.
 //!
 //! # Flow control
 //!
@@ -27,6 +35,8 @@
 //! Brokers that have a secret use mutual TLS (`aklight_net::tls`), and a connection gets here only after its handshake.
 //! Brokers without a secret trust everybody who can connect.
 
+mod batch_client;
+mod batch_server;
 mod client;
 mod connection;
 mod links;
@@ -38,10 +48,24 @@ use std::time::Duration;
 use aklight_store::transport::MESSAGE_BYTES_MAX;
 pub use client::GrpcTransport;
 pub use server::{PeerRpcServer, serve, serve_connection};
+use tonic::Status;
 
-/// The maximum length of a message on the wire, in bytes. It allows for the largest body plus the fields of
-/// the envelope. Among these fields, only the cluster's name has a variable length.
-const WIRE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (4 << 10);
+/// The length in bytes at which a batch is complete. A longer one would save nothing, and would delay its first call.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// The maximum length of a message on the wire, in bytes. It allows for the largest body at the end of a batch, plus
+/// the fields of the envelope. Among these fields, only the cluster's name has a variable length.
+const WIRE_BYTES_MAX: usize = BATCH_BYTES + MESSAGE_BYTES_MAX + (4 << 10);
+
+/// The maximum number of unary calls and streams in progress on one connection. The sender delays any others. This
+/// allows for one stream for each of 10,000 groups, and for the requests of many connected clients. All of them can be
+/// cancelled at once, so the limits on streams that were just reset are the same.
+const STREAMS_MAX: u32 = 1 << 14;
+
+/// The number of frames for closed or invalid streams after which a connection is closed. h2 answers each with a reset,
+/// and counts them over the whole life of the connection. Brokers cause them too, when one ends a stream while the
+/// other is sending. Without a limit, a client that never reads could fill the memory with resets.
+const ERROR_RESETS_MAX: usize = 8 * STREAMS_MAX as usize;
 
 /// The flow-control window of a stream: the maximum number of bytes that are sent but not yet read by the
 /// other side. Replication sends the log in chunks of about 1 MiB, so the next chunks can be in transit
@@ -62,6 +86,11 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the reply to a ping may take. The same limit applies to the TCP acknowledgement of sent data. That
 /// acknowledgement never arrives if the other host has lost power or the network is partitioned.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the error with which a shutdown ends the streams of other brokers.
+fn stopping_status() -> Status {
+    Status::unavailable("this broker is stopping")
+}
 
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,9 @@
 //! Accepts connections of other brokers, and passes their messages to a [`PeerHandler`].
 //!
 //! Each connection runs in a task of its own, and so does each message or stream on it. If the sending broker cancels
-//! the call or disconnects, the handler of its message is dropped at an `await`. The handler must therefore not leave
-//! an operation half done at any `await`. Work that must continue belongs in a task of its own.
+//! the call or disconnects, or the time limit of a batched call expires, the handler of the message is dropped at an
+//! `await`. The handler must therefore not leave an operation half done at any `await`. Work that must continue belongs
+//! in a task of its own.
 //!
 //! A shutdown has these steps: new connections are no longer accepted; streams end with an error, because
 //! they could last forever; messages that are being handled have [`DRAIN_TIMEOUT`] to finish; then all connections
@@ -29,7 +30,7 @@ use aklight_net::tls::{MaybeTlsStream, PeerTls, PeerTlsStream};
 use aklight_store::transport::{Envelope, PeerHandler, ResponseStream, RpcKind};
 use futures_util::future::ready;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -42,11 +43,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::batch_server::serve_batches;
 use super::connection::configure_socket;
 use super::wire::peer_server::{Peer, PeerServer};
-use super::wire::{self, Reply};
+use super::wire::{self, Batch, Reply};
 use super::{
-    CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW, WIRE_BYTES_MAX,
+    CONNECTION_WINDOW, ERROR_RESETS_MAX, FRAME_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT,
+    STREAM_WINDOW, STREAMS_MAX, WIRE_BYTES_MAX, stopping_status,
 };
 
 /// The maximum number of connections at once. Each other broker opens several connections, one for each lane. Its old
@@ -59,10 +62,6 @@ const PRE_AUTH_MAX: usize = 128;
 /// How long a handshake may take when the pre-auth limit is reached. A handshake between two continents needs less.
 /// Within this time, a connection is evicted only if its address has more than its share of the permits.
 const PRE_AUTH_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The maximum number of messages and streams in progress on one connection. The sender delays any others. This
-/// allows for one stream for each partition, and for the requests of many connected clients.
-const STREAMS_MAX: u32 = 1024;
 
 /// The time within which a new connection must send the complete header of its first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -208,7 +207,9 @@ pub async fn serve_connection(
 ) -> io::Result<()> {
     let PeerRpcServer { handler, stopping, first_message_timeout } = server;
     let socket = ActivityTracker { inner: tokio::io::join(reader, writer), permit: permit.clone() };
-    let peer_service = PeerService { handler, stopping: stopping.clone(), permit };
+    let has_batch_stream = AtomicBool::new(false);
+    let peer_service =
+        PeerService { handler, stopping: stopping.clone(), permit, has_batch_stream };
     let has_message = Arc::new(AtomicBool::new(false));
     let peer = PeerServer::new(peer_service).max_decoding_message_size(WIRE_BYTES_MAX);
     let service = {
@@ -225,6 +226,8 @@ pub async fn serve_connection(
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_local_error_reset_streams(ERROR_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
@@ -252,23 +255,34 @@ struct PeerService {
     handler: Arc<dyn PeerHandler>,
     stopping: CancellationToken,
     permit: Arc<ConnectionPermit>,
+    has_batch_stream: AtomicBool,
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
     type StreamStream = BoxStream<'static, Result<Reply, Status>>;
+    type CallsStream = BoxStream<'static, Result<Batch, Status>>;
 
     async fn call(&self, request: Request<wire::Envelope>) -> Result<Response<Reply>, Status> {
-        let message: Envelope = request.into_inner().into();
-        // A successful request proves that the sender is a broker. A `Handshake` request proves nothing, because anyone
-        // gets a response to it.
-        let is_authenticating =
-            RpcKind::from_number(message.kind).is_some_and(|kind| kind != RpcKind::Handshake);
-        let response = self.handler.call(message).await;
-        if is_authenticating && response.is_ok() {
-            self.permit.mark_valid();
+        let reply = respond(self.handler.clone(), self.permit.clone(), request.into_inner()).await;
+        Ok(Response::new(reply))
+    }
+
+    async fn calls(
+        &self,
+        request: Request<Streaming<Batch>>,
+    ) -> Result<Response<Self::CallsStream>, Status> {
+        // The limits on batched calls apply to each stream, so more streams would multiply them.
+        if self.has_batch_stream.swap(true, Ordering::Relaxed) {
+            return Err(Status::resource_exhausted(
+                "a connection has only one stream of calls: open another connection",
+            ));
         }
-        Ok(Response::new(response.into()))
+        let (handler, permit) = (self.handler.clone(), self.permit.clone());
+        let respond_to = move |message: wire::Envelope| {
+            respond(handler.clone(), permit.clone(), message).boxed()
+        };
+        Ok(Response::new(serve_batches(request.into_inner(), respond_to, self.stopping.clone())))
     }
 
     async fn stream(
@@ -288,6 +302,23 @@ impl Peer for PeerService {
         let replies = ReplyStream { responses, read_error, stopping: self.stopping.clone() };
         Ok(Response::new(stream::unfold(Some(replies), ReplyStream::next).boxed()))
     }
+}
+
+/// Passes the message of a call to the handler.
+async fn respond(
+    handler: Arc<dyn PeerHandler>,
+    permit: Arc<ConnectionPermit>,
+    message: wire::Envelope,
+) -> Reply {
+    // A successful request proves that the sender is a broker. A `Handshake` request proves nothing, because anyone
+    // gets a response to it.
+    let is_authenticating =
+        RpcKind::from_number(message.kind).is_some_and(|kind| kind != RpcKind::Handshake);
+    let response = handler.call(Envelope::from(message)).await;
+    if is_authenticating && response.is_ok() {
+        permit.mark_valid();
+    }
+    Reply::from(response)
 }
 
 /// Passes on the messages of a stream, and ends the stream at the first message that cannot be read.
@@ -318,7 +349,7 @@ impl ReplyStream {
                 Some((Ok(Reply::from(response)), rest))
             }
             Some(None) => replies.read_error.get().map(|status| (Err(status.clone()), None)),
-            None => Some((Err(Status::unavailable("this broker is stopping")), None)),
+            None => Some((Err(stopping_status()), None)),
         }
     }
 }

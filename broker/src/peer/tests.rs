@@ -14,18 +14,25 @@ use aklight_store::transport::{
 };
 use aklight_testkit::until;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::service::TowerToHyperService;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::task::{JoinHandle, yield_now};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::links::LinkPool;
+use super::batch_server::CALLS_MAX;
+use super::links::{CONNECT_INTERVAL_MIN, LinkPool, PeerLink};
+use super::wire::peer_server::{self, PeerServer};
+use super::wire::{Batch, CallRequest, CallResponse, Reply};
 use super::{GrpcTransport, PeerRpcServer, STREAM_WINDOW, serve, wire};
 
 /// The time limit for each step of these tests. A step that takes longer is assumed to hang.
@@ -40,6 +47,8 @@ struct TestHandler {
     responded: AtomicUsize,
     /// The number of calls and streams that are in progress.
     active: Arc<AtomicUsize>,
+    /// Cancelled by a test to complete the calls with the command `later`.
+    released: CancellationToken,
 }
 
 struct ActiveGuard(Arc<AtomicUsize>);
@@ -64,6 +73,10 @@ impl TestHandler {
             b"refuse" => Err(PeerError::Refused("not the leader".to_owned())),
             b"fail" => Err(PeerError::Unreachable("the leader is unreachable".to_owned())),
             b"wait" => std::future::pending().await,
+            b"later" => {
+                self.released.cancelled().await;
+                Ok(Bytes::from("later"))
+            }
             b"panic" => panic!("as requested"),
             b"a MiB" => Ok(Bytes::from(vec![1; MIB])),
             b"who" => Ok(format!("{message:?}").into()),
@@ -152,6 +165,30 @@ fn envelope(kind: RpcKind, body: impl Into<Bytes>) -> Envelope {
 
 fn command(body: &'static str) -> Envelope {
     envelope(RpcKind::Command, body)
+}
+
+/// Returns a message of the control lane, whose calls are sent in batches.
+fn heartbeat(body: impl Into<Bytes>) -> Envelope {
+    envelope(RpcKind::Heartbeat, body)
+}
+
+fn current_link(transport: &GrpcTransport, to: &Peer, lane: RpcLane) -> Arc<PeerLink> {
+    transport.links.get(&to.address, lane).expect("an address")
+}
+
+/// Repeats a call until its result is the expected one. A broken link is not replaced at once.
+async fn call_until(
+    from: &GrpcTransport,
+    to: &Peer,
+    message: Envelope,
+    is_expected: impl Fn(Result<Bytes, PeerError>) -> bool,
+) {
+    let repeated = async {
+        while !is_expected(call(from, to, message.clone()).await) {
+            yield_now().await;
+        }
+    };
+    timeout(TEST_TIMEOUT / 2, repeated).await.expect("before the ttl of a call is over");
 }
 
 /// Returns a stream that sends one message, and then stays open.
@@ -359,29 +396,47 @@ async fn a_sender_timeout_cancels_the_handler() {
 }
 
 #[tokio::test]
-async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
+async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found() {
     let transport = GrpcTransport::default();
     let mut broker = TestServer::start().await;
     let peer = broker.peer();
-    for _ in 0..5 {
-        assert!(call(&transport, &peer, command("hello")).await.is_ok());
-        let address = broker.kill().await;
-        let last_error = async {
-            // The first message may still use the old connection to the killed broker, and its error is then not
-            // "refused". So the test sends several messages. Each must fail before its time limit expires.
-            let mut reason = String::new();
-            for _ in 0..10 {
-                reason = unreachable(call(&transport, &peer, command("hello")).await);
-            }
-            reason
-        };
-        let reason =
-            timeout(TEST_TIMEOUT / 2, last_error).await.expect("reported before the ttl is over");
-        assert!(reason.contains("refused") && reason.contains(&peer.address), "{reason}");
-        broker = TestServer::start_at(address).await;
-        let response = call(&transport, &peer, command("are you back?")).await;
-        assert!(response.is_ok(), "{response:?}");
+    for message in [command("hello"), heartbeat("hello")] {
+        for _ in 0..5 {
+            assert!(call(&transport, &peer, message.clone()).await.is_ok());
+            let address = broker.kill().await;
+            // The first messages may still use the old connection to the killed broker, and their error is then not
+            // "refused". Each must fail before its time limit expires.
+            call_until(&transport, &peer, message.clone(), |response| {
+                let reason = unreachable(response);
+                reason.contains("refused") && reason.contains(&peer.address)
+            })
+            .await;
+            broker = TestServer::start_at(address).await;
+            call_until(&transport, &peer, message.clone(), |response| response.is_ok()).await;
+        }
     }
+}
+
+#[tokio::test]
+async fn calls_to_a_failing_broker_share_their_connection_attempts() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::default());
+    let accepted = Arc::new(AtomicUsize::new(0));
+    let counting = accepted.clone();
+    tokio::spawn(async move {
+        while listener.accept().await.is_ok() {
+            counting.fetch_add(1, Ordering::SeqCst);
+        }
+    });
+    let started = Instant::now();
+    for _ in 0..1000 {
+        unreachable(call(&transport, &peer, command("hello")).await);
+    }
+    // This bound holds however slowly the test runs.
+    let allowed = 1 + started.elapsed().as_millis() / CONNECT_INTERVAL_MIN.as_millis();
+    let accepted = accepted.load(Ordering::SeqCst);
+    assert!(accepted as u128 <= allowed, "{accepted} connections, {allowed} allowed");
 }
 
 #[tokio::test]
@@ -397,6 +452,7 @@ async fn a_stream_reports_that_its_broker_died() {
     let opened = transport.stream(&peer, RpcKind::Produce, one_then_pending(), TEST_TIMEOUT).await;
     assert!(matches!(opened, Err(PeerError::Unreachable(_))));
     let _broker = TestServer::start_at(address).await;
+    call_until(&transport, &peer, command("hello"), |response| response.is_ok()).await;
     assert!(
         open(&transport, &peer, one_then_pending()).await.next().await.expect("a response").is_ok()
     );
@@ -404,20 +460,22 @@ async fn a_stream_reports_that_its_broker_died() {
 
 #[tokio::test]
 async fn a_peer_that_never_responds_is_reconnected() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
-    let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::default());
-    let three_connects = async {
-        // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the failure
-        // only by the missing responses.
-        let mut connections = Vec::new();
-        while connections.len() < 3 {
-            let ttl = Duration::from_millis(20);
-            unreachable(transport.call(&peer, command("hello"), ttl).await);
-            connections.extend(listener.accept().now_or_never());
-        }
-    };
-    timeout(TEST_TIMEOUT, three_connects).await.expect("it connects again");
+    for message in [command("hello"), heartbeat("hello")] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::default());
+        let three_connects = async {
+            // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the
+            // failure only by the missing responses.
+            let mut connections = Vec::new();
+            while connections.len() < 3 {
+                let ttl = Duration::from_millis(20);
+                unreachable(transport.call(&peer, message.clone(), ttl).await);
+                connections.extend(listener.accept().now_or_never());
+            }
+        };
+        timeout(TEST_TIMEOUT, three_connects).await.expect("it connects again");
+    }
 }
 
 #[tokio::test]
@@ -462,7 +520,13 @@ async fn a_handler_panic_fails_only_its_own_call() {
     let transport = GrpcTransport::default();
     let (sender, messages) = channel();
     let mut responses = open(&transport, &broker.peer(), messages).await;
+    let link = current_link(&transport, &broker.peer(), RpcLane::Forward);
     unreachable(call(&transport, &broker.peer(), command("panic")).await);
+    let (failing_sender, messages) = channel();
+    let mut failing = open(&transport, &broker.peer(), messages).await;
+    failing_sender.send(command("panic")).await.expect("sent");
+    unreachable(next(&mut failing).await);
+    assert!(Arc::ptr_eq(&link, &current_link(&transport, &broker.peer(), RpcLane::Forward)));
     sender.send(command("still there?")).await.expect("sent");
     assert!(next(&mut responses).await.is_ok());
     assert!(call(&transport, &broker.peer(), command("hello")).await.is_ok());
@@ -572,4 +636,294 @@ async fn a_broken_listener_is_reported() {
     let served = timeout(TEST_TIMEOUT, broker.serving).await.expect("reported").expect("no panic");
     assert_eq!(served.expect_err("broken").kind(), io::ErrorKind::InvalidInput);
     assert!(!broker.stopping.is_cancelled(), "the broker itself is not stopped");
+}
+
+#[tokio::test]
+async fn thousands_of_streams_are_opened_and_cancelled_on_one_connection() {
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let link = current_link(&transport, &peer, RpcLane::Forward);
+    let mut streams =
+        join_all((0..2000).map(|_| open(&transport, &peer, one_then_pending()))).await;
+    for responses in &mut streams {
+        assert!(next(responses).await.is_ok());
+    }
+    drop(streams);
+    until("the handlers end", || broker.handler.active_count() == 0).await;
+    // These streams are reset before the server has accepted them.
+    for _ in 0..2000 {
+        let opening = transport.stream(&peer, RpcKind::Produce, one_then_pending(), TEST_TIMEOUT);
+        assert!(opening.now_or_never().is_none());
+    }
+    assert!(call(&transport, &peer, command("hello")).await.is_ok());
+    assert!(Arc::ptr_eq(&link, &current_link(&transport, &peer, RpcLane::Forward)));
+}
+
+/// A server that returns the body of each request, and counts what arrives.
+#[derive(Default)]
+struct EchoServer {
+    is_previous_release: bool,
+    unary_calls: AtomicUsize,
+    batch_streams: AtomicUsize,
+    batches: Arc<AtomicUsize>,
+}
+
+impl EchoServer {
+    async fn start(is_previous_release: bool) -> (Arc<Self>, Peer) {
+        let server = Arc::new(Self { is_previous_release, ..Self::default() });
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        let service = PeerServer::from_arc(server.clone());
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let service = TowerToHyperService::new(service.clone());
+                let builder = http2::Builder::new(TokioExecutor::new());
+                tokio::spawn(builder.serve_connection(TokioIo::new(socket), service));
+            }
+        });
+        (server, Peer { id: BrokerId(1), address })
+    }
+}
+
+fn echo(message: wire::Envelope) -> Reply {
+    Reply::from(Ok::<_, PeerError>(message.body))
+}
+
+fn echo_batch(mut batch: Batch) -> Batch {
+    let requests = iter::from_fn(|| batch.pop::<CallRequest>().expect("readable"));
+    Batch::from_messages(
+        requests.map(|request| CallResponse { id: request.id, reply: request.envelope.map(echo) }),
+    )
+}
+
+#[tonic::async_trait]
+impl peer_server::Peer for EchoServer {
+    type StreamStream = BoxStream<'static, Result<Reply, Status>>;
+    type CallsStream = BoxStream<'static, Result<Batch, Status>>;
+
+    async fn call(&self, request: Request<wire::Envelope>) -> Result<Response<Reply>, Status> {
+        self.unary_calls.fetch_add(1, Ordering::SeqCst);
+        Ok(Response::new(echo(request.into_inner())))
+    }
+
+    async fn stream(
+        &self,
+        _request: Request<Streaming<wire::Envelope>>,
+    ) -> Result<Response<Self::StreamStream>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn calls(
+        &self,
+        request: Request<Streaming<Batch>>,
+    ) -> Result<Response<Self::CallsStream>, Status> {
+        self.batch_streams.fetch_add(1, Ordering::SeqCst);
+        if self.is_previous_release {
+            return Err(Status::unimplemented(""));
+        }
+        let batches = self.batches.clone();
+        let responses = request.into_inner().map(move |batch| {
+            batches.fetch_add(1, Ordering::SeqCst);
+            batch.map(echo_batch)
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+}
+
+/// Makes concurrent calls on the control lane, and checks that each gets its own response.
+async fn assert_echoed(transport: &GrpcTransport, peer: &Peer, count: usize) {
+    let calls = (0..count).map(|n| call(transport, peer, heartbeat(n.to_string())));
+    for (n, response) in join_all(calls).await.into_iter().enumerate() {
+        assert_eq!(response, Ok(Bytes::from(n.to_string())));
+    }
+}
+
+/// Encodes `count` requests with the same body as one batch, however long it is.
+fn request_batch(count: usize, body: &'static str) -> Batch {
+    let mut messages = Vec::<u8>::new();
+    for id in 0..count as u64 {
+        let envelope = Some(wire::Envelope::from(heartbeat(body)));
+        let request = CallRequest { id, envelope, timeout_ms: u32::MAX };
+        messages.extend_from_slice(&Batch::from_messages(iter::once(request)).messages);
+    }
+    Batch { messages: Bytes::from(messages) }
+}
+
+/// Reads a stream of batches to its end. Returns the number of batches, and all responses.
+async fn read_batches(mut batches: Streaming<Batch>) -> (usize, Vec<CallResponse>) {
+    let (mut count, mut responses) = (0, Vec::new());
+    while let Some(batch) = timeout(TEST_TIMEOUT, batches.next()).await.expect("in time") {
+        let mut batch = batch.expect("a batch");
+        responses.extend(iter::from_fn(|| batch.pop::<CallResponse>().expect("readable")));
+        count += 1;
+    }
+    (count, responses)
+}
+
+/// Returns a link on which no stream of batches is open yet, so that a test can open it.
+fn unused_link(broker: &TestServer) -> Arc<PeerLink> {
+    current_link(&GrpcTransport::default(), &broker.peer(), RpcLane::Bulk)
+}
+
+#[tokio::test]
+async fn concurrent_requests_share_batches_and_one_stream() {
+    let (server, peer) = EchoServer::start(false).await;
+    let transport = GrpcTransport::default();
+    for _ in 0..2 {
+        assert_echoed(&transport, &peer, 1000).await;
+    }
+    let batches = server.batches.load(Ordering::SeqCst);
+    assert!(batches <= 100, "{batches} batches");
+    assert_eq!(server.batch_streams.load(Ordering::SeqCst), 1);
+    assert_eq!(server.unary_calls.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn ready_responses_share_batches() {
+    let broker = TestServer::start().await;
+    let requests = stream::iter([request_batch(1000, "hello")]);
+    let opened = unused_link(&broker).client().calls(requests).await.expect("opened");
+    let (batches, responses) = read_batches(opened.into_inner()).await;
+    assert_eq!(responses.len(), 1000);
+    assert!(batches <= 100, "{batches} batches");
+}
+
+#[tokio::test]
+async fn a_broker_of_the_previous_release_gets_unary_calls() {
+    let (server, peer) = EchoServer::start(true).await;
+    let transport = GrpcTransport::default();
+    // The first calls are made before the sender knows the release.
+    for _ in 0..2 {
+        assert_echoed(&transport, &peer, 100).await;
+    }
+    assert_eq!(server.unary_calls.load(Ordering::SeqCst), 200);
+    assert_eq!(server.batch_streams.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn unary_calls_of_the_control_lane_are_still_served() {
+    let broker = TestServer::start().await;
+    let message = wire::Envelope::from(heartbeat("hello"));
+    let reply = unused_link(&broker).client().call(message.clone()).await.expect("a reply");
+    assert_eq!(reply.into_inner(), echo(message));
+}
+
+#[tokio::test]
+async fn batched_calls_complete_out_of_order_and_fail_separately() {
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let first = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
+    until("it is received", || broker.handler.active_count() == 1).await;
+    assert_echoed(&transport, &peer, 1000).await;
+    assert_eq!(refused(call(&transport, &peer, heartbeat("refuse")).await), "not the leader");
+    let response = call(&transport, &peer, heartbeat("fail")).await;
+    assert_eq!(unreachable(response), "the leader is unreachable");
+    assert!(unreachable(call(&transport, &peer, heartbeat("panic")).await).contains("panicked"));
+    assert!(!first.is_finished());
+    broker.handler.released.cancel();
+    assert_eq!(first.await.expect("no panic"), Ok(Bytes::from("later")));
+}
+
+#[tokio::test]
+async fn timeouts_of_batched_calls_end_their_handlers_but_not_the_connection() {
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let link = current_link(&transport, &peer, RpcLane::Control);
+    let first = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
+    until("it is received", || broker.handler.active_count() == 1).await;
+    for _ in 0..3 {
+        let ttl = Duration::from_millis(100);
+        let calls = (0..1000).map(|_| transport.call(&peer, heartbeat("wait"), ttl));
+        for response in join_all(calls).await {
+            unreachable(response);
+        }
+        assert_echoed(&transport, &peer, 1).await;
+    }
+    until("the handlers end", || broker.handler.active_count() == 1).await;
+    assert!(Arc::ptr_eq(&link, &current_link(&transport, &peer, RpcLane::Control)));
+    broker.handler.released.cancel();
+    assert!(first.await.expect("no panic").is_ok());
+}
+
+#[tokio::test]
+async fn a_call_that_expires_or_is_dropped_before_it_is_sent_is_not_sent() {
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    assert!(transport.call(&peer, heartbeat("dropped"), TEST_TIMEOUT).now_or_never().is_none());
+    // This call is polled only once, so it is still in the table when its time limit has expired.
+    let mut expired = transport.call(&peer, heartbeat("expired"), Duration::ZERO);
+    let _ = (&mut expired).now_or_never();
+    assert_echoed(&transport, &peer, 1).await;
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn the_longest_body_passes_in_a_batch_with_other_calls() {
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let bodies =
+        [60_000, MESSAGE_BYTES_MAX, 3 * MIB, 1].map(|length| Bytes::from(vec![5_u8; length]));
+    let calls = bodies.iter().map(|body| call(&transport, &peer, heartbeat(body.clone())));
+    for (response, body) in join_all(calls).await.into_iter().zip(&bodies) {
+        assert!(response.as_ref() == Ok(body), "{}", body.len());
+    }
+    refused(call(&transport, &peer, heartbeat(vec![5_u8; MESSAGE_BYTES_MAX + 1])).await);
+}
+
+#[tokio::test]
+async fn a_connection_has_a_limited_number_of_batched_calls_in_progress() {
+    let broker = TestServer::start().await;
+    let mut client = unused_link(&broker).client();
+    let requests = stream::iter([request_batch(CALLS_MAX + 10, "later")]);
+    let opened = client.calls(requests).await.expect("opened");
+    until("the limit is reached", || broker.handler.active_count() >= CALLS_MAX).await;
+    let second = client.calls(stream::iter([request_batch(1, "later")])).await;
+    assert_eq!(second.map(drop).expect_err("refused").code(), Code::ResourceExhausted);
+    assert_eq!(broker.handler.active_count(), CALLS_MAX);
+    broker.handler.released.cancel();
+    assert_eq!(read_batches(opened.into_inner()).await.1.len(), CALLS_MAX + 10);
+}
+
+#[tokio::test]
+async fn unread_batched_responses_are_limited() {
+    let broker = TestServer::start().await;
+    let requests = stream::iter([request_batch(200, "a MiB")]);
+    let opened = unused_link(&broker).client().calls(requests).await.expect("opened");
+    until("all are handled", || broker.handler.responded.load(Ordering::SeqCst) == 200).await;
+    let (_, responses) = read_batches(opened.into_inner()).await;
+    assert_eq!(responses.len(), 200);
+    let replies = responses.into_iter().map(|response| response.reply.expect("a reply"));
+    let results = replies.map(Result::<Bytes, PeerError>::from);
+    let errors: Vec<_> = results.filter(|result| result.is_err()).map(unreachable).collect();
+    assert!((1..100).contains(&errors.len()), "{} errors", errors.len());
+}
+
+#[tokio::test]
+async fn an_invalid_batch_ends_its_stream() {
+    let broker = TestServer::start().await;
+    // Each zero is a request without an envelope.
+    for byte in [0x00_u8, 0xFF] {
+        let requests = stream::iter([Batch { messages: Bytes::from(vec![byte; MIB]) }]);
+        let opened = unused_link(&broker).client().calls(requests).await.expect("opened");
+        let status = opened.into_inner().message().await.expect_err("invalid");
+        assert_eq!(status.code(), Code::InvalidArgument);
+    }
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn shutdown_completes_batched_calls_and_does_not_wait_for_hung_ones() {
+    let broker = TestServer::start().await;
+    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let slow = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
+    let hung = tokio::spawn(transport.call(&peer, heartbeat("wait"), TEST_TIMEOUT * 2));
+    until("both are in progress", || broker.handler.active_count() == 2).await;
+    let link = current_link(&transport, &peer, RpcLane::Control);
+    broker.stopping.cancel();
+    let is_replaced = || !Arc::ptr_eq(&link, &current_link(&transport, &peer, RpcLane::Control));
+    until("new calls avoid the closing connection", is_replaced).await;
+    broker.handler.released.cancel();
+    assert_eq!(slow.await.expect("no panic"), Ok(Bytes::from("later")));
+    unreachable(timeout(TEST_TIMEOUT, hung).await.expect("it ends").expect("no panic"));
+    until("the handlers end", || broker.handler.active_count() == 0).await;
 }

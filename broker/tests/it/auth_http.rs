@@ -38,8 +38,13 @@ const ANY_ACCOUNT_ROUTES: [&str; 5] = [
     "DELETE /auth/sessions/{id}",
 ];
 
-/// A viewer reaches the handler of this route, because every account may use the consumer ids that begin with its name.
-const REWIND: &str = "POST /messages/consumers/{id}/rewind";
+/// A viewer reaches the handlers of these routes, because every account may use the consumer ids that begin with its
+/// name.
+const CONSUMER_CHANGES: [&str; 3] = [
+    "POST /messages/consumers/{id}/rewind",
+    "POST /messages/consumers/{id}/reset",
+    "DELETE /messages/consumers/{id}",
+];
 /// This GET has an effect, so it is not for viewers.
 const RECEIVE: &str = "GET /messages/messages/queue/{name}";
 
@@ -262,7 +267,9 @@ fn assert_auth_required(routes: &[Route]) {
                 assert!(matches!(response.status, 200 | 404));
             } else {
                 attempts.push(("a key without permissions", bearer(&no_permissions), 403));
-                let changes = route.method != "GET" && action != REWIND && !is_query(route)
+                let changes = route.method != "GET"
+                    && !CONSUMER_CHANGES.contains(&action.as_str())
+                    && !is_query(route)
                     || action == RECEIVE;
                 if changes || route.path.starts_with("/auth/") {
                     attempts.push(("a viewer", bearer(&viewer), 403));

@@ -287,6 +287,10 @@ fn a_key_sends_to_and_works_on_its_own_queues_only() {
     let done = format!("DONE|jobs|{id}.1");
     sender.refused(&done, "forbidden");
     assert_eq!(worker.request(&done), "OK");
+    worker.acked("PRODUCE|workers/jobs/w||{}");
+    let text =
+        worker.refused(&format!("PRODUCE|workers/jobs/w||{}", "x".repeat(5000)), "forbidden");
+    assert!(text.contains("only reports of up to 4096 bytes"), "{text}");
 }
 
 #[test]

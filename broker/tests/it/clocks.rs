@@ -4,6 +4,7 @@
 use aklight_client::{Client, ClientConfig, Message};
 use serde_json::json;
 
+use crate::streams::{create, offsets};
 use crate::support::in_process::InProcessBroker;
 use crate::support::{LineClient, get, json, now_ms, produce, wait_until};
 
@@ -91,6 +92,28 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
         });
         broker.shutdown();
     }
+}
+
+#[test]
+fn a_record_with_a_timestamp_in_the_past_does_not_age_the_records_before_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    // The grace period is a tenth of the retention, so it is over in the second round.
+    for name in ["recent", "old"] {
+        create(broker.http, name, 1, json!({"retention_ms": 90_000}));
+    }
+    broker.produce("recent/a", 1);
+    broker.shutdown();
+
+    let broker = InProcessBroker::start(dir.path(), -9 * DAY_MS);
+    ["recent/a", "old/a"].iter().for_each(|topic| broker.produce(topic, 2));
+    broker.shutdown();
+
+    let broker = InProcessBroker::start(dir.path(), 0);
+    // A round cleans the partitions in the order of their ids.
+    wait_until("the stream `old` is emptied", || offsets(broker.http, "old")[0].is_empty());
+    assert_eq!(offsets(broker.http, "recent").remove(0), 0..2);
+    broker.shutdown();
 }
 
 #[test]

@@ -156,7 +156,7 @@ fn leadership_is_transferred_and_returns_to_the_preferred_leader() {
     cluster.connect(1).acked("PRODUCE|t|k|v");
     let transfer = "/cluster/transfer-leader";
     let refused = |body, status, reason| cluster.post_refused(1, transfer, &body, status, reason);
-    refused(json!({ "group": "partition 7", "to": 1 }), 400, "from 0 to 1");
+    refused(json!({ "group": "partition 7", "to": 1 }), 400, "no group 'partition 7'");
     refused(json!({ "group": "0", "to": 1 }), 400, "no group '0'");
     refused(json!({ "group": "metadata", "to": 9 }), 409, "its brokers: 1, 2, 3");
 

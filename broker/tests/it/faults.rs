@@ -332,7 +332,7 @@ fn corruption_covered_by_a_checkpoint_changes_nothing() {
     broker.kill();
     let segment = "00000000000000000000.log";
     corrupt(&dir.path().join("metadata.log").join(segment), b"create");
-    corrupt(&dir.path().join("metadata.log").join(segment), b"consumer");
+    corrupt(&dir.path().join("metadata.log").join(segment), b"\"consumer\"");
     // The text `configs` selects the log's first entry, which lists the members of the Raft group. The broker must work
     // despite the corruption, because a checkpoint also holds that list.
     corrupt(&dir.path().join("partition_0.log").join(segment), b"configs");

@@ -1,10 +1,11 @@
 //! Tests Kafka and MQTT with packets that no library would send in this order. `tests/e2e` runs real clients.
 
 mod auth;
-mod frames;
+pub mod frames;
 mod fuzz;
-mod kafka;
-mod mqtt;
+pub mod kafka;
+mod kafka_produce;
+pub(crate) mod mqtt;
 
 use std::net::SocketAddr;
 
@@ -17,15 +18,15 @@ use self::mqtt::MqttTestClient;
 use crate::support::{BrokerProcess, LineClient, log_range, wait_until};
 
 /// A broker that serves both Kafka and MQTT.
-struct KafkaMqttBroker {
-    broker: BrokerProcess,
+pub struct KafkaMqttBroker {
+    pub broker: BrokerProcess,
     kafka: SocketAddr,
     mqtt: SocketAddr,
-    dir: TempDir,
+    pub dir: TempDir,
 }
 
 impl KafkaMqttBroker {
-    fn start(flags: &[&str]) -> Self {
+    pub fn start(flags: &[&str]) -> Self {
         Self::start_in(tempfile::tempdir().expect("a directory"), flags)
     }
 
@@ -37,15 +38,15 @@ impl KafkaMqttBroker {
         Self { broker, kafka, mqtt, dir }
     }
 
-    fn kafka_client(&self) -> KafkaTestClient {
+    pub fn kafka_client(&self) -> KafkaTestClient {
         KafkaTestClient::connect(self.kafka)
     }
 
-    fn mqtt_client(&self, options: ConnectOptions<'_>) -> MqttTestClient {
+    pub fn mqtt_client(&self, options: ConnectOptions<'_>) -> MqttTestClient {
         MqttTestClient::connect(self.mqtt, options)
     }
 
-    fn kill_and_restart(self, flags: &[&str]) -> Self {
+    pub fn kill_and_restart(self, flags: &[&str]) -> Self {
         self.broker.kill();
         Self::start_in(self.dir, flags)
     }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, assert_same};
@@ -104,7 +105,10 @@ fn a_copy_of_a_data_directory_does_not_join_while_the_original_runs() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let copy = tempfile::tempdir().expect("a directory");
     let dir = copy.path().join("broker2");
+    // The copy would fail if the broker renamed a file meanwhile, as it does after it has created the built-in streams.
+    cluster.process(2).signal(Signal::SIGSTOP);
     let copied = Command::new("cp").arg("-r").args([&cluster.data_dir(2), &dir]).status();
+    cluster.process(2).signal(Signal::SIGCONT);
     assert!(copied.expect("cp is there").success());
     let free = aklight_app::port_reservation::reserve(0).expect("a port");
     let peers = format!("1@{},2@{free},3@{}", cluster.peer(1), cluster.peer(3));

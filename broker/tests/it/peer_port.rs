@@ -13,8 +13,8 @@ use crate::support::peer_client::{
 };
 use crate::support::{TIMEOUT, TWO_PARTITIONS};
 
-/// The number of Raft groups: one for the metadata, and one for each of the two partitions.
-const GROUPS: u32 = 3;
+/// The number of Raft groups: one for the metadata, and one for each partition of `default`, `audit` and `state`.
+const GROUPS: u32 = 5;
 
 /// The id of a broker that does not exist.
 const UNKNOWN_BROKER: u64 = 99;
@@ -23,7 +23,8 @@ const UNKNOWN_BROKER: u64 = 99;
 fn a_non_member_learns_nothing_and_changes_nothing() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let id = cluster_id(&cluster);
-    let handshake = json!({ "incarnation": "x", "founders": [], "join": true }).to_string();
+    let handshake =
+        json!({ "incarnation": "x", "founders": [], "join": true, "level": u32::MAX }).to_string();
     let bootstrap = json!({ "cluster": "mine", "founders": [] }).to_string();
     let anonymous = TestPeerClient::new(String::new());
     for target in peers(&cluster) {

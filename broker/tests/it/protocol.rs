@@ -1,8 +1,12 @@
 //! Tests the line protocol as a user of `nc` sees it. There is one test for each rule of
 //! docs/reference/protocol.md.
 
+use aklight_testkit::{LONG_TIMEOUT, wait_within};
+
+use crate::support::auth::{create_key, request_with_key, root_key};
 use crate::support::{
-    BrokerProcess, LineClient, get, now_ms, partition_of, start_broker, wait_until,
+    BrokerProcess, LineClient, create_stream, delete_stream, get, now_ms, partition_of, post,
+    start_broker, wait_until,
 };
 
 #[test]
@@ -108,15 +112,12 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
     let first = consumer.request("REGISTER_CONSUMER|c|1");
     let refused = client.refused("FORGET_CONSUMER|c", "forbidden");
     assert!(refused.starts_with("the consumer 'c' is connected"), "{refused}");
-    let has_new_format = || get(broker.http, "/debug/events").1.contains("support format 1");
-    assert!(!has_new_format(), "a refused request must not raise the format version");
     consumer.request("QUIT");
     client.acked("PRODUCE|t|k|v");
     assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is known");
     // The broker may take some time to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
     // then. So the command is retried.
     wait_until("it is forgotten", || client.request("FORGET_CONSUMER|c") == "OK");
-    assert!(has_new_format());
     let refused = client.refused("FORGET_CONSUMER|c", "not_registered");
     assert!(refused.starts_with("no persistent consumer is called"), "{refused}");
     assert_ne!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is new");
@@ -500,23 +501,117 @@ fn last_finds_a_topic_that_is_being_written() {
     });
 }
 
-/// A broker checks the table definitions when it starts, and then once a minute. So the test restarts the broker.
 #[test]
-fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
-    let (dir, broker) = start_broker(&[]);
+fn a_partition_of_another_stream_is_named_once_it_has_records() {
+    let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    for record in ["jobs/tables/dropped|jobs|", "jobs/tables/old|jobs|{}"] {
-        client.request(&format!("PRODUCE|{record}"));
+    create_stream(&broker, "logs", "logs/#");
+    let named = |client: &mut LineClient| {
+        let cluster = client.listing("CLUSTER");
+        let ids = cluster.iter().filter_map(|it| it.strip_prefix("PARTITION|")?.split('|').next());
+        [
+            ids.collect::<Vec<_>>().join(","),
+            client.request("REGISTER_CONSUMER|c|0"),
+            client.request(&format!("SINCE|{}", u64::MAX)),
+            client.listing("FETCH|#|0").pop().expect("an END"),
+        ]
+    };
+    assert_eq!(named(&mut client), ["0,1", "OK|0:0,1:0", "OK|0:0,1:0", "END|0|0:0,1:0"]);
+    // One read has records for two streams.
+    client.send("PRODUCE|logs/a||1\nPRODUCE|alerts/a||2\nPRODUCE|logs/a||3");
+    for ack in ["ACK|logs/a|0|4", "ACK|alerts/a|0|3", "ACK|logs/a|1|4"] {
+        client.expect(ack);
     }
-    (0..10).for_each(|_| drop(client.request("PRODUCE|other|jobs|v")));
-    client.request("PRODUCE|jobs/tables/recent|jobs|{}");
-    broker.terminate();
-    let broker = BrokerProcess::start(dir.path());
+    let ends = "OK|0:0,1:0,3:1,4:2";
+    assert_eq!(named(&mut client), ["0,1,3,4", ends, ends, "END|3|0:0,1:0,3:1,4:2"]);
+    assert_eq!(client.listing("FETCH|other|0"), ["END|0|0:0,1:0"]);
+    assert_eq!(client.listing("LAST|logs/#"), ["MESSAGE|logs/a|1|4||3", "END|1"]);
+    assert_eq!(client.listing("TOPICS|#"), ["TOPIC|alerts/a|1", "TOPIC|logs/a|2", "END|2"]);
+}
+
+#[test]
+fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
+    let (_dir, broker) = start_broker(&[]);
+    let (mut producer, mut consumer) = (broker.connect(), broker.connect());
+    consumer.request("REGISTER_CONSUMER|c|1");
+    // The older records need several reads.
+    let payload = "x".repeat(100_000);
+    (0..10).for_each(|_| producer.acked(&format!("PRODUCE|logs/a|a|{payload}")));
+    create_stream(&broker, "logs", "logs/#");
+    producer.acked("PRODUCE|logs/a|a|new");
+    assert_eq!(consumer.request("SUBSCRIBE|logs/#"), "OK");
+    for offset in 0..10 {
+        let line = consumer.line().expect("a record");
+        assert!(line.starts_with(&format!("MESSAGE|logs/a|{offset}|0|a|x")), "{line:.40}");
+    }
+    consumer.expect("MESSAGE|logs/a|0|4|a|new");
+    assert_eq!(consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|4\nPING|1"), "PONG|1");
+    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), "OK|0:10,1:0,4:1");
+    delete_stream(&broker, "logs");
+    assert_eq!(consumer.request("ACK|logs/a|0|4\nPING|2"), "PONG|2");
+    producer.acked("PRODUCE|logs/a|a|back");
+    consumer.expect("MESSAGE|logs/a|10|0|a|back");
+    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), "OK|0:10,1:0");
+    producer.refused("FETCH|logs/#|0|4|10|0", "bad_number");
+}
+
+#[test]
+fn a_subscriber_gets_the_records_of_more_partitions_than_one_push_reads() {
+    let (_dir, broker) = start_broker(&[]);
+    let (mut producer, mut consumer) = (broker.connect(), broker.connect());
+    consumer.request("REGISTER_CONSUMER|c|1");
+    let stream = r#"{"name": "wide", "topics": ["wide"], "partitions": 40}"#;
+    assert_eq!(post(broker.http, "/streams", stream).0, 201);
+    assert_eq!(producer.request("REGISTER_PRODUCER|p"), "OK");
+    (1..=40).for_each(|n| producer.acked(&format!("PRODUCE_ONCE|{n}|wide||x")));
+    assert_eq!(consumer.request("SUBSCRIBE|wide"), "OK");
+    (4..44).for_each(|partition| consumer.expect(&format!("MESSAGE|wide|0|{partition}||x")));
+}
+
+#[test]
+fn a_waiting_fetch_finds_a_stream_that_is_created_meanwhile() {
+    let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    let partition = client.listing("LAST|other")[0].split('|').nth(3).expect("a record").to_owned();
-    let renewed = client.listing(&format!("FETCH|jobs/#|13|{partition}|10|60000"));
-    assert_eq!(renewed[0], format!("MESSAGE|jobs/tables/old|13|{partition}|jobs|{{}}"));
-    assert_eq!(renewed.len(), 2, "{renewed:?}");
+    // The broker sends the PONG when the FETCH begins to wait, or earlier.
+    assert_eq!(client.request("PING|1\nFETCH|logs/#|0|*|10|300000"), "PONG|1");
+    create_stream(&broker, "logs", "logs/#");
+    broker.connect().acked("PRODUCE|logs/a||1");
+    client.expect("MESSAGE|logs/a|0|4||1");
+    client.expect("END|1|0:0,1:0,4:1");
+}
+
+#[test]
+fn fetch_passes_the_offsets_that_compaction_has_removed() {
+    let (_dir, broker) = start_broker(&[]);
+    let stream = r#"{"name": "kv", "topics": ["kv"], "settings": {"cleanup": "compact", "compaction_lag_ms_max": 1}}"#;
+    assert_eq!(post(broker.http, "/streams", stream).0, 201);
+    let mut client = broker.connect();
+    ["a", "a", "b", "b"].iter().for_each(|key| client.acked(&format!("PRODUCE|kv|{key}|v")));
+    wait_within(LONG_TIMEOUT, "the stream is compacted", || {
+        client.listing("FETCH|kv|0").len() == 3
+    });
+    assert_eq!(client.listing("FETCH|kv|0|4|1|0"), ["MESSAGE|kv|1|4|a|v", "END|1|4:2"]);
+    assert_eq!(client.listing("FETCH|kv|2|4|9|0"), ["MESSAGE|kv|3|4|b|v", "END|1|4:4"]);
+    assert_eq!(client.listing("FETCH|none|0|4|9|0"), ["END|0|4:4"]);
+}
+
+#[test]
+fn a_stream_that_a_client_may_not_read_does_not_affect_it() {
+    let (dir, broker) = start_broker(&["--require-auth"]);
+    let root = root_key(dir.path());
+    let key = create_key(broker.http, &root, r#"{"id": "k", "rights": ["read shown"]}"#);
+    let [mut admin, mut limited] = [&root, &key].map(|key| {
+        let mut client = broker.connect();
+        assert_eq!(client.request(&format!("AUTH|{key}")), "OK");
+        client
+    });
+    let status = |request, body| request_with_key(broker.http, &root, request, body).0;
+    assert_eq!(status("POST /streams", r#"{"name": "hidden", "topics": ["hidden"]}"#), 201);
+    admin.acked("PRODUCE|hidden||1");
+    assert_eq!(status("DELETE /streams/hidden/records", ""), 200);
+    admin.refused("FETCH|#|0", "offset_out_of_range");
+    assert_eq!(limited.listing("FETCH|#|0"), ["END|0|0:0,1:0"]);
+    assert_eq!(limited.request("REGISTER_CONSUMER|c|0"), "OK|0:0,1:0");
 }
 
 #[test]

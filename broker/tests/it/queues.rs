@@ -447,7 +447,7 @@ fn followers_forward_and_a_new_leader_keeps_receipts_and_attempts() {
 }
 
 #[test]
-fn retention_carries_unfinished_messages_forward() {
+fn unfinished_messages_outlive_retention_at_their_offsets() {
     let (dir, broker) = start_broker(&TWO_SEGMENTS);
     let mut client = broker.connect();
     ["done", "held", "returned"].iter().for_each(|payload| _ = send(&mut client, "jobs", payload));
@@ -456,7 +456,7 @@ fn retention_carries_unfinished_messages_forward() {
     expect_ok(&mut client, "RETURN|jobs|2.1");
     let waiting = produce(&mut client, "PRODUCE_WITH|by=me|$queue/jobs|g|waiting");
     let filler = format!("PRODUCE|other||{}", "x".repeat(100_000));
-    // In the second round, retention deletes the copies of the messages that it made in the first round.
+    // In the second round, the messages already lie before the start of the log.
     for _ in 0..2 {
         let mark = produce(&mut client, &filler);
         (0..35).for_each(|_| _ = produce(&mut client, &filler));
@@ -469,6 +469,10 @@ fn retention_carries_unfinished_messages_forward() {
 
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let mut client = broker.connect();
+    assert_eq!(
+        client.listing("LAST|$queue/jobs"),
+        [&format!("MESSAGE|$queue/jobs|{waiting}|0|g|waiting"), "END|1"]
+    );
     expect_ok(&mut client, "HEADERS");
     let expect =
         ["TASK|jobs|2.2|2||returned", &format!("TASK|jobs|{waiting}.1|1|g|waiting|by=me"), "END|2"];

@@ -16,9 +16,9 @@ use crate::support::{
 };
 
 const JOBS: &str = "/messages/messages/queue/jobs";
-const TOPIC: &str = "/messages/messages/topic";
+pub(crate) const TOPIC: &str = "/messages/messages/topic";
 
-fn start(flags: &[&str]) -> (TempDir, BrokerProcess, RestClient) {
+pub(crate) fn start(flags: &[&str]) -> (TempDir, BrokerProcess, RestClient) {
     let (dir, broker) = start_broker(flags);
     let mut client = RestClient { address: broker.http, headers: String::new() };
     if flags.contains(&"--require-auth") {
@@ -28,22 +28,22 @@ fn start(flags: &[&str]) -> (TempDir, BrokerProcess, RestClient) {
 }
 
 /// Sends requests with some headers. Like `curl -d`, it does not declare a body as JSON.
-struct RestClient {
+pub(crate) struct RestClient {
     address: SocketAddr,
     headers: String,
 }
 
 impl RestClient {
-    fn for_broker(cluster: &Cluster, id: u64) -> Self {
+    pub(crate) fn for_broker(cluster: &Cluster, id: u64) -> Self {
         Self { address: cluster.http_address(id), headers: String::new() }
     }
 
-    fn with_header(&self, header: &str) -> Self {
+    pub(crate) fn with_header(&self, header: &str) -> Self {
         Self { address: self.address, headers: format!("{}{header}\r\n", self.headers) }
     }
 
     /// Creates a key, and returns a client that uses it.
-    fn with_permissions(&self, id: &str, permissions: &[&str]) -> Self {
+    pub(crate) fn with_permissions(&self, id: &str, permissions: &[&str]) -> Self {
         let key = json!({"id": id, "rights": permissions});
         let key =
             self.with_header("Content-Type: application/json").request("POST /auth/keys", key, 201);
@@ -51,13 +51,13 @@ impl RestClient {
         Self { address: self.address, headers }
     }
 
-    fn raw(&self, request: &str, body: &str) -> (u16, String) {
+    pub(crate) fn raw(&self, request: &str, body: &str) -> (u16, String) {
         let head = format!("{request} HTTP/1.1\r\n{}", self.headers);
         try_http(self.address, &head, body).expect("HTTP is served")
     }
 
     #[track_caller]
-    fn request(&self, request: &str, body: Value, status: u16) -> Value {
+    pub(crate) fn request(&self, request: &str, body: Value, status: u16) -> Value {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let (got, response) = self.raw(request, &body);
         assert_eq!(got, status, "{request}: {response}");
@@ -65,17 +65,17 @@ impl RestClient {
     }
 
     #[track_caller]
-    fn get(&self, path: &str) -> Value {
+    pub(crate) fn get(&self, path: &str) -> Value {
         self.request(&format!("GET {path}"), Value::Null, 200)
     }
 
     #[track_caller]
-    fn post(&self, path: &str, body: Value) -> Value {
+    pub(crate) fn post(&self, path: &str, body: Value) -> Value {
         self.request(&format!("POST {path}"), body, 200)
     }
 
     /// Repeats a request while the response is 503, as during an election. Returns the status and the body.
-    fn request_with_retry(&self, request: &str, body: &Value) -> (u16, Value) {
+    pub(crate) fn request_with_retry(&self, request: &str, body: &Value) -> (u16, Value) {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let attempt = || Some(self.raw(request, &body)).filter(|(status, _)| *status != 503);
         let (status, response) = wait_until(request, attempt);
@@ -83,27 +83,27 @@ impl RestClient {
     }
 
     /// Sends a GET without waiting for the response. With HTTP/1.0, the response is not chunked.
-    fn begin(&self, path: &str) -> SseClient {
+    pub(crate) fn begin(&self, path: &str) -> SseClient {
         let request = format!("GET {path} HTTP/1.0\r\nHost: x\r\n{}\r\n", self.headers);
         SseClient { lines: BufReader::new(send_raw(self.address, request)), id: String::new() }
     }
 
-    fn subscribe(&self, pattern: &str) -> SseClient {
+    pub(crate) fn subscribe(&self, pattern: &str) -> SseClient {
         let mut stream = self.begin(&format!("{TOPIC}/{pattern}"));
         assert_eq!(stream.next().expect("a first event").0, "hello");
         stream
     }
 }
 
-struct SseClient {
+pub(crate) struct SseClient {
     lines: BufReader<TcpStream>,
     /// The id of the last event.
-    id: String,
+    pub(crate) id: String,
 }
 
 impl SseClient {
     /// Returns the name and the data of the next event other than `alive`, or `None` at the end.
-    fn next(&mut self) -> Option<(String, Value)> {
+    pub(crate) fn next(&mut self) -> Option<(String, Value)> {
         let (mut name, deadline) = (String::new(), Instant::now() + TIMEOUT);
         for line in (&mut self.lines).lines() {
             // The deadline is checked here, because `alive` events keep the socket from timing out.
@@ -120,7 +120,7 @@ impl SseClient {
     }
 
     #[track_caller]
-    fn record(&mut self) -> Value {
+    pub(crate) fn record(&mut self) -> Value {
         let (name, record) = self.next().expect("a record");
         assert_eq!(name, "", "{record}");
         record
@@ -133,7 +133,7 @@ impl SseClient {
     }
 }
 
-fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("not a text: {value}"))
 }
 
@@ -398,6 +398,7 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     let (_dir, broker, client) = start(&["--partitions", "1"]);
     let (mut consumer, mut stream) = (broker.connect(), client.subscribe("t"));
     assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
+    assert_eq!(consumer.request("SUBSCRIBE|t"), "OK");
     let mut publish = || {
         client.post(&format!("{TOPIC}/t"), json!({"data": ""}));
         stream.record()
@@ -407,7 +408,7 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
         wait_until("a later record", || Some(publish()).filter(|r| r["time"] != first["time"]));
     let offset = later["offset"].as_u64().expect("an offset");
     let lag = || client.get("/messages/consumers")["consumers"][0]["lag"].clone();
-    assert_eq!(lag(), offset + 1);
+    wait_until("the pattern is stored", || lag() == offset + 1);
     consumer.send(&format!("ACK|t|{offset}|0"));
     wait_until("the acknowledgement is stored", || lag() == 0);
     let (rewind, to) = ("POST /messages/consumers/c/rewind", json!({"to": later["time"]}));
@@ -415,7 +416,8 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     drop(consumer);
     wait_until("the consumer is rewound", || client.raw(rewind, &to.to_string()).0 == 200);
     let unmoved = client.request(rewind, json!({"to": "2999-01-01T00:00:00Z"}), 200);
-    assert_eq!(unmoved, json!({"id": "c", "offsets": [offset], "lag": 1}));
+    let fields = ["id", "offsets", "lag"].map(|field| unmoved[field].clone());
+    assert_eq!(fields, [json!("c"), json!([offset]), json!(1)]);
     assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), format!("OK|0:{offset}"));
     client.request("POST /messages/consumers/nobody/rewind", to, 404);
 }

@@ -48,6 +48,8 @@ fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
     assert_eq!(counts.iter().map(|(_, count)| count).sum::<u64>(), 2001 - start);
     assert_eq!(topics(&mut client), counts, "TOPICS counts what is kept, and `early` is gone");
     assert_eq!(client.listing("LAST|early"), ["END|0"]);
+    // Readers see the new start before it is durable.
+    broker.wait_for_log(&format!("partition 0 now starts at offset {start}"));
     broker.kill();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let mut client = broker.connect();

@@ -14,7 +14,7 @@ use crate::support::auth::{create_key, request_with_key, root_key};
 use crate::support::in_process::InProcessBroker;
 use crate::support::{
     BrokerProcess, LineClient, TWO_SEGMENTS, json, now_ms, post, produce, read_status, send_raw,
-    start_broker, wait_until,
+    start_broker, try_http, wait_until,
 };
 
 const MINUTE_MS: u64 = 60_000;
@@ -284,6 +284,29 @@ fn alerts_are_rules_and_series() {
     let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
     let actual = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
     assert_eq!(actual, json!(["inactive", "firing", {"alertname": "hot", "topic": "metrics/a"}]));
+}
+
+#[test]
+fn an_alert_keeps_firing_when_only_its_newest_record_outlives_retention() {
+    let (dir, broker) = start_broker(&TWO_SEGMENTS);
+    let (mut client, ms) = (broker.connect(), now_ms());
+    let alert =
+        json!({"ts": ms, "since": ms, "rule": "hot", "state": "firing", "topic": "metrics/a"});
+    produce(&mut client, "alerts/hot/metrics/a", &alert);
+    let head = "PATCH /streams/state HTTP/1.1\r\nContent-Type: application/json\r\n";
+    let limited = try_http(broker.http, head, r#"{"retention_bytes":2097152}"#).expect("served");
+    assert_eq!(limited.0, 200, "{}", limited.1);
+    (0..12).for_each(|_| produce(&mut client, "consumers/c", &json!("x".repeat(500_000))));
+    // Retention runs at once when a broker starts.
+    broker.terminate();
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    wait_until("retention passes the alert", || {
+        json(broker.http, "/streams/state")["partitions"][0]["start"] != 0
+    });
+    assert_eq!(json(broker.http, "/api/last?match=alerts/%23")["records"][0]["payload"], alert);
+    assert_eq!(instant_query(broker.http, "ALERTS{alertname='hot'}", ms + HOUR_MS), [1.0]);
+    let rules = json(broker.http, "/api/v1/rules");
+    assert_eq!(rules["data"]["groups"][0]["rules"][0]["state"], "firing");
 }
 
 #[test]

@@ -48,7 +48,8 @@ fn a_broker_that_has_deleted_old_records_grows_to_a_cluster_under_load() {
                     group["voters"].as_array().expect("a list").contains(&json!(id))
                 })
             };
-            ["metadata", "partition 0"].into_iter().all(is_voter)
+            // The partitions 1 and 2 are those of the streams `audit` and `state`.
+            ["metadata", "partition 0", "partition 1", "partition 2"].into_iter().all(is_voter)
         });
     }
     load.wait_for_more(50);

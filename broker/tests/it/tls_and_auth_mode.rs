@@ -404,10 +404,11 @@ fn status(peer_client: &TestPeerClient, target: &Peer) -> Result<(), PeerError> 
     peer_client.call(target, message).map(drop)
 }
 
-/// Returns the records of a pattern as [`Cluster::records`] does. Audit log entries leave gaps in their offsets.
+/// Returns the records of a pattern in the streams `default` and `audit`. [`Cluster::records`] cannot be used, because
+/// its pattern does not match the entries of the audit log.
 fn records(mut client: LineClient, pattern: &str) -> Vec<(u32, u64, String)> {
     let mut records = Vec::new();
-    for partition in 0..2 {
+    for partition in 0..3 {
         for FetchedRecord { topic, offset, key, payload } in
             client.fetch_all(pattern, partition, 0, 1000)
         {

@@ -1,24 +1,31 @@
-//! The attributes of a record: its headers, and flags for a null key or payload. Few records have any.
+//! The attributes of a record: its headers, flags for a null key or payload, and the timestamp that a Kafka producer
+//! has given it.
 //!
 //! ```text
-//! attributes = nulls header*     nulls = one byte: 1 the key is null, 2 the payload is null
+//! attributes = flags [timestamp] header*
+//! flags      = one byte: 1 the key is null, 2 the payload is null, 4 has a timestamp
+//! timestamp  = varint: the 64 bits of a signed number of milliseconds since the Unix epoch
 //! header     = name-length name value-length value     both lengths are varints
 //! ```
 //!
 //! Several headers of a record may have the same name. Headers keep their order. A record without attributes stores no
 //! byte for them.
+//!
+//! Only Kafka shows the timestamp. So [`RecordAttributes::is_none`] ignores it, and [`RecordAttributesBuf`] has none.
 
 use super::body_reader::BodyReader;
 use super::put_varint;
 
 const NULL_KEY: u8 = 1;
 const NULL_PAYLOAD: u8 = 2;
+const HAS_TIMESTAMP: u8 = 4;
 
-/// The encoded attributes of a record: its headers, and whether the key or the payload is null.
+/// The encoded attributes of a record: its headers, whether the key or the payload is null, and the producer's
+/// timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordAttributes<'a>(&'a [u8]);
 
-/// An owned [`RecordAttributes`].
+/// An owned [`RecordAttributes`], without a timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordAttributesBuf(Vec<u8>);
 
@@ -30,8 +37,12 @@ impl<'a> RecordAttributes<'a> {
     #[cold]
     pub(super) fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut rest = BodyReader(bytes);
-        if rest.byte()? & !(NULL_KEY | NULL_PAYLOAD) != 0 {
+        let flags = rest.byte()?;
+        if flags & !(NULL_KEY | NULL_PAYLOAD | HAS_TIMESTAMP) != 0 {
             return None;
+        }
+        if flags & HAS_TIMESTAMP != 0 {
+            rest.varint()?;
         }
         while !rest.0.is_empty() {
             std::str::from_utf8(rest.length_prefixed()?).ok()?;
@@ -40,28 +51,62 @@ impl<'a> RecordAttributes<'a> {
         Some(Self(bytes))
     }
 
-    /// Whether the record has no headers, and neither its key nor its payload is null.
+    /// Whether the record has no headers, and neither its key nor its payload is null. It may have a timestamp.
     #[inline]
     #[must_use]
-    pub const fn is_none(self) -> bool {
-        self.0.is_empty()
+    pub fn is_none(self) -> bool {
+        self.0.first().is_none_or(|flags| *flags == HAS_TIMESTAMP && self.header_bytes().is_empty())
+    }
+
+    /// Returns the producer's timestamp, in milliseconds since the Unix epoch. It can have any value.
+    #[inline]
+    #[must_use]
+    pub fn timestamp_ms(self) -> Option<i64> {
+        let (_, rest) = self.0.split_first().filter(|(flags, _)| **flags & HAS_TIMESTAMP != 0)?;
+        BodyReader(rest).varint().map(u64::cast_signed)
+    }
+
+    /// Returns these attributes with a timestamp, encoded in `buffer`. Releases before format version 6 cannot read
+    /// them.
+    #[must_use]
+    pub fn with_timestamp(self, time_ms: i64, buffer: &mut Vec<u8>) -> RecordAttributes<'_> {
+        buffer.clear();
+        buffer.push(self.flags() | HAS_TIMESTAMP);
+        put_varint(buffer, time_ms.cast_unsigned());
+        buffer.extend_from_slice(self.header_bytes());
+        RecordAttributes(buffer)
+    }
+
+    #[inline]
+    fn flags(self) -> u8 {
+        self.0.first().copied().unwrap_or_default()
+    }
+
+    #[inline]
+    fn header_bytes(self) -> &'a [u8] {
+        let rest = self.0.get(1..).unwrap_or_default();
+        if self.flags() & HAS_TIMESTAMP == 0 {
+            return rest;
+        }
+        // Only the last byte of a varint is below 0x80.
+        rest.iter().position(|byte| *byte < 0x80).map_or(rest, |last| &rest[last + 1..])
     }
 
     /// Whether the key is null, and not just empty.
     #[must_use]
     pub fn has_null_key(self) -> bool {
-        self.0.first().is_some_and(|nulls| nulls & NULL_KEY != 0)
+        self.flags() & NULL_KEY != 0
     }
 
     /// Whether the payload is null, and not just empty.
     #[must_use]
     pub fn has_null_payload(self) -> bool {
-        self.0.first().is_some_and(|nulls| nulls & NULL_PAYLOAD != 0)
+        self.flags() & NULL_PAYLOAD != 0
     }
 
     /// The headers, in their order.
     pub fn headers(self) -> impl Iterator<Item = (&'a str, &'a [u8])> {
-        let mut rest = BodyReader(self.0.get(1..).unwrap_or_default());
+        let mut rest = BodyReader(self.header_bytes());
         std::iter::from_fn(move || {
             let name = std::str::from_utf8(rest.length_prefixed()?).ok()?;
             Some((name, rest.length_prefixed()?))
@@ -83,7 +128,10 @@ impl<'a> RecordAttributes<'a> {
     /// Copies the headers, and the flags for a null key or payload, into an owned buffer.
     #[must_use]
     pub fn to_buf(self) -> RecordAttributesBuf {
-        RecordAttributesBuf(self.0.to_vec())
+        if self.is_none() {
+            return RecordAttributesBuf::default();
+        }
+        RecordAttributesBuf([&[self.flags() & !HAS_TIMESTAMP][..], self.header_bytes()].concat())
     }
 
     pub(super) const fn bytes(self) -> &'a [u8] {
@@ -92,6 +140,11 @@ impl<'a> RecordAttributes<'a> {
 }
 
 impl RecordAttributesBuf {
+    /// Removes all attributes, and keeps the memory.
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
     /// Sets whether the key and the payload are null.
     pub fn set_nulls(&mut self, key: bool, payload: bool) {
         if key || payload || !self.0.is_empty() {
@@ -118,5 +171,44 @@ impl RecordAttributesBuf {
     #[must_use]
     pub fn get(&self) -> RecordAttributes<'_> {
         RecordAttributes(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{Record, RecordBatchBuilder};
+
+    #[test]
+    fn the_encoding_of_a_timestamp_is_stable() {
+        let (mut attributes, mut buffer) = (RecordAttributesBuf::default(), Vec::new());
+        attributes.push("a", b"b");
+        attributes.set_nulls(false, true);
+        let encoded = attributes.get().with_timestamp(300, &mut buffer).bytes();
+        assert_eq!(encoded, [6, 0xac, 2, 1, b'a', 1, b'b']);
+        assert_eq!(RecordAttributes::read(&[4]), None);
+        assert_eq!(RecordAttributes::read(&[4, 0xac]), None);
+    }
+
+    #[test]
+    fn a_timestamp_is_stored_and_changes_no_other_attribute() {
+        let [none, mut null, mut header] = [(); 3].map(|()| RecordAttributesBuf::default());
+        null.set_nulls(false, true);
+        header.push("a", b"b");
+        for plain in [none, null, header] {
+            for time_ms in [0, 1_800_000_000_000, -2, i64::MIN, i64::MAX] {
+                let (mut builder, mut buffer) = (RecordBatchBuilder::new(), Vec::new());
+                let attributes = plain.get().with_timestamp(time_ms, &mut buffer);
+                builder.push(&Record { attributes, ..Record::new("t", b"", b"") });
+                let batch = builder.finish();
+                let read = batch.records().next().expect("a record").expect("valid").attributes;
+                assert_eq!(read.timestamp_ms(), Some(time_ms));
+                assert_eq!(read.is_none(), plain.get().is_none());
+                assert_eq!(read.has_null_payload(), plain.get().has_null_payload());
+                assert!(read.headers().eq(plain.get().headers()));
+                assert_eq!(read.to_buf(), plain);
+            }
+            assert_eq!(plain.get().timestamp_ms(), None);
+        }
     }
 }

@@ -24,8 +24,24 @@ pub struct RawRecord<'a, T> {
     pub payload: &'a [u8],
     /// The producer and the sequence; set for records of PRODUCE_ONCE only.
     pub sequence: Option<ProducerSequence<'a>>,
-    /// The headers, and whether the key or the payload is null.
+    /// The headers, whether the key or the payload is null, and the producer's timestamp.
     pub attributes: RecordAttributes<'a>,
+}
+
+impl<T> RawRecord<'_, T> {
+    /// Returns the broker's timestamp, in milliseconds since the Unix epoch (`LogAppendTime` in Kafka).
+    #[inline]
+    #[must_use]
+    pub const fn log_append_time_ms(&self) -> i64 {
+        (self.time_us / 1000).cast_signed()
+    }
+
+    /// Returns the producer's timestamp, or the broker's if the producer gave none (`CreateTime` in Kafka).
+    #[inline]
+    #[must_use]
+    pub fn create_time_ms(&self) -> i64 {
+        self.attributes.timestamp_ms().unwrap_or_else(|| self.log_append_time_ms())
+    }
 }
 
 /// Reads a body's records in order. Stops after the first error.

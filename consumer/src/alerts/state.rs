@@ -338,9 +338,12 @@ impl ConsumerState {
     }
 
     /// Sets the read position of a partition to `offset`. This is needed when the partition's log was
-    /// replaced, for example after the broker's data was deleted.
+    /// replaced, for example after the broker's data was deleted, or when its stream was deleted.
     pub(crate) fn reset_partition(&mut self, partition: PartitionId, offset: Offset) {
-        self.next_offsets.insert(partition, offset);
+        match offset {
+            Offset(0) => self.next_offsets.remove(&partition),
+            _ => self.next_offsets.insert(partition, offset),
+        };
         self.processed.retain(|(_, other), _| *other != partition);
     }
 

@@ -71,9 +71,9 @@ impl Checkpointer {
         self.duplicates
     }
 
-    /// Returns the first unprocessed offset of a partition.
-    pub(super) fn next_offset(&self, partition: PartitionId) -> Option<Offset> {
-        self.state.next_offsets.get(&partition).copied()
+    /// Returns the first unprocessed offset of each partition of which a record was processed.
+    pub(super) fn next_offsets(&self) -> &BTreeMap<PartitionId, Offset> {
+        &self.state.next_offsets
     }
 
     /// Returns the last processed record of a partition, if the state file is current.

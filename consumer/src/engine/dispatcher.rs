@@ -44,6 +44,7 @@ use crate::rules::state_machine::AlertInstanceState;
 use crate::rules::{
     AlertTransition, ChangeKind, Channel, Container, NotifyScope, QuietHours, Rule,
 };
+use crate::status::NotificationIds;
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
 pub(super) struct DispatcherOutputs {
@@ -149,6 +150,11 @@ impl Dispatcher {
 
     pub(super) fn pending_count(&self) -> usize {
         self.notifications.len()
+    }
+
+    pub(super) fn notification_ids(&self) -> NotificationIds {
+        let pending = self.notifications.iter().map(|it| it.id).collect();
+        NotificationIds { next: self.next_notification_id, pending }
     }
 
     pub(super) fn has_due(&self, now_ms: u64) -> bool {
@@ -852,8 +858,9 @@ impl Dispatcher {
             let due_ms = self.suppressions.until_ms(&alert, now_ms).unwrap_or(now_ms);
             let rule = evaluator.rule_of(&alert);
             let Some(latest) = deliveries.latest_per_recipient(&record.messages) else {
-                // Users must be notified of the alert, but the broker's log has no record of a notification about it.
-                if let Some(rule) = rule {
+                // The log has no record of these notifications. Either it was never stored, or retention deleted it.
+                let is_finished = record.messages.iter().all(|it| deliveries.is_finished(it));
+                if let Some(rule) = rule.filter(|_| !is_finished) {
                     self.notify_channels(evaluator, rule, &alert, due_ms, now_ms);
                 }
                 continue;

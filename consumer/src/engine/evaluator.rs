@@ -345,6 +345,13 @@ impl AlertEvaluator {
         self.apply_rules();
     }
 
+    /// Replaces the rules that users added.
+    pub(super) fn replace_runtime_rules(&mut self, mut rules: Vec<RuntimeRule>) {
+        rules.truncate(RUNTIME_RULES_MAX);
+        self.runtime_rules = rules;
+        self.apply_rules();
+    }
+
     /// Adds a user's rule. If it is invalid or there are too many, the reason becomes one of the rule warnings.
     pub(super) fn add_rule(&mut self, added: RuntimeRule) {
         let others = self.runtime_rules.iter().filter(|other| other.rule != added.rule).count();

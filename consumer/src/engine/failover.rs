@@ -1,6 +1,9 @@
 //! Reads the state of another consumer with the same id from the records that it stored at the broker. This is needed
 //! for a takeover, because its state file is on another host or lost.
 //!
+//! **Added rules and mutes** come from the newest status record, which outlives retention. The stored actions are then
+//! applied again, because the status may not show the last ones yet.
+//!
 //! **Alerts.** The records of alerts do not say which topics were receiving samples. So a rule that fires on missing
 //! samples watches every matching topic that has a stored sample. The time without samples is counted from the
 //! takeover. State that is not in the records is lost: the increase of counters within a window, and the CPU and memory
@@ -10,7 +13,8 @@
 //! JSON field "messages". The records of each notification give its status. If it never got beyond `queued` or
 //! `delayed`, it is created again with its old id and reference, and describes the current state of the alert. The
 //! reference is used to look it up at the delivery service, and lets a receiver detect a duplicate. If several
-//! notifications about one alert wait for the same recipient, only the last is sent.
+//! notifications about one alert wait for the same recipient, only the last is sent. The record of an alert may outlive
+//! those of its notifications, so the status also says which notifications are finished.
 //!
 //! **This consumer's own notifications**, from when it was last active, are sent only if the log shows them as pending.
 //! The predecessor did not know of a notification that is not in the log, but evaluated the same samples again and sent
@@ -29,6 +33,7 @@ use crate::removed_hosts::RemovedHosts;
 use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
 use crate::rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
 use crate::sample::Sample;
+use crate::status::{InheritedStatus, NotificationIds};
 
 /// The stored records from which the state of an earlier consumer is restored.
 #[derive(Debug, Default)]
@@ -39,6 +44,8 @@ pub struct PredecessorState {
     pub last_samples: Vec<Message>,
     /// The newest record of each alert, from the topics below `alerts/`.
     pub alerts: Vec<Message>,
+    /// The newest record of `consumers/{id}`.
+    pub status: Option<Message>,
     /// The records of users' actions, such as mutes and acknowledgements, the oldest first.
     pub actions: Vec<Message>,
     /// The records that say whether the earlier consumer's notifications were delivered.
@@ -46,6 +53,11 @@ pub struct PredecessorState {
 }
 
 impl PredecessorState {
+    pub(super) fn inherited_status(&self) -> InheritedStatus {
+        let status = self.status.as_ref().and_then(|it| serde_json::from_slice(&it.payload).ok());
+        status.unwrap_or_default()
+    }
+
     /// Returns the newest description of each container.
     pub(super) fn containers(&self) -> impl Iterator<Item = (Container, Sample)> {
         self.infos.iter().filter_map(|message| {
@@ -270,13 +282,16 @@ pub(super) struct DeliveryState {
 /// The delivery state of another consumer's notifications. The key is the notification's reference.
 pub(super) struct DeliveryLog {
     by_reference: BTreeMap<String, DeliveryState>,
+    ids: NotificationIds,
     pub(super) highest_id: u64,
 }
 
 impl DeliveryLog {
     /// Reads the records about the delivery of a consumer's notifications (`deliveries/{consumer}/…`), in any order.
-    pub(super) fn from_records(consumer: &str, records: &[Message]) -> Self {
-        let mut log = Self { by_reference: BTreeMap::new(), highest_id: 0 };
+    /// `ids` comes from the consumer's newest status.
+    pub(super) fn from_records(consumer: &str, records: &[Message], ids: NotificationIds) -> Self {
+        let highest_id = ids.next.saturating_sub(1);
+        let mut log = Self { by_reference: BTreeMap::new(), ids, highest_id };
         for Message { topic, payload, .. } in records {
             let Ok(record) = serde_json::from_slice::<DeliveryRecord>(payload) else { continue };
             let id_text = record.id.strip_prefix(consumer).and_then(|rest| rest.strip_prefix('-'));
@@ -304,6 +319,14 @@ impl DeliveryLog {
     /// Returns whether a notification is in the log, and neither sent nor failed.
     pub(super) fn is_pending(&self, reference: &str) -> bool {
         self.by_reference.get(reference).is_some_and(|delivery| !delivery.done)
+    }
+
+    /// Returns whether the consumer's status shows that a notification was sent, has failed or was withdrawn.
+    pub(super) fn is_finished(&self, reference: &str) -> bool {
+        // A reference has the form `[{consumer}-{id} {time}]`, and the consumer's id may contain `-` and spaces.
+        let name = reference.rsplit_once(' ').map_or("", |(name, _)| name);
+        let id = name.rsplit_once('-').and_then(|(_, id)| id.parse::<u64>().ok());
+        id.is_some_and(|id| id < self.ids.next && !self.ids.pending.contains(&id))
     }
 
     /// Takes the references of the notifications about one alert, and returns the last one to each recipient. Returns

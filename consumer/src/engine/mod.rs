@@ -18,17 +18,19 @@ mod checkpointer;
 mod dispatcher;
 mod evaluator;
 pub mod failover;
+mod removals;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::{BrokerInfo, Message};
-use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use aklight_common::{Offset, PartitionId, Pattern, Positions, Topic};
 use catch_up::CatchUpTracker;
 use checkpointer::Checkpointer;
 use dispatcher::Dispatcher;
 use evaluator::AlertEvaluator;
 use failover::{DeliveryLog, PredecessorState};
+use removals::RecentRemovals;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -45,7 +47,7 @@ use crate::rules::{
     AlertTransition, Channel, Container, QuietHours, Rule, RuleEvaluator, RuleSet, TopicSubject,
 };
 use crate::sample::Sample;
-use crate::status::{ConsumerStatus, NAMES_MAX, mute_statuses};
+use crate::status::{ConsumerStatus, InheritedStatus, MuteStatus, NAMES_MAX, mute_statuses};
 
 /// A record under `consumers/{id}` has this value in its field `state` if a user has removed the consumer from
 /// monitoring.
@@ -102,6 +104,7 @@ pub struct Engine {
     dispatcher: Dispatcher,
     checkpointer: Checkpointer,
     catch_up: CatchUpTracker,
+    removals: RecentRemovals,
 }
 
 impl Engine {
@@ -120,6 +123,7 @@ impl Engine {
             dispatcher: Dispatcher::new(outputs, quiet_hours, group_wait_ms, &mut state),
             checkpointer: Checkpointer::new(parts.store, state),
             catch_up: CatchUpTracker::default(),
+            removals: RecentRemovals::default(),
         };
         // If a stored time is in the future, it was written while the clock was ahead. All stored times are moved back,
         // so that the newest of them is the current time.
@@ -141,12 +145,21 @@ impl Engine {
 
     /// Takes over from another consumer with the same id: see module [`failover`].
     pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
+        let InheritedStatus { runtime_rules, mutes, notifications } =
+            predecessor.inherited_status();
+        let consumer = self.dispatcher.consumer();
         let deliveries =
-            DeliveryLog::from_records(self.dispatcher.consumer(), &predecessor.deliveries);
+            DeliveryLog::from_records(consumer, &predecessor.deliveries, notifications);
         self.evaluator.rules.clear_states();
         self.dispatcher.drop_outdated(predecessor, &deliveries);
         self.checkpointer.clear_offsets();
+        if let Some(rules) = runtime_rules {
+            self.evaluator.replace_runtime_rules(rules);
+        }
         // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
+        for mute in mutes.into_iter().filter_map(MuteStatus::into_mute) {
+            self.dispatcher.suppressions.mute(mute, now_ms);
+        }
         for message in &predecessor.actions {
             if let Ok(action) = AlertAction::parse(&message.payload, None) {
                 self.apply_action(action, now_ms);
@@ -168,6 +181,8 @@ impl Engine {
         let firing = records.iter().filter(|(_, record)| record.is_firing()).count();
         let unconfirmed = self.dispatcher.restore(&self.evaluator, &records, &deliveries, now_ms);
         info!(firing, unconfirmed, "took over from another consumer with this id");
+        // From now on, the lease records no longer repeat the predecessor's status.
+        self.checkpoint(now_ms);
     }
 
     /// Processes a record, unless it was processed before.
@@ -186,9 +201,11 @@ impl Engine {
         match (sample, TopicSubject::from_topic(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
             (Ok(sample), Some(TopicSubject::Info(container))) => {
+                self.removals.on_info(message, &sample);
                 self.on_info(container, &sample, now_ms)
             }
             (Ok(sample), Some(TopicSubject::Host(producer))) => {
+                self.removals.on_info(message, &sample);
                 if sample.value == 0.0 {
                     self.remove_host(producer, now_ms);
                 }
@@ -203,8 +220,18 @@ impl Engine {
                 self.evaluator.context.record_event(container, &sample, now_ms);
             }
             (Ok(sample), subject) => {
-                if self.evaluator.admit(topic, subject, &sample) {
-                    self.evaluate(topic, &sample, now_ms);
+                let is_removed = self.removals.precedes_removal(message, &sample);
+                if is_removed && sample.delayed || !self.evaluator.admit(topic, subject, &sample) {
+                    return;
+                }
+                self.evaluate(topic, &sample, now_ms);
+                // The result is the same as if the sample had arrived before the removal.
+                if is_removed
+                    && let Some(TopicSubject::Sample(container, _)) =
+                        TopicSubject::from_topic(topic)
+                {
+                    let transitions = self.evaluator.remove_container(&container, now_ms);
+                    self.on_transitions(&transitions, now_ms);
                 }
             }
             (Err(error), _) => self.evaluator.on_invalid_sample(topic, &error),
@@ -293,18 +320,17 @@ impl Engine {
     }
 
     /// Returns the partitions in which the broker would resend records that this consumer has already processed.
-    /// `positions` holds the offset at which the broker will start in each partition. Each result is (partition, the
-    /// broker's start offset, the first unprocessed offset).
+    /// `positions` holds the offset at which the broker will start in each partition, unless that is 0. Each result is
+    /// (partition, the broker's start offset, the first unprocessed offset).
     #[must_use]
     pub fn lagging_partitions(
         &self,
         positions: &[(PartitionId, Offset)],
     ) -> Vec<(PartitionId, Offset, Offset)> {
-        let next = |partition| self.checkpointer.next_offset(partition);
-        positions
-            .iter()
-            .filter_map(|(p, position)| Some((*p, *position, next(*p).filter(|n| position < n)?)))
-            .collect()
+        let positions: Positions = positions.iter().copied().collect();
+        let offsets = self.checkpointer.next_offsets().iter();
+        let offsets = offsets.map(|(id, next)| (*id, positions.get(*id), *next));
+        offsets.filter(|(_, position, next)| position < next).collect()
     }
 
     /// Sets the read position of a partition to `position`. It is called when the partition's log ends
@@ -385,6 +411,8 @@ impl Engine {
             channels,
             runtime_rules: self.evaluator.runtime_rules().to_vec(),
             mutes: mute_statuses(self.dispatcher.suppressions.mutes()),
+            notifications: self.dispatcher.notification_ids(),
+            takeovers: 0,
         }
     }
 

@@ -10,8 +10,8 @@ use std::fmt;
 use aklight_common::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
-const SAMPLES_PREFIX: &str = "metrics/docker/";
-const INFO_PREFIX: &str = "info/docker/";
+pub(crate) const SAMPLES_PREFIX: &str = "metrics/docker/";
+pub(crate) const INFO_PREFIX: &str = "info/docker/";
 const EVENTS_PREFIX: &str = "events/docker/";
 const CONSUMERS_PREFIX: &str = "consumers/";
 /// The prefix of the topics of the brokers' states. The consumer creates their samples itself.

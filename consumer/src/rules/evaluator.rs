@@ -46,6 +46,7 @@ const INTERNAL_PREFIXES: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
 
 // The reasons why an alert ends, as notifications show them.
 const RENAMED: &str = "the container was renamed";
+const REPLACED: &str = "another container has taken its name";
 const HOST_REMOVED: &str = "the host was removed";
 const CONSUMER_REMOVED: &str = "the consumer was removed";
 const RULE_REMOVED: &str = "its rule was removed";
@@ -258,7 +259,7 @@ impl RuleEvaluator {
         for topic in self.topics_of(from) {
             let states = self.topics.remove(&topic).unwrap_or_default();
             let Some(renamed) = from.renamed(&topic, to) else { continue };
-            self.topics.insert(renamed.clone(), self.new_states(&renamed));
+            let replaced = self.topics.insert(renamed.clone(), self.new_states(&renamed));
             for (rule, state) in states {
                 let change = match self.state_mut(&rule.name, &renamed) {
                     Some(target) => {
@@ -269,6 +270,13 @@ impl RuleEvaluator {
                     None => cancel_alert(&state, RULE_REMOVED, now_ms),
                 };
                 transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
+            }
+            // The alerts of the name's previous container would otherwise stay recorded as firing.
+            for (rule, state) in replaced.into_iter().flatten() {
+                if !self.state(&rule.name, &renamed).is_some_and(AlertInstanceState::is_firing) {
+                    let change = end_alert(&state, REPLACED, now_ms);
+                    transitions.extend(change.map(|it| AlertTransition::new(&rule, &renamed, it)));
+                }
             }
         }
         transitions

@@ -56,7 +56,7 @@ impl MainLoop {
     /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
     /// intervals, and at once if the mutes or the runtime rules have changed.
     pub(super) fn report_status(&mut self) {
-        let status = self.engine.status();
+        let status = ConsumerStatus { takeovers: self.takeovers, ..self.engine.status() };
         let uptime = self.uptime();
         let is_due = self.logged_status.as_ref().is_none_or(|(logged, logged_at)| {
             !logged.has_same_summary(&status)
@@ -68,8 +68,9 @@ impl MainLoop {
         }
         let Some(task) = &self.lease_task else { return };
         task.status_tx.send_if_modified(|before| {
-            let has_changed =
-                before.mutes != status.mutes || before.runtime_rules != status.runtime_rules;
+            let has_changed = before.mutes != status.mutes
+                || before.runtime_rules != status.runtime_rules
+                || before.takeovers != status.takeovers;
             *before = status;
             has_changed
         });

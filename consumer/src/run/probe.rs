@@ -1,7 +1,8 @@
 //! Finds a partition that refuses records while others accept them, as when only one has preallocated space left.
 //!
 //! The lease shows only that its own partition works. A partition whose end offset does not advance may be idle or
-//! broken, so an empty record is written to it. Where samples arrive in every partition, nothing is written.
+//! broken, so an empty record is written to it. Where samples arrive in every partition, nothing is written. Only the
+//! partitions of the stream `default` are checked, because the consumer may write no topic of a user's stream.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use aklight_client::{Client, ClientError, PartitionInfo};
 use aklight_common::clock::SharedClock;
 use aklight_common::partitioner::Partitioner;
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::wire::ErrorCode;
 
 use crate::ConsumerArgs;
@@ -19,8 +20,8 @@ use crate::ConsumerArgs;
 const TIMEOUT_DIVISOR: u32 = 6;
 
 pub(super) struct PartitionProbe {
-    /// `None` if the consumer stores nothing, or its key may not write the topic.
-    topic: Option<String>,
+    /// `None` if the consumer stores nothing, or its key may not read and write the topic.
+    topic: Option<Pattern>,
     idle_max: Duration,
     clock: SharedClock,
     /// The end offset of each partition, and when it was first seen, by the monotonic clock.
@@ -29,7 +30,8 @@ pub(super) struct PartitionProbe {
 
 impl PartitionProbe {
     pub(super) fn new(args: &ConsumerArgs, clock: SharedClock) -> Self {
-        let topic = args.persistent.then(|| format!("consumers/{}/probe", args.id));
+        let topic =
+            Pattern::new(&format!("consumers/{}/probe", args.id)).ok().filter(|_| args.persistent);
         let idle_max = args.watchdog_timeout / TIMEOUT_DIVISOR;
         Self { topic, idle_max, clock, ends: BTreeMap::new() }
     }
@@ -40,8 +42,16 @@ impl PartitionProbe {
         client: &mut Client,
         partitions: &[PartitionInfo],
     ) -> Option<String> {
-        let partitioner = Partitioner::new(u32::try_from(partitions.len()).ok()?);
+        let topic = self.topic.clone()?;
+        let ids = match client.partition_ids_for(&topic).await {
+            Ok(ids) => ids,
+            Err(error) => return self.on_error(&error, "the partitions cannot be listed"),
+        };
+        let partitioner = Partitioner::new(u32::try_from(ids.len()).ok()?.max(1));
         for &PartitionInfo { id, end, .. } in partitions {
+            if !ids.contains(&id) {
+                continue;
+            }
             let now_ms = self.clock.monotonic_ms();
             let last_end = self.ends.entry(id).or_insert((end, now_ms));
             if last_end.0 != end {
@@ -52,15 +62,20 @@ impl PartitionProbe {
             }
             let mut keys = (0..=u16::MAX).map(|number| number.to_string());
             let key = keys.find(|key| partitioner.route(key.as_bytes()) == id)?;
-            match client.produce(self.topic.as_ref()?, key.as_bytes(), b"").await {
-                Ok(_) => {}
-                Err(ClientError::Rejected(error)) if error.code == ErrorCode::Forbidden => {
-                    tracing::warn!(%error, "the watchdog cannot check that idle partitions accept records");
-                    self.topic = None;
-                }
-                Err(error) => return Some(format!("partition {id} stores no records: {error}")),
+            if let Err(error) = client.produce(topic.as_str(), key.as_bytes(), b"").await {
+                return self.on_error(&error, &format!("partition {id} stores no records"));
             }
         }
+        None
+    }
+
+    /// Describes a failed request. A missing permission is no failure, but ends the checks.
+    fn on_error(&mut self, error: &ClientError, description: &str) -> Option<String> {
+        if error.code() != Some(ErrorCode::Forbidden) {
+            return Some(format!("{description}: {error}"));
+        }
+        tracing::warn!(%error, "the watchdog cannot check that idle partitions accept records");
+        self.topic = None;
         None
     }
 }

@@ -21,22 +21,52 @@ async fn attempt(lease: &mut Lease) -> LeaseOutcome {
     lease.acquire_or_renew().await.expect("a response")
 }
 
-/// The sequence number of the first lease record is derived from the start offset of the partition that holds these
-/// records. The much higher start offset of another partition must have no effect.
+/// When the brokers are upgraded, the lease records move to a new partition, whose offsets begin at 0.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lease_ignores_the_start_offset_of_other_partitions() {
+async fn the_lease_survives_the_move_to_another_partition() {
     let broker = FakeBroker::start_ordered();
-    broker.lock().start = 52_500;
-    let mut first = lease(&broker, "first");
+    let (mut first, mut second) = (lease(&broker, "first"), lease(&broker, "second"));
     for _ in 0..3 {
         assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
     }
+    broker.lock().lease_partition = 3;
+    assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
+    first.acquire_or_renew().await.expect_err("the sequence number was used in the old partition");
+    for _ in 0..5 {
+        assert_eq!(attempt(&mut second).await, HeldByOther);
+        assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
+    }
     first.release().await.expect("ended");
-    let mut second = lease(&broker, "second");
     for took_over in [true, false] {
         assert_eq!(attempt(&mut second).await, Acquired { took_over });
     }
     assert_eq!(attempt(&mut first).await, HeldByOther);
+}
+
+/// The newest lease record may be the only copy of the added rules and the mutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored_it() {
+    let broker = FakeBroker::start_ordered();
+    broker.append(
+        "consumers/c1",
+        r#"{"instance":"first","state":"ended","mutes":[{"by":"anna"}]}"#,
+        1,
+    );
+    let newest = || broker.lock().leases().last().expect("a lease").sample.clone();
+    assert_eq!(attempt(&mut lease(&broker, "second")).await, Acquired { took_over: true });
+
+    let config = ClientConfig::new(vec![broker.name()], "c1");
+    let (status_tx, status) = tokio::sync::watch::channel(ConsumerStatus::default());
+    let mut restarted =
+        Lease::new(&config, "c1", "second", SystemClock::shared(), status).expect("an id");
+    for took_over in [true, false] {
+        assert_eq!(attempt(&mut restarted).await, Acquired { took_over });
+        assert_eq!(newest()["mutes"][0]["by"], "anna");
+    }
+    status_tx.send_modify(|status| status.takeovers = 1);
+    attempt(&mut restarted).await;
+    assert_eq!(newest()["mutes"], serde_json::json!([]));
+    assert_eq!(attempt(&mut lease(&broker, "second")).await, Acquired { took_over: false });
 }
 
 /// A consumer sends all its lease renewals over one connection, because each new connection adds a

@@ -263,6 +263,20 @@ async fn a_replaced_log_is_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_partition_is_read_and_a_deleted_one_leaves_the_state_file() {
+    let (broker, dir) = broker_and_dir();
+    let first = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
+    broker.append("metrics/docker/web/cpu", r#"{"value":5}"#, 7);
+    first.until_line("(p7@0)").await;
+    until("the state is written", || state_file(dir.path()).contains("\npartition|7|1\n")).await;
+    first.kill();
+    broker.lock().partitions[7].clear();
+    broker.lock().positions.get_mut("c1").expect("registered").remove(&7);
+    let _second = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
+    until("the offset is discarded", || !state_file(dir.path()).contains("\npartition|7|")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
     let (broker, dir) = broker_and_dir();
     let first = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
@@ -276,11 +290,10 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
     let lagging = FakeBroker::start_ordered();
     lagging.lock().leaderless = true;
     let second = ConsumerProcess::start(&lagging, dir.path(), &["--samples"], &[]);
-    // The consumer requests the end offsets of the partitions twice: once to acquire its lease, and
-    // once to find out which records were stored before its start.
+    // The consumer requests the end offsets to find out which records were stored before its start.
     until("registered", || lagging.lock().registrations > 0).await;
     until("the end offsets are requested", || {
-        lagging.lock().lines.iter().filter(|line| *line == "CLUSTER").count() > 1
+        lagging.lock().lines.iter().any(|line| line == "CLUSTER")
     })
     .await;
     for n in 0..6 {

@@ -1,6 +1,8 @@
 //! Formats the state of a cluster (`GET /cluster`) as tables, and lists the changes between two states.
 //! This module does no I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use aklight_protocol::api::{BrokerView, ClusterView, RaftGroupView};
 
 use crate::output::printable;
@@ -8,6 +10,9 @@ use crate::output::printable;
 /// A replica is reported as caught up when its lag behind the leader falls below this number of log entries. Smaller
 /// lags are ignored, because they are normal under load.
 const LAG_THRESHOLD: u64 = 1_000;
+
+/// The maximum number of Raft groups that get a line of their own, so that the state of a cluster fits on a screen.
+const LISTED_GROUPS_MAX: usize = 16;
 
 /// Returns the header and the rows of the table of members.
 pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
@@ -25,18 +30,62 @@ pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
 }
 
 /// Returns the header and the rows of a table with one row for each Raft group, and one column for the replica lag of
-/// each broker.
+/// each broker. If there are many groups, those without a leader or with a lagging replica get a row first. The others
+/// are summarized in one row for each leader, which shows their highest lag.
 pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
-    let mut header = ["GROUP", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
+    let mut header = ["GROUP", "STREAM", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
     header.extend(view.brokers.iter().map(|broker| format!("LAG OF {}", broker.id)));
-    let row = |group: &RaftGroupView| {
-        let leader = group.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
-        let mut cells = vec![printable(group.group.as_bytes()), leader];
-        cells.extend([group.term.to_string(), group.committed.unwrap_or_default().to_string()]);
-        cells.extend(view.brokers.iter().map(|broker| lag_cell(group, broker.id)));
-        cells
+    let is_healthy = |group: &RaftGroupView| {
+        group.leader.is_some() && group.replicas.iter().all(|replica| replica.lag < LAG_THRESHOLD)
     };
-    (header, view.groups.iter().map(row).collect())
+    let mut indexes: Vec<usize> = (0..view.groups.len()).collect();
+    // The first group is that of the metadata.
+    indexes.sort_by_key(|index| *index > 0 && is_healthy(&view.groups[*index]));
+    let (listed, summarized) = indexes.split_at_mut(view.groups.len().min(LISTED_GROUPS_MAX));
+    listed.sort_unstable();
+    let mut rows: Vec<_> =
+        listed.iter().map(|index| groups_row(view, &[&view.groups[*index]])).collect();
+    let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+    for group in summarized.iter().map(|index| &view.groups[*index]) {
+        by_leader.entry(group.leader).or_default().push(group);
+    }
+    rows.extend(by_leader.values().map(|groups| groups_row(view, groups)));
+    (header, rows)
+}
+
+/// Returns the row of one or more groups that have the same leader.
+fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
+    let first = groups[0];
+    let streams: BTreeSet<_> = groups.iter().map(|group| group.stream.as_deref()).collect();
+    let stream = match streams.len() {
+        1 => printable(first.stream.as_deref().unwrap_or("-").as_bytes()),
+        count => format!("{count} streams"),
+    };
+    let leader = first.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
+    let mut cells = match groups.len() {
+        1 => {
+            let committed = first.committed.unwrap_or_default().to_string();
+            vec![
+                printable(first.group.as_bytes()),
+                stream,
+                leader,
+                first.term.to_string(),
+                committed,
+            ]
+        }
+        count => vec![format!("{count} more partitions"), stream, leader, "-".into(), "-".into()],
+    };
+    for broker in &view.brokers {
+        let lag = |group: &&RaftGroupView| {
+            group
+                .replicas
+                .iter()
+                .find(|replica| replica.broker == broker.id)
+                .map(|replica| replica.lag)
+        };
+        cells.push(lag_cell(groups.iter().copied().max_by_key(lag).unwrap_or(first), broker.id));
+    }
+    cells
 }
 
 /// Returns the changes since the state `before`, one sentence for each.
@@ -53,11 +102,17 @@ pub fn changes_since(view: &ClusterView, before: &ClusterView) -> Vec<String> {
             changes.push(format!("broker {} has left", previous.id));
         }
     }
-    for group in &view.groups {
-        if let Some(previous) = before.groups.iter().find(|previous| previous.group == group.group)
-        {
-            changes.extend(group_changes(group, previous));
-        }
+    let previous: BTreeMap<_, _> =
+        before.groups.iter().map(|group| (&group.group, group)).collect();
+    let mut of_groups = view
+        .groups
+        .iter()
+        .filter_map(|group| Some(group_changes(group, previous.get(&group.group)?)))
+        .flatten();
+    changes.extend(of_groups.by_ref().take(LISTED_GROUPS_MAX));
+    match of_groups.count() {
+        0 => {}
+        count => changes.push(format!("and {count} more changes of partitions")),
     }
     changes.iter().map(|change| printable(change.as_bytes())).collect()
 }
@@ -135,7 +190,7 @@ mod tests {
                 { "id": 3, "address": "c:7000", "state": "alive", "voter": false },
             ],
             "groups": [{
-                "group": "partition 0", "leader": leader, "term": term, "voters": [1, 2],
+                "group": "partition 0", "stream": "default", "leader": leader, "term": term, "voters": [1, 2],
                 "learners": [3], "committed": 40,
                 "replicas": [{ "broker": 1, "last": 40, "behind": 0 },
                              { "broker": 3, "last": 0, "behind": lag }],
@@ -147,8 +202,11 @@ mod tests {
     #[test]
     fn tables_show_leaders_lag_and_unknown_values() {
         let (header, rows) = groups_table(&three_brokers(Some(1), 7, 12, "dead"));
-        assert_eq!(header[4..], ["LAG OF 1", "LAG OF 2", "LAG OF 3"]);
-        assert_eq!(rows, [["partition 0", "1", "7", "40", "leader", "?", "12 (learner)"]]);
+        assert_eq!(header[5..], ["LAG OF 1", "LAG OF 2", "LAG OF 3"]);
+        assert_eq!(
+            rows,
+            [["partition 0", "default", "1", "7", "40", "leader", "?", "12 (learner)"]]
+        );
         let (_, rows) = brokers_table(&three_brokers(None, 7, 12, "dead"));
         assert_eq!(rows[1], ["2", "b:7000", "dead", "voter", "slow 100"]);
         assert_eq!(rows[2], ["3", "c:7000", "alive", "learner", "-"]);
@@ -171,6 +229,36 @@ mod tests {
             changes_since(&three_brokers(Some(1), 9, 5_000, "alive"), &before),
             ["partition 0: broker 1 was elected again, in term 9"]
         );
+    }
+
+    #[test]
+    fn many_partitions_are_summarized_without_hiding_a_problem() {
+        let with_leader = |leader| {
+            let mut view = three_brokers(leader, 7, 0, "alive");
+            let group = |id: u32| RaftGroupView {
+                group: format!("partition {id}"),
+                stream: Some(format!("s{}", id / 10)),
+                ..view.groups[0].clone()
+            };
+            let groups = (0..1_000).map(group).collect();
+            view.groups = groups;
+            view
+        };
+        let mut view = with_leader(Some(1));
+        view.groups[500].leader = None;
+        view.groups[600].replicas[1].lag = LAG_THRESHOLD;
+        view.groups[700].replicas[1].lag = 9;
+        let rows: Vec<_> = groups_table(&view).1.iter().map(|row| row.join("|")).collect();
+        assert_eq!(
+            rows[LISTED_GROUPS_MAX - 2..],
+            [
+                "partition 500|s50|none|7|40|0|?|0 (learner)",
+                "partition 600|s60|1|7|40|leader|?|1000 (learner)",
+                "984 more partitions|99 streams|1|-|-|leader|?|9 (learner)",
+            ]
+        );
+        let changes = changes_since(&with_leader(None), &with_leader(Some(1)));
+        assert_eq!(changes[LISTED_GROUPS_MAX..], ["and 984 more changes of partitions"]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use aklight_app::format::format_time;
 use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern};
 use serde_json::Value;
 
 use crate::output::{elements, printable, printable_str};
@@ -32,7 +32,7 @@ pub struct ConsumerStatus {
     pub forgotten: bool,
     /// The consumer's newest record.
     pub record: Value,
-    offset: Offset,
+    position: (PartitionId, Offset),
 }
 
 impl ConsumerStatus {
@@ -44,7 +44,13 @@ impl ConsumerStatus {
             record["ts"].as_u64().is_some_and(|ts| ts.abs_diff(now_ms) <= STALE_AFTER_MS);
         let is_active = record["state"] == "working" && is_recent;
         let forgotten = record["state"] == "forgotten";
-        Some(Self { id, is_active, forgotten, record, offset: message.offset })
+        Some(Self {
+            id,
+            is_active,
+            forgotten,
+            record,
+            position: (message.partition, message.offset),
+        })
     }
 
     /// Recomputes `is_active`. `has_heartbeat` is whether a status record arrived recently, by the caller's clock. The
@@ -123,7 +129,7 @@ pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<Consumer
             .collect();
         for consumer in &mut consumers {
             let before = first_poll.iter().flatten().find(|before| before.id == consumer.id);
-            let has_advanced = before.is_some_and(|before| before.offset < consumer.offset);
+            let has_advanced = before.is_some_and(|before| before.position < consumer.position);
             consumer.is_active |= has_advanced && consumer.record["state"] == "working";
         }
         let may_be_active =

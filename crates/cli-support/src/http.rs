@@ -105,9 +105,21 @@ impl HttpSession {
         })
     }
 
-    async fn send<F>(&self, request: impl Fn() -> F) -> anyhow::Result<Value>
+    /// Calls a method of the [`AdminClient`], and returns its result.
+    pub async fn call<'a, T, F>(
+        &'a self,
+        method: impl Fn(&'a AdminClient) -> F,
+    ) -> anyhow::Result<T>
     where
-        F: Future<Output = Result<Value, ClientError>>,
+        F: Future<Output = Result<T, ClientError>>,
+    {
+        let admin = &self.admin;
+        self.send(|| method(admin)).await
+    }
+
+    async fn send<T, F>(&self, request: impl Fn() -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<T, ClientError>>,
     {
         let attempt = || async { Ok(request().await?) };
         if self.has_queried { attempt().await } else { wait_for_broker(attempt).await }

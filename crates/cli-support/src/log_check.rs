@@ -9,7 +9,11 @@
 //! missing entries were acknowledged, they are lost. The comparison need not report this, because the loss was already
 //! reported when that log was read.
 //!
-//! Nothing is written or locked, so the brokers may run during the check.
+//! The `.base` files of a partition are checked against the checksums in its checkpoint. They are not compared, because
+//! each replica compacts and purges by itself.
+//!
+//! Nothing is written or locked, so the brokers may run during the check. A log that a broker is creating or deleting
+//! is left out.
 #![expect(
     clippy::disallowed_methods,
     reason = "finds the logs in the directories that the user names"
@@ -18,9 +22,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use aklight_common::RaftIndex;
+use aklight_common::clock::SystemClock;
 use aklight_log::{Disk, EntryDigest, EntryScanner, RealDisk, VerifyReport};
+use aklight_store::inspect::{BaseReport, LogInventory, verify_base};
 use aklight_store::transport::committed_index;
 use anyhow::{Context, bail};
 
@@ -33,9 +40,9 @@ pub struct CheckStats {
     pub logs: u64,
     /// The number of batches in the logs.
     pub batches: u64,
-    /// The number of records in the batches.
+    /// The number of records in the batches and in the `.base` files.
     pub records: u64,
-    /// The size of the batches in bytes.
+    /// The size of the batches and the `.base` files, in bytes.
     pub bytes: u64,
     /// The number of entries that were compared with those of other directories.
     pub compared: u64,
@@ -56,43 +63,92 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
     let mut stats = CheckStats::default();
     let mut groups: BTreeMap<String, Vec<Replica>> = BTreeMap::new();
     for dir in dirs {
-        for (name, log_dir) in list_logs(dir)? {
-            let verified = aklight_log::verify(&disk, &log_dir)?;
+        for (name, log_dir) in list_logs(dir, &read_inventory(dir))? {
+            let Some((verified, base)) = verify_log(&log_dir)? else { continue };
             stats.logs += 1;
             stats.batches += verified.entries;
-            stats.records += verified.records;
-            stats.bytes += verified.bounds.bytes;
+            stats.records += verified.records + base.records;
+            stats.bytes += verified.bounds.bytes + base.bytes;
             verified.problems.iter().for_each(|problem| findings.add(problem.to_string()));
+            for (file, problem) in base.problems {
+                findings.add(format!("{} {problem}", file.display()));
+            }
             groups.entry(name).or_default().push(Replica { log_dir, verified });
         }
     }
-    for (name, replicas) in &groups {
-        if replicas.len() < dirs.len() {
-            let missing = dirs
-                .iter()
-                .filter(|dir| !replicas.iter().any(|replica| replica.log_dir.starts_with(dir)));
-            missing.for_each(|dir| findings.add(format!("{} has no {name}", dir.display())));
+    for dir in dirs {
+        let is_missing = |name: &&String| !dir.join(name).is_dir();
+        let missing: Vec<_> = groups.keys().filter(is_missing).collect();
+        if missing.is_empty() {
+            continue;
         }
-        stats.compared += compare(&disk, replicas, findings)?;
+        // The broker may have created a log since the first test.
+        let inventory = read_inventory(dir);
+        let is_required =
+            |name: &&String| inventory.is_created(name) && !inventory.is_deleted(name);
+        for name in missing.into_iter().filter(is_required).filter(is_missing) {
+            findings.add(format!("{} has no {name}", dir.display()));
+        }
+    }
+    for replicas in groups.values() {
+        match compare(&disk, replicas, findings) {
+            Err(_) if replicas.iter().any(|replica| is_deleted(&replica.log_dir)) => {}
+            compared => stats.compared += compared?,
+        }
     }
     Ok(stats)
 }
 
-/// Returns the log directories in a data directory, with their names.
-pub fn list_logs(dir: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
+/// Reads which logs a data directory must have.
+pub fn read_inventory(dir: &Path) -> LogInventory {
+    LogInventory::read(&RealDisk, dir, Arc::new(SystemClock::new()))
+}
+
+/// Whether the stream of a log has been deleted by now.
+fn is_deleted(log_dir: &Path) -> bool {
+    let name = log_dir.file_name().unwrap_or_default().to_string_lossy();
+    !log_dir.exists() || log_dir.parent().is_some_and(|dir| read_inventory(dir).is_deleted(&name))
+}
+
+/// Checks a log and its `.base` files. Returns `None` if they are incomplete because their stream was deleted.
+pub fn verify_log(log_dir: &Path) -> anyhow::Result<Option<(VerifyReport, BaseReport)>> {
+    let verify = || {
+        let log = aklight_log::verify(&RealDisk, log_dir)?;
+        let base = verify_base(&RealDisk::shared(), log_dir).with_context(|| {
+            format!("the checkpoint in {} cannot be decoded", log_dir.display())
+        })?;
+        anyhow::Ok((log, base))
+    };
+    match verify() {
+        Ok((log, base)) if log.problems.is_empty() && base.problems.is_empty() => {
+            Ok(Some((log, base)))
+        }
+        _ if is_deleted(log_dir) => Ok(None),
+        verified => verified.map(Some),
+    }
+}
+
+/// Returns the log directories in a data directory, with their names: first that of the metadata, and then those of the
+/// partitions in the order of their ids. A log that is being created is left out until it has a segment.
+pub fn list_logs(dir: &Path, inventory: &LogInventory) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let list_error = || format!("{} cannot be listed", dir.display());
+    let has_segment = |log_dir: &Path| {
+        RealDisk.list(log_dir).is_ok_and(|names| names.iter().any(|name| name.ends_with(".log")))
+    };
     let mut logs = Vec::new();
     for entry in fs::read_dir(dir).with_context(list_error)? {
         let path = entry.with_context(list_error)?.path();
         let is_log = path.extension().is_some_and(|extension| extension == "log") && path.is_dir();
-        if let (true, Some(name)) = (is_log, path.file_name().and_then(|name| name.to_str())) {
-            logs.push((name.to_owned(), path));
+        if let (true, Some(name)) = (is_log, path.file_name().and_then(|name| name.to_str()))
+            && (inventory.is_created(name) || has_segment(&path))
+        {
+            logs.push((name.to_owned(), path.clone()));
         }
     }
     if logs.is_empty() {
         bail!("{} holds no log: name the data directory of a broker", dir.display());
     }
-    logs.sort();
+    logs.sort_by_cached_key(|(name, _)| (name.len(), name.clone()));
     Ok(logs)
 }
 

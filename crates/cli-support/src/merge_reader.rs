@@ -7,13 +7,13 @@
 //! as the highest measurement time (`ts`) seen in the partition so far. Using the highest time keeps a
 //! source with a slow clock from disturbing the order. A `ts` in the future is ignored.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use aklight_client::{Client, FetchRequest, Message, PartitionInfo};
+use aklight_client::{Client, Message, PartitionInfo};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
-use aklight_common::{Offset, PartitionId, Pattern};
-use anyhow::Context;
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use anyhow::ensure;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
@@ -104,7 +104,10 @@ pub(crate) fn to_local_time(unix_ms: u64) -> Option<Zoned> {
 pub struct MergeReader {
     client: Client,
     pattern: Pattern,
-    partitions: Vec<PartitionCursor>,
+    /// The partitions that have a buffered record, by the arrival time of that record.
+    ready: BTreeMap<(u64, PartitionId), PartitionCursor>,
+    /// The partitions whose next record has yet to be determined.
+    pending: Vec<PartitionCursor>,
     opened_ms: u64,
 }
 
@@ -117,21 +120,17 @@ struct PartitionCursor {
 }
 
 impl MergeReader {
-    /// Begins to read at `from`. Each partition is read up to its offset in `ends`. A partition that is not
-    /// listed in `ends` is read to the end of its log.
+    /// Begins to read at `from`. Each partition is read up to its offset in `ends`, or else to the end of its log.
     pub async fn open(
         mut client: Client,
         pattern: &Pattern,
         from: StartPosition,
-        ends: &[(PartitionId, Offset)],
+        ends: Option<&Positions>,
     ) -> anyhow::Result<Self> {
-        let cluster = client.cluster().await?;
-        let mut partitions = Vec::new();
+        let mut pending = Vec::new();
         let mut candidates = 0;
-        for mut partition in cluster.partitions {
-            if let Some((_, end)) = ends.iter().find(|(id, _)| *id == partition.id) {
-                partition.end = *end;
-            }
+        for mut partition in client.partitions_for(pattern).await? {
+            partition.end = ends.map_or(partition.end, |ends| ends.get(partition.id));
             let next = match from {
                 StartPosition::Offset(offset) => Offset(offset.max(partition.start.0)),
                 StartPosition::Time(ms) => {
@@ -144,10 +143,11 @@ impl MergeReader {
                 }
             };
             let (id, end, buffered) = (partition.id, partition.end, VecDeque::new());
-            partitions.push(PartitionCursor { id, next, end, buffered, max_timestamp_ms: 0 });
+            pending.push(PartitionCursor { id, next, end, buffered, max_timestamp_ms: 0 });
         }
         let opened_ms = SystemClock::new().wall_ms();
-        let mut reader = Self { client, pattern: pattern.clone(), partitions, opened_ms };
+        let ready = BTreeMap::new();
+        let mut reader = Self { client, pattern: pattern.clone(), ready, pending, opened_ms };
         if let StartPosition::Newest(count) = from {
             for _ in count..candidates {
                 reader.next().await?;
@@ -158,7 +158,7 @@ impl MergeReader {
 
     /// Returns the next record and the time at which it arrived, in Unix milliseconds. Returns `None` at the end.
     pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Message)>> {
-        for cursor in &mut self.partitions {
+        while let Some(mut cursor) = self.pending.pop() {
             while cursor.buffered.is_empty() && cursor.next < cursor.end {
                 let (messages, next) =
                     fetch_page(&mut self.client, &self.pattern, cursor.id, cursor.next).await?;
@@ -178,10 +178,14 @@ impl MergeReader {
                     }
                 }
             }
+            if let Some(&(arrival_ms, _)) = cursor.buffered.front() {
+                self.ready.insert((arrival_ms, cursor.id), cursor);
+            }
         }
-        let buffered = self.partitions.iter_mut().filter(|cursor| !cursor.buffered.is_empty());
-        let oldest = buffered.min_by_key(|cursor| cursor.buffered.front().map(|(ms, _)| *ms));
-        Ok(oldest.and_then(|cursor| cursor.buffered.pop_front()))
+        let Some((_, mut oldest)) = self.ready.pop_first() else { return Ok(None) };
+        let record = oldest.buffered.pop_front();
+        self.pending.push(oldest);
+        Ok(record)
     }
 }
 
@@ -193,13 +197,13 @@ async fn fetch_page(
     partition: PartitionId,
     offset: Offset,
 ) -> anyhow::Result<(Vec<Message>, Offset)> {
-    let (pattern, max) = (pattern.clone(), FETCH_RECORDS_DEFAULT);
-    let request = FetchRequest { pattern, offset, partition: Some(partition), max, wait_ms: 0 };
-    let response = client.fetch(&request).await?;
-    let next = response.next.iter().find(|(id, _)| *id == partition).map(|(_, next)| *next);
-    let next =
-        next.filter(|next| *next > offset).context("the broker does not report the next offset")?;
-    Ok((response.messages, next))
+    let (messages, next) =
+        client.fetch_page(pattern, partition, offset, FETCH_RECORDS_DEFAULT).await?;
+    ensure!(
+        next > offset,
+        "this broker lacks the newest records of partition {partition}: try again"
+    );
+    Ok((messages, next))
 }
 
 /// Returns the offsets of the newest matching records of a partition, at most `count` of them.

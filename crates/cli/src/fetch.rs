@@ -7,14 +7,18 @@ use aklight_cli_support::merge_reader::{
     EndTime, MergeReader, StartPosition, parse_end, parse_time,
 };
 use aklight_cli_support::output::{Format, Output, OutputArgs};
-use aklight_client::{Client, FetchRequest};
+use aklight_client::{Client, FetchRequest, FetchResponse};
 use aklight_common::limits::{FETCH_RECORDS_DEFAULT, FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
 use anyhow::Context;
 use clap::Args;
+use tokio::time::{Instant, sleep};
 
 /// The flags that choose records by their time.
 const TIME_RANGE_FLAGS: [&str; 3] = ["from", "to", "last"];
+
+/// How often `--wait` looks for records if the partitions have different offsets, which one FETCH cannot express.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub struct FetchArgs {
@@ -31,9 +35,9 @@ pub struct FetchArgs {
     #[arg(long, value_name = "N", conflicts_with_all = ["from", "to"],
           value_parser = clap::value_parser!(u64).range(1..=FETCH_RECORDS_MAX))]
     last: Option<u64>,
-    /// The first offset to show, in each partition
-    #[arg(long, default_value_t = 0, conflicts_with_all = TIME_RANGE_FLAGS)]
-    offset: u64,
+    /// The first offset to show, in each partition [default: the oldest that is stored]
+    #[arg(long, conflicts_with_all = TIME_RANGE_FLAGS)]
+    offset: Option<u64>,
     /// Show only this partition [default: all]
     #[arg(long, conflicts_with_all = TIME_RANGE_FLAGS)]
     partition: Option<u32>,
@@ -80,7 +84,7 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
             (_, end) => end.and_then(|end| end.after(0)),
         };
     let client = Client::connect(args.brokers.config_with_headers().await?).await?;
-    let mut reader = MergeReader::open(client, &args.pattern, from, &[]).await?;
+    let mut reader = MergeReader::open(client, &args.pattern, from, None).await?;
     let mut output = Output::new(&args.output);
     let mut records = 0_u64;
     while let Some((arrival_ms, message)) = reader.next().await? {
@@ -97,15 +101,23 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
 }
 
 async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
-    let request = FetchRequest {
+    let mut request = FetchRequest {
         pattern: args.pattern.clone(),
-        offset: Offset(args.offset),
+        offset: Offset(args.offset.unwrap_or_default()),
         partition: args.partition.map(PartitionId),
         max: args.max,
         wait_ms: u64::try_from(args.wait.as_millis()).unwrap_or(FETCH_WAIT_MS_MAX),
     };
     let mut client = Client::connect(args.brokers.config_with_headers().await?).await?;
-    let response = client.fetch(&request).await?;
+    let response = match (args.offset, request.partition) {
+        (Some(_), _) => client.fetch(&request).await?,
+        (None, Some(id)) => {
+            let partition = client.cluster().await?.partitions.into_iter().find(|it| it.id == id);
+            request.offset = partition.map_or(Offset(0), |it| it.start);
+            client.fetch(&request).await?
+        }
+        (None, None) => fetch_oldest(&mut client, args).await?,
+    };
     client.quit().await?;
     let mut output = Output::new(&args.output);
     for message in &response.messages {
@@ -117,4 +129,25 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
         anstream::eprintln!("{records} records; next offsets: {}", next.join(", "));
     }
     Ok(())
+}
+
+/// Fetches the records of all partitions, each from its log start offset on.
+async fn fetch_oldest(client: &mut Client, args: &FetchArgs) -> anyhow::Result<FetchResponse> {
+    let deadline = Instant::now() + args.wait;
+    let (mut messages, mut positions) = (Vec::new(), Positions::default());
+    loop {
+        for partition in client.partitions_for(&args.pattern).await? {
+            let offset = positions.get(partition.id).max(partition.start);
+            let (page, next) = match args.max.saturating_sub(messages.len() as u64) {
+                0 => (Vec::new(), offset),
+                max => client.fetch_page(&args.pattern, partition.id, offset, max).await?,
+            };
+            messages.extend(page);
+            positions.set(partition.id, next);
+        }
+        if !messages.is_empty() || Instant::now() >= deadline {
+            return Ok(FetchResponse { messages, next: positions.iter().collect() });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }

@@ -4,20 +4,23 @@
 //! The command writes a tombstone: `info/docker/{producer}` with the value 0, or `consumers/{id}` with the state
 //! `forgotten`. Every program that shows or checks hosts reads these records. Such a record applies until the
 //! host or consumer sends records again.
+//!
+//! Brokers keep the newest record of an alert until the alert ends. The consumers end the alerts of a forgotten host.
+//! Nobody would end those of a forgotten consumer, so the command clears them with empty records.
 
 use std::collections::BTreeSet;
 
 use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::consumer_status::fetch_consumers;
 use aklight_cli_support::output::printable;
-use aklight_client::{Client, ClientError};
+use aklight_client::{Client, ClientError, Message};
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::rules::container::host_of;
 use aklight_protocol::wire::ErrorCode;
-use anyhow::bail;
+use anyhow::{Context, bail};
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 
 #[derive(Debug, Args)]
 pub struct ForgetArgs {
@@ -33,8 +36,15 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
     let name = &args.name;
     let mut client = args.brokers.connect().await?;
     let topics = client.topics(&Pattern::new("metrics/docker/#")?).await?;
-    let hosts: BTreeSet<_> =
-        topics.iter().filter_map(|topic| host_of(topic.topic.as_str())).collect();
+    let alerts = unresolved_alerts(&mut client).await?;
+    // Retention may have deleted all samples of a host whose alert still fires.
+    let topics = topics.iter().map(|it| &it.topic).chain(alerts.iter().map(|(it, _)| &it.topic));
+    let hosts: BTreeSet<_> = topics.filter_map(|topic| host_of(topic.as_str())).collect();
+    let own_alerts: Vec<_> = alerts
+        .iter()
+        .filter(|(_, record)| record["consumer"] == **name)
+        .map(|(it, _)| it)
+        .collect();
     let consumers = fetch_consumers(&mut client).await?;
     let kind = if hosts.contains(name.as_str()) {
         forget_host(&mut client, name).await?;
@@ -45,8 +55,10 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
         }
         delete_offsets(&mut client, name).await?;
         forget_consumer(&mut client, name).await?;
+        clear_alerts(&mut client, &own_alerts).await?;
         "consumer"
-    } else if delete_offsets(&mut client, name).await? {
+    } else if delete_offsets(&mut client, name).await? || !own_alerts.is_empty() {
+        clear_alerts(&mut client, &own_alerts).await?;
         "consumer"
     } else {
         let list_names = |names: Vec<&str>| printable(names.join(", ").as_bytes());
@@ -58,6 +70,28 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
     };
     client.quit().await?;
     anstream::println!("The {kind} {name} is forgotten. It is shown again when it reports again.");
+    Ok(())
+}
+
+/// Returns the newest record of each pending or firing alert that the account may read, with its parsed payload.
+async fn unresolved_alerts(client: &mut Client) -> anyhow::Result<Vec<(Message, Value)>> {
+    let messages = match client.last(&Pattern::new("alerts/#")?).await {
+        Err(error) if error.code() == Some(ErrorCode::Forbidden) => Vec::new(),
+        messages => messages?,
+    };
+    let parse = |message: Message| {
+        let record: Value = serde_json::from_slice(&message.payload).ok()?;
+        (record["state"] != "ok").then_some((message, record))
+    };
+    Ok(messages.into_iter().filter_map(parse).collect())
+}
+
+async fn clear_alerts(client: &mut Client, alerts: &[&Message]) -> anyhow::Result<()> {
+    let records: Vec<_> =
+        alerts.iter().map(|it| (it.topic.as_str(), &it.key[..], &b""[..])).collect();
+    for result in client.produce_all(&records).await? {
+        result.context("the consumer's alerts cannot be ended")?;
+    }
     Ok(())
 }
 

@@ -14,6 +14,7 @@ mod backup;
 mod client_keys;
 mod cluster;
 mod completions_and_man;
+mod consumers;
 mod debug;
 mod doctor;
 mod fault;
@@ -25,6 +26,7 @@ mod produce;
 mod queue;
 mod rules;
 mod secret;
+mod stream;
 mod tail;
 mod topics;
 mod up;
@@ -86,6 +88,11 @@ enum Command {
     Tail(tail::TailArgs),
     /// Show stored records, from an offset on
     Fetch(fetch::FetchArgs),
+    /// Give topics their own partitions, retention or compaction
+    #[command(alias = "streams")]
+    Stream(Box<stream::StreamArgs>),
+    /// Show the lag of consumers, Kafka groups and MQTT sessions, and reset their offsets
+    Consumers(Box<consumers::ConsumersArgs>),
     /// Send and receive the messages of queues, and manage queues
     Queue(queue::QueueArgs),
     /// Run a command for each message of a queue, with retries
@@ -234,6 +241,8 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Alerts(args) => return alerts::run(&args),
         Command::Produce(args) => block_on(produce::run(&args))?,
         Command::Fetch(args) => fetch::run(&args)?,
+        Command::Stream(args) => block_on(stream::run(&args))?,
+        Command::Consumers(args) => block_on(consumers::run(&args))?,
         Command::Queue(args) => block_on(queue::run(&args))?,
         Command::Topics(args) => block_on(topics::run(&args))?,
         Command::Cluster(args) => block_on(cluster::run(&args))?,

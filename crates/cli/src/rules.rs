@@ -76,7 +76,7 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
     let (mut records, mut fired, mut resolved) = (0_u64, 0, 0);
     block_on(async {
         let client = args.brokers.connect().await?;
-        let mut reader = MergeReader::open(client, &pattern, args.from, &[]).await?;
+        let mut reader = MergeReader::open(client, &pattern, args.from, None).await?;
         while let Some((at_ms, message)) = reader.next().await? {
             records += 1;
             for event in backtest.process_record(&message.topic, &message.payload, at_ms) {

@@ -15,7 +15,7 @@ use aklight_cli_support::merge_reader::{MergeReader, StartPosition, parse_time};
 use aklight_cli_support::output::{Output, OutputArgs};
 use aklight_client::{Client, Consumer, ConsumerEvent};
 use aklight_common::limits::FETCH_RECORDS_MAX;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, Pattern, Positions};
 use anyhow::bail;
 use clap::Args;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -82,7 +82,7 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
     };
     if let Some(from) = history {
         let ends = start_offsets(&mut live).await?;
-        let mut reader = MergeReader::open(client, &args.pattern, from, &ends).await?;
+        let mut reader = MergeReader::open(client, &args.pattern, from, Some(&ends)).await?;
         while let Some((_, message)) = reader.next().await? {
             output.record(&message)?;
         }
@@ -110,10 +110,12 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
 }
 
 /// Returns the offset at which the subscription begins in each partition.
-async fn start_offsets(live: &mut Consumer) -> anyhow::Result<Vec<(PartitionId, Offset)>> {
+async fn start_offsets(live: &mut Consumer) -> anyhow::Result<Positions> {
     while let Some(event) = live.next().await {
         match event {
-            ConsumerEvent::Connected { positions, .. } => return Ok(positions),
+            ConsumerEvent::Connected { positions, .. } => {
+                return Ok(positions.into_iter().collect());
+            }
             ConsumerEvent::Rejected(error) => bail!("refused: {error}"),
             ConsumerEvent::Message(_) | ConsumerEvent::Disconnected { .. } => {}
         }

@@ -10,11 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use aklight_common::{Offset, PartitionId};
+use aklight_protocol::api::{ConsumerReset, ConsumerSelector, ConsumerView, NewStream, StreamView};
 use reqwest::header::HOST;
 use reqwest::redirect::Policy;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
@@ -35,7 +37,8 @@ const MUTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 type LoginFuture = Pin<Box<dyn Future<Output = Result<Login, ClientError>> + Send>>;
 
-/// Manages queues, accounts and the cluster through the HTTP API, which each broker describes at `/openapi.json`.
+/// Manages streams, queues, accounts and the cluster through the HTTP API, which each broker describes at
+/// `/openapi.json`.
 ///
 /// Requests begin with the broker that responded last. Responses are decoded from JSON into any type, such as
 /// [`serde_json::Value`]. Tasks can share the client in an `Arc`.
@@ -184,6 +187,126 @@ impl AdminClient {
         Err(ClientError::NoHttpBroker { tried: failures.join(", ") })
     }
 
+    /// Returns the streams of which the client may read or write a topic.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub async fn streams(&self) -> Result<Vec<StreamView>, ClientError> {
+        #[derive(serde::Deserialize)]
+        struct StreamList {
+            streams: Vec<StreamView>,
+        }
+        Ok(self.get::<StreamList>("/streams").await?.streams)
+    }
+
+    /// Returns a stream, with the current offsets of its partitions.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`]. The status is 404 if there is no such stream.
+    pub async fn stream(&self, name: &str) -> Result<StreamView, ClientError> {
+        self.get(&stream_path(name, "")?).await
+    }
+
+    /// Creates a stream, and waits until it accepts records.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn create_stream(&self, stream: &NewStream) -> Result<StreamView, ClientError> {
+        self.mutate(Method::POST, "/streams", Some(&json!(stream))).await
+    }
+
+    /// Changes the settings of a stream. `patch` has the fields of [`StreamSettings`](crate::StreamSettings) that
+    /// change, as in `{"retention_ms": 60000}`. A null restores the default.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn alter_stream(&self, name: &str, patch: &Value) -> Result<StreamView, ClientError> {
+        self.mutate(Method::PATCH, &stream_path(name, "")?, Some(patch)).await
+    }
+
+    /// Raises the number of a stream's partitions to `count`.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn set_partition_count(
+        &self,
+        name: &str,
+        count: u32,
+    ) -> Result<StreamView, ClientError> {
+        let body = json!({ "count": count });
+        self.mutate(Method::PUT, &stream_path(name, "/partitions")?, Some(&body)).await
+    }
+
+    /// Deletes the records of a stream: in one partition or in all, and before an offset or up to the end.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`]. An offset without a partition is [`ClientError::InvalidInput`].
+    pub async fn delete_records(
+        &self,
+        name: &str,
+        partition: Option<PartitionId>,
+        before: Option<Offset>,
+    ) -> Result<StreamView, ClientError> {
+        let suffix = match (partition, before) {
+            (None, None) => "/records".to_owned(),
+            (Some(id), None) => format!("/records?partition={id}"),
+            (Some(id), Some(offset)) => format!("/records?partition={id}&before={offset}"),
+            (None, Some(_)) => {
+                let text = "an offset belongs to one partition: name that partition";
+                return Err(ClientError::InvalidInput(text.to_owned()));
+            }
+        };
+        self.mutate(Method::DELETE, &stream_path(name, &suffix)?, None).await
+    }
+
+    /// Deletes a stream with its records.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn delete_stream(&self, name: &str) -> Result<(), ClientError> {
+        self.mutate(Method::DELETE, &stream_path(name, "")?, None).await
+    }
+
+    /// Returns the native consumers, Kafka groups and MQTT sessions that the client may see, with their lag.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub async fn consumers(&self) -> Result<Vec<ConsumerView>, ClientError> {
+        #[derive(serde::Deserialize)]
+        struct ConsumerList {
+            consumers: Vec<ConsumerView>,
+        }
+        Ok(self.get::<ConsumerList>("/messages/consumers").await?.consumers)
+    }
+
+    /// Returns a consumer, with its position in each partition.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`]. The status is 404 if there is no such consumer.
+    pub async fn consumer(&self, selector: &ConsumerSelector) -> Result<ConsumerView, ClientError> {
+        self.get(&selector.path("")).await
+    }
+
+    /// Moves the positions of a consumer backwards or forwards.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`]. The status is 409 while the consumer is connected.
+    pub async fn reset_consumer(
+        &self,
+        selector: &ConsumerSelector,
+        reset: &ConsumerReset,
+    ) -> Result<ConsumerView, ClientError> {
+        self.mutate(Method::POST, &selector.path("/reset"), Some(&json!(reset))).await
+    }
+
+    /// Deletes a consumer with its positions.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::reset_consumer`].
+    pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<(), ClientError> {
+        self.mutate::<Value>(Method::DELETE, &selector.path(""), None).await.map(drop)
+    }
+
     /// Sends a request to one broker.
     async fn send(
         &self,
@@ -267,7 +390,25 @@ impl AdminClient {
     }
 }
 
+/// Returns the path of a stream, followed by `suffix`. A name that could select another route is refused.
+fn stream_path(name: &str, suffix: &str) -> Result<String, ClientError> {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if matches!(name, "" | "." | "..") || !name.bytes().all(is_name_byte) {
+        return Err(ClientError::InvalidInput(format!(
+            "'{}' is not the name of a stream, which has only letters, digits, '.', '_' and '-'",
+            name.escape_debug()
+        )));
+    }
+    Ok(format!("/streams/{name}{suffix}"))
+}
+
+/// Decodes the body of a response. A response without content counts as null.
 async fn decode_json<T: DeserializeOwned>(url: &str, response: Response) -> Result<T, ClientError> {
+    if response.status() == StatusCode::NO_CONTENT
+        && let Ok(empty) = serde_json::from_value(Value::Null)
+    {
+        return Ok(empty);
+    }
     let status = response.status().as_u16();
     response.json().await.map_err(|error| {
         let cause = root_cause(&error);

@@ -7,6 +7,8 @@
 //! No request here makes the broker push records, so every line that arrives belongs to the reply to the current
 //! request.
 
+use std::collections::BTreeSet;
+
 use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::record::RecordAttributesBuf;
 use aklight_common::topic::check_topic;
@@ -234,22 +236,89 @@ impl Client {
     /// Fails in the same cases as [`Self::fetch`].
     pub async fn fetch_all(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         let mut messages = Vec::new();
-        for partition in self.cluster().await?.partitions {
-            let mut offset = partition.start;
-            while offset < partition.end {
-                let (pattern, partition) = (pattern.clone(), Some(partition.id));
-                let max = FETCH_RECORDS_MAX;
-                let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
-                let fetched = self.fetch(&request).await?;
-                messages.extend(fetched.messages);
-                match fetched.next.first() {
-                    Some((_, next)) if *next > offset => offset = *next,
-                    // The reply did not advance the offset, so this broker has no more records.
-                    _ => break,
+        for PartitionInfo { id, start: mut offset, end, .. } in self.partitions_for(pattern).await?
+        {
+            while offset < end {
+                let (page, next) = self.fetch_page(pattern, id, offset, FETCH_RECORDS_MAX).await?;
+                messages.extend(page);
+                if next <= offset {
+                    // This broker has no more records.
+                    break;
                 }
+                offset = next;
             }
         }
         Ok(messages)
+    }
+
+    /// Reads at most `max` matching records of a partition that [`Self::partitions_for`] has returned. Also returns
+    /// the offset of the next page, which is `offset` at the end of the log.
+    ///
+    /// Records that were deleted in the meantime are skipped. If the partition was deleted with its stream, the
+    /// offset of the next page is the highest possible one.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::fetch`]. `offset_out_of_range` means that the record at `offset` is corrupt.
+    pub async fn fetch_page(
+        &mut self,
+        pattern: &Pattern,
+        partition: PartitionId,
+        offset: Offset,
+        max: u64,
+    ) -> Result<(Vec<Message>, Offset), ClientError> {
+        let pattern = pattern.clone();
+        let mut request =
+            FetchRequest { pattern, offset, partition: Some(partition), max, wait_ms: 0 };
+        loop {
+            let error = match self.fetch(&request).await {
+                Ok(FetchResponse { messages, next }) => {
+                    return Ok((messages, next.first().map_or(request.offset, |(_, next)| *next)));
+                }
+                Err(error) => error,
+            };
+            if !matches!(error.code(), Some(ErrorCode::OffsetOutOfRange | ErrorCode::BadNumber)) {
+                return Err(error);
+            }
+            let partitions = self.cluster().await?.partitions;
+            match partitions.into_iter().find(|it| it.id == partition) {
+                None => return Ok((Vec::new(), Offset(u64::MAX))),
+                Some(PartitionInfo { start, .. }) if start > request.offset => {
+                    tracing::warn!(%partition, from = %request.offset, %start, "records were deleted before they were read");
+                    request.offset = start;
+                }
+                Some(_) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the partitions that may hold records for `pattern`, in the order of their ids. If a topic has moved to
+    /// another stream, its older records are in the partitions that come first.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::fetch`].
+    pub async fn partitions_for(
+        &mut self,
+        pattern: &Pattern,
+    ) -> Result<Vec<PartitionInfo>, ClientError> {
+        let mut partitions = self.cluster().await?.partitions;
+        let ids = self.partition_ids_for(pattern).await?;
+        partitions.retain(|partition| ids.contains(&partition.id));
+        Ok(partitions)
+    }
+
+    /// Like [`Self::partitions_for`], but returns only the ids, which is cheaper.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::fetch`].
+    #[doc(hidden)]
+    pub async fn partition_ids_for(
+        &mut self,
+        pattern: &Pattern,
+    ) -> Result<BTreeSet<PartitionId>, ClientError> {
+        // A request beyond the end of the log reads nothing, and its reply names the partitions that it covers.
+        let (pattern, offset) = (pattern.clone(), Offset(u64::MAX));
+        let request = FetchRequest { pattern, offset, partition: None, max: 1, wait_ms: 0 };
+        Ok(self.fetch(&request).await?.next.into_iter().map(|(id, _)| id).collect())
     }
 
     /// Reads the newest record of each matching topic.

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
-use aklight_common::{Offset, PartitionId, Pattern, PatternError};
+use aklight_common::{Offset, PartitionId, Pattern, PatternError, Positions};
 use aklight_protocol::jobs::{
-    COMMANDS, Job, JobAction, JobCommand, JobStatus, JobsServerLease, KEY, RunCommit, SERVER,
-    STAGED, STATUS,
+    COMMANDS, COMMITS, Job, JobAction, JobCommand, JobStatus, JobsServerLease, KEY, RunCommit,
+    SERVER, STAGED, STATUS,
 };
 use aklight_protocol::wire::ErrorCode;
 use serde::de::DeserializeOwned;
@@ -77,8 +77,25 @@ impl JobJournal {
     }
 
     /// Returns the end offset of each partition.
-    pub async fn end_offsets(&self) -> Result<Vec<u64>> {
-        Ok(self.pool.partitions().await?.iter().map(|partition| partition.end.0).collect())
+    pub async fn end_offsets(&self) -> Result<Positions> {
+        Ok(self.pool.partitions().await?.into_iter().map(|it| (it.id, it.end)).collect())
+    }
+
+    /// Like [`Self::end_offsets`], for a job that has read up to `reached`. A partition that the broker does not list
+    /// keeps its position unless it was deleted. Otherwise it would be read again from its start if the account lost
+    /// and regained the permission to read it.
+    pub async fn end_offsets_after(&self, reached: &Positions) -> Result<Positions> {
+        let mut ends = self.end_offsets().await?;
+        let unlisted: Vec<_> = reached.iter().filter(|(id, _)| !ends.contains(*id)).collect();
+        for (id, offset) in unlisted {
+            let request = fetch_request(COMMITS, (id.0, u64::MAX), 1, 0)?;
+            match self.pool.fetch(&request).await {
+                Ok(_) => ends.set(id, offset),
+                Err(error) if is_deleted_partition(&error) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(ends)
     }
 
     /// Stores a command for the jobs server to run, stop or retry `job`.
@@ -105,7 +122,7 @@ impl JobJournal {
             .pool
             .offsets_for_time(self.pool.time_ms().await?.saturating_sub(RECENT_MS))
             .await?;
-        Ok((partition, offsets.get(partition as usize).map_or(0, |offset| offset.0)))
+        Ok((partition, offsets.get(PartitionId(partition)).0))
     }
 
     /// Returns the newest status of each query of the last 24 hours, in the order of their submission.
@@ -172,7 +189,9 @@ impl JobJournal {
         let write = |buffer: &mut Vec<u8>, _: &str, payload: &[u8]| buffer.extend(payload);
         match self.pool.fetch_into(&request, request.offset.next(), write).await {
             Ok((payload, _)) if !payload.is_empty() => bytes.extend(payload),
-            Err(error) if !is_out_of_range(&error) => return Err(error.into()),
+            Err(error) if !is_out_of_range(&error) && !is_deleted_partition(&error) => {
+                return Err(error.into());
+            }
             _ => return Err(JournalError::Deleted(topic.to_owned())),
         }
         Ok(())
@@ -218,7 +237,8 @@ impl TopicTailReader {
             // The records were deleted or are corrupt. The reader continues after them.
             Err(error) if is_out_of_range(&error) => {
                 let partitions = self.pool.partitions().await?;
-                let start = partitions.get(self.next.0 as usize).map_or(0, |it| it.start.0);
+                let partition = partitions.iter().find(|it| it.id.0 == self.next.0);
+                let start = partition.map_or(0, |it| it.start.0);
                 self.next.1 = start.max(self.next.1 + 1);
                 Ok(Vec::new())
             }
@@ -234,6 +254,10 @@ fn fetch_request(topic: &str, position: Position, max: u64, wait_ms: u64) -> Res
 
 fn is_out_of_range(error: &ClientError) -> bool {
     matches!(error, ClientError::Rejected(error) if error.code == ErrorCode::OffsetOutOfRange)
+}
+
+fn is_deleted_partition(error: &ClientError) -> bool {
+    error.code() == Some(ErrorCode::BadNumber)
 }
 
 fn decode_all<T: DeserializeOwned>(messages: Vec<Message>) -> Vec<(u64, T)> {

@@ -7,7 +7,7 @@
 //! | [`Producer`] | stores records exactly once | reconnects and sends them again |
 //! | [`Consumer`] | follows topics | reconnects and continues where it was |
 //! | [`QueueClient`] | sends, receives and acknowledges the messages of a queue | fails, then uses the next broker |
-//! | `AdminClient` | manages queues, accounts and the cluster over HTTP | tries the next broker if that is safe |
+//! | `AdminClient` | manages streams, queues, accounts and the cluster over HTTP | tries the next broker if that is safe |
 //! | [`Client`] | reads stored records and lists topics, over one connection | fails |
 //!
 //! Every operation fails with a [`ClientError`], and [`ClientError::is_retryable`] says whether to try again.
@@ -58,6 +58,11 @@ pub use admin::AdminClient;
 pub use aklight_common::queue::Receipt;
 pub use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
 pub use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Topic};
+#[cfg(feature = "admin")]
+pub use aklight_protocol::api::{
+    CleanupPolicy, ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, NewStream,
+    PositionView, StreamPartitionView, StreamSettings, StreamView, SubscriptionView,
+};
 pub use aklight_protocol::wire::{ErrorCode, WireError};
 pub use config::{Backoff, ClientBuilder, ClientConfig};
 pub use connection::Client;

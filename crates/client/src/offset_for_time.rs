@@ -12,7 +12,7 @@
 
 use aklight_common::{Offset, Pattern};
 
-use super::{Client, ClientError, FetchRequest, Message, PartitionInfo};
+use super::{Client, ClientError, Message, PartitionInfo};
 
 /// The number of records that each step of the binary search fetches.
 const PROBE_RECORDS: u64 = 31;
@@ -54,9 +54,7 @@ impl Client {
         partition: &PartitionInfo,
         offset: Offset,
     ) -> Result<Vec<Message>, ClientError> {
-        let (pattern, partition) = (pattern.clone(), Some(partition.id));
-        let request = FetchRequest { pattern, offset, partition, max: PROBE_RECORDS, wait_ms: 0 };
-        Ok(self.fetch(&request).await?.messages)
+        Ok(self.fetch_page(pattern, partition.id, offset, PROBE_RECORDS).await?.0)
     }
 }
 

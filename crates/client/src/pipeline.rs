@@ -12,8 +12,10 @@
 //! ```
 //!
 //! Records go back to `unsent` when the connection is lost, and after a temporary error (`busy` or `unavailable`).
-//! After a temporary error, no record is sent for a while. A record that no broker would accept is rejected by `send`
-//! itself. The error `unauthorized` is about the connection and not about a record, so it ends the connection.
+//! After a temporary error, no record is sent for a while, and until all records in flight have a reply. These may be
+//! rejected too, for example because their topic has moved to a new stream, and no later record must overtake them. A
+//! record that no broker would accept is rejected by `send` itself. The error `unauthorized` is about the connection
+//! and not about a record, so it ends the connection.
 //!
 //! Invariants: `records` holds the unacknowledged records by sequence number. Each of these numbers is in either
 //! `unsent` or `in_flight`, and these two hold nothing else. The highest and the lowest number differ by less than
@@ -24,8 +26,8 @@
 //! the broker may be partitioned from a leader that the next broker can reach.
 //!
 //! Records are sent in the order of their sequence numbers, even after a reconnection. Only a temporary error (`busy`,
-//! `unavailable`) can change the order in which they are stored: a record that was sent after the rejected one may be
-//! stored before it.
+//! `unavailable`) can change the order in which they are stored: a record that was already in flight behind the
+//! rejected one may be stored before it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -384,9 +386,14 @@ impl ProducerPipeline {
         }
     }
 
+    /// Returns the time at which a pause ends. Returns `None` while a record in flight may still be rejected.
+    fn resume_ms(&self) -> Option<u64> {
+        self.paused_until_ms.filter(|_| self.in_flight.is_empty())
+    }
+
     /// Moves records to the output buffer until it is full. Call it before writing.
     pub(crate) fn fill(&mut self, now_ms: u64) {
-        if self.paused_until_ms.is_some_and(|until| now_ms >= until) {
+        if self.resume_ms().is_some_and(|until| now_ms >= until) {
             self.paused_until_ms = None;
         }
         if self.phase != ConnectionPhase::Ready || self.paused_until_ms.is_some() {
@@ -424,7 +431,7 @@ impl ProducerPipeline {
     /// Returns the time at which `fill` or `check_timeout` must be called even if nothing arrives.
     pub(crate) fn wake_ms(&self) -> Option<u64> {
         let timeout_ms = self.waiting_since_ms.map(|since| since + self.reply_timeout_ms());
-        [timeout_ms, self.paused_until_ms].into_iter().flatten().min()
+        [timeout_ms, self.resume_ms()].into_iter().flatten().min()
     }
 
     /// Returns an error, which ends the connection, if the broker has not replied in time.
@@ -512,6 +519,18 @@ mod tests {
         let (first, fifth) = (longest(1), longest(5));
         assert!(first > 0 && first <= 100, "{first}");
         assert!(fifth > 200 && fifth <= 1600, "{fifth}");
+    }
+
+    #[test]
+    fn no_new_record_overtakes_one_that_may_still_be_rejected() {
+        let mut pipeline = pipeline_with_in_flight(2);
+        pipeline.on_input(b"ERR|unavailable|moved\n", 0).expect("taken");
+        pipeline.send("t/2", b"", b"x").expect("capacity");
+        pipeline.fill(1_000);
+        assert!(!pipeline.wants_write() && pipeline.wake_ms() > Some(1_000));
+        pipeline.on_input(b"ERR|unavailable|moved\n", 1_000).expect("taken");
+        pipeline.fill(1_000);
+        assert_eq!(pipeline.in_flight, [1, 2, 3]);
     }
 
     #[test]

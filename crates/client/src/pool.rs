@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aklight_common::limits::SEQUENCE_WINDOW;
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Offset, Pattern, Positions};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use parking_lot::Mutex;
 
@@ -74,15 +74,15 @@ impl ConnectionPool {
     /// Waits until every partition has a leader, and returns the partitions. Every acknowledged record is then before
     /// the end offset of its partition.
     pub async fn partitions(&self) -> Result<Vec<PartitionInfo>, ClientError> {
-        with_retry!(self, client => {
-            let partitions = client.cluster().await?.partitions;
-            match partitions.iter().find(|partition| partition.leader.is_none()) {
-                Some(PartitionInfo { id, .. }) => {
-                    Err(ErrorCode::Unavailable.with_message(&format!("partition {id} has no leader")).into())
-                }
-                None => Ok(partitions),
-            }
-        })
+        with_retry!(self, client => ensure_leaders(client.cluster().await?.partitions))
+    }
+
+    /// Like [`Self::partitions`], but returns only the partitions that may hold records for `pattern`.
+    pub async fn partitions_for(
+        &self,
+        pattern: &Pattern,
+    ) -> Result<Vec<PartitionInfo>, ClientError> {
+        with_retry!(self, client => ensure_leaders(client.partitions_for(pattern).await?))
     }
 
     /// Returns the broker's time, in Unix milliseconds.
@@ -91,12 +91,12 @@ impl ConnectionPool {
     }
 
     /// Returns, for each partition, the offset of the first record written at or after `ms`, by the broker's clock.
-    pub async fn offsets_for_time(&self, ms: u64) -> Result<Vec<Offset>, ClientError> {
+    pub async fn offsets_for_time(&self, ms: u64) -> Result<Positions, ClientError> {
         with_retry!(self, client => {
-            let mut offsets = Vec::new();
+            let mut offsets = Positions::default();
             let on_reply = |reply: &Reply<'_>| {
                 let Reply::OkPositions(positions) = reply else { return false };
-                offsets.extend(positions.iter().map(|(_, offset)| *offset));
+                offsets = positions.iter().copied().collect();
                 true
             };
             client.request(&Command::Since { ms }, on_reply).await.map(|()| offsets)
@@ -227,4 +227,13 @@ impl ConnectionPool {
         tokio::time::sleep(BACKOFF.delay(attempt)).await;
         Ok(())
     }
+}
+
+fn ensure_leaders(partitions: Vec<PartitionInfo>) -> Result<Vec<PartitionInfo>, ClientError> {
+    if let Some(PartitionInfo { id, .. }) = partitions.iter().find(|it| it.leader.is_none()) {
+        return Err(ErrorCode::Unavailable
+            .with_message(&format!("partition {id} has no leader"))
+            .into());
+    }
+    Ok(partitions)
 }

@@ -68,7 +68,8 @@ pub struct FetchRequest {
 pub struct FetchResponse {
     /// The records.
     pub messages: Vec<Message>,
-    /// The offset at which the next FETCH continues, for each requested partition.
+    /// The offset at which the next FETCH continues, for each requested partition. A request for all partitions may
+    /// leave out those that have never had records.
     pub next: Vec<(PartitionId, Offset)>,
 }
 
@@ -110,6 +111,7 @@ pub struct PartitionInfo {
 pub struct ClusterInfo {
     /// The brokers.
     pub brokers: Vec<BrokerInfo>,
-    /// The partitions.
+    /// The partitions of the stream `default`, and those of other streams that have had records which the account may
+    /// read. Their ids need not be consecutive.
     pub partitions: Vec<PartitionInfo>,
 }

@@ -105,7 +105,8 @@ pub(super) fn media_type(headers: &HeaderMap) -> &str {
 }
 
 fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
-    if media_type(headers).eq_ignore_ascii_case("application/json") {
+    let types = ["application/json", "application/merge-patch+json"];
+    if types.iter().any(|name| media_type(headers).eq_ignore_ascii_case(name)) {
         return Ok(());
     }
     let text = "send JSON, with the header Content-Type: application/json";

@@ -8,6 +8,7 @@
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and users' actions on alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`
+//! - `/streams`: the streams that hold the topics: `streams`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `POST /`: the API of Amazon SQS: `sqs`
 //! - `/`, `/page/…`: the web UI: `assets`
@@ -40,6 +41,7 @@ mod routes;
 mod schemas;
 mod sqs;
 mod sse_wait;
+mod streams;
 
 use std::convert::Infallible;
 use std::io;

@@ -183,7 +183,7 @@ impl ConnectionContext {
 /// A class of potentially slow requests.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RequestClass {
-    /// Requests that read records or manage topics and queues. The web UI sends several of them at once.
+    /// Requests that read records or manage streams, topics and queues. The web UI sends several of them at once.
     Interactive,
     /// Requests that change the cluster, for example by adding a broker. Some of them may be waiting for a broker that
     /// does not respond.

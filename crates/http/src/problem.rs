@@ -103,7 +103,9 @@ impl From<StoreError> for Problem {
             StoreError::Invalid(_) | StoreError::NoPartition(_) | StoreError::OutOfRange(_) => {
                 StatusCode::BAD_REQUEST
             }
-            StoreError::NoConsumer(_) | StoreError::NoQueue(_) => StatusCode::NOT_FOUND,
+            StoreError::NoConsumer(_) | StoreError::NoQueue(_) | StoreError::NoStream(_) => {
+                StatusCode::NOT_FOUND
+            }
             StoreError::Denied(auth_error) => return auth_error.into(),
             StoreError::Forbidden(_) => StatusCode::FORBIDDEN,
             StoreError::Refused(_) => StatusCode::CONFLICT,

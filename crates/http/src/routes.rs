@@ -26,7 +26,7 @@ use super::limits::{ConnectionContext, RequestClass};
 use super::messages::{consumers, queue_messages, queues, stream, topics};
 use super::problem::Problem;
 use super::prometheus::{labels, query, rules};
-use super::{SharedState, assets, auth, cluster, health, metrics, sqs};
+use super::{SharedState, assets, auth, cluster, health, metrics, sqs, streams};
 
 /// One route of the HTTP interface.
 pub struct Route {
@@ -54,13 +54,31 @@ macro_rules! row {
 
 macro_rules! get { ($($row:tt)*) => { row!(get, "GET", $($row)*) } }
 macro_rules! post { ($($row:tt)*) => { row!(post, "POST", $($row)*) } }
+macro_rules! put { ($($row:tt)*) => { row!(put, "PUT", $($row)*) } }
 macro_rules! patch { ($($row:tt)*) => { row!(patch, "PATCH", $($row)*) } }
 macro_rules! delete { ($($row:tt)*) => { row!(delete, "DELETE", $($row)*) } }
 
 /// Returns all routes.
 #[must_use]
 pub fn routes() -> Vec<Route> {
-    broker_routes().into_iter().chain(messaging_routes()).chain(metrics_routes()).collect()
+    let tables = [broker_routes(), messaging_routes(), stream_routes(), metrics_routes()];
+    tables.into_iter().flatten().collect()
+}
+
+/// Returns the routes that manage streams.
+fn stream_routes() -> Vec<Route> {
+    use RequestClass::Interactive;
+    use RoutePolicy::AnyPermission;
+    let (viewer, owner) = (AnyPermission(&[Read, Write, Admin]), AnyPermission(&[Write, Admin]));
+    vec![
+        get!("/streams", viewer, streams::list).with_class(Interactive),
+        post!("/streams", owner, streams::create).with_class(Interactive),
+        get!("/streams/{name}", viewer, streams::get).with_class(Interactive),
+        patch!("/streams/{name}", owner, streams::update).with_class(Interactive),
+        delete!("/streams/{name}", owner, streams::delete).with_class(Interactive),
+        put!("/streams/{name}/partitions", owner, streams::add_partitions).with_class(Interactive),
+        delete!("/streams/{name}/records", owner, streams::delete_records).with_class(Interactive),
+    ]
 }
 
 /// Returns the routes of OpenTelemetry and Prometheus.
@@ -105,6 +123,9 @@ fn messaging_routes() -> Vec<Route> {
         post!("/messages/messages/topic/{*name}", publisher, topics::publish).with_class(Messages),
         get!("/messages/messages/topic/{*name}", reader, stream::subscribe).with_class(Messages),
         get!("/messages/consumers", reader, consumers::list).with_class(Interactive),
+        get!("/messages/consumers/{id}", reader, consumers::get).with_class(Interactive),
+        delete!("/messages/consumers/{id}", reader, consumers::delete).with_class(Interactive),
+        post!("/messages/consumers/{id}/reset", reader, consumers::reset).with_class(Interactive),
         post!("/messages/consumers/{id}/rewind", reader, consumers::rewind).with_class(Interactive),
         get!("/messages/queues", viewer, queues::list).with_class(Interactive),
         post!("/messages/queues", queue_user, queues::create).with_class(Interactive),

@@ -5,7 +5,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Pattern, Positions};
 use aklight_store::StoreHandle;
 use aklight_store::reading::SubscriptionSet;
 use tokio::time::{Sleep, sleep};
@@ -35,11 +35,13 @@ impl SseWaiter {
     pub(super) fn new(
         store: StoreHandle,
         patterns: &[Pattern],
-        start: &[Offset],
+        start: &Positions,
         keepalive_interval: Duration,
     ) -> Self {
         let mut subscriptions = SubscriptionSet::default();
-        patterns.iter().for_each(|pattern| subscriptions.subscribe(pattern, start.to_vec()));
+        for pattern in patterns {
+            store.subscribe(&mut subscriptions, pattern, start.clone());
+        }
         let (shutdown, idle_timer) = (store.stopping(), Box::pin(sleep(keepalive_interval)));
         Self { store, subscriptions, shutdown, idle_timer, keepalive_interval }
     }

@@ -22,6 +22,10 @@ pub fn broker_error_text(error: &ClientError) -> String {
                 rejection.text
             )
         }
+        // The next attempt lists the partitions again.
+        ClientError::Rejected(rejection) if rejection.code == ErrorCode::BadNumber => {
+            format!("a stream of the input was deleted: {} ({TEMPORARY})", rejection.text)
+        }
         _ => error.to_string(),
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use aklight_client::job_journal::LocalJobInput;
 use aklight_client::{ClientConfig, ConnectionPool};
+use aklight_common::Positions;
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_protocol::jobs::{Computation, Job, JobStatus};
 use anyhow::{Context, Result, bail};
@@ -45,10 +46,13 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
     let Computation::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
     // `--verify` computes the query twice over the same records, so the end offsets are fixed here. An error is
     // ignored, because a query over files needs no broker.
-    let to =
-        if *verify { engine.journal.end_offsets().await.unwrap_or_default() } else { Vec::new() };
+    let to = if *verify {
+        engine.journal.end_offsets().await.unwrap_or_default()
+    } else {
+        Positions::default()
+    };
     let (window, now_ms) =
-        (OffsetWindow { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
+        (OffsetWindow { from: Positions::default(), to }, SystemClock::new().wall_us() / 1_000);
     let input = RunContext { dir: &job.dir, window, now_ms, progress: Arc::default() };
     let rows =
         engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;

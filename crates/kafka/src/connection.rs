@@ -1,48 +1,54 @@
 //! Serves one Kafka connection.
 //!
 //! ```text
-//! socket ─▶ read_requests ─▶ queue ─▶ write_responses ─▶ socket
+//! socket ─▶ RequestReader ─▶ queue ─▶ write_responses ─▶ socket
 //! ```
 //!
-//! `read_requests` passes records to their partitions at once, and queues all other requests. `write_responses` takes
-//! one item after another, so responses keep the order of the requests. Both end when the client disconnects.
+//! `RequestReader` passes records to their partitions at once, and queues all other requests. Small Produce requests
+//! that arrive together are one item of the queue. `write_responses` takes one item after another, so responses keep
+//! the order of the requests. It writes all Produce responses that are ready at once. Both run in one task, and end
+//! when the client disconnects.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter, LOGIN_TIMEOUT};
 use bytes::Bytes;
+use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::codec::request::{Request, RequestHeader};
 use super::codec::wire::{Encoder, frame_length};
-use super::error::DUPLICATE_SEQUENCE_NUMBER;
 use super::fetch::{self, FetchScanState};
 use super::login::{self, begin_response, decode, send};
-use super::produce::{self, PendingProduce};
+use super::produce::{self, PendingProduce, ProduceRequest};
+use super::produce_cache::ProduceCache;
 use super::server::{KafkaClient, KafkaServer, LARGE_BYTES};
-use super::{groups, offsets, topics};
+use super::{admin, configs, groups, offsets, topics};
 
 /// The maximum length of a request in bytes. Clients send at most 1 MiB by default.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum number of requests that wait for their response, and the memory that they may take, in bytes. A request
-/// above the memory limit is accepted when no other request is waiting.
+/// The maximum number of items that wait for their responses, and the memory that they may take, in bytes. An item
+/// above the memory limit is accepted when no other item is waiting.
 const QUEUED_MAX: usize = 256;
 const QUEUED_BYTES_MAX: usize = 2 << 20;
 
-/// An upper bound for the memory that one partition of a waiting Produce request takes, in bytes.
-const ITEM_BYTES: usize = 512;
+/// The maximum number of requests in one item. Such an item takes about a quarter of `QUEUED_BYTES_MAX`.
+const ITEM_REQUESTS_MAX: usize = 512;
 
 /// How long queued requests are still processed after their client has disconnected. One of them may commit an offset.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum QueuedRequest {
-    /// A Produce request whose records are being stored, the beginning of its response, and whether the client expects
-    /// a response.
-    Produced(PendingProduce, Encoder, bool),
+    /// Produce requests whose records are being stored.
+    Produced(PendingProduce),
     /// Any other request. If it is large, the permit counts it against the memory limit of all Kafka connections.
     Other(Bytes, Option<OwnedSemaphorePermit>),
 }
@@ -75,66 +81,122 @@ pub async fn serve_connection(
     let (host, first_sequences) = (permit.peer_ip().to_string(), Default::default());
     let client = KafkaClient { server, handle, listener, host, first_sequences };
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
-    let reading = async {
-        // When the broker stops, the requests that were read still get a response.
-        let Some(result) =
-            store.stopping().run_until_cancelled(read_requests(&client, input, first, queue)).await
-        else {
-            return std::future::pending().await;
+    let serving = async {
+        let mut writing = Box::pin(write_responses(&client, queued, output));
+        let mut reader = RequestReader {
+            input,
+            frames: first.into_iter().collect(),
+            queue,
+            memory: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
+            cache: ProduceCache::default(),
+            unthrottled: (0, 0),
         };
-        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
-            sleep(DRAIN_TIMEOUT).await;
+        let mut stopped = pin!(store.stopping().cancelled());
+        // `writing` is polled after each change of the queue, which `next_queued` relies on.
+        let result = loop {
+            tokio::select! {
+                biased;
+                result = &mut writing => return result,
+                () = &mut stopped => break Ok(()),
+                result = reader.queue_next(&client) => if result.is_err() {
+                    break result;
+                },
+            }
+        };
+        drop(reader);
+        match result {
+            // When the broker stops, the requests that were queued still get a response.
+            Ok(()) => writing.await,
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                timeout(DRAIN_TIMEOUT, writing).await.unwrap_or(Err(error))
+            }
+            Err(error) => Err(error),
         }
-        result
     };
     tokio::select! {
-        read = reading => read,
-        result = Box::pin(write_responses(&client, queued, output)) => result,
+        result = serving => result,
         _ = client.handle.principal().revoked() => Ok(()),
     }
 }
 
-async fn read_requests(
-    client: &KafkaClient,
-    mut input: FrameReader,
-    mut first: Option<Frame>,
+/// Reads the requests of a connection, and queues them.
+struct RequestReader {
+    input: FrameReader,
+    /// The frames that arrived together, as far as they are not queued yet.
+    frames: VecDeque<Frame>,
     queue: mpsc::Sender<RequestWithPermit>,
-) -> io::Result<()> {
-    let (principal, memory) =
-        (client.handle.principal(), Arc::new(Semaphore::new(QUEUED_BYTES_MAX)));
-    loop {
-        let frame = match first.take() {
-            Some(frame) => frame,
-            None => input.next().await?,
-        };
-        client.server.shared.store.stats().bytes_received.inc_by(frame.bytes.len() as u64);
-        let (header, request) = decode(&frame.bytes)?;
-        let (items, mut request_bytes) = (request.item_count(), frame.bytes.len());
-        if let Request::Produce { is_transactional, acks, topics } = request {
-            let bytes = items * ITEM_BYTES + topics.clone().map(|it| it.0.len()).sum::<usize>();
+    memory: Arc<Semaphore>,
+    cache: ProduceCache,
+    /// The number of requests and bytes of the last item, which the account's rate limits have not counted yet.
+    unthrottled: (u64, u64),
+}
+
+impl RequestReader {
+    /// Adds one item to the queue, and then returns without waiting again. This method is not cancel-safe.
+    async fn queue_next(&mut self, client: &KafkaClient) -> io::Result<()> {
+        let Self { input, frames, queue, memory, cache, unthrottled } = self;
+        let principal = client.handle.principal();
+        principal.throttle(unthrottled.0, unthrottled.1).await;
+        if frames.is_empty() {
+            // An idle connection keeps no memory for frames.
+            frames.shrink_to_fit();
+            let frame = input.next().await?;
+            let mut bytes = frame.bytes.len();
+            frames.push_back(frame);
+            while bytes < LARGE_BYTES
+                && frames.len() < ITEM_REQUESTS_MAX
+                && let Some(frame) = input.buffered()
+            {
+                bytes += frame.bytes.len();
+                frames.push_back(frame);
+            }
+        }
+        // A rate limit is applied after each item, so a large item would exceed it.
+        let count_max = if principal.is_rate_limited() { 1 } else { ITEM_REQUESTS_MAX };
+        let requests = decode_produce_requests(frames, count_max)?;
+        let count = requests.len().max(1);
+        let mut bytes: usize = frames.iter().take(count).map(|frame| frame.bytes.len()).sum();
+        client.server.shared.store.stats().bytes_received.inc_by(bytes as u64);
+        if requests.is_empty() {
+            drop(requests);
+            let frame = frames[0].bytes.clone();
+            let queued = QueuedRequest::Other(frame, client.server.reserve(bytes)?);
+            frames.pop_front();
+            let (slot, permit) = reserve_slot(queue, memory, bytes).await?;
+            slot.send((queued, permit));
+        } else {
+            let pending_bytes: usize = requests.iter().map(|it| it.pending_bytes).sum();
+            let reserving = reserve_slot(queue, memory, pending_bytes);
             // A large frame holds memory that other producers need. So its wait for a slot in the queue has a time
             // limit.
-            let time_limit = if request_bytes > LARGE_BYTES {
-                client.server.shared.stall_timeout
+            let (slot, permit) = if count == 1 && bytes > LARGE_BYTES {
+                timeout(client.server.shared.stall_timeout, reserving).await??
             } else {
-                Duration::MAX
+                reserving.await?
             };
-            let (slot, permit) =
-                timeout(time_limit, reserve_slot(&queue, &memory, bytes)).await??;
-            let pending = produce::begin(client, (is_transactional, acks), topics).await;
-            request_bytes = request_bytes.max(pending.bytes);
-            let queued = QueuedRequest::Produced(pending, begin_response(header), acks != 0);
-            slot.send((queued, permit));
-            drop(frame);
-        } else {
-            let queued =
-                QueuedRequest::Other(frame.bytes.clone(), client.server.reserve(request_bytes)?);
-            drop(frame);
-            let (slot, permit) = reserve_slot(&queue, &memory, request_bytes).await?;
-            slot.send((queued, permit));
+            let pending = produce::begin(client, cache, requests).await;
+            bytes = bytes.max(pending.bytes);
+            slot.send((QueuedRequest::Produced(pending), permit));
+            frames.drain(..count);
         }
-        principal.throttle(1, request_bytes as u64).await;
+        *unthrottled = (count as u64, bytes as u64);
+        Ok(())
     }
+}
+
+/// Returns the Produce requests at the beginning of `frames` that can be stored together. Only an invalid first frame
+/// is an error.
+fn decode_produce_requests(
+    frames: &VecDeque<Frame>,
+    count_max: usize,
+) -> io::Result<Vec<ProduceRequest<'_>>> {
+    let mut decoded = frames.iter().take(count_max).map(|it| ProduceRequest::decode(&it.bytes));
+    let Some(first) = decoded.next().transpose()?.flatten() else { return Ok(Vec::new()) };
+    let mut requests = vec![first];
+    if requests[0].is_small() {
+        requests.extend(decoded.map_while(|it| it.ok().flatten().filter(ProduceRequest::is_small)));
+    }
+    Ok(requests)
 }
 
 /// Waits until the connection's queue and memory have capacity for a request of `bytes`.
@@ -147,33 +209,57 @@ async fn reserve_slot<'a>(
     Ok((queue.reserve().await.map_err(io::Error::other)?, permit.map_err(io::Error::other)?))
 }
 
+/// Waits for the next item of the queue. The caller must be polled after each change of the queue, because this
+/// registers no waker. A task that wakes itself also wakes another thread, which costs several system calls.
+async fn next_queued(queued: &mut mpsc::Receiver<RequestWithPermit>) -> Option<RequestWithPermit> {
+    poll_fn(|_| match queued.try_recv() {
+        Err(TryRecvError::Empty) => Poll::Pending,
+        received => Poll::Ready(received.ok()),
+    })
+    .await
+}
+
+/// Waits for `future`. If it is not ready at once, first writes the responses that are buffered.
+async fn flush_before_waiting<F: Future>(
+    output: &mut FrameWriter,
+    future: F,
+) -> io::Result<F::Output> {
+    let mut future = pin!(future);
+    if !output.bytes.is_empty() {
+        if let Poll::Ready(value) = poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
+            return Ok(value);
+        }
+        output.send().await?;
+    }
+    Ok(future.await)
+}
+
 async fn write_responses(
     client: &KafkaClient,
     mut queued: mpsc::Receiver<RequestWithPermit>,
     mut output: FrameWriter,
 ) -> io::Result<()> {
     let mut scan_state = FetchScanState::default();
-    while let Some((queued, _permit)) = queued.recv().await {
+    while let Some((queued, _permit)) =
+        flush_before_waiting(&mut output, next_queued(&mut queued)).await?
+    {
         match queued {
-            QueuedRequest::Produced(pending, mut out, expects_response) => {
-                let error = pending.respond(client, &mut out).await;
-                let error = error.filter(|error| error.code != DUPLICATE_SEQUENCE_NUMBER);
-                client.server.shared.store.stats().commands_refused.inc_by(error.is_some().into());
-                match error {
-                    _ if expects_response => {
-                        let _permit = client.server.reserve(out.bytes.len())?;
-                        send(&mut output, out).await?;
-                    }
-                    // With acks=0, closing the connection is the only way to report an error.
-                    Some(error) => {
-                        return Err(io::Error::new(io::ErrorKind::InvalidData, error));
-                    }
-                    None => {}
+            QueuedRequest::Produced(pending) => {
+                let (responses, result) =
+                    flush_before_waiting(&mut output, pending.respond(client)).await?;
+                let _permit = client.server.reserve(responses.len())?;
+                output.bytes.extend(responses);
+                if result.is_err() || output.bytes.len() > LARGE_BYTES {
+                    output.send().await?;
                 }
+                result?;
             }
             // This broker cannot reach a quorum. Closing the connection makes the client try another broker.
             QueuedRequest::Other(..) if !client.handle.has_quorum() => break,
             QueuedRequest::Other(frame, _memory_permit) => {
+                if !output.bytes.is_empty() {
+                    output.send().await?;
+                }
                 let (header, request) = decode(&frame)?;
                 let mut out = begin_response(header);
                 let _permit = match request {
@@ -204,11 +290,16 @@ async fn respond(
         Request::Metadata { names, auto_create } => {
             topics::metadata(client, names, auto_create, out).await
         }
-        Request::CreateTopics { names, validate_only } => {
-            topics::create(client, names, validate_only, out).await
+        Request::CreateTopics { topics, validate_only } => {
+            admin::create_topics(client, topics, validate_only, out).await
         }
-        Request::DeleteTopics(names) => topics::delete(client, names, out).await,
-        Request::DescribeConfigs(resources) => topics::describe_configs(client, resources, out),
+        Request::CreatePartitions { topics, validate_only } => {
+            admin::create_partitions(client, topics, validate_only, out).await
+        }
+        Request::DeleteTopics(names) => admin::delete_topics(client, names, out).await,
+        Request::DeleteRecords(requested) => admin::delete_records(client, requested, out).await,
+        Request::AlterConfigs(alter) => admin::alter_configs(client, alter, out).await,
+        Request::DescribeConfigs(resources) => configs::describe(client, resources, out).await,
         Request::OffsetCommit(member, requested) => {
             offsets::commit(client, member, requested, out).await
         }

@@ -10,6 +10,7 @@ pub(super) const NONE: ErrorCode = 0;
 pub(super) const OFFSET_OUT_OF_RANGE: ErrorCode = 1;
 pub(super) const CORRUPT_MESSAGE: ErrorCode = 2;
 pub(super) const UNKNOWN_TOPIC_OR_PARTITION: ErrorCode = 3;
+pub(super) const LEADER_NOT_AVAILABLE: ErrorCode = 5;
 pub(super) const NOT_LEADER_OR_FOLLOWER: ErrorCode = 6;
 pub(super) const REQUEST_TIMED_OUT: ErrorCode = 7;
 pub(super) const MESSAGE_TOO_LARGE: ErrorCode = 10;
@@ -30,6 +31,11 @@ pub(super) const GROUP_AUTHORIZATION_FAILED: ErrorCode = 30;
 pub(super) const UNSUPPORTED_SASL_MECHANISM: ErrorCode = 33;
 pub(super) const UNSUPPORTED_VERSION: ErrorCode = 35;
 pub(super) const TOPIC_ALREADY_EXISTS: ErrorCode = 36;
+pub(super) const INVALID_PARTITIONS: ErrorCode = 37;
+pub(super) const INVALID_REPLICATION_FACTOR: ErrorCode = 38;
+pub(super) const INVALID_REPLICA_ASSIGNMENT: ErrorCode = 39;
+pub(super) const INVALID_CONFIG: ErrorCode = 40;
+pub(super) const INVALID_REQUEST: ErrorCode = 42;
 pub(super) const UNSUPPORTED_FOR_MESSAGE_FORMAT: ErrorCode = 43;
 pub(super) const POLICY_VIOLATION: ErrorCode = 44;
 pub(super) const OUT_OF_ORDER_SEQUENCE_NUMBER: ErrorCode = 45;
@@ -37,6 +43,7 @@ pub(super) const DUPLICATE_SEQUENCE_NUMBER: ErrorCode = 46;
 pub(super) const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: ErrorCode = 53;
 pub(super) const KAFKA_STORAGE_ERROR: ErrorCode = 56;
 pub(super) const SASL_AUTHENTICATION_FAILED: ErrorCode = 58;
+pub(super) const UNKNOWN_PRODUCER_ID: ErrorCode = 59;
 pub(super) const NON_EMPTY_GROUP: ErrorCode = 68;
 pub(super) const GROUP_ID_NOT_FOUND: ErrorCode = 69;
 pub(super) const UNSUPPORTED_COMPRESSION_TYPE: ErrorCode = 76;
@@ -75,9 +82,10 @@ impl From<StoreError> for KafkaError {
             }
             StoreError::Denied(_) | StoreError::Forbidden(_) => TOPIC_AUTHORIZATION_FAILED,
             StoreError::Gap(_) | StoreError::OutOfRange(_) => OFFSET_OUT_OF_RANGE,
-            StoreError::NoPartition(_) | StoreError::NoConsumer(_) | StoreError::NoQueue(_) => {
-                UNKNOWN_TOPIC_OR_PARTITION
-            }
+            StoreError::NoPartition(_)
+            | StoreError::NoStream(_)
+            | StoreError::NoConsumer(_)
+            | StoreError::NoQueue(_) => UNKNOWN_TOPIC_OR_PARTITION,
             StoreError::Invalid(_) => INVALID_RECORD,
             StoreError::Refused(_) => POLICY_VIOLATION,
             StoreError::Unknown(_) => REQUEST_TIMED_OUT,

@@ -1,15 +1,16 @@
 //! Fetch, ListOffsets and OffsetForLeaderEpoch.
 //!
-//! Topics share the offsets of a partition. A client knows that it has read everything when its position equals the
-//! high watermark. So the high watermark is the offset after the topic's own last record, or the client's position if
-//! no record follows it.
+//! A client knows that it has read everything when its position equals the high watermark. A topic with a stream of its
+//! own has the offsets of its partitions. Any other topic shares them, so its high watermark is the offset after its
+//! own last record, or the client's position if no record follows it.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use aklight_common::limits::FETCH_WAIT_MS_MAX;
-use aklight_common::{Offset, PartitionId, Pattern};
-use aklight_store::{OffsetRange, PartitionView};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_store::reading::ReadScope;
+use aklight_store::{OffsetRange, PartitionView, StoreHandle};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::consume_budget;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -17,9 +18,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::codec::batch::BatchEncoder;
 use super::codec::request::{FetchPartition, FetchRequest, ListOffsetsPartition, TopicList};
 use super::codec::wire::Encoder;
-use super::error::{self, KafkaError, NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC_OR_PARTITION};
+use super::error::{ErrorCode, KafkaError, NONE, NOT_LEADER_OR_FOLLOWER, OFFSET_OUT_OF_RANGE};
 use super::server::KafkaClient;
-use super::topic_names::to_pattern;
+use super::time_search::offset_for_timestamp;
+use super::topics::{TopicPartition, readable_partitions};
 
 /// The maximum size of the records in a response, in bytes. The last record may exceed it.
 const BYTES_MAX: usize = 4 << 20;
@@ -35,10 +37,6 @@ const SCANNED_MAX: usize = 4096;
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(10);
 const PAUSE_BELOW_MIN_BYTES: Duration = Duration::from_millis(20);
 
-/// The sentinel timestamps of ListOffsets.
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
-
 /// The state that a connection keeps between two fetches.
 #[derive(Default)]
 pub(super) struct FetchScanState {
@@ -50,7 +48,8 @@ pub(super) struct FetchScanState {
 /// One attempt to build a Fetch response.
 struct FetchAttempt<'a> {
     client: &'a KafkaClient,
-    partitions: Vec<PartitionView>,
+    /// The high watermark of each partition before it was read.
+    ends: Positions,
     /// The number of bytes of records that may still be added.
     remaining: usize,
     records: u64,
@@ -58,9 +57,23 @@ struct FetchAttempt<'a> {
     is_complete: bool,
 }
 
-fn find_partition(partitions: &[PartitionView], index: i32) -> Result<PartitionView, KafkaError> {
-    let found = usize::try_from(index).ok().and_then(|index| partitions.get(index)).copied();
-    found.ok_or_else(|| KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, "there is no such partition"))
+/// Returns this broker's replica of a partition. It opens and closes replicas a moment after a change of the streams.
+fn local_replica(handle: &StoreHandle, id: PartitionId) -> Result<PartitionView, KafkaError> {
+    let text = "the partition is being created or deleted";
+    handle.partition(id).ok_or_else(|| KafkaError::new(NOT_LEADER_OR_FOLLOWER, text))
+}
+
+/// Appends a batch without records, which moves a client's position beyond `offset`.
+fn put_empty_batch(out: &mut Vec<u8>, offset: u64) {
+    let (mut header, mut body) = (Encoder::new(0), Encoder::new(0));
+    // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
+    body.i16(0).i32(0).i64(-1).i64(-1).i64(-1).i16(-1).i32(-1).count(0);
+    let body = &body.bytes[4..];
+    // The length includes the three fields after it: the leader epoch, the magic byte and the checksum.
+    header.i64(offset.cast_signed()).count(9 + body.len());
+    header.i32(-1).i8(2).i32(crc32c::crc32c(body).cast_signed());
+    out.extend_from_slice(&header.bytes[4..]);
+    out.extend_from_slice(body);
 }
 
 impl FetchScanState {
@@ -75,24 +88,23 @@ impl FetchScanState {
         let to_usize = |value: i32| usize::try_from(value).unwrap_or_default();
         let wait_ms = FETCH_WAIT_MS_MAX.min(to_usize(fetch.wait_ms) as u64);
         let deadline = Instant::now() + Duration::from_millis(wait_ms);
-        let patterns: Vec<_> = fetch.topics.clone().map(|(name, _)| to_pattern(name)).collect();
-        let (mut commits, stopping) = (client.handle.commits(), client.handle.stopping());
-        out.throttle(1).since(7).i16(NONE).since(7).i32(0).count(patterns.len());
+        let stopping = client.handle.stopping();
+        out.throttle(1).since(7).i16(NONE).since(7).i32(0).count(fetch.topics.len());
         let (header_len, items) =
             (out.bytes.len(), fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>());
         loop {
-            commits.mark_unchanged();
+            let found = readable_partitions(client, fetch.topics.clone(), |it| it.index).await;
             let permit =
                 client.server.fetch_budget.clone().try_acquire_many_owned(BYTES_MAX as u32).ok();
             let remaining = to_usize(fetch.bytes_max)
                 .clamp(1, if permit.is_some() { BYTES_MAX } else { BYTES_MIN });
-            let partitions = client.handle.partitions();
+            let (mut found, ends) = (found.into_iter(), Positions::default());
             let mut attempt =
-                FetchAttempt { client, partitions, remaining, records: 0, is_complete: false };
-            for ((name, requested), pattern) in fetch.topics.clone().zip(&patterns) {
+                FetchAttempt { client, ends, remaining, records: 0, is_complete: false };
+            for (name, requested) in fetch.topics.clone() {
                 out.string(name).count(requested.len());
-                for requested in requested {
-                    self.fetch_partition(&mut attempt, pattern, requested, out).await;
+                for (requested, found) in requested.zip(&mut found) {
+                    self.fetch_partition(&mut attempt, found, requested, out).await;
                     consume_budget().await;
                 }
             }
@@ -111,8 +123,9 @@ impl FetchScanState {
             if pause.as_millis() > 0 {
                 sleep_until(deadline.min(Instant::now() + pause)).await;
             }
+            let records = client.handle.wait_for_records(&attempt.ends);
             // The result is ignored, because the response is built again after a commit, a timeout or a shutdown alike.
-            let _ = stopping.run_until_cancelled(timeout_at(deadline, commits.changed())).await;
+            let _ = stopping.run_until_cancelled(timeout_at(deadline, records)).await;
         }
     }
 
@@ -120,7 +133,7 @@ impl FetchScanState {
     async fn fetch_partition(
         &mut self,
         attempt: &mut FetchAttempt<'_>,
-        pattern: &Result<Pattern, KafkaError>,
+        found: Result<TopicPartition, ErrorCode>,
         FetchPartition { index, offset, bytes_max }: FetchPartition,
         out: &mut Encoder,
     ) {
@@ -135,14 +148,15 @@ impl FetchScanState {
             return;
         }
         let records_start = out.bytes.len();
-        let read = async {
-            let pattern = pattern.as_ref().map_err(KafkaError::clone)?;
-            let partition = find_partition(&attempt.partitions, index)?;
-            let remaining =
-                usize::try_from(bytes_max).unwrap_or_default().max(1).min(attempt.remaining);
-            self.read(attempt, (pattern, partition), offset, remaining, &mut out.bytes).await
+        let remaining =
+            usize::try_from(bytes_max).unwrap_or_default().max(1).min(attempt.remaining);
+        let read = match &found {
+            Ok(found) => {
+                let read = self.read(attempt, found, offset, remaining, &mut out.bytes).await;
+                read.map_err(|error| error.code)
+            }
+            Err(code) => Err(*code),
         };
-        let read = read.await;
         if read.is_err() {
             out.bytes.truncate(records_start);
             attempt.is_complete = true;
@@ -152,7 +166,7 @@ impl FetchScanState {
         let (start, end) =
             read.as_ref().map_or((-1, -1), |it| (it.0.0.cast_signed(), it.1.0.cast_signed()));
         let mut header = Encoder::new(out.version);
-        put_header(&mut header, error::code_and_message(&read).0, start, end, length);
+        put_header(&mut header, read.err().unwrap_or(NONE), start, end, length);
         out.bytes[header_start..records_start].copy_from_slice(&header.bytes[4..]);
     }
 
@@ -161,21 +175,29 @@ impl FetchScanState {
     async fn read(
         &mut self,
         attempt: &mut FetchAttempt<'_>,
-        (pattern, partition): (&Pattern, PartitionView),
+        found: &TopicPartition,
         offset: i64,
         remaining: usize,
         out: &mut Vec<u8>,
     ) -> Result<(Offset, Offset), KafkaError> {
-        let (handle, id) = (&attempt.client.handle, partition.id);
+        let (handle, pattern, id) = (&attempt.client.handle, &found.pattern, found.id);
         let out_of_range = || KafkaError::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset");
         let offset = Offset(u64::try_from(offset).map_err(|_| out_of_range())?);
+        if found.is_deleted {
+            return Ok((Offset(0), offset));
+        }
+        let mut partition = local_replica(handle, id)?;
         if offset > partition.end {
             // This broker catches up with the log before it refuses the offset. The client may have got the offset from
             // a broker whose replica is further ahead.
-            handle.strict_read_barrier().await?;
-            if handle.ends().get(id.0 as usize).is_none_or(|end| offset > *end) {
+            Box::pin(handle.strict_read_barrier(ReadScope::Partitions(&[id]))).await?;
+            partition = local_replica(handle, id)?;
+            if offset > partition.end {
                 return Err(out_of_range());
             }
+        }
+        if !attempt.ends.contains(id) {
+            attempt.ends.set(id, partition.end);
         }
         let is_pattern = pattern.as_literal().is_none();
         let scanned = self.scanned.get(&(pattern.clone(), id)).filter(|it| it.0 == offset);
@@ -183,7 +205,6 @@ impl FetchScanState {
         // For a pattern, the bounds of the whole partition are used unless retention may have deleted requested
         // records. Computing the exact range would visit every matching topic.
         let range = if is_pattern && from >= partition.start {
-            handle.authorize_read(std::slice::from_ref(pattern))?;
             OffsetRange { start: partition.start, end: partition.end, lost_before: Offset(0) }
         } else {
             handle.offset_range(pattern, id).await?
@@ -197,8 +218,8 @@ impl FetchScanState {
         }
         let (mut end, mut scanned_to, mut is_truncated) = (offset, partition.end.max(from), false);
         if from < range.end {
-            let (mut batches, limit, filter) =
-                (BatchEncoder::default(), out.len() + remaining, handle.filter(pattern)?);
+            let mut batches = BatchEncoder::new(found.uses_log_append_time);
+            let (limit, filter) = (out.len() + remaining, handle.filter(pattern)?);
             let initial_len = out.len();
             let reading = handle.read_from((id, from), &filter, |offset, record| {
                 // The first record is sent whatever its size, so that the client makes progress.
@@ -211,6 +232,15 @@ impl FetchScanState {
             });
             scanned_to = reading.await?;
             batches.close(out);
+            // The read skips records that retention has deleted in the meantime.
+            if found.is_exclusive && local_replica(handle, id)?.start > offset {
+                return Err(out_of_range());
+            }
+            // Compaction has removed the last records, and the client must still reach the high watermark.
+            if found.is_exclusive && !is_truncated && end < scanned_to {
+                put_empty_batch(out, scanned_to.0 - 1);
+                end = scanned_to;
+            }
         }
         if is_pattern {
             if self.scanned.len() >= SCANNED_MAX {
@@ -223,65 +253,41 @@ impl FetchScanState {
     }
 }
 
+/// Returns the distinct partitions among the results of [`readable_partitions`].
+fn partition_ids(found: &[Result<TopicPartition, ErrorCode>]) -> Vec<PartitionId> {
+    let mut ids: Vec<_> = found.iter().flatten().map(|it| it.id).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
+}
+
 pub(super) async fn list_offsets(
     client: &KafkaClient,
     topics: TopicList<'_, ListOffsetsPartition>,
     out: &mut Encoder,
 ) {
+    let found = readable_partitions(client, topics.clone(), |it| it.index).await;
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
-    client.handle.read_barrier(None).await;
-    let partitions = client.handle.partitions();
+    client.handle.read_barrier(ReadScope::Partitions(&partition_ids(&found))).await;
+    let mut found = found.into_iter();
     out.throttle(2).count(topics.len());
     for (name, requested) in topics {
         out.string(name).count(requested.len());
-        for ListOffsetsPartition { index, time_ms } in requested {
-            let found = async {
-                offset_for_timestamp(
-                    client,
-                    &to_pattern(name)?,
-                    find_partition(&partitions, index)?.id,
-                    time_ms,
-                )
-                .await
+        for (ListOffsetsPartition { index, time_ms }, found) in requested.zip(&mut found) {
+            let result = match found {
+                // A negative time stands for the start or the end. No record has any other time.
+                Ok(found) if found.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
+                Ok(found) => offset_for_timestamp(client, &found.pattern, found.id, time_ms)
+                    .await
+                    .map_err(|error| error.code),
+                Err(code) => Err(code),
             };
-            let found = found.await;
+            let (time_ms, offset) = result.unwrap_or((-1, -1));
+            out.i32(index).i16(result.err().unwrap_or(NONE));
+            out.i64(time_ms).i64(offset).since(4).i32(-1);
             consume_budget().await;
-            let (time_ms, offset) = *found.as_ref().unwrap_or(&(-1, -1));
-            out.i32(index)
-                .i16(error::code_and_message(&found).0)
-                .i64(time_ms)
-                .i64(offset)
-                .since(4)
-                .i32(-1);
         }
     }
-}
-
-/// Returns the time and the offset of the first record at or after a time, or -1 twice if there is none.
-async fn offset_for_timestamp(
-    client: &KafkaClient,
-    pattern: &Pattern,
-    partition: PartitionId,
-    time_ms: i64,
-) -> Result<(i64, i64), KafkaError> {
-    let range = client.handle.offset_range(pattern, partition).await?;
-    match time_ms {
-        LATEST => return Ok((-1, range.end.0.cast_signed())),
-        EARLIEST => return Ok((-1, range.start.0.cast_signed())),
-        _ => {}
-    }
-    let time_us = u64::try_from(time_ms).unwrap_or_default().saturating_mul(1000);
-    let from = client.handle.offset_for_time(partition, time_us)?.max(range.start);
-    let (filter, mut found) = (client.handle.filter(pattern)?, (-1, -1));
-    let reading = client.handle.read_from((partition, from), &filter, |offset, record| {
-        let is_earlier = record.time_us < time_us;
-        if !is_earlier {
-            found = ((record.time_us / 1000).cast_signed(), offset.0.cast_signed());
-        }
-        is_earlier
-    });
-    reading.await?;
-    Ok(found)
 }
 
 /// Handles OffsetForLeaderEpoch. Clients see only committed records, so no record that they saw is ever truncated.
@@ -290,19 +296,20 @@ pub(super) async fn offset_for_leader_epoch(
     topics: TopicList<'_, i32>,
     out: &mut Encoder,
 ) {
-    let caught_up = client.handle.strict_read_barrier().await;
-    let partitions = client.handle.partitions();
+    let found = readable_partitions(client, topics.clone(), |index| index).await;
+    let ids = partition_ids(&found);
+    let caught_up = client.handle.strict_read_barrier(ReadScope::Partitions(&ids)).await;
+    let caught_up = caught_up.map_err(|error| KafkaError::from(error).code);
+    let mut found = found.into_iter();
     out.throttle(2).count(topics.len());
     for (name, requested) in topics {
         out.string(name).count(requested.len());
-        let allowed = to_pattern(name).and_then(|pattern| {
-            client.handle.authorize_read(&[pattern])?;
-            Ok(caught_up.clone()?)
-        });
-        for index in requested {
-            let found = allowed.clone().and_then(|()| find_partition(&partitions, index));
-            let end = found.as_ref().map_or(-1, |partition| partition.end.0.cast_signed());
-            out.i16(error::code_and_message(&found).0).i32(index).since(1).i32(0).i64(end);
+        for (index, found) in requested.zip(&mut found) {
+            let end = found.and_then(|found| {
+                let replica = caught_up.map(|()| client.handle.partition(found.id))?;
+                Ok(replica.map_or(0, |replica| replica.end.0.cast_signed()))
+            });
+            out.i16(end.err().unwrap_or(NONE)).i32(index).since(1).i32(0).i64(end.unwrap_or(-1));
         }
     }
 }

@@ -6,6 +6,7 @@
 //! oldest unacknowledged batch again, and only that one is accepted.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::PartitionId;
@@ -18,7 +19,7 @@ const PRODUCERS_MAX: usize = 16_384;
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The id of a producer in the store, and a partition.
-type ProducerKey = (String, PartitionId);
+type ProducerKey = (Arc<str>, PartitionId);
 
 /// For each producer that a partition does not know: the lowest sequence number that has arrived on this connection,
 /// and when it arrived.

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use aklight_net::framed::millis;
+pub(super) use aklight_store::client_formats::KAFKA_OFFSETS as OFFSETS;
+use aklight_store::client_formats::{KAFKA_MEMBERS as MEMBERS, kafka_members_renewal_ms};
 use aklight_store::{ClientState, ClientStateHandle, StoreError};
 use tokio::time::timeout;
 
@@ -13,14 +15,10 @@ use super::consumer_group::{ConsumerGroup, GroupMember, GroupPhase, OpaqueBytes,
 use super::error::{
     self, COORDINATOR_NOT_AVAILABLE, ErrorCode, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
     INVALID_GROUP_ID, INVALID_SESSION_TIMEOUT, KafkaError, NON_EMPTY_GROUP, NONE, NOT_COORDINATOR,
-    UNKNOWN_MEMBER_ID, group_error_code,
+    REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID, group_error_code,
 };
 use super::server::KafkaClient;
 use super::topics::OPERATIONS_OMITTED;
-
-/// The names under which a group's members and its committed offsets are saved in the cluster's metadata.
-const MEMBERS: &str = "kafka-members";
-pub(super) const OFFSETS: &str = "kafka-offsets";
 
 /// How long the saved members of a group are kept after the last heartbeat, in milliseconds.
 const MEMBERS_TTL_MS: u64 = 24 * 3600 * 1000;
@@ -100,8 +98,12 @@ impl KafkaClient {
     async fn save_members(&self, id: &str, stored: &ClientStateHandle) {
         let _guard = self.server.shared.lock_state(stored.key()).await;
         let value = self.with_group(id, |group, _| {
-            let is_stable = group.phase == GroupPhase::Stable && !group.members.is_empty();
-            Ok(is_stable.then(|| serde_json::to_string(group).ok()).flatten())
+            let has_members = !group.members.is_empty();
+            if has_members && group.phase != GroupPhase::Stable {
+                // The former members stay saved, so that the group's offsets cannot be reset during the rebalance.
+                return Err(REBALANCE_IN_PROGRESS);
+            }
+            Ok(has_members.then(|| serde_json::to_string(group).ok()).flatten())
         });
         let (Ok(value), old) = (value, stored.get()) else { return };
         let keep_ms = MEMBERS_TTL_MS;
@@ -113,16 +115,19 @@ impl KafkaClient {
         }
     }
 
-    /// Saves a state again once half of its TTL has passed. Otherwise it could expire while in use, because the
-    /// consumers of an idle topic commit no offsets.
-    async fn renew(&self, stored: &ClientStateHandle) -> Result<(), StoreError> {
+    /// Saves a state again once it has the age `age_ms_max`, or half of its TTL has passed. Otherwise it could expire
+    /// while in use, because the consumers of an idle topic commit no offsets.
+    async fn renew(&self, stored: &ClientStateHandle, age_ms_max: u64) -> Result<(), StoreError> {
         let needs_renewal = |state: &ClientState| {
-            state.has_expired(self.now_ms().cast_unsigned().saturating_add(state.keep_ms / 2))
+            let age_ms = self.now_ms().cast_unsigned().saturating_sub(state.since_ms);
+            age_ms >= age_ms_max.min(state.keep_ms / 2)
         };
         if stored.get().is_some_and(|state| needs_renewal(&state)) {
             let _guard = self.server.shared.lock_state(stored.key()).await;
-            let state = stored.get();
-            stored.replace(state.as_deref(), state.as_deref().cloned()).await?;
+            // The heartbeat of another member may have renewed it in the meantime.
+            if let Some(state) = stored.get().filter(|state| needs_renewal(state)) {
+                stored.replace(Some(&state), Some((*state).clone())).await?;
+            }
         }
         Ok(())
     }
@@ -281,16 +286,18 @@ pub(super) async fn heartbeat(
     out: &mut Encoder,
 ) {
     let result = async {
-        let states = [
-            client.state_handle(MEMBERS, identity.group)?,
-            client.state_handle(OFFSETS, identity.group)?,
-        ];
-        client.with_group(identity.group, |group, now_ms| group.heartbeat(identity, now_ms))?;
-        for stored in &states {
+        let members = client.state_handle(MEMBERS, identity.group)?;
+        let offsets = client.state_handle(OFFSETS, identity.group)?;
+        let (result, session_ms) = client.with_group(identity.group, |group, now_ms| {
+            let result = group.heartbeat(identity, now_ms);
+            Ok((result, group.members.iter().map(|it| it.session_ms).max().unwrap_or_default()))
+        })?;
+        if matches!(result, Ok(()) | Err(REBALANCE_IN_PROGRESS)) {
             // A failure is ignored, because the next heartbeat tries again.
-            let _ = client.renew(stored).await;
+            let _ = client.renew(&members, kafka_members_renewal_ms(session_ms)).await;
+            let _ = client.renew(&offsets, u64::MAX).await;
         }
-        Ok(())
+        result
     };
     let code = result.await.err().unwrap_or(NONE);
     out.throttle(1).i16(code);

@@ -3,9 +3,10 @@
 //!
 //! ```text
 //! socket ─▶ codec ─▶ connection ─┬─ login      ApiVersions and SASL/PLAIN
-//!                                ├─ produce    record batches into the store (`first_sequence`)
-//!                                ├─ fetch      records of a topic or a pattern, and their offsets
-//!                                ├─ topics     metadata, created and deleted topics
+//!                                ├─ produce    record batches into the store (`first_sequence`, `produce_cache`)
+//!                                ├─ fetch      records of a topic or a pattern, and their offsets (`time_search`)
+//!                                ├─ topics     which topics exist, and their partitions
+//!                                ├─ admin      creates, changes and deletes topics (`configs`)
 //!                                ├─ groups     the group coordinator (`coordinator`, `consumer_group`)
 //!                                └─ offsets    committed offsets
 //! ```
@@ -13,13 +14,15 @@
 //! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream. Responses
 //! keep the order of the requests. [`codec::api::SUPPORTED_APIS`] lists the requests and their versions.
 //!
-//! A Kafka topic is an AKLight topic or pattern (`topic_names`). Every valid name exists, and has all partitions of the
-//! cluster. Every broker accepts writes and reads for every partition. `docs/guides/kafka.md` lists what differs from
-//! Kafka.
+//! A Kafka topic is an AKLight topic or pattern (`topic_names`). A topic that is created through this server gets a
+//! stream of its own. Every broker accepts writes and reads for every partition. `docs/guides/kafka.md` lists what
+//! differs from Kafka.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 
+mod admin;
 pub mod codec;
+mod configs;
 mod connection;
 mod consumer_group;
 mod coordinator;
@@ -30,7 +33,9 @@ mod groups;
 mod login;
 mod offsets;
 mod produce;
+mod produce_cache;
 mod server;
+mod time_search;
 mod topic_names;
 mod topics;
 

@@ -1,29 +1,56 @@
 //! OffsetCommit and OffsetFetch. All offsets of a group are one saved state in the metadata, so they survive the loss
 //! of any broker. A commit may move an offset backwards.
+//!
+//! An offset is stored under the id of its partition, which is never reused. It is void once that partition no longer
+//! belongs to the topic. So a topic that is deleted and created again has no offsets. The store reads and resets
+//! the saved form too (`aklight_store::client_formats`).
 
 use std::collections::BTreeMap;
 
-use aklight_common::Pattern;
+use aklight_common::{PartitionId, Pattern};
 use aklight_net::account_semaphore::AccountPermit;
 use aklight_store::{ClientState, run_blocking};
 
 use super::codec::request::{MemberIdentity, OffsetCommitPartition, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{
-    self, ErrorCode, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
+    self, COORDINATOR_NOT_AVAILABLE, ErrorCode, NONE, NOT_COORDINATOR, NOT_LEADER_OR_FOLLOWER,
+    OFFSET_METADATA_TOO_LARGE,
 };
 use super::groups::OFFSETS;
 use super::server::{KafkaClient, LARGE_BYTES};
-use super::topic_names::{to_kafka_name, to_pattern};
+use super::topic_names::to_kafka_name;
+use super::topics::{TopicPartition, authorize_read, readable_partitions};
 
 /// The maximum length of the metadata that a client commits with an offset, in bytes. Kafka's default is the same.
 const METADATA_BYTES_MAX: usize = 4096;
 
 /// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and its metadata.
-type GroupOffsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
+type GroupOffsets<P> = BTreeMap<String, BTreeMap<P, (i64, String)>>;
 
-fn parse_offsets(state: Option<&ClientState>) -> GroupOffsets {
-    state.and_then(|state| serde_json::from_str(&state.value).ok()).unwrap_or_default()
+/// Returns the saved offsets that are not void. `key` gets the number and the id of a partition, and returns its key.
+fn parse_offsets<P: Ord>(
+    client: &KafkaClient,
+    state: Option<&ClientState>,
+    key: fn(i32, u32) -> P,
+) -> GroupOffsets<P> {
+    let saved: GroupOffsets<u32> =
+        state.and_then(|state| serde_json::from_str(&state.value).ok()).unwrap_or_default();
+    let mut offsets = GroupOffsets::new();
+    for (topic, committed) in saved {
+        let Ok(pattern) = Pattern::new(&topic) else { continue };
+        let (ids, mut valid) = (client.handle.topic_layout(&pattern).partitions, BTreeMap::new());
+        for (id, (offset, metadata)) in committed {
+            let Ok(index) = ids.binary_search(&PartitionId(id)) else { continue };
+            // A deleted partition of a pattern ends at 0. Its former offset would show as a negative lag.
+            let offset = if client.handle.is_deleted_partition(ids[index]) { 0 } else { offset };
+            valid.insert(key(index as i32, id), (offset, metadata));
+        }
+        if !valid.is_empty() {
+            offsets.insert(topic, valid);
+        }
+    }
+    offsets
 }
 
 /// Waits for a permit if a group has many offsets. Even a request of a few bytes then has to parse all of them.
@@ -37,38 +64,26 @@ fn run_with_permit<T>(permit: Option<&AccountPermit>, work: impl FnOnce() -> T) 
     if permit.is_some() { run_blocking(work) } else { work() }
 }
 
-fn authorize_read(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
-    let check = |pattern: Pattern| {
-        client.handle.authorize_read(std::slice::from_ref(&pattern))?;
-        Ok(pattern)
-    };
-    to_pattern(name).and_then(check).map_err(|error| error.code)
-}
-
 pub(super) async fn commit(
     client: &KafkaClient,
     identity: MemberIdentity<'_>,
     topics: TopicList<'_, OffsetCommitPartition<'_>>,
     out: &mut Encoder,
 ) {
-    let (mut new, mut codes) = (GroupOffsets::new(), Vec::new());
-    let partitions = client.server.shared.store.partitions();
-    for (name, offsets) in topics.clone() {
-        let pattern = authorize_read(client, name);
-        for OffsetCommitPartition { index, offset, metadata } in offsets {
-            codes.push(match &pattern {
-                Err(code) => *code,
-                _ if !usize::try_from(index).is_ok_and(|index| index < partitions) => {
-                    UNKNOWN_TOPIC_OR_PARTITION
-                }
-                _ if metadata.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
-                Ok(pattern) => {
-                    let committed = new.entry(pattern.to_string()).or_default();
-                    committed.insert(index, (offset, metadata.to_owned()));
-                    NONE
-                }
-            });
-        }
+    let (mut new, mut codes) = (GroupOffsets::<u32>::new(), Vec::new());
+    let found = readable_partitions(client, topics.clone(), |it| it.index).await;
+    for (requested, found) in topics.clone().flat_map(|topic| topic.1).zip(found) {
+        codes.push(match found {
+            // This is the code after which clients repeat a commit.
+            Err(NOT_LEADER_OR_FOLLOWER) => COORDINATOR_NOT_AVAILABLE,
+            Err(code) => code,
+            Ok(_) if requested.metadata.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
+            Ok(TopicPartition { pattern, id, .. }) => {
+                let committed = new.entry(pattern.to_string()).or_default();
+                committed.insert(id.0, (requested.offset, requested.metadata.to_owned()));
+                NONE
+            }
+        });
     }
     let (failure, mut codes) = (save_offsets(client, identity, new).await.err(), codes.into_iter());
     out.throttle(3).count(topics.len());
@@ -83,7 +98,7 @@ pub(super) async fn commit(
 async fn save_offsets(
     client: &KafkaClient,
     identity: MemberIdentity<'_>,
-    new: GroupOffsets,
+    new: GroupOffsets<u32>,
 ) -> Result<(), ErrorCode> {
     let saved = client.state_handle(OFFSETS, identity.group)?;
     let _guard = client.server.shared.lock_state(saved.key()).await;
@@ -94,7 +109,7 @@ async fn save_offsets(
     let old = saved.get();
     let permit = permit_for(client, old.as_deref()).await;
     let value = run_with_permit(permit.as_ref(), || {
-        let mut offsets = parse_offsets(old.as_deref());
+        let mut offsets = parse_offsets(client, old.as_deref(), |_, id| id);
         for (topic, partitions) in new {
             offsets.entry(topic).or_default().extend(partitions);
         }
@@ -122,13 +137,14 @@ pub(super) async fn fetch(
     let (failure, state) = (state.as_ref().err().copied(), state.unwrap_or_default());
     let permit = permit_for(client, state.as_deref()).await;
     run_with_permit(permit.as_ref(), || {
-        put_offsets(client, &parse_offsets(state.as_deref()), topics, failure, out)
+        let offsets = parse_offsets(client, state.as_deref(), |index, _| index);
+        put_offsets(client, &offsets, topics, failure, out);
     });
 }
 
 fn put_offsets(
     client: &KafkaClient,
-    offsets: &GroupOffsets,
+    offsets: &GroupOffsets<i32>,
     topics: Option<TopicList<'_, i32>>,
     failure: Option<ErrorCode>,
     out: &mut Encoder,

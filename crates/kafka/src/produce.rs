@@ -1,120 +1,255 @@
 //! Produce and InitProducerId.
 //!
 //! The records of a request are passed to their partitions at once, and the response is built when they are stored. So
-//! a client can have several requests in flight. A batch is checked completely before any of its records is added.
+//! a client can have several requests in flight. Requests that arrive together share one batch of the log in each
+//! partition. Either all records of a Kafka batch are passed on, or none.
 //!
 //! Kafka numbers the records of an idempotent producer for each topic and partition. Each such pair is therefore a
 //! producer of its own in the store, which refuses gaps in its sequence numbers. `first_sequence` handles the producers
 //! that a partition may have evicted.
 
-use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
 
-use aklight_common::PartitionId;
-use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::{ProducerSequence, Record};
-use aklight_store::{
-    AppendHandle, AppendOutcome, AppendResult, BatchWriter, GAPLESS_SUFFIX, run_blocking,
-};
-use md5::{Digest as _, Md5};
+use aklight_common::{PartitionId, Pattern};
+use aklight_store::reading::ReadScope;
+use aklight_store::{AppendHandle, AppendOutcome, AppendResult, BatchWriter, run_blocking};
 use tokio::task::consume_budget;
 
-use super::codec::batch::{BatchProducer, ProducedBatch};
+use super::codec::batch::{BatchProducer, NO_TIMESTAMP, ProducedBatch};
 use super::codec::decompress::too_large;
-use super::codec::request::{ProducePartition, TopicList};
-use super::codec::wire::{Encoder, List};
+use super::codec::request::{ProducePartition, Request, TopicList};
+use super::codec::wire::Encoder;
 use super::error::{
-    self, DUPLICATE_SEQUENCE_NUMBER, INVALID_REQUIRED_ACKS, INVALID_TOPIC, KAFKA_STORAGE_ERROR,
-    KafkaError, OUT_OF_ORDER_SEQUENCE_NUMBER, REQUEST_TIMED_OUT,
+    self, DUPLICATE_SEQUENCE_NUMBER, INVALID_RECORD, INVALID_REQUIRED_ACKS, KAFKA_STORAGE_ERROR,
+    KafkaError, OUT_OF_ORDER_SEQUENCE_NUMBER, REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use super::server::KafkaClient;
-use super::topic_names::to_pattern;
+use super::login::decode;
+use super::produce_cache::{CachedTopic, ProduceCache};
+use super::server::{KafkaClient, LARGE_BYTES};
+use super::time_search::uses_log_append_time;
+use super::topics::{partition_at, refresh};
 
 /// The maximum size of a request's records when they are stored, in bytes. They may all go into one batch of the log,
 /// which holds 32 MiB.
 const STORED_BYTES_MAX: usize = 24 << 20;
 
-/// Upper bounds for the log's overhead in bytes: for each record, and for each batch. The overhead of a batch holds the
-/// names of its topic and its producer.
-const RECORD_COST: usize = 24;
+/// Upper bounds for the log's overhead in bytes: for each record with its timestamp, and for each batch. The overhead
+/// of a batch holds the names of its topic and its producer.
+const RECORD_COST: usize = 36;
 const BATCH_COST: usize = 400;
 
 /// Kafka's sequence numbers wrap around to 0 after this many records.
 const SEQUENCE_MODULUS: u64 = 1 << 31;
 
-/// The position of one Kafka batch among all the records that its request has added to a partition.
+/// An upper bound for the memory that one topic or partition of a waiting request takes, in bytes.
+const ITEM_BYTES: usize = 512;
+
+/// A decoded Produce request.
+pub(super) struct ProduceRequest<'a> {
+    version: i16,
+    correlation_id: i32,
+    is_transactional: bool,
+    acks: i16,
+    topics: TopicList<'a, ProducePartition<'a>>,
+    frame_bytes: usize,
+    is_compressed: bool,
+    /// The memory that the request takes while it waits for its response, in bytes.
+    pub(super) pending_bytes: usize,
+}
+
+impl<'a> ProduceRequest<'a> {
+    /// Decodes a frame. Returns `None` if it is another request.
+    pub(super) fn decode(frame: &'a [u8]) -> io::Result<Option<Self>> {
+        let (header, Request::Produce { is_transactional, acks, topics }) = decode(frame)? else {
+            return Ok(None);
+        };
+        let (mut pending_bytes, mut is_compressed) = (0, false);
+        for (name, mut partitions) in topics.clone() {
+            pending_bytes += name.len() + (1 + partitions.len()) * ITEM_BYTES;
+            is_compressed |= partitions.any(|it| ProducedBatch::is_compressed(it.batch));
+        }
+        Ok(Some(Self {
+            version: header.version,
+            correlation_id: header.correlation_id,
+            is_transactional,
+            acks,
+            topics,
+            frame_bytes: frame.len(),
+            is_compressed,
+            pending_bytes: pending_bytes.max(ITEM_BYTES),
+        }))
+    }
+
+    /// Whether the request takes so little memory and time that it needs no permit, and can be stored with others.
+    pub(super) const fn is_small(&self) -> bool {
+        !self.is_compressed && self.frame_bytes <= LARGE_BYTES
+    }
+}
+
+/// Where and how the records of a Kafka batch are stored.
+struct Destination {
+    topic: Pattern,
+    partition: PartitionId,
+    requires_key: bool,
+    uses_log_append_time: bool,
+}
+
+/// A Kafka batch that is not decoded yet.
+struct RoutedBatch<'a> {
+    /// The index of its request among those that are stored together.
+    request: usize,
+    /// Kafka's number of the partition.
+    index: i32,
+    destination: Result<Destination, KafkaError>,
+    bytes: &'a [u8],
+}
+
+/// The position of one Kafka batch among all the records that were added to a partition together.
 struct BatchPosition {
     partition: PartitionId,
     first: u32,
     count: u32,
     /// The id of an idempotent producer in the store, and the store's sequence number of the last record.
-    producer: Option<(String, u64)>,
+    producer: Option<(Arc<str>, u64)>,
+    uses_log_append_time: bool,
 }
 
 type BatchResult = Result<BatchPosition, KafkaError>;
 
-/// A request whose records are being stored.
+/// A request that waits for its response.
+struct PendingRequest {
+    version: i16,
+    correlation_id: i32,
+    expects_response: bool,
+    topic_count: usize,
+}
+
+/// Requests whose records are being stored together.
 pub(super) struct PendingProduce {
     /// The approximate uncompressed size of the records.
     pub(super) bytes: usize,
-    /// When the request arrived, in Unix milliseconds. A client that seeks to this time finds the records.
+    /// When the requests arrived, in Unix milliseconds. A client that seeks to this time finds the records.
     received_ms: i64,
     appends: Vec<AppendHandle>,
-    topics: Vec<(String, Vec<(i32, BatchResult)>)>,
+    requests: Vec<PendingRequest>,
+    /// The topics of all requests, each with its number of batches.
+    topics: Vec<(Arc<str>, usize)>,
+    /// The batches of all topics, each with Kafka's number of its partition.
+    batches: Vec<(i32, BatchResult)>,
 }
 
 struct BatchAppender<'a> {
     client: &'a KafkaClient,
+    cache: &'a mut ProduceCache,
     writer: BatchWriter,
-    counts: HashMap<PartitionId, u32>,
+    /// The attributes of the last record.
+    attributes: Vec<u8>,
+    /// The index of the current request, and what is left of its size limit.
+    request: usize,
     remaining: usize,
+    /// How much of their size limits all requests have used.
+    bytes: usize,
 }
 
-/// Passes the records of a request to their partitions.
+/// Passes the records of requests to their partitions. If there are several requests, all must be small.
 pub(super) async fn begin(
     client: &KafkaClient,
-    (is_transactional, acks): (bool, i16),
-    requested: TopicList<'_, ProducePartition<'_>>,
+    cache: &mut ProduceCache,
+    requests: Vec<ProduceRequest<'_>>,
 ) -> PendingProduce {
-    let received_ms = client.now_ms();
-    let allowed = match acks {
-        _ if is_transactional => Err(KafkaError::transactions_unsupported()),
-        -1..=1 => client.handle.enable_client_states().await.map_err(KafkaError::from),
-        _ => Err(KafkaError::new(INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1")),
+    let is_small = requests.iter().all(ProduceRequest::is_small);
+    let is_compressed = requests.iter().any(|request| request.is_compressed);
+    let mut pending = PendingProduce {
+        bytes: 0,
+        received_ms: client.now_ms(),
+        appends: Vec::new(),
+        requests: Vec::with_capacity(requests.len()),
+        topics: Vec::with_capacity(requests.len()),
+        batches: Vec::with_capacity(requests.len()),
     };
-    let is_compressed = requested
-        .clone()
-        .any(|(_, mut batches)| batches.any(|it| ProducedBatch::is_compressed(it.batch)));
+    // Routing may wait for the metadata, so it is done before the permits that other clients need are acquired.
+    let batches = route(client, cache, requests, &mut pending).await;
     let _decompression = match is_compressed {
         true => Some(client.server.decompressions.acquire(client.handle.principal().name()).await),
         false => None,
     };
-    let _decode = client.server.decodes.acquire().await;
-    let (writer, counts) = (client.handle.writer(), HashMap::new());
-    let mut appender = BatchAppender { client, writer, counts, remaining: STORED_BYTES_MAX };
-    let mut add_topic = |(name, partitions): (&str, List<'_, ProducePartition<'_>>)| {
-        let topic = allowed.clone().and_then(|()| authorize_write(client, name));
-        let add = |ProducePartition { index, batch }| {
-            let is_first = appender.remaining == STORED_BYTES_MAX;
-            let mut added = topic.clone().and_then(|topic| appender.add(&topic, index, batch));
-            if !is_first && added.as_ref().is_err_and(|error| *error == too_large()) {
-                added = Err(retriable("other batches of the request have used up its size limit"));
-            }
-            (index, added)
-        };
-        (name.to_owned(), partitions.map(add).collect::<Vec<_>>())
+    let _decode = if is_small { None } else { Some(client.server.decodes.acquire().await) };
+    let mut appender = BatchAppender {
+        client,
+        cache,
+        writer: client.handle.writer(),
+        attributes: Vec::new(),
+        request: 0,
+        remaining: STORED_BYTES_MAX,
+        bytes: 0,
     };
-    let mut topics = Vec::new();
     if is_compressed {
         // The size of a compressed request does not limit its cost: 25 KB can take a tenth of a second.
-        run_blocking(|| topics.extend(requested.map(add_topic)));
+        run_blocking(|| pending.batches.extend(batches.into_iter().map(|it| appender.add(it))));
     } else {
-        for topic in requested {
-            topics.push(add_topic(topic));
-            consume_budget().await;
+        for batch in batches {
+            pending.batches.push(appender.add(batch));
+            if !is_small {
+                consume_budget().await;
+            }
         }
     }
-    let bytes = STORED_BYTES_MAX - appender.remaining;
-    PendingProduce { bytes, received_ms, appends: appender.writer.submit().await, topics }
+    pending.bytes = appender.bytes;
+    pending.appends = appender.writer.submit().await;
+    pending
+}
+
+/// Finds the partition of each batch. Adds the requests and their topics to `pending`.
+async fn route<'a>(
+    client: &KafkaClient,
+    cache: &mut ProduceCache,
+    requests: Vec<ProduceRequest<'a>>,
+    pending: &mut PendingProduce,
+) -> Vec<RoutedBatch<'a>> {
+    let handle = &client.handle;
+    let enabled = handle.enable_client_states().await.map_err(KafkaError::from);
+    cache.refresh(handle);
+    let mut batches = Vec::with_capacity(requests.len());
+    let mut refreshed: Option<Result<(), KafkaError>> = None;
+    for request in requests {
+        let is_small = request.is_small();
+        let ProduceRequest { version, correlation_id, is_transactional, acks, topics, .. } =
+            request;
+        let allowed = match acks {
+            _ if is_transactional => Err(KafkaError::transactions_unsupported()),
+            -1..=1 => enabled.clone(),
+            _ => Err(KafkaError::new(INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1")),
+        };
+        let (request, topic_count) = (pending.requests.len(), topics.len());
+        let expects_response = acks != 0;
+        let waiting = PendingRequest { version, correlation_id, expects_response, topic_count };
+        pending.requests.push(waiting);
+        for (name, partitions) in topics {
+            let mut topic = allowed.clone().and_then(|()| cache.topic(client, name));
+            let shared_name = topic.as_ref().map_or_else(|_| name.into(), |it| it.name.clone());
+            pending.topics.push((shared_name, partitions.len()));
+            for ProducePartition { index, batch } in partitions {
+                let mut destination = find_destination(client, &topic, index);
+                // The client may know the topic or the partition from a broker that is further ahead.
+                if destination.as_ref().is_err_and(|it| it.code == UNKNOWN_TOPIC_OR_PARTITION) {
+                    if refreshed.is_none() {
+                        refreshed = Some(refresh(client).await);
+                        cache.refresh(handle);
+                        topic = cache.topic(client, name);
+                    }
+                    let caught_up = refreshed.clone().unwrap_or(Ok(()));
+                    destination = caught_up.and_then(|()| find_destination(client, &topic, index));
+                }
+                batches.push(RoutedBatch { request, index, destination, bytes: batch });
+            }
+            if !is_small {
+                consume_budget().await;
+            }
+        }
+    }
+    batches
 }
 
 /// Returns a retriable error.
@@ -122,24 +257,47 @@ fn retriable(reason: &str) -> KafkaError {
     KafkaError::new(KAFKA_STORAGE_ERROR, reason)
 }
 
-fn authorize_write(client: &KafkaClient, name: &str) -> Result<String, KafkaError> {
-    let pattern = to_pattern(name)?;
-    let topic = pattern.as_literal().filter(|topic| !topic.starts_with(TOPIC_PREFIX));
-    let text = "records can be written to a topic, but not to a pattern or a queue";
-    let topic = topic.ok_or_else(|| KafkaError::new(INVALID_TOPIC, text))?;
-    client.handle.authorize_write(topic)?;
-    Ok(topic.to_owned())
+fn find_destination(
+    client: &KafkaClient,
+    topic: &Result<Arc<CachedTopic>, KafkaError>,
+    index: i32,
+) -> Result<Destination, KafkaError> {
+    let CachedTopic { topic, layout, .. } = topic.as_deref().map_err(KafkaError::clone)?;
+    Ok(Destination {
+        topic: topic.clone(),
+        partition: partition_at(layout, index)?,
+        requires_key: layout.is_compacted && layout.is_exclusive,
+        uses_log_append_time: uses_log_append_time(&client.handle, layout),
+    })
 }
 
 impl BatchAppender<'_> {
-    fn add(&mut self, topic: &str, index: i32, bytes: &[u8]) -> Result<BatchPosition, KafkaError> {
-        let partition = PartitionId(index.cast_unsigned());
+    fn add(&mut self, batch: RoutedBatch<'_>) -> (i32, BatchResult) {
+        let RoutedBatch { request, index, destination, bytes } = batch;
+        if request != self.request {
+            (self.request, self.remaining) = (request, STORED_BYTES_MAX);
+        }
+        let remaining = self.remaining;
+        let mut added = destination.and_then(|destination| self.add_records(&destination, bytes));
+        self.bytes += remaining - self.remaining;
+        if remaining < STORED_BYTES_MAX && added.as_ref().is_err_and(|it| *it == too_large()) {
+            added = Err(retriable("other batches of the request have used up its size limit"));
+        }
+        (index, added)
+    }
+
+    fn add_records(&mut self, destination: &Destination, bytes: &[u8]) -> BatchResult {
+        let Destination { ref topic, partition, requires_key, uses_log_append_time } = *destination;
         let remaining = self.remaining.checked_sub(BATCH_COST).ok_or_else(too_large)?;
         // An invalid batch uses up the request's whole size limit, which prevents endless decompression.
         let batch = ProducedBatch::parse(bytes, remaining).inspect_err(|_| self.remaining = 0)?;
         let mut cost = batch.size();
         let checked = batch.for_each(|entry| {
-            cost += RECORD_COST + entry.attributes.get().size();
+            cost += RECORD_COST + entry.attributes.size();
+            if requires_key && entry.key.is_none() {
+                let text = "the topic is compacted: give each record a key";
+                return Err(KafkaError::new(INVALID_RECORD, text));
+            }
             Ok(())
         });
         self.remaining = remaining.saturating_sub(cost.max(batch.decompress_cost));
@@ -148,36 +306,41 @@ impl BatchAppender<'_> {
             .producer
             .map(|producer| self.producer_sequence(producer, topic, partition))
             .transpose()?;
-        let added = self.counts.entry(partition).or_default();
-        let first = *added;
+        let first = self.writer.record_count(partition);
         self.writer.reserve(cost);
-        batch.for_each(|entry| {
+        let added = batch.for_each(|entry| {
             let sequence = sequence.as_mut().map(|(producer, next)| {
                 *next += 1;
                 ProducerSequence { producer, sequence: *next }
             });
-            let record = Record::new(topic, entry.key, entry.payload);
-            let record = Record { sequence, attributes: entry.attributes.get(), ..record };
-            self.writer.add_to_partition(partition, &record)?;
-            *added += 1;
+            let attributes = match entry.timestamp_ms.filter(|_| !uses_log_append_time) {
+                Some(time_ms) => entry.attributes.with_timestamp(time_ms, &mut self.attributes),
+                None => entry.attributes,
+            };
+            let record = Record::new(topic.as_str(), entry.key.unwrap_or_default(), entry.payload);
+            self.writer.add_to_partition(partition, &Record { sequence, attributes, ..record })?;
             Ok(())
-        })?;
-        Ok(BatchPosition { partition, first, count: batch.count, producer: sequence })
+        });
+        // The store can refuse any record, for example because of a quota.
+        if added.is_err() && self.writer.record_count(partition) > first {
+            self.writer.truncate(partition, first);
+            // Truncating is expensive, so a request may cause it only once.
+            self.remaining = 0;
+        }
+        added?;
+        let (count, producer) = (batch.count, sequence);
+        Ok(BatchPosition { partition, first, count, producer, uses_log_append_time })
     }
 
     /// Returns the store's id for a producer, and the store's sequence number before the batch.
     fn producer_sequence(
-        &self,
+        &mut self,
         producer: BatchProducer,
-        topic: &str,
+        topic: &Pattern,
         partition: PartitionId,
-    ) -> Result<(String, u64), KafkaError> {
-        let hash = u128::from_be_bytes(Md5::digest(topic).into()) as u64;
+    ) -> Result<(Arc<str>, u64), KafkaError> {
         let KafkaClient { handle, first_sequences, .. } = self.client;
-        let id = handle.scoped_producer_id(format_args!(
-            "k.{:x}.{}.{hash:x}{GAPLESS_SUFFIX}",
-            producer.id, producer.epoch
-        ));
+        let id = self.cache.producer_id(handle, producer, topic);
         let highest = handle.highest_sequence(&id, partition);
         if highest.is_none()
             && !first_sequences.lock().accepts((id.clone(), partition), producer.sequence)
@@ -198,63 +361,105 @@ fn unwrap_sequence(sequence: i32, reference: u64) -> u64 {
 }
 
 impl PendingProduce {
-    /// Waits until the records are stored, and writes the response. Returns the first error, if there is one.
-    pub(super) async fn respond(
-        self,
-        client: &KafkaClient,
-        out: &mut Encoder,
-    ) -> Option<KafkaError> {
-        let mut results = HashMap::new();
-        for append in self.appends {
-            results.insert(append.partition, append.wait().await.map_err(KafkaError::from));
+    /// Waits until the records are stored. Returns the frames of the responses, and an error if the connection must be
+    /// closed after they are written.
+    pub(super) async fn respond(self, client: &KafkaClient) -> (Vec<u8>, io::Result<()>) {
+        let Self { received_ms, appends, requests, topics, batches, .. } = self;
+        let (mut partitions, mut results) = (Vec::new(), Vec::new());
+        for append in appends {
+            partitions.push(append.partition);
+            results.push(append.wait().await.map_err(KafkaError::from));
         }
-        let (mut first_error, mut is_caught_up) = (None, None);
-        out.count(self.topics.len());
-        for (name, partitions) in self.topics {
-            out.string(&name).count(partitions.len());
-            for (index, added) in partitions {
-                let outcome = async {
-                    let added = added?;
-                    let offset = base_offset(&added, results.get(&added.partition));
-                    if offset.as_ref().is_err_and(|it| it.code == OUT_OF_ORDER_SEQUENCE_NUMBER) {
-                        confirm_gap(client, &added, &mut is_caught_up).await?;
-                    }
-                    let offset = offset?;
-                    client.server.shared.store.stats().records_stored.inc_by(added.count.into());
-                    if let Some((producer, _)) = added.producer {
-                        client.first_sequences.lock().remove(&(producer, added.partition));
-                    }
-                    Ok(offset)
-                };
-                let offset = outcome.await;
-                let (code, text) = error::code_and_message(&offset);
-                out.i32(index).i16(code).i64(*offset.as_ref().unwrap_or(&-1));
-                out.since(2).i64(if offset.is_ok() { self.received_ms } else { -1 });
-                out.since(5).i64(-1).since(8).count(0).since(8).nullable_string(text);
-                first_error = first_error.or(offset.err());
+        let (mut topics, mut batches) = (topics.into_iter(), batches.into_iter());
+        let (stats, mut is_caught_up) = (client.server.shared.store.stats(), None);
+        let mut out = Encoder::new(0);
+        out.bytes.clear();
+        for PendingRequest { version, correlation_id, expects_response, topic_count } in requests {
+            let (start, mut first_error) = (out.bytes.len(), None);
+            out.version = version;
+            out.i32(0).i32(correlation_id).count(topic_count);
+            for (name, batch_count) in topics.by_ref().take(topic_count) {
+                out.string(&name).count(batch_count);
+                for (index, added) in batches.by_ref().take(batch_count) {
+                    let outcome = async {
+                        let added = added?;
+                        let position = partitions.binary_search(&added.partition).ok();
+                        let offset = base_offset(&added, position.map(|it| &results[it]));
+                        if offset.as_ref().is_err_and(|it| it.code == OUT_OF_ORDER_SEQUENCE_NUMBER)
+                        {
+                            let confirming =
+                                confirm_gap(client, &added, &partitions, &mut is_caught_up);
+                            Box::pin(confirming).await?;
+                        }
+                        let offset = offset?;
+                        stats.records_stored.inc_by(added.count.into());
+                        if let Some((producer, _)) = added.producer {
+                            client.first_sequences.lock().remove(&(producer, added.partition));
+                        }
+                        let time_ms =
+                            if added.uses_log_append_time { received_ms } else { NO_TIMESTAMP };
+                        Ok::<_, KafkaError>((offset, time_ms))
+                    };
+                    let stored = outcome.await;
+                    let (code, text) = error::code_and_message(&stored);
+                    let (offset, time_ms) = *stored.as_ref().unwrap_or(&(-1, NO_TIMESTAMP));
+                    out.i32(index).i16(code).i64(offset).since(2).i64(time_ms);
+                    // Without a log start offset, the Java client repeats a batch for ever after this error.
+                    let log_start = if code == error::UNKNOWN_PRODUCER_ID { 0 } else { -1 };
+                    out.since(5).i64(log_start).since(8).count(0).since(8).nullable_string(text);
+                    let error = stored.err().filter(|it| it.code != DUPLICATE_SEQUENCE_NUMBER);
+                    first_error = first_error.or(error);
+                }
             }
+            out.throttle(1);
+            stats.commands_refused.inc_by(first_error.is_some().into());
+            if expects_response && !out.is_full() {
+                let length = (out.bytes.len() - start - 4) as u32;
+                out.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
+                continue;
+            }
+            out.bytes.truncate(start);
+            let reason = match first_error {
+                _ if expects_response => "the response would be too large".to_owned(),
+                // With acks=0, closing the connection is the only way to report an error.
+                Some(error) => error.message,
+                None => continue,
+            };
+            return (out.bytes, Err(io::Error::new(io::ErrorKind::InvalidData, reason)));
         }
-        out.throttle(1);
-        first_error
+        (out.bytes, Ok(()))
     }
 }
 
 /// Confirms a reported gap in a producer's sequence numbers, or else returns a retriable error. A former leader may
 /// report a gap that does not exist. That report must not reach the client, for which an out-of-order oldest batch is
-/// fatal. `is_caught_up` caches whether this broker has caught up with the log.
+/// fatal. `is_caught_up` caches whether this broker has caught up with the logs of `partitions`.
 async fn confirm_gap(
     client: &KafkaClient,
     added: &BatchPosition,
+    partitions: &[PartitionId],
     is_caught_up: &mut Option<bool>,
 ) -> Result<(), KafkaError> {
     if is_caught_up.is_none() {
-        *is_caught_up = Some(client.handle.strict_read_barrier().await.is_ok());
+        let barrier = client.handle.strict_read_barrier(ReadScope::Partitions(partitions));
+        *is_caught_up = Some(barrier.await.is_ok());
     }
-    let is_missing = |(producer, last): &(String, u64)| {
+    let is_missing = |(producer, last): &(Arc<str>, u64)| {
         let highest = client.handle.highest_sequence(producer, added.partition);
         highest.is_some_and(|highest| highest + u64::from(added.count) < *last)
     };
     if *is_caught_up == Some(true) && added.producer.as_ref().is_some_and(is_missing) {
+        // The topic has new partitions, for example because it was deleted and created again. With this error, clients
+        // begin a new epoch instead of failing.
+        let is_new = |(producer, _): &(Arc<str>, u64)| {
+            client.handle.highest_sequence(producer, added.partition) == Some(0)
+        };
+        if added.producer.as_ref().is_some_and(is_new) {
+            return Err(KafkaError::new(
+                error::UNKNOWN_PRODUCER_ID,
+                "the partition has no record of this producer",
+            ));
+        }
         return Ok(());
     }
     Err(retriable("the partition has changed its leader"))

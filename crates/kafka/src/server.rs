@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::coordinator::GroupCoordinator;
 use super::first_sequence::FirstSequences;
+use super::time_search::TimeIndexes;
 
 /// The memory that all connections may use for large Fetch responses, in bytes.
 const FETCH_BUDGET_BYTES: usize = 128 << 20;
@@ -23,7 +24,7 @@ const OTHER_BUDGET_BYTES: usize = 128 << 20;
 /// A request or a response counts as large above this size, in bytes.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
 
-/// The number of Produce requests that may be decoded at once. Even a small request can expand to 48 MiB of memory
+/// The number of large or compressed Produce requests that may be decoded at once. Each can expand to 48 MiB of memory
 /// until its records are stored.
 const DECODES_MAX: usize = 8;
 
@@ -44,6 +45,7 @@ pub struct KafkaServer {
     pub(super) decodes: Semaphore,
     pub(super) decompressions: AccountSemaphore,
     pub(super) large_groups: AccountSemaphore,
+    pub(super) time_indexes: TimeIndexes,
     /// For each listener of this broker, the `host:port` advertised to clients.
     advertised: Vec<String>,
 }
@@ -60,6 +62,7 @@ impl KafkaServer {
             decodes: Semaphore::new(DECODES_MAX),
             decompressions: AccountSemaphore::new(DECOMPRESSIONS_MAX, ACCOUNT_DECOMPRESSIONS_MAX),
             large_groups: AccountSemaphore::new(LARGE_GROUPS_MAX, 1),
+            time_indexes: TimeIndexes::default(),
             advertised,
         })
     }

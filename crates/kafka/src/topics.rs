@@ -1,32 +1,145 @@
-//! Metadata, CreateTopics, DeleteTopics and DescribeConfigs.
+//! Metadata: which topics exist, and which partitions they have.
 //!
-//! Every valid name is a topic with all partitions of the cluster, whether or not it has records. Only the list of all
-//! topics shows which ones exist.
+//! Kafka numbers the partitions of a topic from 0. Such a number is an index into [`TopicLayout::partitions`].
+//!
+//! Only Metadata and CreateTopics create a topic. All other requests refuse an unknown one, so that the producers of a
+//! deleted topic do not write to the stream `default`. This broker catches up before it reports a topic or a partition
+//! as unknown, because another broker may have just created it.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_auth::{Acl, Permission};
-use aklight_common::limits::LINE_BYTES_MAX;
-use aklight_common::{Pattern, Topic};
-use aklight_store::StoreError;
+use aklight_common::{PartitionId, Pattern, Topic};
+use aklight_protocol::api::NewStream;
+use aklight_store::reading::ReadScope;
+use aklight_store::{StoreError, TopicLayout};
+use futures_util::future::join_all;
+use tokio::task::consume_budget;
 
-use super::codec::request::ConfigResource;
+use super::codec::request::TopicList;
 use super::codec::wire::{Encoder, List};
 use super::error::{
-    self, INVALID_TOPIC, KafkaError, NONE, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
+    ErrorCode, KafkaError, LEADER_NOT_AVAILABLE, NONE, POLICY_VIOLATION,
+    TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::server::{KafkaClient, node_id};
+use super::time_search::uses_log_append_time;
 use super::topic_names::{NAME_BYTES_MAX, to_kafka_name, to_pattern};
 
 /// Kafka's value for the field `authorized_operations` when the broker has not computed it.
 pub(super) const OPERATIONS_OMITTED: i32 = i32::MIN;
 
-/// Kafka's `resource_type` for a topic, in DescribeConfigs.
-const RESOURCE_TOPIC: i8 = 2;
+/// The number of topics that one request creates or deletes at a time. Each change mostly waits for elections and for
+/// other brokers.
+pub(super) const CONCURRENT_CHANGES_MAX: usize = 16;
 
-/// Kafka's `config_source` for a setting that has its default value.
-const DEFAULT_CONFIG: i8 = 5;
+/// Topics with these prefixes always exist. A stream for each of thousands of metrics would be too expensive, and no
+/// stream can claim a topic that begins with `$`.
+const IMPLICIT_PREFIXES: [&str; 2] = ["metrics/", "$"];
+
+/// A partition that a request names.
+pub(super) struct TopicPartition {
+    pub(super) pattern: Pattern,
+    pub(super) id: PartitionId,
+    /// Whether the partition holds no other topic.
+    pub(super) is_exclusive: bool,
+    /// Whether the partition's stream was deleted. A pattern keeps such a partition, as an empty one.
+    pub(super) is_deleted: bool,
+    pub(super) uses_log_append_time: bool,
+}
+
+/// Whether a topic or pattern exists, by this broker's metadata.
+pub(super) fn exists(client: &KafkaClient, pattern: &Pattern) -> bool {
+    pattern.as_literal().is_none_or(|topic| {
+        IMPLICIT_PREFIXES.iter().any(|prefix| topic.starts_with(*prefix))
+            || client.handle.is_known_topic(topic)
+            // No topic can be created while a broker runs a release without streams.
+            || !client.handle.supports_streams()
+    })
+}
+
+/// Returns the layout of a topic or pattern that exists, by this broker's metadata.
+pub(super) fn layout(client: &KafkaClient, pattern: &Pattern) -> Result<TopicLayout, KafkaError> {
+    // In the other order, a topic that is deleted between the two steps would get the layout of `default`.
+    let layout = client.handle.topic_layout(pattern);
+    exists(client, pattern).then_some(layout).ok_or_else(|| {
+        let text = format!("there is no topic {pattern}: create it first");
+        KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, text)
+    })
+}
+
+/// Returns the id of the partition that has the number `index`.
+pub(super) fn partition_at(layout: &TopicLayout, index: i32) -> Result<PartitionId, KafkaError> {
+    let id = usize::try_from(index).ok().and_then(|index| layout.partitions.get(index));
+    id.copied().ok_or_else(|| {
+        let text = format!("the topic has {} partitions, counted from 0", layout.partitions.len());
+        KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, text)
+    })
+}
+
+/// Waits until this broker knows all topics and partitions that any broker knows.
+pub(super) async fn refresh(client: &KafkaClient) -> Result<(), KafkaError> {
+    // Without a pattern, the scope is the metadata and the stream `default`. Only these decide whether a topic exists.
+    Ok(Box::pin(client.handle.strict_read_barrier(ReadScope::Patterns(&[]))).await?)
+}
+
+/// Looks up the partitions of a request that needs the permission to read. Returns a result for each, in their order.
+pub(super) async fn readable_partitions<T>(
+    client: &KafkaClient,
+    topics: TopicList<'_, T>,
+    index_of: fn(T) -> i32,
+) -> Vec<Result<TopicPartition, ErrorCode>> {
+    let mut found: Vec<Result<TopicPartition, ErrorCode>> = Vec::new();
+    let mut refreshed: Option<Result<(), ErrorCode>> = None;
+    for (name, requested) in topics {
+        let (pattern, first) = (authorize_read(client, name), found.len());
+        found.extend(look_up(client, &pattern, requested.clone().map(index_of)));
+        if found[first..].iter().any(|it| matches!(it, Err(UNKNOWN_TOPIC_OR_PARTITION))) {
+            if refreshed.is_none() {
+                refreshed = Some(refresh(client).await.map_err(|error| error.code));
+            }
+            let pattern = refreshed.unwrap_or(Ok(())).and(pattern);
+            found.truncate(first);
+            found.extend(look_up(client, &pattern, requested.map(index_of)));
+        }
+        consume_budget().await;
+    }
+    found
+}
+
+fn look_up(
+    client: &KafkaClient,
+    pattern: &Result<Pattern, ErrorCode>,
+    indexes: impl Iterator<Item = i32>,
+) -> Vec<Result<TopicPartition, ErrorCode>> {
+    let topic = pattern.clone().and_then(|pattern| {
+        layout(client, &pattern).map(|layout| (pattern, layout)).map_err(|error| error.code)
+    });
+    let find = |index: i32| -> Result<TopicPartition, ErrorCode> {
+        let (pattern, layout) = topic.as_ref().map_err(|code| *code)?;
+        let id = partition_at(layout, index).map_err(|error| error.code)?;
+        Ok(TopicPartition {
+            pattern: pattern.clone(),
+            id,
+            is_exclusive: layout.is_exclusive,
+            is_deleted: layout.stream.is_none() && client.handle.is_deleted_partition(id),
+            uses_log_append_time: uses_log_append_time(&client.handle, layout),
+        })
+    };
+    indexes.map(find).collect()
+}
+
+/// Checks that a name is valid, and that the client may read it.
+pub(super) fn authorize_read(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
+    let check = |pattern: Pattern| {
+        client.handle.authorize_read(std::slice::from_ref(&pattern))?;
+        Ok(pattern)
+    };
+    to_pattern(name).and_then(check).map_err(|error| error.code)
+}
 
 /// Checks that a name is valid, and that the client may read or write it.
-fn check_authorized(client: &KafkaClient, name: &str) -> Result<(), KafkaError> {
+pub(super) fn authorize_use(client: &KafkaClient, name: &str) -> Result<Pattern, KafkaError> {
     let pattern = to_pattern(name)?;
     let allows = |permissions: &Acl| {
         pattern.as_literal().is_some_and(|topic| permissions.can_write(topic.as_bytes()))
@@ -34,21 +147,99 @@ fn check_authorized(client: &KafkaClient, name: &str) -> Result<(), KafkaError> 
     };
     // The error names both permissions, because the request does not show whether the client is a producer or a
     // consumer.
-    let required = format_args!("read {pattern}' or 'write {pattern}");
+    let required = format!("read {pattern}' or 'write {pattern}");
     let checked =
         client.handle.principal().authorize(format_args!("use {pattern}"), required, allows);
-    Ok(checked.map(drop).map_err(StoreError::from)?)
+    checked.map_err(StoreError::from)?;
+    Ok(pattern)
 }
 
-/// Returns the names of the topics that the client may read. A name that is too long for Kafka is omitted, because
+/// Returns the number of partitions of a new topic whose creator names none.
+pub(super) fn default_partitions(client: &KafkaClient) -> u32 {
+    client.server.shared.store.default_partitions() as u32
+}
+
+/// Returns the topics that the client may read, with their names. A name that is too long for Kafka is omitted, because
 /// sarama 1.22 discards the whole list if one topic has an error.
-async fn readable_topic_names(client: &KafkaClient) -> Vec<String> {
+async fn list_topics(client: &KafkaClient) -> Vec<(String, Result<Pattern, ErrorCode>)> {
     if !client.handle.principal().acl().is_ok_and(|acl| acl.has_any(Permission::Read)) {
         return Vec::new();
     }
     let topics = client.handle.listed_topics(&Pattern::all()).await.unwrap_or_default();
-    let names = topics.keys().map(|topic| to_kafka_name(topic));
-    names.filter(|name| name.len() <= NAME_BYTES_MAX).collect()
+    let named =
+        topics.keys().filter_map(|it| Some((to_kafka_name(it), Ok(Pattern::new(it).ok()?))));
+    named.filter(|(name, _)| name.len() <= NAME_BYTES_MAX).collect()
+}
+
+/// Returns the topics that a request names. Creates the missing ones if `auto_create` is set.
+async fn find_topics(
+    client: &KafkaClient,
+    names: List<'_, &str>,
+    auto_create: bool,
+) -> Vec<(String, Result<Pattern, ErrorCode>)> {
+    if auto_create && names.len() > 0 && !client.handle.supports_streams() {
+        // A new cluster enables streams a moment after its start. A topic that is written before that would stay in the
+        // stream `default`. The error is ignored, because the same is intended while a broker runs an older release.
+        drop(Box::pin(client.handle.enable_streams()).await);
+    }
+    let (mut topics, mut missing) = (Vec::new(), BTreeSet::new());
+    for name in names {
+        let pattern = authorize_use(client, name).map_err(|error| error.code);
+        missing.extend(pattern.clone().ok().filter(|pattern| !exists(client, pattern)));
+        topics.push((name.to_owned(), pattern));
+    }
+    if !missing.is_empty() {
+        let codes = resolve_missing(client, missing, auto_create).await;
+        for (_, topic) in &mut topics {
+            let code = topic.as_ref().ok().and_then(|pattern| codes.get(pattern).copied());
+            if let Some(code) = code.filter(|code| *code != NONE) {
+                *topic = Err(code);
+            }
+        }
+    }
+    topics
+}
+
+/// Returns the error codes of the topics that this broker did not know. If more topics are to be created than are
+/// created at a time, the rest get `LEADER_NOT_AVAILABLE`, after which clients repeat the request.
+async fn resolve_missing(
+    client: &KafkaClient,
+    missing: BTreeSet<Pattern>,
+    auto_create: bool,
+) -> BTreeMap<Pattern, ErrorCode> {
+    let is_current = refresh(client).await.is_ok();
+    let acl = client.handle.principal().acl().ok().filter(|_| auto_create);
+    let (mut codes, mut creations) = (BTreeMap::new(), Vec::new());
+    for pattern in missing.into_iter().filter(|pattern| !exists(client, pattern)) {
+        let may_create = acl.as_ref().is_some_and(|acl| acl.can_write(pattern.as_str().as_bytes()));
+        if is_current && may_create && creations.len() < CONCURRENT_CHANGES_MAX {
+            creations.push(create_with_defaults(client, pattern));
+        } else if is_current && !may_create {
+            codes.insert(pattern, UNKNOWN_TOPIC_OR_PARTITION);
+        } else {
+            codes.insert(pattern, LEADER_NOT_AVAILABLE);
+        }
+    }
+    let created = join_all(creations).await;
+    codes.extend(created);
+    codes
+}
+
+async fn create_with_defaults(client: &KafkaClient, pattern: Pattern) -> (Pattern, ErrorCode) {
+    let Ok(topic) = Topic::new(pattern.as_str()) else {
+        return (pattern, UNKNOWN_TOPIC_OR_PARTITION);
+    };
+    let stream = NewStream { partitions: Some(default_partitions(client)), ..NewStream::default() };
+    let created = Box::pin(client.handle.create_topic(&topic, stream, false)).await;
+    let Err(error) = created else { return (pattern, NONE) };
+    // The response has no field for the reason.
+    tracing::debug!(%error, %topic, "a topic is not created");
+    let code = match error {
+        StoreError::Refused(_) | StoreError::Invalid(_) => POLICY_VIOLATION,
+        StoreError::Denied(_) | StoreError::Forbidden(_) => TOPIC_AUTHORIZATION_FAILED,
+        _ => LEADER_NOT_AVAILABLE,
+    };
+    (pattern, code)
 }
 
 /// Handles Metadata. `auto_create` is set if the client wants missing topics to be created.
@@ -58,38 +249,33 @@ pub(super) async fn metadata(
     auto_create: bool,
     out: &mut Encoder,
 ) {
-    for topic in names.iter().filter(|_| auto_create).flat_map(Clone::clone).flat_map(to_topic) {
-        // A failure ends the loop but is not reported, because a topic can be used without being created.
-        if client.handle.auto_create_topic(&topic).await.is_err() {
-            break;
-        }
-    }
-    let topics: Vec<_> = match names {
-        Some(names) => names
-            .map(|it| (it.to_owned(), error::code_and_message(&check_authorized(client, it)).0))
-            .collect(),
-        None => readable_topic_names(client).await.into_iter().map(|name| (name, NONE)).collect(),
+    let topics = match names {
+        Some(names) => find_topics(client, names, auto_create).await,
+        None => list_topics(client).await,
     };
-    let nodes = client.nodes();
+    let (nodes, own_id) = (client.nodes(), client.own_node_id());
     out.throttle(3).count(nodes.len());
     for node in &nodes {
         out.i32(node.id).string(&node.host).i32(node.port).since(1).nullable_string(None);
     }
     out.since(2).string(&client.server.shared.store.cluster_name());
-    out.since(1).i32(client.coordinator().map_or(client.own_node_id(), |node| node.id));
-    // This broker names itself as the leader if the real one is unknown or unreachable. That works because every broker
-    // accepts requests for every partition.
-    let leaders = client.handle.partitions().into_iter().map(|partition| {
-        let leader = partition.leader.map(node_id);
-        leader.filter(|id| nodes.iter().any(|node| node.id == *id)).unwrap_or(client.own_node_id())
-    });
-    let leaders: Vec<_> = leaders.collect();
+    out.since(1).i32(client.coordinator().map_or(own_id, |node| node.id));
     out.count(topics.len());
-    for (name, code) in topics {
-        let leaders = if code == NONE && !out.is_full() { &leaders[..] } else { &[] };
-        out.i16(code).string(&name).since(1).i8(0).count(leaders.len());
-        for (index, leader) in (0..).zip(leaders) {
-            out.i16(NONE).i32(index).i32(*leader).since(7).i32(-1);
+    let mut leaders = BTreeMap::new();
+    for (name, topic) in topics {
+        let ids = match &topic {
+            Ok(pattern) if !out.is_full() => client.handle.topic_layout(pattern).partitions,
+            _ => Vec::new(),
+        };
+        out.i16(topic.err().unwrap_or(NONE)).string(&name).since(1).i8(0).count(ids.len());
+        for (index, id) in (0..).zip(ids) {
+            // This broker names itself as the leader if the real one is unknown or unreachable. That works because
+            // every broker accepts requests for every partition.
+            let leader = *leaders.entry(id).or_insert_with(|| {
+                let leader = client.handle.partition(id).and_then(|it| it.leader).map(node_id);
+                leader.filter(|id| nodes.iter().any(|node| node.id == *id)).unwrap_or(own_id)
+            });
+            out.i16(NONE).i32(index).i32(leader).since(7).i32(-1);
             for _replicas_and_isr in 0..2 {
                 out.count(nodes.len());
                 nodes.iter().for_each(|node| _ = out.i32(node.id));
@@ -97,79 +283,7 @@ pub(super) async fn metadata(
             out.since(5).count(0);
         }
         out.since(8).i32(OPERATIONS_OMITTED);
+        consume_budget().await;
     }
     out.since(8).i32(OPERATIONS_OMITTED);
-}
-
-fn to_topic(name: &str) -> Result<Topic, KafkaError> {
-    Topic::new(to_pattern(name)?.as_str())
-        .map_err(|error| KafkaError::new(INVALID_TOPIC, error.to_string()))
-}
-
-/// Handles CreateTopics. The requested numbers of partitions and replicas, and all settings, are ignored.
-pub(super) async fn create(
-    client: &KafkaClient,
-    names: List<'_, &str>,
-    validate_only: bool,
-    out: &mut Encoder,
-) {
-    out.throttle(2).count(names.len());
-    for name in names {
-        let created = async {
-            let topic = to_topic(name)?;
-            client.handle.authorize_write(topic.as_str())?;
-            if validate_only || client.handle.create_topic(&topic).await? {
-                return Ok(());
-            }
-            Err(KafkaError::new(TOPIC_ALREADY_EXISTS, format!("the topic {topic} exists")))
-        };
-        let created = created.await;
-        let (code, text) = error::code_and_message(&created);
-        out.string(name).i16(code).since(1).nullable_string(text);
-    }
-}
-
-pub(super) async fn delete(client: &KafkaClient, names: List<'_, &str>, out: &mut Encoder) {
-    out.throttle(1).count(names.len());
-    for name in names {
-        let deleted =
-            async { Ok::<_, KafkaError>(client.handle.delete_topic(&to_topic(name)?).await?) };
-        let code = match deleted.await {
-            Ok(true) => NONE,
-            Ok(false) => UNKNOWN_TOPIC_OR_PARTITION,
-            Err(error) => error.code,
-        };
-        out.string(name).i16(code);
-    }
-}
-
-/// Handles DescribeConfigs with the settings that are the same for every topic. Other resources have none.
-pub(super) fn describe_configs(
-    client: &KafkaClient,
-    resources: List<'_, ConfigResource<'_>>,
-    out: &mut Encoder,
-) {
-    let record_bytes = LINE_BYTES_MAX.to_string();
-    let settings = [
-        ("cleanup.policy", "delete"),
-        ("compression.type", "uncompressed"),
-        ("max.message.bytes", record_bytes.as_str()),
-        ("message.timestamp.type", "LogAppendTime"),
-    ];
-    out.throttle(0).count(resources.len());
-    for ConfigResource { kind, name, keys } in resources {
-        let authorized =
-            if kind == RESOURCE_TOPIC { check_authorized(client, name) } else { Ok(()) };
-        let is_requested =
-            |key| keys.clone().is_none_or(|mut keys| keys.len() == 0 || keys.any(|it| it == key));
-        let configs = settings
-            .iter()
-            .filter(|it| kind == RESOURCE_TOPIC && authorized.is_ok() && is_requested(it.0));
-        let (code, text) = error::code_and_message(&authorized);
-        out.i16(code).nullable_string(text).i8(kind).string(name).count(configs.clone().count());
-        for (key, value) in configs {
-            let source = if out.version == 0 { 1 } else { DEFAULT_CONFIG };
-            out.string(key).string(value).i8(1).i8(source).i8(0).since(1).count(0);
-        }
-    }
 }

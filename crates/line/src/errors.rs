@@ -11,7 +11,7 @@ pub(super) fn from_store_error(error: &StoreError) -> WireError {
         StoreError::Gap(_) | StoreError::OutOfRange(_) => ErrorCode::OffsetOutOfRange,
         StoreError::NoPartition(_) => ErrorCode::BadNumber,
         StoreError::NoConsumer(_) => ErrorCode::NotRegistered,
-        StoreError::NoQueue(_) => ErrorCode::BadTopic,
+        StoreError::NoQueue(_) | StoreError::NoStream(_) => ErrorCode::BadTopic,
         StoreError::Invalid(_) => ErrorCode::BadCommand,
         StoreError::Forbidden(_) | StoreError::Refused(_) => ErrorCode::Forbidden,
         StoreError::Busy(_) => ErrorCode::Busy,

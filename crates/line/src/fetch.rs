@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use aklight_common::limits::{FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
 use aklight_common::record::{Record, RecordAttributes};
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Positions};
 use aklight_protocol::wire::{MessageLineEncoder, Reply, WireError};
-use aklight_store::reading::TopicFilter;
+use aklight_store::reading::{ReadScope, TopicFilter};
 use aklight_store::{BrokerState, PartitionView, StoreError, StoreHandle};
 use tokio_util::sync::CancellationToken;
 
@@ -22,12 +22,31 @@ pub(crate) struct FetchRequest {
     pub(crate) pattern: Pattern,
     /// The first offset to read.
     pub(crate) offset: Offset,
-    /// The partition to read. `None` means all partitions.
+    /// The partition to read. `None` means all visible partitions that the pattern overlaps.
     pub(crate) partition: Option<PartitionId>,
     /// The maximum number of records.
     pub(crate) max: u64,
     /// How long to wait for the first record, in milliseconds.
     pub(crate) wait_ms: u64,
+}
+
+impl FetchRequest {
+    fn scope(&self) -> ReadScope<'_> {
+        match &self.partition {
+            Some(partition) => ReadScope::Partitions(std::slice::from_ref(partition)),
+            None => ReadScope::Patterns(std::slice::from_ref(&self.pattern)),
+        }
+    }
+
+    /// Adds the partitions that have become visible to `next`, and removes those that no longer are.
+    fn update_partitions(&self, store: &StoreHandle, next: &mut Positions) {
+        if self.partition.is_none() {
+            let covering = store.covering_partitions(std::slice::from_ref(&self.pattern));
+            let visible = covering.into_iter().filter(|id| store.is_visible(*id));
+            let position = |id| (id, if next.contains(id) { next.get(id) } else { self.offset });
+            *next = visible.map(position).collect();
+        }
+    }
 }
 
 /// Why the reply to a command such as FETCH ends early.
@@ -58,32 +77,47 @@ pub(crate) async fn fetch(
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
     let mut filter = store.filter(&request.pattern)?;
-    let mut next = store.start_positions(request.partition, request.offset)?;
+    // The client may know the partition from a broker that has learned of a new stream earlier than this one.
+    let mut is_caught_up = request.partition.is_some_and(|id| store.partition(id).is_none());
+    if is_caught_up {
+        store.read_barrier(request.scope()).await;
+    }
     // This receiver notices every commit from here on, so no commit is missed between a scan and the wait after it.
     let mut commits = store.commits();
+    let start = store.start_positions(&request.pattern, request.partition, request.offset)?;
+    let mut next: Positions = start.into_iter().collect();
     let wait = Duration::from_millis(request.wait_ms.min(FETCH_WAIT_MS_MAX));
     let mut deadline = std::pin::pin!(tokio::time::sleep(wait));
     let max = request.max.min(FETCH_RECORDS_MAX);
     let mut sent = 0;
-    let mut is_caught_up = false;
-    loop {
-        commits.borrow_and_update();
+    'pass: loop {
         let mut refused = None;
-        for cursor in &mut next {
-            let mut scanned = scan(store, &filter, cursor, max - sent, out).await;
-            if let Ok(found) = scanned
-                && sent + found < max
-                && !is_caught_up
-            {
-                // The scan reached the end of this broker's replica, but other brokers may have more
-                // records. So wait until the replica is up to date, and scan again.
-                sent += found;
-                store.read_barrier(request.partition).await;
-                is_caught_up = true;
-                scanned = scan(store, &filter, cursor, max - sent, out).await;
+        for (partition, from) in next.iter().collect::<Vec<_>>() {
+            if sent == max {
+                break;
             }
+            let position = |older| next.contains(older).then(|| next.get(older));
+            if request.partition.is_none() && !store.has_passed_fences(partition, position) {
+                continue;
+            }
+            let mut cursor = (partition, from);
+            let scanned = scan(store, &filter, &mut cursor, max - sent, out).await;
+            next.set(partition, cursor.1);
             match scanned {
-                Ok(found) => sent += found,
+                Ok(found) => {
+                    sent += found;
+                    if sent < max && !is_caught_up {
+                        // The scan reached the end of this broker's replica, but other brokers may have more
+                        // records. So wait until the replica is up to date, and scan again.
+                        store.read_barrier(request.scope()).await;
+                        is_caught_up = true;
+                        request.update_partitions(store, &mut next);
+                        continue 'pass;
+                    }
+                }
+                // The stream was deleted during this pass.
+                Err(CommandError::Refused(_))
+                    if request.partition.is_none() && store.partition(partition).is_none() => {}
                 Err(CommandError::Refused(error)) => refused = Some(error),
                 Err(error) => return Err(error),
             }
@@ -103,10 +137,11 @@ pub(crate) async fn fetch(
             () = &mut deadline => break,
             () = closed.cancelled() => break,
         }
-        // The permissions may have changed during the wait.
+        // The permissions and the streams may have changed during the wait.
         filter = store.filter(&request.pattern)?;
+        request.update_partitions(store, &mut next);
     }
-    out.push(&Reply::End { count: sent, next: Some(next) });
+    out.push(&Reply::End { count: sent, next: Some(next.iter().collect()) });
     Ok(())
 }
 
@@ -184,7 +219,7 @@ pub(crate) async fn last(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    store.read_barrier(None).await;
+    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await;
     let mut count = 0;
     for latest in store.latest_yielding(pattern).await? {
         let mut send = |partition, offset, record: &Record<'_>| {
@@ -209,7 +244,7 @@ pub(crate) async fn topics(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    store.read_barrier(None).await;
+    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await;
     let counts = store.topics(pattern).await?;
     let count = counts.len() as u64;
     for (name, records) in counts {

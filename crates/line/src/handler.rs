@@ -5,11 +5,12 @@ use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_auth::AUDIT_TOPIC;
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_net::fanout_cache::SubscriberGuard;
 use aklight_protocol::wire::{AckLineEncoder, Command, ErrorCode, ProducerMode, Reply, WireError};
-use aklight_store::reading::{SUBSCRIPTIONS_MAX, SubscriptionSet};
+use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX, SubscriptionSet};
 use aklight_store::{
     AppendOutcome, AppendResult, ClusterChange, RegisteredConsumer, StartPosition, StoreError,
     StoreHandle,
@@ -32,8 +33,6 @@ pub(super) struct CommandHandler {
     store: StoreHandle,
     out: WriteBuffer,
     mode: ProducerMode,
-    // The encoders of ACK lines, one for each partition.
-    ack_lines: Box<[AckLineEncoder]>,
     consumer: Option<RegisteredConsumer>,
     subscriptions: SubscriptionSet,
     push_encoder: PushEncoder,
@@ -48,6 +47,25 @@ pub(super) struct CommandHandler {
     permit: Arc<ConnectionPermit>,
     // Cancelled when the client disconnects or the broker shuts down, so that no FETCH keeps waiting.
     closed: CancellationToken,
+}
+
+/// The result of the batch that a run has sent to one partition.
+struct BatchReply {
+    partition: PartitionId,
+    result: Result<AppendResult, WireError>,
+    lines: AckLineEncoder,
+    /// The number of records that have been replied to so far.
+    replied: u32,
+}
+
+/// Looks up a partition in a list that is ordered by partition.
+#[inline]
+fn find_batch(batches: &mut [BatchReply], partition: PartitionId) -> Option<&mut BatchReply> {
+    let index = match batches.get(partition.0 as usize) {
+        Some(batch) if batch.partition == partition => partition.0 as usize,
+        _ => batches.binary_search_by_key(&partition, |batch| batch.partition).ok()?,
+    };
+    batches.get_mut(index)
 }
 
 /// The next action of the connection's task: process a command, send records to subscriptions, or end.
@@ -66,9 +84,7 @@ impl CommandHandler {
         permit: Arc<ConnectionPermit>,
         closed: CancellationToken,
     ) -> Self {
-        let partitions = (0..).map(PartitionId).take(server.store.partitions());
         Self {
-            ack_lines: partitions.map(AckLineEncoder::new).collect(),
             store,
             server,
             out,
@@ -237,8 +253,7 @@ impl CommandHandler {
 
     async fn reply_to_run(&mut self, run: ProducePipeline) -> io::Result<()> {
         let ProducePipeline { text, slots, errors, appends } = run;
-        let mut results: Vec<Option<Result<AppendResult, WireError>>> =
-            vec![None; self.ack_lines.len()];
+        let mut batches = Vec::with_capacity(appends.len());
         for mut append in appends {
             let partition = append.partition;
             let result = match append.try_result() {
@@ -250,11 +265,12 @@ impl CommandHandler {
                     append.wait().await
                 }
             };
-            results[partition.0 as usize] =
-                Some(result.map_err(|error| errors::from_store_error(&error)));
+            let result = result.map_err(|error| errors::from_store_error(&error));
+            let lines = AckLineEncoder::new(partition);
+            batches.push(BatchReply { partition, result, lines, replied: 0 });
         }
         let mut stored = 0;
-        let result = self.reply_to_slots(&text, slots, errors, &results, &mut stored).await;
+        let result = self.reply_to_slots(&text, slots, errors, &mut batches, &mut stored).await;
         self.server.store.stats().records_stored.inc_by(stored);
         result
     }
@@ -264,25 +280,21 @@ impl CommandHandler {
         text: &ReceivedBytes,
         slots: Vec<ReplySlot>,
         errors: Vec<WireError>,
-        results: &[Option<Result<AppendResult, WireError>>],
+        batches: &mut [BatchReply],
         stored: &mut u64,
     ) -> io::Result<()> {
-        // The number of records that have been replied to so far, for each partition.
-        let mut replied = vec![0; results.len()];
         let mut errors = errors.into_iter();
         for slot in slots {
             match slot {
-                ReplySlot::Batch { partition, topic } => {
-                    let index = partition.0 as usize;
-                    let record_index = replied[index];
-                    replied[index] += 1;
-                    match &results[index] {
-                        Some(Ok(results)) => match results.get(record_index) {
+                ReplySlot::Batch { partition, topic } => match find_batch(batches, partition) {
+                    Some(BatchReply { result: Ok(result), lines, replied, .. }) => {
+                        let outcome = result.get(*replied);
+                        *replied += 1;
+                        match outcome {
                             Some(AppendOutcome::Stored(offset)) => {
                                 *stored += 1;
                                 match self.mode {
                                     ProducerMode::PerRecord => {
-                                        let lines = &mut self.ack_lines[index];
                                         self.out.push_ack(lines, text.topic(topic), offset);
                                     }
                                     ProducerMode::Cumulative => self.out.push_cumulative_ack(),
@@ -295,11 +307,11 @@ impl CommandHandler {
                                 self.reply_error(sequence_gap(next))
                             }
                             None => self.reply_error(unknown_outcome()),
-                        },
-                        Some(Err(error)) => self.reply_error(error.clone()),
-                        None => self.reply_error(unknown_outcome()),
+                        }
                     }
-                }
+                    Some(BatchReply { result: Err(error), .. }) => self.reply_error(error.clone()),
+                    None => self.reply_error(unknown_outcome()),
+                },
                 ReplySlot::Refused => {
                     self.reply_error(errors.next().unwrap_or_else(unknown_outcome))
                 }
@@ -335,7 +347,8 @@ impl CommandHandler {
             Command::RegisterConsumer { id, persistent } => {
                 let (consumer, offsets) = self.store.register(id, persistent).await?;
                 self.consumer = Some(consumer);
-                self.reply_positions(offsets);
+                self.save_patterns();
+                self.reply_positions(&offsets);
             }
             Command::ForgetConsumer { id } => {
                 self.store.change_cluster(ClusterChange::DeleteConsumer(id.to_owned())).await?;
@@ -343,10 +356,12 @@ impl CommandHandler {
             }
             Command::Subscribe { pattern } => {
                 self.subscribe(&parse_pattern(pattern)?).await?;
+                self.save_patterns();
                 self.subscribing = true;
             }
             Command::Unsubscribe { pattern } => {
                 self.subscriptions.unsubscribe(&parse_pattern(pattern)?);
+                self.save_patterns();
                 self.subscriber.take_if(|_| self.subscriptions.is_empty());
                 self.out.push(&Reply::Ok);
             }
@@ -372,9 +387,11 @@ impl CommandHandler {
             }
             Command::Time => self.out.push(&Reply::Time(self.store.now_us() / 1000)),
             Command::Since { ms } => {
-                let offsets =
-                    self.store.positions(StartPosition::Time(ms.saturating_mul(1000))).await?;
-                self.reply_positions(offsets);
+                // `#` overlaps every stream except that of the audit log.
+                let patterns = [Pattern::all(), parse_pattern(AUDIT_TOPIC)?];
+                let start = StartPosition::Time(ms.saturating_mul(1000));
+                let offsets = Box::pin(self.store.positions(&patterns, start)).await?;
+                self.reply_positions(&offsets);
             }
             // With authentication off, any token is accepted, so that clients need no special case.
             Command::Auth { .. } if self.server.store.authenticator().allows_anonymous() => {
@@ -401,8 +418,15 @@ impl CommandHandler {
         Ok(())
     }
 
-    fn reply_positions(&mut self, offsets: impl IntoIterator<Item = Offset>) {
-        self.out.push(&Reply::OkPositions((0..).map(PartitionId).zip(offsets).collect()));
+    fn save_patterns(&mut self) {
+        if let Some(consumer) = &self.consumer {
+            consumer.save_patterns(&mut self.subscriptions);
+        }
+    }
+
+    fn reply_positions(&mut self, positions: &Positions) {
+        let visible = positions.iter().filter(|(id, _)| self.store.is_visible(*id)).collect();
+        self.out.push(&Reply::OkPositions(visible));
     }
 
     async fn subscribe(&mut self, pattern: &Pattern) -> Result<(), CommandError> {
@@ -412,17 +436,26 @@ impl CommandHandler {
             );
             return Err(ErrorCode::Busy.with_message(&text).into());
         }
-        self.store.authorize_read(std::slice::from_ref(pattern))?;
-        if self.consumer.is_none() && self.subscriptions.is_empty() {
+        let patterns = std::slice::from_ref(pattern);
+        self.store.authorize_read(patterns)?;
+        if self.consumer.is_none() && self.has_new_partitions(patterns) {
             // A new subscription starts at the end of the log. This broker's replica may lag, so wait
             // until it is up to date.
-            self.store.read_barrier(None).await;
+            self.store.read_barrier(ReadScope::Patterns(patterns)).await;
         }
         let committed = self.consumer.as_ref().and_then(RegisteredConsumer::positions);
-        self.subscriptions.subscribe(pattern, committed.unwrap_or_else(|| self.store.ends()));
+        let start = committed.unwrap_or_else(|| self.store.ends(patterns));
+        self.store.subscribe(&mut self.subscriptions, pattern, start);
         self.subscriber.get_or_insert_with(|| self.server.fanout.register());
         self.out.push(&Reply::Ok);
         Ok(())
+    }
+
+    /// Whether the patterns overlap a partition that the connection's subscriptions do not read yet.
+    fn has_new_partitions(&self, patterns: &[Pattern]) -> bool {
+        let read = self.subscriptions.positions();
+        self.subscriptions.is_empty()
+            || self.store.covering_partitions(patterns).into_iter().any(|id| !read.contains(id))
     }
 
     async fn ack(&mut self, partition: PartitionId, offset: Offset) -> Result<(), CommandError> {

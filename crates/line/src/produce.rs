@@ -70,7 +70,7 @@ pub(super) struct ProducePipelineBuilder {
     // The number of PRODUCE commands in the previous run.
     previous_len: usize,
     errors: Vec<WireError>,
-    writer: BatchWriter,
+    pub(super) writer: BatchWriter,
     bytes: usize,
 }
 

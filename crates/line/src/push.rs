@@ -137,7 +137,7 @@ mod tests {
     proptest! {
         #[test]
         fn lines_are_sent_for_the_pending_records_that_match(
-            batches in vec(records(), 1..6),
+            batches in vec((records(), 0..3_u64), 1..6),
             subscriptions in vec((pattern(), 0..60_u64, 0..6_usize), 1..5),
             unsubscribed in vec(any::<prop::sample::Index>(), 0..2),
             write_limit in 1..6_000_usize,
@@ -151,18 +151,20 @@ mod tests {
             let (mut client, socket) = duplex(write_limit);
             let mut out = WriteBuffer::new(Box::new(socket), Duration::MAX);
             let (mut expected, mut base) = (Vec::new(), 0);
-            for (batch_index, records) in batches.iter().enumerate() {
+            for (batch_index, (records, gap)) in batches.iter().enumerate() {
                 for (pattern, start, from) in &subscriptions {
                     // The test subscribes to each pattern before batch 0, and again before batch `from`. It may
                     // unsubscribe in between. This covers a client that resubscribes in the middle of the log.
                     if *from == batch_index || batch_index == 0 {
-                        subscription_set.subscribe(pattern, vec![Offset(*start)]);
+                        let start = [(PartitionId(0), Offset(*start))].into_iter().collect();
+                        subscription_set.subscribe_without_streams(pattern, start);
                     }
                 }
                 if let Some(index) = unsubscribed.get(batch_index) {
                     subscription_set.unsubscribe(&index.get(&subscriptions).0);
                 }
-                let batch = batch(batch_index as u64, 1, base, records);
+                // Compaction leaves gaps, so a batch can begin after the subscriber's position.
+                let batch = batch(batch_index as u64, 1, base + gap, records);
                 base = batch.header.end_offset().0;
                 // `from` is the first offset that the subscriber may still need. It can lie in the middle of the batch,
                 // because a new subscription may start at any offset.

@@ -244,7 +244,9 @@ impl CommandReader {
                 self.run.add(line, record, None);
                 None
             }
-            Ok(record @ Command::ProduceOnce { topic, .. }) if !self.may_wait(topic) => {
+            Ok(record @ Command::ProduceOnce { topic, .. })
+                if !self.may_wait(topic) && !self.run.writer.is_moving(topic) =>
+            {
                 self.run.add(line, record, self.producer.as_deref());
                 None
             }
@@ -289,6 +291,10 @@ impl CommandReader {
                 && let Err(error) = self.check_supported(topic, is_message).await?
             {
                 return self.queue_error(error).await;
+            }
+            if has_sequence && self.run.writer.is_moving(topic) {
+                self.end_run().await?;
+                Box::pin(self.run.writer.wait_for_move(topic)).await;
             }
             self.run.add(line, &command, self.producer.as_deref());
             return Ok(());

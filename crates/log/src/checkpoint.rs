@@ -31,8 +31,11 @@ pub(crate) fn write(disk: &dyn Disk, dir: &Path, index: RaftIndex, bytes: &[u8])
     replace_file(disk, dir, FILE_NAME, &[&header, bytes])
 }
 
-/// Reads the checkpoint. Returns `None` if it is absent or corrupt.
-pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex, Vec<u8>)>> {
+/// Reads the checkpoint of the log in `dir`, which need not be open. Returns `None` if it is absent or corrupt.
+///
+/// # Errors
+/// Returns the file system's error.
+pub fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex, Vec<u8>)>> {
     let path = path(dir);
     let Some(bytes) = read_if_exists(disk.open_read(&path))? else { return Ok(None) };
     let decoded = decode(&bytes);

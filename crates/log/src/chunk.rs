@@ -2,7 +2,8 @@
 //! consists of chunks of about 16 KiB, each of which can be decoded independently.
 //!
 //! The chunk is checked against its checksum in the index. If anything does not match, no chunk is returned. The caller
-//! then reads the whole batch and gets the error.
+//! then reads the whole batch and gets the error. The timestamps of the records are relative to one in the batch's
+//! header. That header is only compared with the index, because its checksum covers the whole batch.
 
 use aklight_common::Offset;
 use aklight_common::record::RawRecords;
@@ -10,6 +11,7 @@ use bytes::Bytes;
 
 use crate::buffer::ReadBuffer;
 use crate::disk::read_exact_at;
+use crate::format::{HEADER_BYTES, RawHeader};
 use crate::open_report::Corruption;
 use crate::state::SharedLog;
 
@@ -23,14 +25,15 @@ pub struct BatchChunk {
     /// The encoded records: the bytes of this chunk, unchanged from the body of the batch. [`Self::stored_records`]
     /// decodes them.
     pub bytes: Bytes,
+    /// The timestamp of the batch's first record.
+    first_time_us: u64,
 }
 
 impl BatchChunk {
-    /// Returns the records in order. Their timestamps are relative to the batch's timestamp, which is not
-    /// stored in the chunk.
+    /// Returns the records in order.
     #[must_use]
     pub fn stored_records<T: Copy>(&self) -> RawRecords<'_, T> {
-        RawRecords::new(&self.bytes, 0)
+        RawRecords::new(&self.bytes, self.first_time_us)
     }
 }
 
@@ -52,15 +55,27 @@ impl SharedLog {
         if segment.corruptions.lock().iter().any(is_lost) {
             return None;
         }
-        let (base_offset, chunk) = self.with_index(&segment, |index| index.chunk_of(offset))??;
+        let ((base_offset, chunk), batch) = self.with_index(&segment, |index| {
+            Some((index.chunk_of(offset)?, index.block_of_offset(offset)?))
+        })??;
         let end_offset = Offset(base_offset.0 + u64::from(chunk.records));
         if offset >= end_offset || end_offset > to {
             return None;
         }
         let len = usize::try_from(chunk.len).ok()?;
         let mut buffer = ReadBuffer::new(len);
+        let mut header = [0; HEADER_BYTES];
+        read_exact_at(&**segment.file()?, &mut header, batch.position).ok()?;
         read_exact_at(&**segment.file()?, buffer.as_mut(), chunk.position).ok()?;
-        let is_valid = crc32c::crc32c(buffer.as_ref()) == chunk.crc;
-        is_valid.then(|| BatchChunk { base_offset, end_offset, bytes: buffer.into_bytes(len) })
+        let header = RawHeader::read(&header)?.header;
+        let is_valid = crc32c::crc32c(buffer.as_ref()) == chunk.crc
+            && header.index == batch.index
+            && (header.first_time_us..=batch.time_us_max).contains(&header.last_time_us);
+        is_valid.then(|| BatchChunk {
+            base_offset,
+            end_offset,
+            bytes: buffer.into_bytes(len),
+            first_time_us: header.first_time_us,
+        })
     }
 }

@@ -25,7 +25,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the file system's error.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Returns the names of the files in a directory, in no particular order.
+    /// Returns the names of the files and subdirectories in a directory, in no particular order.
     ///
     /// # Errors
     /// Returns the file system's error.
@@ -56,6 +56,12 @@ pub trait Disk: Send + Sync + 'static {
     /// # Errors
     /// Returns the file system's error.
     fn remove(&self, path: &Path) -> io::Result<()>;
+
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// Returns the file system's error; `DirectoryNotEmpty` if the directory holds a file.
+    fn remove_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Renames a file. An existing file with the new name is replaced.
     ///
@@ -155,11 +161,10 @@ pub(crate) fn read_up_to(
 }
 
 /// Fills `buffer` from a position.
-pub(crate) fn read_exact_at(
-    file: &dyn DiskFile,
-    buffer: &mut [u8],
-    position: u64,
-) -> io::Result<()> {
+///
+/// # Errors
+/// Returns the file system's error; `UnexpectedEof` if the file is too short.
+pub fn read_exact_at(file: &dyn DiskFile, buffer: &mut [u8], position: u64) -> io::Result<()> {
     if read_up_to(file, buffer, position)? < buffer.len() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
@@ -177,15 +182,41 @@ pub(crate) fn read_if_exists(opened: io::Result<Arc<dyn DiskFile>>) -> io::Resul
     Ok(Some(bytes))
 }
 
-pub(crate) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    match disk.remove(path) {
+/// Removes a file if it exists. The caller syncs the directory.
+///
+/// # Errors
+/// Returns the file system's error.
+pub fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    ignore_not_found(disk.remove(path))
+}
+
+/// Durably removes a directory and its files, if it exists. It must have no subdirectories.
+///
+/// # Errors
+/// Returns the file system's error. After an error or a crash, any of the files may remain: repeat the call.
+pub fn remove_dir_all(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    ignore_not_found(disk.list(dir).and_then(|names| {
+        names.iter().try_for_each(|name| remove_if_exists(disk, &dir.join(name)))?;
+        disk.sync_dir(dir)?;
+        disk.remove_dir(dir)
+    }))?;
+    // The parent is synced even if the directory is gone, because an earlier call may have failed at this step.
+    let parent = dir.parent().filter(|parent| *parent != Path::new(""));
+    ignore_not_found(disk.sync_dir(parent.unwrap_or(Path::new("."))))
+}
+
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
 }
 
 /// Writes all parts, with as few vectored writes as possible.
-pub(crate) fn write_all_at(
+///
+/// # Errors
+/// Returns the file system's error. Any part of the data may then be written.
+pub fn write_all_at(
     file: &dyn DiskFile,
     mut parts: &mut [IoSlice<'_>],
     mut position: u64,

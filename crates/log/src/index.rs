@@ -8,7 +8,7 @@
 //! The body of a large batch is divided into chunks (see `aklight_common::record`). Each chunk gets its own block and
 //! its own checksum. So a chunk can be read and checked without the rest of its batch.
 //!
-//! After the writer thread has written a batch to the open segment (the last one), it adds the batch to the index of
+//! After the writer has written a batch to the open segment (the last one), it adds the batch to the index of
 //! that segment. When the segment is full, the index is saved next to it as an index file, `….index`, with its own
 //! checksum and the segment's length. An index file that does not match its segment is discarded, and the index is
 //! built again.
@@ -440,6 +440,45 @@ impl SegmentIndex {
     pub(crate) fn topic_counts(&self) -> impl Iterator<Item = (&str, u64)> {
         let named = self.topics.iter().filter(|(topic, _)| !topic.is_empty());
         named.map(|(topic, postings)| (topic, postings.records))
+    }
+
+    /// Returns the number of records in `range` with a matching topic, if the totals of the topics determine it. They
+    /// do for the whole segment, and if all of its records match or none. `range` must lie within the segment, and
+    /// outside any corruption.
+    pub(crate) fn count_records(
+        &self,
+        range: &Range<Offset>,
+        filter: &dyn Fn(&str) -> bool,
+    ) -> Option<u64> {
+        if self.topics.is_too_large_to_search() || self.topics.get(UNKNOWN_TOPIC).is_some() {
+            return None;
+        }
+        let matching = self.topic_counts().filter(|(topic, _)| filter(topic));
+        let matching: u64 = matching.map(|(_, records)| records).sum();
+        let SegmentSummary { base_offset, end_offset, .. } = self.summary;
+        if matching == 0 || *range == (base_offset..end_offset) {
+            return Some(matching);
+        }
+        (matching == end_offset.0 - base_offset.0).then(|| range.end.0 - range.start.0)
+    }
+
+    /// Returns the parts of `range` that lie in blocks which may have a matching topic, in ascending order.
+    pub(crate) fn ranges_with(
+        &self,
+        range: &Range<Offset>,
+        filter: &dyn Fn(&str) -> bool,
+    ) -> Vec<Range<Offset>> {
+        let start = |block: usize| {
+            self.blocks.get(block).map_or(self.summary.end_offset, |block| block.base_offset)
+        };
+        let part = |block| start(block).max(range.start)..start(block + 1).min(range.end);
+        self.blocks_with(filter).into_iter().map(part).filter(|part| !part.is_empty()).collect()
+    }
+
+    /// Returns about how many bytes of memory the index takes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let blocks = self.blocks.capacity() * size_of::<IndexBlock>();
+        size_of::<Self>() + blocks + self.topics.memory_bytes()
     }
 
     /// Returns the index as the bytes of its file.

@@ -6,15 +6,18 @@
 //!
 //! A query over a day reads a few batches from each of a hundred segments. Loading their indexes took half of the
 //! query's time. So a search by time also caches the segment's [`SparseIndex`], a much smaller version of the index.
+//!
+//! The caches of all logs of a process also share a budget (see `cache_budget`).
 
 use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use aklight_common::RaftIndex;
+use aklight_common::{Offset, RaftIndex};
 use parking_lot::Mutex;
 
+use crate::cache_budget::{BudgetShare, INDEX_BUDGET};
 use crate::disk::Disk;
 use crate::index::{SegmentIndex, SparseIndex};
 use crate::index_file;
@@ -30,49 +33,102 @@ const INDEXES_MAX: usize = 16;
 /// limit is enough for a day of metrics from 50 containers, which fills 60 segments in each of two partitions.
 const SPARSE_INDEXES_MAX: usize = 96;
 
-/// The most recently used indexes and sparse indexes.
+/// The most recently used indexes and sparse indexes, and the offsets of the entries that were read last.
+pub(crate) struct IndexCache(Mutex<CacheState>);
+
 #[derive(Default)]
-pub(crate) struct IndexCache {
+struct CacheState {
     indexes: LruCache<SegmentIndex, INDEXES_MAX>,
     sparse_indexes: LruCache<SparseIndex, SPARSE_INDEXES_MAX>,
+    last_read: Vec<(RaftIndex, Offset)>,
+    share: Option<BudgetShare>,
 }
 
 /// A cache of up to `MAX` values, keyed by the path of a segment. The most recently used value comes first.
-struct LruCache<T, const MAX: usize>(Mutex<VecDeque<(PathBuf, Arc<T>)>>);
+struct LruCache<T, const MAX: usize> {
+    entries: VecDeque<CacheEntry<T>>,
+}
+
+struct CacheEntry<T> {
+    path: PathBuf,
+    value: Arc<T>,
+    bytes: usize,
+}
 
 impl<T, const MAX: usize> Default for LruCache<T, MAX> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self { entries: VecDeque::new() }
     }
 }
 
 impl<T, const MAX: usize> LruCache<T, MAX> {
-    fn get(&self, segment: &Segment) -> Option<Arc<T>> {
-        let mut entries = self.0.lock();
+    fn get(&mut self, segment: &Segment) -> Option<Arc<T>> {
         // The paths are compared as strings, because comparing them component by component is much slower.
-        let position =
-            entries.iter().position(|(path, _)| path.as_os_str() == segment.path.as_os_str())?;
-        let entry = entries.remove(position)?;
-        let value = entry.1.clone();
-        entries.push_front(entry);
+        let path = segment.path.as_os_str();
+        let position = self.entries.iter().position(|entry| entry.path.as_os_str() == path)?;
+        let entry = self.entries.remove(position)?;
+        let value = entry.value.clone();
+        self.entries.push_front(entry);
         Some(value)
     }
 
-    fn put(&self, segment: &Segment, value: Arc<T>) {
-        let mut entries = self.0.lock();
-        entries.push_front((segment.path.clone(), value));
-        entries.truncate(MAX);
+    fn put(&mut self, segment: &Segment, value: Arc<T>, bytes: usize) {
+        self.entries.push_front(CacheEntry { path: segment.path.clone(), value, bytes });
+        self.entries.truncate(MAX);
     }
 
-    fn evict(&self, segment: &Segment) {
-        self.0.lock().retain(|(path, _)| *path != segment.path);
+    fn evict(&mut self, segment: &Segment) {
+        self.entries.retain(|entry| entry.path != segment.path);
+    }
+
+    fn bytes(&self) -> usize {
+        self.entries.iter().map(|entry| entry.bytes).sum()
     }
 }
 
 impl IndexCache {
+    pub(crate) fn new(share: Option<BudgetShare>) -> Self {
+        Self(Mutex::new(CacheState { share, ..CacheState::default() }))
+    }
+
+    /// Changes the content of the cache, and keeps the budget.
+    fn update(&self, change: impl FnOnce(&mut CacheState)) {
+        let mut state = self.0.lock();
+        change(&mut state);
+        let CacheState { indexes, sparse_indexes, last_read, share: Some(share) } = &mut *state
+        else {
+            return;
+        };
+        share.set_bytes(indexes.bytes() + sparse_indexes.bytes() + size_of_val(&last_read[..]));
+        drop(state);
+        INDEX_BUDGET.enforce();
+    }
+
+    /// Empties the cache, and gives up its share of the budget.
+    pub(crate) fn clear(&self) {
+        let mut state = self.0.lock();
+        *state = CacheState { share: state.share.take(), ..CacheState::default() };
+        if let Some(share) = &mut state.share {
+            share.set_bytes(0);
+        }
+    }
+
+    /// Caches the indexes and base offsets of the entries that `read_indexes` has read from the disk, because a caller
+    /// that has read entries requests their offsets next.
+    pub(crate) fn set_last_read(&self, entries: Vec<(RaftIndex, Offset)>) {
+        self.update(|state| state.last_read = entries);
+    }
+
+    /// Returns the base offset of an entry if it is among those that were read last.
+    pub(crate) fn offset_of(&self, index: RaftIndex) -> Option<Offset> {
+        let last_read = &self.0.lock().last_read;
+        let position = last_read.binary_search_by_key(&index, |(index, _)| *index).ok()?;
+        Some(last_read[position].1)
+    }
+
     /// Returns the index of a sealed segment.
     pub(crate) fn get(&self, disk: &dyn Disk, segment: &Segment) -> io::Result<Arc<SegmentIndex>> {
-        if let Some(index) = self.indexes.get(segment) {
+        if let Some(index) = self.0.lock().indexes.get(segment) {
             return Ok(index);
         }
         // Two readers may load the same index at the same time. Both get a correct index.
@@ -82,7 +138,7 @@ impl IndexCache {
             Some(index) => Arc::new(index),
             None => Arc::new(build_index(segment, Some(RaftIndex(u64::MAX)))?),
         };
-        self.indexes.put(segment, index.clone());
+        self.put(segment, index.clone());
         Ok(index)
     }
 
@@ -96,29 +152,35 @@ impl IndexCache {
             return Ok(sparse);
         }
         let sparse = Arc::new(SparseIndex::from_index(&*self.get(disk, segment)?));
-        self.sparse_indexes.put(segment, sparse.clone());
+        self.update(|state| {
+            state.sparse_indexes.put(segment, sparse.clone(), sparse.memory_bytes())
+        });
         Ok(sparse)
     }
 
     /// Returns the sparse index of a sealed segment if the cache holds the sparse index but not the full index.
     pub(crate) fn sparse_index_only(&self, segment: &Segment) -> Option<Arc<SparseIndex>> {
-        self.cached_sparse_index(segment).filter(|_| self.indexes.get(segment).is_none())
+        self.cached_sparse_index(segment).filter(|_| self.0.lock().indexes.get(segment).is_none())
     }
 
     fn cached_sparse_index(&self, segment: &Segment) -> Option<Arc<SparseIndex>> {
         // The cached sparse index may describe the segment as it was before a truncation, if a reader cached it at the
         // same time. Such a sparse index is recognized by its different summary, and is not used.
-        self.sparse_indexes.get(segment).filter(|sparse| sparse.summary == segment.summary())
+        let sparse = self.0.lock().sparse_indexes.get(segment);
+        sparse.filter(|sparse| sparse.summary == segment.summary())
     }
 
     pub(crate) fn put(&self, segment: &Segment, index: Arc<SegmentIndex>) {
-        self.indexes.put(segment, index);
+        let bytes = index.memory_bytes();
+        self.update(|state| state.indexes.put(segment, index, bytes));
     }
 
     /// Removes a segment's index and sparse index from the cache. Called when the segment is deleted or changed.
     pub(crate) fn evict(&self, segment: &Segment) {
-        self.indexes.evict(segment);
-        self.sparse_indexes.evict(segment);
+        self.update(|state| {
+            state.indexes.evict(segment);
+            state.sparse_indexes.evict(segment);
+        });
     }
 }
 

@@ -2,10 +2,10 @@
 //!
 //! A [`Log`] is a directory of files. Each entry of the Raft log is stored as one batch, which usually holds several
 //! records. An entry is identified by its Raft index, and a record by its offset in the partition. New batches are
-//! first kept in memory, and then written to the last segment file, usually by the log's writer thread. Batches are
-//! read by index or by offset, from memory or from the files. All calls are synchronous, so no async runtime is needed.
-//! In a simulation the log has no thread, and the code that opened the log runs the writer (see the module
-//! `writer_thread`).
+//! first kept in memory, and then written to the last segment file, usually by a pool of threads that all logs of the
+//! process share. Batches are read by index or by offset, from memory or from the files. All calls are synchronous, so
+//! no async runtime is needed. In a simulation the log uses no thread, and the code that opened the log runs the writer
+//! (see the module `writer_handle`).
 //!
 //! These are the files, with the modules that handle them:
 //!
@@ -21,6 +21,7 @@
 //!   checkpoint                    the state machine's checkpoint            (checkpoint)
 //!   lock                          held while a process has the log open
 //!   ….log.damaged-4096            a copy of corrupt bytes                   (corruption)
+//!   *.base, *.partial             the caller's files, which the log ignores
 //! ```
 //!
 //! To read the code, begin with the module of [`BatchHeader`] for the format. Then read `state` for the shared state,
@@ -32,11 +33,13 @@
 //! ([`repair()`]). Raft itself and the meaning of records are not part of this crate.
 
 mod buffer;
+mod cache_budget;
 mod checkpoint;
 mod chunk;
 mod compress;
 mod compressed;
 mod corruption;
+mod count;
 pub mod disk;
 mod double_write;
 mod error;
@@ -48,6 +51,7 @@ mod log;
 mod open;
 mod open_report;
 mod options;
+mod pool;
 mod read;
 mod recovery;
 mod repair;
@@ -57,12 +61,14 @@ mod search;
 mod segment;
 mod state;
 mod tail_cache;
+mod timer;
 mod varint;
 mod verify;
 mod watermarks;
 mod writer;
-mod writer_thread;
+mod writer_handle;
 
+pub use checkpoint::read as read_checkpoint;
 pub use chunk::BatchChunk;
 pub use compress::CompressionReport;
 pub use disk::{Disk, DiskFile, MemoryDisk, RealDisk, disk_bytes};
@@ -78,4 +84,4 @@ pub use state::{LogBounds, LogHealth};
 pub use verify::{EntryDigest, EntryScanner, LogProblem, LogProblemKind, VerifyReport, verify};
 pub use watermarks::LogPosition;
 pub use writer::DoneCallback;
-pub use writer_thread::{WakeFn, WriterDriver};
+pub use writer_handle::{WakeFn, WriterDriver};

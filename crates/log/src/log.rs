@@ -6,12 +6,12 @@
 //! operation waits for a background sync. Reading does not take this lock: see `read`.
 //!
 //! ```text
-//! Log ─(clones)─ LogInner ─ submit ── queue ──▶ writer, run by a thread or by the owner
+//! Log ─(clones)─ LogInner ─ submit ── queue ──▶ writer, run by the pool or by the owner
 //!                  └───────── SharedLog ◀───────────┘   state, status, indexes
 //! ```
 //!
-//! Dropping the last handle closes the log: it waits until everything queued is durable. A log without a thread is not
-//! closed in this way, and operations that are still queued may be lost: see `writer_thread`.
+//! Dropping the last handle closes the log: it waits until everything queued is durable. A driven log is not closed in
+//! this way, and operations that are still queued may be lost: see `writer_handle`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use std::{fmt, io};
 
 use aklight_common::clock::SharedClock;
 use aklight_common::{Offset, RaftIndex, Term};
-use crossbeam_channel::{Sender, bounded, unbounded};
+use crossbeam_channel::bounded;
 use parking_lot::Mutex;
 
 use crate::checkpoint;
@@ -35,8 +35,8 @@ use crate::options::{Fsync, LogOptions, Retention};
 use crate::recovery::recover;
 use crate::search::{TimestampRange, TopicCounts, TopicSearch};
 use crate::state::{LogBounds, LogHealth, SharedLog};
-use crate::writer::{DoneCallback, WriterOp};
-use crate::writer_thread::{WakeFn, WriterDriver, WriterHandle};
+use crate::writer::{DoneCallback, OpSender, WriterOp};
+use crate::writer_handle::{WakeFn, WriterDriver, WriterHandle};
 
 /// The maximum length of a vote in bytes: two numbers and a flag, plus a margin.
 const VOTE_BYTES_MAX: usize = 64;
@@ -53,7 +53,7 @@ pub struct Log {
 
 struct LogInner {
     shared: Arc<SharedLog>,
-    queue: Sender<WriterOp>,
+    queue: OpSender,
     /// Locked while an append gets its offsets, and while an operation enters the queue. So operations enter the queue
     /// in the order in which they change the log's state. The value is `true` once the log is closed.
     submit: Mutex<bool>,
@@ -76,21 +76,20 @@ impl Log {
         clock: SharedClock,
     ) -> Result<(Self, OpenReport), OpenError> {
         let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
-        let queue = bounded(options.queue_ops_max.max(1));
         let (shared, writer, queue, report, lock) =
-            open_recovered(recovered, disk, dir, options, clock, queue)?;
-        let writer_handle = WriterHandle::spawn(writer, lock).map_err(|source| OpenError::Io {
-            operation: "start the writer thread for",
+            open_recovered(recovered, disk, dir, options, clock, false)?;
+        let writer_handle = WriterHandle::pooled(writer, lock).map_err(|source| OpenError::Io {
+            operation: "start a writer thread for",
             path: dir.to_owned(),
             source,
         })?;
         Ok((Self::new(shared, queue, writer_handle), report))
     }
 
-    /// Opens a log that has no writer thread. The caller runs the writer through the [`WriterDriver`], and `wake`
+    /// Opens a log that uses no thread. The caller runs the writer through the [`WriterDriver`], and `wake`
     /// is called when there is work for the writer. Calls that would otherwise wait for the writer run it
-    /// themselves. These are truncations, purges past the end, checkpoints, closing the log, and calls that
-    /// find the queue full. This mode is for simulations, where everything runs in one thread.
+    /// themselves. These are truncations, purges past the end, rolls, checkpoints, closing the log, and calls
+    /// that find the queue full. This mode is for simulations, where everything runs in one thread.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::open`].
@@ -102,22 +101,38 @@ impl Log {
         wake: WakeFn,
     ) -> Result<(Self, OpenReport, WriterDriver), OpenError> {
         let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
-        // The channel is unbounded, because `WriterHandle::drain_excess` limits the length of the queue.
         let (shared, writer, queue, report, lock) =
-            open_recovered(recovered, disk, dir, options, clock, unbounded())?;
+            open_recovered(recovered, disk, dir, options, clock, true)?;
         let (writer_handle, driver) = WriterHandle::driven(writer, lock, wake);
         Ok((Self::new(shared, queue, writer_handle), report, driver))
     }
 
-    fn new(shared: Arc<SharedLog>, queue: Sender<WriterOp>, writer_handle: WriterHandle) -> Self {
+    fn new(shared: Arc<SharedLog>, queue: OpSender, writer_handle: WriterHandle) -> Self {
         let (submit, checkpoint) = Default::default();
         let inner = LogInner { shared, queue, submit, writer_handle, checkpoint };
         Self { inner: Arc::new(inner) }
     }
 
+    /// Returns the disk that holds the log.
+    #[must_use]
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.inner.shared.disk
+    }
+
+    /// Returns the log's directory. The caller may keep files named `*.base` and `*.partial` there.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.inner.shared.dir
+    }
+
+    /// Overrides [`LogOptions::segment_bytes`] for later appends, until the log is closed.
+    pub fn set_segment_bytes(&self, bytes: u64) {
+        self.inner.shared.segment_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Appends batches and assigns them the next offsets. The batches can be read when the call returns. `done` is
     /// called when they are as durable as the log's options require. If the write queue is full, the call waits for the
-    /// writer thread to drain it. If there is no writer thread, the call performs queued writes itself.
+    /// writer to drain it. If the log is driven, the call performs queued writes itself.
     ///
     /// # Errors
     /// When the batches do not follow the last entry, or the log accepts no writes. Then nothing was appended, and
@@ -169,12 +184,12 @@ impl Log {
         let writes = {
             let mut state = shared.state.write();
             state.check(&batches)?;
-            state.plan(batches, &shared.dir, shared.options.segment_bytes)
+            state.plan(batches, &shared.dir, shared.segment_bytes())
         };
         let bytes = writes.iter().map(|write| write.batch.header.stored_len()).sum();
         shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         if let Some(op) = try_inline(WriterOp::Append { writes, done }) {
-            self.inner.queue.send(op).map_err(|_| LogError::Closed)?;
+            self.enqueue(*closed, op).map_err(|_| LogError::Closed)?;
         }
         drop(closed);
         self.inner.writer_handle.drain_excess();
@@ -189,7 +204,11 @@ impl Log {
                 format!("a vote must have at most {VOTE_BYTES_MAX} bytes, not {}", vote.len());
             return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
         }
-        self.submit(WriterOp::Vote { vote, done });
+        let queued = {
+            let closed = self.inner.submit.lock();
+            self.enqueue(*closed, WriterOp::Vote { vote, done })
+        };
+        self.finish_submit(queued);
     }
 
     /// Returns the last saved Raft vote.
@@ -208,9 +227,10 @@ impl Log {
             std::mem::replace(&mut committed.is_dirty, true)
         };
         if !was_dirty && let Some(wake) = self.inner.writer_handle.try_run_inline(WriterOp::Wake) {
-            // A failure to send is ignored. If the queue is full, the writer is already awake and will see the new
-            // `committed.bytes` anyway.
-            let _ = self.inner.queue.try_send(wake);
+            // This may exceed the queue's limit, but only once for each time that the writer takes `committed.bytes`.
+            if self.inner.queue.push(wake).is_ok() {
+                self.inner.writer_handle.schedule();
+            }
             self.inner.writer_handle.drain_excess();
         }
     }
@@ -274,6 +294,31 @@ impl Log {
         done: DoneCallback,
     ) {
         self.purge_with(upto, Some(term), end_offset, done);
+    }
+
+    /// Seals the open segment if it holds a batch, and begins an empty one. Returns when that is durable. Appends need
+    /// not wait meanwhile. A purge up to the last entry before the roll then deletes all earlier segments. If those
+    /// entries are purged already, this call deletes the segment.
+    ///
+    /// # Errors
+    /// When the log is closed or refuses writes, or the file system fails. Unless only the deletion failed, the log
+    /// then refuses writes until it is opened again.
+    pub fn roll(&self) -> io::Result<()> {
+        let shared = &self.inner.shared;
+        if let LogHealth::Failed(reason) = shared.health() {
+            return Err(io::Error::other(LogError::Failed(reason)));
+        }
+        self.submit_and_wait(|done| {
+            let next = shared.state.write().plan_roll(&shared.dir);
+            WriterOp::Roll { next, done }
+        })
+    }
+
+    /// Returns the index of the first entry of the open segment, or the next index if that segment is empty. The entry
+    /// may be purged.
+    #[must_use]
+    pub fn open_segment_start(&self) -> RaftIndex {
+        self.inner.shared.state.read().open_segment_start()
     }
 
     /// Hides the records before `end` from readers until the log is closed. Installing a snapshot raises the high
@@ -391,11 +436,8 @@ impl Log {
 
     /// Returns a `TopicSearch`, which searches like `next_with_topics` but caches results for repeated searches.
     #[must_use]
-    pub fn topic_search<'a>(
-        &'a self,
-        filter: &'a (dyn Fn(&str) -> bool + Sync),
-    ) -> TopicSearch<'a> {
-        TopicSearch::new(&self.inner.shared, filter)
+    pub fn topic_search<'a>(&self, filter: &'a (dyn Fn(&str) -> bool + Sync)) -> TopicSearch<'a> {
+        TopicSearch::new(self.inner.shared.clone(), filter)
     }
 
     /// Returns the ranges of the log within which timestamps never decrease, in order. Empty if the log has no records.
@@ -426,6 +468,21 @@ impl Log {
         self.inner.shared.topic_counts_before(upto)
     }
 
+    /// Returns the exact number of records from `from` up to, but not including, `to` whose topic matches. The range
+    /// is limited to the records that the log holds. At most the first and the last segment of the range are read.
+    ///
+    /// # Errors
+    /// [`ReadError::Corrupt`] when records in the range are lost; count again from its `resume` to skip them.
+    /// [`ReadError::Io`] when the disk cannot be read.
+    pub fn count_records(
+        &self,
+        from: Offset,
+        to: Offset,
+        filter: &dyn Fn(&str) -> bool,
+    ) -> Result<u64, ReadError> {
+        self.inner.shared.count_records(from, to, filter)
+    }
+
     /// Returns the entry up to which `retention` requires a purge now. It is always the last entry of a sealed segment.
     #[must_use]
     pub fn expired(&self, retention: &Retention) -> Option<RaftIndex> {
@@ -453,17 +510,24 @@ impl Log {
         self.inner.close();
     }
 
-    /// Sends an operation to the writer and waits for its result. Must not be called in the writer's thread.
+    /// Sends an operation to the writer and waits for its result. Must not be called in a callback. The operation is
+    /// created only if the log is open, and under the lock `submit`, so `op` may change the log's state.
     pub(crate) fn submit_and_wait(
         &self,
         op: impl FnOnce(DoneCallback) -> WriterOp,
     ) -> io::Result<()> {
         let (sender, receiver) = bounded(1);
-        self.submit(op(Box::new(move |result| {
-            let _ = sender.send(result);
-        })));
+        let done = Box::new(move |result| drop(sender.send(result)));
+        let queued = {
+            let closed = self.inner.submit.lock();
+            if *closed {
+                return Err(io::Error::other(LogError::Closed));
+            }
+            self.enqueue(*closed, op(done))
+        };
+        self.finish_submit(queued);
         self.inner.writer_handle.drain();
-        receiver.recv().map_err(|_| io::Error::other("the log is closed"))?
+        receiver.recv().map_err(|_| io::Error::other(LogError::Closed))?
     }
 
     pub(crate) fn shared(&self) -> &SharedLog {
@@ -474,18 +538,14 @@ impl Log {
         *self.inner.submit.lock()
     }
 
-    fn submit(&self, op: WriterOp) {
-        let queued = {
-            let closed = self.inner.submit.lock();
-            self.enqueue(*closed, op)
-        };
-        self.finish_submit(queued);
-    }
-
     /// Queues an operation, or returns it if the log is closed. The caller must hold the mutex `submit`, and passes its
     /// value as `closed`.
     fn enqueue(&self, closed: bool, op: WriterOp) -> Result<(), WriterOp> {
-        if closed { Err(op) } else { self.inner.queue.send(op).map_err(|error| error.0) }
+        if closed {
+            return Err(op);
+        }
+        self.inner.queue.reserve();
+        self.inner.queue.push(op).inspect(|()| self.inner.writer_handle.schedule())
     }
 
     /// Finishes the submission of an operation. If the operation was queued, lets the writer process it.
@@ -503,7 +563,8 @@ impl LogInner {
         {
             let mut closed = self.submit.lock();
             if !std::mem::replace(&mut *closed, true) {
-                let _ = self.queue.send(WriterOp::Close);
+                // This does not wait for space, because the caller may be a callback, which the writer waits for.
+                let _ = self.queue.push(WriterOp::Close);
             }
         }
         self.writer_handle.join();

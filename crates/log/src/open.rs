@@ -2,13 +2,13 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Weak};
 
 use aklight_common::clock::SharedClock;
-use crossbeam_channel::{Receiver, Sender};
 use parking_lot::{Condvar, Mutex, RwLock};
 
+use crate::cache_budget::{INDEX_BUDGET, TAIL_BUDGET};
 use crate::disk::{Disk, DiskLock};
 use crate::error::OpenError;
 use crate::index_cache::IndexCache;
@@ -16,20 +16,21 @@ use crate::open_report::OpenReport;
 use crate::options::LogOptions;
 use crate::recovery::RecoveredLog;
 use crate::state::{CommitPosition, LogState, SharedLog, WriterStatus};
+use crate::tail_cache::TailCache;
 use crate::watermarks::LogPosition;
-use crate::writer::{LogWriter, WriterOp};
+use crate::writer::{LogWriter, OpSender, op_queue};
 
-pub(crate) type OpenedLog =
-    (Arc<SharedLog>, LogWriter, Sender<WriterOp>, OpenReport, Box<dyn DiskLock>);
+pub(crate) type OpenedLog = (Arc<SharedLog>, LogWriter, OpSender, OpenReport, Box<dyn DiskLock>);
 
-/// Creates the shared state and the writer from what recovery found on disk.
+/// Creates the shared state and the writer from what recovery found on disk. A driven log does not share
+/// the budgets of the process.
 pub(crate) fn open_recovered(
     recovered: RecoveredLog,
     disk: Arc<dyn Disk>,
     dir: &Path,
     options: LogOptions,
     clock: SharedClock,
-    (sender, queue): (Sender<WriterOp>, Receiver<WriterOp>),
+    is_driven: bool,
 ) -> Result<OpenedLog, OpenError> {
     let end = recovered.last.map(|(term, index)| LogPosition {
         term,
@@ -70,11 +71,19 @@ pub(crate) fn open_recovered(
     }
     let saved_vote = Some(vote.value().to_vec()).filter(|vote| !vote.is_empty());
     let flushed = recovered.last.map(|last| last.1);
-    let state = LogState::new(segments, recovered.purged, recovered.last, recovered.end_offset);
-    let shared = Arc::new(SharedLog {
+    // `WriterHandle::drain_excess` limits the queue of a driven log.
+    let (sender, queue) = op_queue(if is_driven { usize::MAX } else { options.queue_ops_max });
+    let shared = Arc::new_cyclic(|log: &Weak<SharedLog>| SharedLog {
         disk,
         dir: dir.to_owned(),
-        state: RwLock::new(state),
+        segment_bytes: AtomicU64::new(options.segment_bytes),
+        state: RwLock::new(LogState::new(
+            segments,
+            TailCache::new((!is_driven).then(|| TAIL_BUDGET.share(log))),
+            recovered.purged,
+            recovered.last,
+            recovered.end_offset,
+        )),
         status: Mutex::new(WriterStatus { flushed, failed: None, vote: saved_vote }),
         status_changed: Condvar::new(),
         committed: Mutex::new(CommitPosition { bytes: hint.committed.clone(), is_dirty: false }),
@@ -83,9 +92,8 @@ pub(crate) fn open_recovered(
         inline_hits: AtomicU64::new(0),
         inline_misses: AtomicU64::new(0),
         preallocated_bytes: AtomicU64::new(allocated.saturating_sub(size)),
-        indexes: IndexCache::default(),
+        indexes: IndexCache::new((!is_driven).then(|| INDEX_BUDGET.share(log))),
         compressing: Mutex::default(),
-        last_read: Mutex::default(),
         options,
         clock,
     });
@@ -100,6 +108,7 @@ pub(crate) fn open_recovered(
         synced,
         recovered_bytes: size,
         cannot_preallocate: false,
+        follows_full_segment: false,
         is_dirty,
         last_sync_us: shared.clock.monotonic_us(),
         avg_sync_us: None,
@@ -107,7 +116,7 @@ pub(crate) fn open_recovered(
         is_hint_stale: false,
         writes: Vec::new(),
         append_waiters: Vec::new(),
-        syncer: None,
+        wake_after_sync: None,
         sync_in_flight: None,
         sync_waiters: Vec::new(),
         deferred: None,

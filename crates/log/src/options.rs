@@ -21,15 +21,17 @@ pub struct LogOptions {
     /// The maximum length of a segment in bytes. If a batch would make a segment longer, the log rolls to a new
     /// segment. A segment that holds only one batch may exceed the limit.
     pub segment_bytes: u64,
-    /// The number of bytes of disk space that are preallocated at a time. With preallocation, most syncs are faster
-    /// because they need not record a new file length. The value 0 turns preallocation off.
+    /// The maximum number of bytes of disk space that are preallocated at a time. The step begins at 64 KiB and grows
+    /// with the open segment. With preallocation, most syncs are faster because they need not record a new file length.
+    /// The value 0 turns preallocation off.
     pub preallocate_bytes: u64,
     /// When written batches are synced to the disk.
     pub fsync: Fsync,
-    /// The maximum number of operations that wait for the writer thread. When the queue is full, the next caller waits.
+    /// The maximum number of operations that wait for the writer. When the queue is full, the next caller waits.
     pub queue_ops_max: usize,
     /// How many bytes of recent batches are kept in memory for readers. Batches that are not yet written
-    /// always stay in memory, even beyond this limit.
+    /// always stay in memory, even beyond this limit. Written batches may be dropped earlier, because all logs of a
+    /// process also share one limit.
     pub tail_cache_bytes: usize,
     /// The free space in bytes that [`Log::check_space`](crate::Log::check_space) keeps in reserve. The
     /// reserve is for metadata, votes, checkpoints and compression. Compressing a segment needs extra space
@@ -43,8 +45,8 @@ impl Default for LogOptions {
             // This size gives sixteen segments per gibibyte. Larger segments would make retention too coarse,
             // because it deletes whole segments. Smaller segments would result in too many files.
             segment_bytes: 64 << 20,
-            // With this step, the file's length changes only once per 4 MiB instead of at every sync. The step is
-            // small enough that an idle log wastes little space.
+            // With this step, the file's length changes only once per 4 MiB instead of at every sync. Only a log
+            // that holds as much data reaches it.
             preallocate_bytes: 4 << 20,
             fsync: Fsync::Always,
             // The writer is expected to take up to a few hundred operations at once. The queue holds about twice as

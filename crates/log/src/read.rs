@@ -209,7 +209,7 @@ impl SharedLog {
     /// after the read.
     fn cache_offsets(&self, batches: &[Batch]) {
         let pairs = batches.iter().map(|batch| (batch.header.index, batch.header.base_offset));
-        *self.last_read.lock() = pairs.collect();
+        self.indexes.set_last_read(pairs.collect());
     }
 
     /// Finds where the read begins. Batches in the tail cache are added to the result immediately.

@@ -42,7 +42,7 @@ const UNINDEXED_BYTES: u64 = 128 << 10;
 /// the list is expensive to build, and helps only if some blocks can be skipped. So it is built only when the search
 /// first meets a block without a matching topic.
 pub struct TopicSearch<'a> {
-    shared: &'a SharedLog,
+    shared: Arc<SharedLog>,
     filter: &'a (dyn Fn(&str) -> bool + Sync),
     only_topic: Option<&'a str>,
     is_sparse: bool,
@@ -70,7 +70,7 @@ impl CachedBlocks {
 
 impl<'a> TopicSearch<'a> {
     pub(crate) const fn new(
-        shared: &'a SharedLog,
+        shared: Arc<SharedLog>,
         filter: &'a (dyn Fn(&str) -> bool + Sync),
     ) -> Self {
         Self {
@@ -161,7 +161,7 @@ impl SharedLog {
     }
 
     /// Returns the segment that holds `offset`, and all later segments.
-    fn segments_from(&self, offset: Offset) -> Vec<Arc<Segment>> {
+    pub(crate) fn segments_from(&self, offset: Offset) -> Vec<Arc<Segment>> {
         let state = self.state.read();
         let next_segment = state.segments.partition_point(|segment| segment.base_offset <= offset);
         state.segments.range(next_segment.saturating_sub(1)..).cloned().collect()
@@ -255,11 +255,8 @@ impl SharedLog {
                 return batches.next().map(|batch| batch.header.base_offset);
             }
         }
-        {
-            let read = self.last_read.lock();
-            if let Ok(position) = read.binary_search_by_key(&index, |(index, _)| *index) {
-                return Some(read[position].1);
-            }
+        if let Some(offset) = self.indexes.offset_of(index) {
+            return Some(offset);
         }
         self.batch_at(index).ok()?.map(|batch| batch.header.base_offset)
     }

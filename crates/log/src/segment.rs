@@ -5,9 +5,9 @@
 //! If a segment begins with entries that have no records, its name is the offset of the next record. A new segment can
 //! therefore have the same offset as the previous one. The new segment's name then also contains the Raft index of its
 //! first entry: `00000000000000000042-00000000000000001337.log`. So no two segments have the same name, and the names
-//! still sort in the order of the log.
+//! still sort in the order of the log. A segment that is begun empty, by `Log::roll`, always has the index in its name.
 //!
-//! The last segment is *open* (Kafka's active segment): the writer thread appends to it, and its index is in memory.
+//! The last segment is *open* (Kafka's active segment): the writer appends to it, and its index is in memory.
 //! All others are *sealed*: their content never changes, and only a [`SegmentSummary`] of each is kept in memory. Their
 //! files may be compressed.
 
@@ -31,7 +31,8 @@ const DIGITS: usize = 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub offset: Offset,
-    /// The Raft index of the segment's first entry. It is set only if the offset alone would not be a unique name.
+    /// The Raft index of the segment's first entry. It is set if the offset alone would not be a unique name, or if
+    /// `Log::roll` began the segment.
     pub index: Option<RaftIndex>,
 }
 
@@ -98,7 +99,7 @@ impl IndexState {
     }
 }
 
-/// A segment. It is shared by `LogState`, the writer thread and the readers.
+/// A segment. It is shared by `LogState`, the writer and the readers.
 pub(crate) struct Segment {
     pub name: SegmentName,
     pub path: PathBuf,
@@ -106,7 +107,7 @@ pub(crate) struct Segment {
     /// The index of the segment's first entry. It may change until the first batch is appended, because an empty log
     /// may begin at any index.
     first_index: AtomicU64,
-    /// The file, once the writer thread has created it. Until then every batch is in memory.
+    /// The file, once the writer has created it. Until then every batch is in memory.
     file: OnceLock<Arc<dyn DiskFile>>,
     /// The number of bytes that the file takes on disk, if it is compressed.
     compressed_bytes: Option<u64>,

@@ -1,4 +1,4 @@
-//! The data that callers, readers and the writer thread share, and the locks that guard it.
+//! The data that callers, readers and the writer share, and the locks that guard it.
 //!
 //! The bounds of the log (see [`LogBounds`]) are always in this order:
 //!
@@ -10,7 +10,7 @@
 //!   held for a few look-ups or pushes, and never during a read, a write or a sync of the disk.
 //! * `status`, a mutex with a condition variable: the last acknowledged entry and, if the log has failed,
 //!   the reason for the failure.
-//! * a segment's `index_state`: the segment's index, which the writer thread extends.
+//! * a segment's `index_state`: the segment's index, which the writer extends.
 //!
 //! The locks are taken in this order: `state`, then `index_state`. A batch becomes readable when it enters the tail. It
 //! leaves the tail only after it is in the index of its segment. So a reader that holds `state` finds every entry
@@ -89,6 +89,8 @@ pub(crate) struct SharedLog {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
     pub options: LogOptions,
+    /// Takes the place of `options.segment_bytes`, because `Log::set_segment_bytes` can change it.
+    pub segment_bytes: AtomicU64,
     pub clock: SharedClock,
     pub state: RwLock<LogState>,
     pub status: Mutex<WriterStatus>,
@@ -96,7 +98,7 @@ pub(crate) struct SharedLog {
     pub committed: Mutex<CommitPosition>,
     /// Whether a read found corruption that was not found when the log was opened.
     pub found_corruption: AtomicBool,
-    /// Bytes of batches that wait for the writer thread.
+    /// Bytes of batches that wait for the writer.
     pub queued_bytes: AtomicU64,
     /// How many calls of `Log::append_inline` wrote in the caller's thread, and how many were queued instead.
     pub inline_hits: AtomicU64,
@@ -106,9 +108,6 @@ pub(crate) struct SharedLog {
     pub indexes: IndexCache,
     /// Locked while a segment is compressed.
     pub compressing: Mutex<()>,
-    /// The indexes and base offsets of the entries that `read_indexes` last read from the disk. They are
-    /// cached because a caller that has read entries requests their offsets next.
-    pub last_read: Mutex<Vec<(RaftIndex, Offset)>>,
 }
 
 impl SharedLog {
@@ -128,6 +127,10 @@ impl SharedLog {
             bytes: state.stored_bytes + self.queued_bytes.load(Ordering::Relaxed),
             stored_bytes: state.stored_bytes,
         }
+    }
+
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn health(&self) -> LogHealth {
@@ -190,6 +193,7 @@ impl LogState {
     /// Creates the state of a log from what was found on disk.
     pub(crate) fn new(
         segments: Vec<Arc<Segment>>,
+        tail: TailCache,
         purged: Option<LogPosition>,
         last: Option<(Term, RaftIndex)>,
         end_offset: Offset,
@@ -199,7 +203,7 @@ impl LogState {
         let mut state = Self {
             planned_bytes: segments.last().map_or(0, |open| open.summary().size),
             segments: segments.into(),
-            tail: TailCache::default(),
+            tail,
             purged,
             hidden_before: Offset(0),
             last,
@@ -239,6 +243,29 @@ impl LogState {
     /// Returns the index after the last entry.
     pub(crate) fn next_index(&self) -> RaftIndex {
         self.last.map_or(self.first_index(), |last| last.1.next())
+    }
+
+    /// Returns the first entry of the last segment, or the next entry if that segment is empty.
+    pub(crate) fn open_segment_start(&self) -> RaftIndex {
+        let open = self.segments.back().filter(|_| self.planned_bytes > 0);
+        open.map_or(self.next_index(), |open| open.first_index())
+    }
+
+    /// Makes the log end with an empty segment, unless it does already. Returns that segment.
+    pub(crate) fn plan_roll(&mut self, dir: &Path) -> Arc<Segment> {
+        if let Some(empty) = self.segments.back().filter(|_| self.planned_bytes == 0) {
+            return empty.clone();
+        }
+        // The segment may stay empty for long. Its name holds the index, because no batch shows where it begins.
+        let index = self.next_index();
+        self.push_segment(dir, SegmentName { offset: self.end_offset, index: Some(index) }, index)
+    }
+
+    fn push_segment(&mut self, dir: &Path, name: SegmentName, index: RaftIndex) -> Arc<Segment> {
+        let next = Arc::new(Segment::planned(dir, name, index, self.end_offset));
+        self.segments.push_back(next.clone());
+        self.planned_bytes = 0;
+        next
     }
 
     /// Checks that the batches are valid and continue the log.
@@ -310,10 +337,7 @@ impl LogState {
             before => {
                 let name =
                     SegmentName::after(before.map(|before| before.name), self.end_offset, index);
-                let next = Arc::new(Segment::planned(dir, name, index, self.end_offset));
-                self.segments.push_back(next.clone());
-                self.planned_bytes = 0;
-                next
+                self.push_segment(dir, name, index)
             }
         }
     }

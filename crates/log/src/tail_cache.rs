@@ -2,22 +2,32 @@
 //! those that readers at the end of the log need next.
 //!
 //! Invariant: the entries are contiguous, and the tail holds every batch that is not yet written. So if the tail
-//! exceeds its size limit, only written batches are removed, oldest first.
+//! exceeds its size limit, only written batches are removed, oldest first. The same holds if the tails of all logs
+//! exceed their budget (see `cache_budget`).
 
 use std::collections::VecDeque;
 
 use aklight_common::{Offset, RaftIndex};
 
+use crate::cache_budget::BudgetShare;
 use crate::format::{Batch, HEADER_BYTES};
 
 /// The newest batches of a log, which are kept in memory.
-#[derive(Default)]
 pub(crate) struct TailCache {
     batches: VecDeque<Batch>,
     bytes: usize,
+    share: Option<BudgetShare>,
 }
 
 impl TailCache {
+    pub(crate) const fn new(share: Option<BudgetShare>) -> Self {
+        Self { batches: VecDeque::new(), bytes: 0, share }
+    }
+
+    pub(crate) const fn has_budget(&self) -> bool {
+        self.share.is_some()
+    }
+
     pub(crate) fn push(&mut self, batch: Batch) {
         debug_assert!(
             self.batches.back().is_none_or(|last| last.header.index.next() == batch.header.index),
@@ -43,10 +53,26 @@ impl TailCache {
         if self.batches.capacity() > 1024 && self.batches.len() < self.batches.capacity() / 4 {
             self.batches.shrink_to(self.batches.len() * 2);
         }
+        // Batches beyond the limit wait to be written. They do not count, because no eviction can free them.
+        self.set_share(self.bytes.min(bytes_max) + self.batches.capacity() * size_of::<Batch>());
+    }
+
+    /// Removes all batches up to the entry `written`, and gives up the share of the budget until the next write.
+    pub(crate) fn evict_written(&mut self, written: Option<RaftIndex>) {
+        self.shrink(written, 0);
+        self.batches.shrink_to_fit();
+        self.set_share(0);
     }
 
     pub(crate) fn clear(&mut self) {
-        *self = Self::default();
+        (self.batches, self.bytes) = (VecDeque::new(), 0);
+        self.set_share(0);
+    }
+
+    fn set_share(&mut self, bytes: usize) {
+        if let Some(share) = &mut self.share {
+            share.set_bytes(bytes);
+        }
     }
 
     /// Returns the batches, starting with the entry `index`. Returns `None` if the batches in memory begin later.
@@ -85,7 +111,7 @@ mod tests {
     use crate::format::BatchKind;
 
     fn tail(batches: u64) -> TailCache {
-        let mut tail = TailCache::default();
+        let mut tail = TailCache::new(None);
         for n in 0..batches {
             let body = RecordBatch { records: 2, ..RecordBatch::opaque(vec![0_u8; 36]) };
             let mut batch = Batch::new(RaftIndex(10 + n), Term(1), BatchKind::Records, body);

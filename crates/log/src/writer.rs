@@ -4,15 +4,15 @@
 //! callers ──bounded queue──▶ group ──one vectored write per segment──▶ one sync ──▶ hint ──▶ callbacks
 //! ```
 //!
-//! The writer is run by its own thread, or by the log's owner (see `writer_thread`). A group consists of the operations
+//! The writer is run by a pool, or by the log's owner (see `writer_handle`). A group consists of the operations
 //! that were queued while the writer was busy with the previous group, up to a limit. So under load many appends share
 //! a sync (group commit), and a single append does not wait for others. Operations keep their order. Consecutive
-//! appends share a group. Before a vote, a truncation, a purge or a requested sync, the writer finishes all earlier
-//! operations.
+//! appends share a group. Before a vote, a truncation, a purge, a roll or a requested sync, the writer finishes all
+//! earlier operations.
 //!
-//! Space is preallocated in steps, so that a sync need not record a new file length. If the file system
-//! does not support preallocation, or has too little space left, the log does not fail: the write itself
-//! then makes the file longer.
+//! Space is preallocated in steps, so that a sync need not record a new file length. The steps grow with the segment,
+//! so that a quiet log takes little space. If the file system does not support preallocation, or has too little space
+//! left, the log does not fail: the write itself then makes the file longer.
 //!
 //! The commit hint records how far the log is acknowledged and committed. When the log is opened again, the hint is
 //! compared with the segments to detect lost entries (see `watermarks`).
@@ -25,6 +25,7 @@
 
 mod inline;
 mod op;
+mod queue;
 mod sync;
 mod truncate;
 
@@ -32,11 +33,13 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crossbeam_channel::{Receiver, TryRecvError};
+use crossbeam_channel::TryRecvError;
 pub use op::DoneCallback;
 pub(crate) use op::{PendingCallback, WriterOp};
-pub(crate) use sync::{InFlightSync, SyncResultReceiver, SyncThread};
+pub(crate) use queue::{OpReceiver, OpSender, op_queue};
+pub(crate) use sync::{InFlightSync, SYNCERS};
 
+use crate::cache_budget::TAIL_BUDGET;
 use crate::compressed::write::StagedSegment;
 use crate::disk::write_all_at;
 use crate::double_write::DoubleWriteFile;
@@ -46,16 +49,20 @@ use crate::options::Fsync;
 use crate::segment::{IndexState, Segment};
 use crate::state::{PendingWrite, SharedLog};
 use crate::watermarks::{CommitHint, LogPosition};
+use crate::writer_handle::WakeFn;
 
 /// The size limit, in bytes, for a group of operations that the writer writes together. Once the limit
 /// is reached, no more operations are added. The limit is large enough to keep a disk busy between two syncs, and
 /// small enough that the first caller of the group does not wait for much more than its own write.
 const GROUP_BYTES_MAX: u64 = 8 << 20;
 
+/// The first step of preallocation in bytes. A thousand quiet logs then take about 100 MiB of disk space.
+const PREALLOCATE_BYTES_MIN: u64 = 64 << 10;
+
 /// A log's writer, which takes operations from the queue and performs them on the log's files.
 pub(crate) struct LogWriter {
     pub shared: Arc<SharedLog>,
-    pub queue: Receiver<WriterOp>,
+    pub queue: OpReceiver,
     pub vote: DoubleWriteFile,
     pub purge: DoubleWriteFile,
     pub hint_file: DoubleWriteFile,
@@ -72,12 +79,14 @@ pub(crate) struct LogWriter {
     pub recovered_bytes: u64,
     /// Whether the file system has refused to preallocate space.
     pub cannot_preallocate: bool,
+    /// Whether the open segment was begun because the previous one was full. The log is then expected to fill it too.
+    pub follows_full_segment: bool,
     /// Whether something is written and not yet synced.
     pub is_dirty: bool,
     pub last_sync_us: u64,
     /// The moving average of the duration of a sync, in microseconds. `None` before the first sync.
     pub avg_sync_us: Option<u64>,
-    /// The time until which callers must leave all writes to the writer thread. It is set after a slow write
+    /// The time until which callers must leave all writes to the pool. It is set after a slow write
     /// in a caller's thread.
     pub slow_until_us: u64,
     /// Whether `hint` holds a newer acknowledged entry than `hint_file`.
@@ -85,9 +94,9 @@ pub(crate) struct LogWriter {
     /// The appends that will be written together, and the callbacks of the callers that wait for them.
     pub writes: Vec<PendingWrite>,
     pub append_waiters: Vec<DoneCallback>,
-    /// The thread that syncs in the background. `None` if each acknowledgement waits for a sync, or if the log was
-    /// opened without threads of its own (`Log::open_driven`).
-    pub syncer: Option<SyncThread>,
+    /// Schedules the writer when a background sync has finished. `None` if the log does not sync in the background,
+    /// because each acknowledgement waits for a sync or because the log is driven.
+    pub wake_after_sync: Option<WakeFn>,
     /// `sync_in_flight` is the sync that is running in the background. `sync_waiters` holds the callbacks that wait for
     /// the next sync.
     pub sync_in_flight: Option<InFlightSync>,
@@ -113,7 +122,7 @@ impl LogWriter {
 
     /// Runs the queued operations as one group, beginning with `first`. Returns `false` if one of them closed the log.
     fn run_group(&mut self, first: WriterOp) -> bool {
-        let _on_panic = FailOnPanic(self.shared.clone());
+        let _on_panic = FailOnPanic::new(&self.shared);
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(op) = next {
@@ -179,7 +188,7 @@ impl LogWriter {
                 drop(applied_tx);
                 self.complete(done, purged);
             }
-            WriterOp::Sync { done } if self.syncer.is_some() => {
+            WriterOp::Sync { done } if self.wake_after_sync.is_some() => {
                 self.flush();
                 self.sync_waiters.push(done);
             }
@@ -187,6 +196,11 @@ impl LogWriter {
                 self.flush();
                 let synced = self.try_or_fail("sync", Self::sync);
                 self.complete(done, synced);
+            }
+            WriterOp::Roll { next, done } => {
+                self.flush();
+                let rolled = self.roll(&next);
+                self.complete(done, rolled);
             }
             WriterOp::SwapCompressed { segment, staged, done } => {
                 let swapped = self.swap_compressed(&segment, staged);
@@ -289,8 +303,10 @@ impl LogWriter {
         for run in writes.chunk_by(|a, b| Arc::ptr_eq(&a.segment, &b.segment)) {
             let Some(first) = run.first() else { continue };
             if !Arc::ptr_eq(&first.segment, &self.open) {
+                let needed = self.open.summary().size + first.batch.header.stored_len();
                 self.seal()?;
                 self.create_segment(&first.segment)?;
+                self.follows_full_segment = needed > self.shared.segment_bytes();
             }
             self.write_run(first.position, run)?;
             self.publish(run);
@@ -328,16 +344,19 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Preallocates space up to `end`, in multiples of `preallocate_bytes`. Does nothing if the disk is nearly full,
-    /// because the remaining space is needed for work such as compressing a segment.
+    /// Preallocates space up to `end`. Each step doubles the file, until the steps reach `preallocate_bytes`. Does
+    /// nothing if the disk is nearly full, because the remaining space is needed for work such as compressing a
+    /// segment.
     fn preallocate(&mut self, end: u64) {
-        let step = self.shared.options.preallocate_bytes;
+        let mut step = self.shared.options.preallocate_bytes;
+        if !self.follows_full_segment {
+            step = step.min(self.allocated.max(PREALLOCATE_BYTES_MIN));
+        }
         if end <= self.allocated || step == 0 || self.cannot_preallocate {
             return;
         }
         let steps = (end - self.allocated).div_ceil(step);
-        let target =
-            (self.allocated + steps * step).min(self.shared.options.segment_bytes.max(end));
+        let target = (self.allocated + steps * step).min(self.shared.segment_bytes().max(end));
         let extra_bytes = target - self.allocated;
         let needed = extra_bytes + self.shared.options.reserve_bytes;
         if self.shared.disk.free_bytes(&self.shared.dir).is_ok_and(|free| free < needed) {
@@ -370,6 +389,25 @@ impl LogWriter {
         state.written = run.last().map(|write| write.batch.header.index).or(state.written);
         let written = state.written;
         state.tail.shrink(written, self.shared.options.tail_cache_bytes);
+        let has_budget = state.tail.has_budget();
+        drop(state);
+        if has_budget {
+            TAIL_BUDGET.enforce();
+        }
+    }
+
+    /// Continues the log in the empty segment `next`.
+    fn roll(&mut self, next: &Arc<Segment>) -> io::Result<()> {
+        self.try_or_fail("begin a segment", |writer| {
+            if Arc::ptr_eq(next, &writer.open) {
+                return Ok(());
+            }
+            writer.seal()?;
+            writer.create_segment(next)
+        })?;
+        // If all entries were purged before, the segment was kept only because it was open.
+        let purged = self.shared.state.read().purged;
+        purged.map_or(Ok(()), |purged| self.drop_segments(purged))
     }
 
     /// Creates the file of the next segment. From then on, the log is written to this segment.
@@ -381,6 +419,8 @@ impl LogWriter {
         self.allocated = 0;
         self.synced = 0;
         self.recovered_bytes = 0;
+        self.follows_full_segment = false;
+        self.shared.preallocated_bytes.store(0, Ordering::Relaxed);
         Ok(())
     }
 
@@ -449,12 +489,22 @@ fn clone_error(error: &io::Error) -> io::Error {
 }
 
 /// Makes the log fail when the writer panics, so that a panic does not look like a slow disk.
-struct FailOnPanic(Arc<SharedLog>);
+struct FailOnPanic {
+    shared: Arc<SharedLog>,
+    /// A thread that unwinds for another reason runs the writer if it drops the last handle of the log.
+    was_panicking: bool,
+}
+
+impl FailOnPanic {
+    fn new(shared: &Arc<SharedLog>) -> Self {
+        Self { shared: shared.clone(), was_panicking: std::thread::panicking() }
+    }
+}
 
 impl Drop for FailOnPanic {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.0.fail("the log's writer panicked".to_owned());
+        if std::thread::panicking() && !self.was_panicking {
+            self.shared.fail("the log's writer panicked".to_owned());
         }
     }
 }

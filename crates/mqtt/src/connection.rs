@@ -7,14 +7,16 @@
 //! Output is written only while the connection waits. So the client never sees a packet before the state that the
 //! packet depends on is saved.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::ConnectionGuard;
+use aklight_common::{PartitionId, Positions};
 use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter};
-use aklight_store::reading::SUBSCRIPTIONS_MAX;
+use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX};
 use aklight_store::{StoreError, StoreHandle, run_blocking};
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
@@ -259,7 +261,7 @@ impl MqttConnection {
 
     /// Processes a packet and the packets that arrived with it, and stores their messages.
     async fn process_packets(&mut self, first: Frame) -> Result<(), DisconnectReason> {
-        let (mut next, mut result, mut is_caught_up) = (Some(first), Ok(()), false);
+        let (mut next, mut result, mut caught_up) = (Some(first), Ok(()), BTreeSet::new());
         let deadline =
             self.handle.principal().is_rate_limited().then(|| Instant::now() + THROTTLED_READ_TIME);
         let mut bytes = 0;
@@ -268,7 +270,7 @@ impl MqttConnection {
             if deadline.is_some() {
                 self.handle.principal().throttle(1, frame.bytes.len() as u64).await;
             }
-            result = self.process_packet(&frame.bytes, &mut is_caught_up).await;
+            result = self.process_packet(&frame.bytes, &mut caught_up).await;
             let continues =
                 result.is_ok() && deadline.is_none_or(|deadline| Instant::now() < deadline);
             next = continues.then(|| self.input.buffered()).flatten();
@@ -279,12 +281,12 @@ impl MqttConnection {
         result.and(stored.map_err(DisconnectReason::from))
     }
 
-    /// Processes one packet. `is_caught_up` is whether this broker has caught up with the log since the packet arrived.
-    /// It lets SUBSCRIBE packets that arrive together share one wait.
+    /// Processes one packet. `caught_up` holds the partitions in which this broker has caught up since the packet
+    /// arrived. It lets SUBSCRIBE packets that arrive together share one wait.
     async fn process_packet(
         &mut self,
         frame: &[u8],
-        is_caught_up: &mut bool,
+        caught_up: &mut BTreeSet<PartitionId>,
     ) -> Result<(), DisconnectReason> {
         let Self { handle, session, encoder, output, sender, publishes, owner, .. } = self;
         match packet::decode(frame, encoder.is_v5)? {
@@ -301,13 +303,14 @@ impl MqttConnection {
             Packet::Subscribe { id, subscription_id, filters } => {
                 // The broker first stores this client's pending messages and catches up with the log. The subscription
                 // must begin after those messages, and after every message that was acknowledged.
-                if !std::mem::replace(is_caught_up, true) || !publishes.is_empty() {
+                if !publishes.is_empty() {
                     self.store().await?;
-                    self.handle.strict_read_barrier().await?;
+                    caught_up.clear();
                 }
                 let mut results = Vec::new();
                 for (filter, options) in filters {
-                    results.push(self.subscribe(filter, options, subscription_id)?);
+                    results
+                        .push(self.subscribe(filter, options, subscription_id, caught_up).await?);
                     consume_budget().await;
                 }
                 // The groups of shared subscriptions are updated now. A new group begins at the end of the log, so it
@@ -340,11 +343,12 @@ impl MqttConnection {
     }
 
     /// Returns the granted QoS, or why the filter is refused. The outer error ends the connection.
-    fn subscribe(
+    async fn subscribe(
         &mut self,
         filter: &str,
         options: u8,
         id: Option<u32>,
+        caught_up: &mut BTreeSet<PartitionId>,
     ) -> Result<Result<u8, Reason>, Reason> {
         let existing = self.session.subscriptions.get(filter);
         let checked = parse_filter(filter).and_then(|(kind, pattern)| {
@@ -360,7 +364,13 @@ impl MqttConnection {
             Ok(checked) => checked,
             Err(reason) => return Ok(Err(reason)),
         };
-        let ends: Vec<_> = self.handle.ends().iter().map(|end| end.0).collect();
+        let patterns = std::slice::from_ref(&pattern);
+        let covering = self.handle.covering_partitions(patterns);
+        if !covering.iter().all(|partition| caught_up.contains(partition)) {
+            self.handle.strict_read_barrier(ReadScope::Patterns(patterns)).await?;
+            caught_up.extend(covering);
+        }
+        let ends = self.handle.ends(patterns);
         let start = existing.map_or_else(|| ends.clone(), |existing| existing.start.clone());
         let (is_new, pending_retained) =
             (existing.is_none(), existing.and_then(|existing| existing.pending_retained.clone()));
@@ -380,7 +390,8 @@ impl MqttConnection {
                 subscription.pending_retained = Some(PendingRetained { from: (0, 0), ends });
                 self.sender.queue_retained(filter);
             }
-            self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &[]);
+            let next = Positions::default();
+            self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &next);
         }
         let qos = subscription.qos();
         self.session.subscriptions.insert(filter.to_owned(), Box::new(subscription));
@@ -468,7 +479,7 @@ impl MqttConnection {
     }
 
     fn update_positions(&mut self) {
-        let partitions = self.server.shared.store.partitions();
+        let partitions = self.server.shared.store.default_partitions();
         self.sender.subscriptions.update_positions(&mut self.session, partitions);
     }
 

@@ -40,7 +40,7 @@ enum SendReason {
     /// The record was in flight on the last connection, with this packet identifier.
     Resend(u16),
     /// It is a retained or newest record for the subscription in `MessageSender::listing`. The offset is where the record
-    /// was first stored, and does not change when retention moves the record.
+    /// was first stored. It differs from the record's offset only if an older release has copied the record.
     Retained(Offset),
     New,
 }
@@ -50,9 +50,8 @@ pub(super) struct MessageSender {
     pub(super) subscriptions: Subscriptions,
     /// The filters of the subscriptions that must still get their retained or newest records.
     pending_retained: BTreeSet<String>,
-    /// The filter whose records are in `listed`, and the start offset of each partition when `listed` was filled. A
-    /// changed start offset shows that retention may have moved these records.
-    listing: Option<(String, Vec<Offset>)>,
+    /// The filter whose records are in `listed`.
+    listing: Option<String>,
     listed: VecDeque<(SendReason, Delivery)>,
     /// `listed` was full before all records that match the filter in `listing` were added. Listing continues at this
     /// record.
@@ -108,7 +107,7 @@ impl MessageSender {
     }
 
     fn stop_listing(&mut self, filter: &str) {
-        if self.listing.take_if(|(listed, _)| listed == filter).is_some() {
+        if self.listing.take_if(|listed| listed == filter).is_some() {
             self.listed.retain(|(reason, _)| !matches!(reason, SendReason::Retained(_)));
             self.loaded.retain(|(reason, _)| !matches!(reason, SendReason::Retained(_)));
         }
@@ -136,7 +135,7 @@ impl MessageSender {
     /// Whether the next call of [`Self::deliver`] may search for a filter with a wildcard, which can visit every topic.
     pub(super) fn may_search(&self) -> bool {
         let unfinished = self.listing.iter().filter(|_| self.unlisted.is_some());
-        let mut filters = self.pending_retained.iter().chain(unfinished.map(|(filter, _)| filter));
+        let mut filters = self.pending_retained.iter().chain(unfinished);
         self.loaded.is_empty()
             && self.listed.is_empty()
             && filters.any(|filter| filter.contains(['+', '#']))
@@ -181,7 +180,7 @@ impl MessageSender {
         while out.len() < OUTPUT_BYTES && in_flight_count < encoder.window {
             self.prefers_new = !self.prefers_new;
             let takes_new = !is_catching_up && (self.prefers_new || self.loaded.is_empty());
-            let new = takes_new.then(|| self.subscriptions.pop()).flatten();
+            let new = takes_new.then(|| self.subscriptions.pop(handle)).flatten();
             let next =
                 new.map(|loaded| (SendReason::New, loaded)).or_else(|| self.loaded.pop_front());
             let Some((reason, loaded)) = next else { break };
@@ -201,9 +200,7 @@ impl MessageSender {
         if !self.listed.is_empty() {
             return;
         }
-        if let Some((done, _)) =
-            self.listing.take().filter(|(done, _)| !self.pending_retained.contains(done))
-        {
+        if let Some(done) = self.listing.take() {
             self.pending_retained.extend(self.unlisted.map(|_| done.clone()));
             session.subscriptions.entry(done).and_modify(|done| {
                 let rest = done.pending_retained.take().zip(self.unlisted);
@@ -220,24 +217,25 @@ impl MessageSender {
         else {
             return;
         };
-        self.listing = Some((filter, start_offsets(handle)));
-        let ends: Vec<_> = pending_retained.ends.iter().copied().map(Offset).collect();
+        self.listing = Some(filter);
+        let ends = &pending_retained.ends;
         let (mut positions, source) = if kind == FilterKind::Last {
             let latest = handle.latest(&[pattern]).unwrap_or_default().into_iter();
-            let earlier = latest.filter(|latest| latest.offset < ends[latest.partition.0 as usize]);
+            let earlier = latest.filter(|latest| latest.offset < ends.get(latest.partition));
             let positions = earlier.map(|latest| (latest.partition, latest.offset, latest.offset));
             (positions.collect(), DeliverySource::Last)
         } else {
-            (handle.retained(&pattern, &ends), DeliverySource::Plain)
+            (handle.retained(&pattern, ends), DeliverySource::Plain)
         };
         // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
-        // would let it overtake older records of its topic.
-        let is_in_backlog = |index: usize, offset: u64| {
-            offset >= subscription.start[index].max(self.subscriptions.unsent(index))
+        // would let it overtake older records of its topic. The backlog has no records before the log start offset.
+        let is_in_backlog = |id: PartitionId, offset: Offset| {
+            offset >= subscription.start.get(id).max(self.subscriptions.unsent(id))
+                && handle.partition(id).is_some_and(|partition| offset >= partition.start)
         };
-        positions.retain(|&(partition, first, current_offset)| {
+        positions.retain(|&(partition, first, _)| {
             (partition, first) >= to_log_position(pending_retained.from)
-                && !(first == current_offset && is_in_backlog(partition.0 as usize, first.0))
+                && !is_in_backlog(partition, first)
         });
         positions.sort_unstable();
         self.unlisted =
@@ -280,15 +278,6 @@ impl MessageSender {
                 Some(loaded) => {
                     self.loaded.push_back((reason, LoadedRecord { delivery, ..loaded }))
                 }
-                // Retention has moved retained records since they were listed, so they are listed again.
-                None if matches!(reason, SendReason::Retained(_))
-                    && self.listing.as_ref().is_some_and(|it| it.1 != start_offsets(handle)) =>
-                {
-                    list.clear();
-                    self.pending_retained
-                        .extend(self.listing.as_ref().map(|(filter, _)| filter.clone()));
-                    break;
-                }
                 None => self.drop_message(session, reason, delivery),
             }
         }
@@ -317,9 +306,10 @@ impl MessageSender {
             _ => None,
         };
         if let SendReason::Retained(first) = reason
-            && let Some(pending_retained) = self.listing.as_ref().and_then(|(filter, _)| {
-                session.subscriptions.get_mut(filter)?.pending_retained.as_mut()
-            })
+            && let Some(pending_retained) = self
+                .listing
+                .as_ref()
+                .and_then(|filter| session.subscriptions.get_mut(filter)?.pending_retained.as_mut())
         {
             pending_retained.from = (delivery.at.0, first.0 + 1);
         }
@@ -400,10 +390,6 @@ impl MessageSender {
         };
         delivery.into_iter().for_each(|delivery| self.finish(delivery));
     }
-}
-
-fn start_offsets(handle: &StoreHandle) -> Vec<Offset> {
-    handle.partitions().iter().map(|partition| partition.start).collect()
 }
 
 fn in_flight(session: &Session) -> usize {

@@ -1,5 +1,6 @@
 //! Stores the messages that a client publishes. The packets of one read become one batch for each partition, and are
-//! acknowledged in their order when a majority has them on disk.
+//! acknowledged in their order when a majority has them on disk. No later packet is processed until then, so a batch
+//! that must be written again cannot be overtaken.
 //!
 //! A message with QoS 2 gets a sequence number, which is saved in the session before the message is stored. If the
 //! client repeats the message at any broker, it gets the same number, and the partition stores it only once.
@@ -173,20 +174,18 @@ impl PendingPublishes {
         encoder: &PacketEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, Reason> {
-        let (acks, mut failed) = (std::mem::take(&mut self.acks), HashMap::new());
+        let (acks, mut failed) = (std::mem::take(&mut self.acks), Vec::new());
         if let Some(mut writer) = self.writer.take() {
-            for append in writer.submit().await {
-                let partition = append.partition;
-                failed.extend(append.wait().await.err().map(|error| (partition, error)));
-            }
+            failed = writer.flush_by_topic().await;
         }
         for PendingAck { kind, id, result } in acks {
-            if matches!(&result, Ok(Some(partition)) if failed.contains_key(partition)) {
+            if matches!(&result, Ok(Some(partition)) if failed.iter().any(|it| it.0 == *partition))
+            {
                 break;
             }
             encoder.ack(out, kind, id, result.as_ref().err());
         }
         let records = std::mem::take(&mut self.records);
-        failed.into_values().next().map_or(Ok(records), |error| Err(error.into()))
+        failed.pop().map_or(Ok(records), |(_, error)| Err(error.into()))
     }
 }

@@ -2,10 +2,14 @@
 //!
 //! A step of QoS 2 is saved before the client learns of it (`must_save`), so a broker may die at any time. The progress
 //! of QoS 0 and 1 is saved within a second (`has_changed`), so a crash repeats the messages of that second.
+//! The store reads and resets the positions in the saved form (`aklight_store::client_formats`).
+//!
+//! Positions name only the partitions that a filter overlaps, and omit those at offset 0. The partitions of the stream
+//! `default` are always named, because releases without streams index the positions by partition.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, Positions};
 use serde::{Deserialize, Serialize};
 
 /// A partition and an offset.
@@ -23,8 +27,8 @@ pub(super) struct Session {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) subscriptions: BTreeMap<String, Box<Subscription>>,
     /// For each partition, the first offset that was not sent or skipped.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) next: Vec<u64>,
+    #[serde(skip_serializing_if = "Positions::is_empty")]
+    pub(super) next: Positions,
     /// A record that matches both a plain and a `$last/` subscription is sent twice. These are the records at the
     /// offsets in `next` for which only the `$last/` copy remains to be sent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -55,7 +59,7 @@ pub(super) struct Subscription {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) id: Option<u32>,
     /// The end of each partition when the subscription was made.
-    pub(super) start: Vec<u64>,
+    pub(super) start: Positions,
     /// The retained or newest records that must still be sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "owed")]
@@ -68,7 +72,7 @@ pub(super) struct PendingRetained {
     /// The first position. Positions are ordered by partition, and then by offset.
     pub(super) from: RecordPosition,
     /// The end of each partition. Later records are delivered as new ones.
-    pub(super) ends: Vec<u64>,
+    pub(super) ends: Positions,
 }
 
 impl Subscription {

@@ -3,9 +3,13 @@
 //! The metadata names the connection that owns a session. A newer connection replaces that name, at any broker. The
 //! older connection then cannot save any more, and ends. Each account has its own client ids.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::PartitionId;
+pub(super) use aklight_store::client_formats::MQTT_SESSION as SESSION;
+use aklight_store::reading::ReadScope;
 use aklight_store::{
     ClientState, ClientStateHandle, ClientStateWatch, StateOwnerGuard, StoreHandle, Will,
 };
@@ -14,9 +18,7 @@ use tokio::time::timeout;
 use super::reason::{Reason, SERVER_BUSY};
 use super::server::{MqttServer, SessionLock};
 use super::session::Session;
-
-/// The name under which MQTT sessions are saved in the cluster's metadata.
-pub(super) const SESSION: &str = "mqtt";
+use super::topic_names::parse_filter;
 
 /// How long a new connection waits for the old connection at another broker to release the session. Without the wait,
 /// the takeover could publish the will of a client that has just sent DISCONNECT there.
@@ -77,10 +79,11 @@ impl OwnedSession {
                 keep_ms: ttl_ms,
                 ..ClientState::default()
             };
-            if resumable.is_some() {
+            if let Some(session) = &session {
                 // This broker catches up with the log, because the session may refer to records that its replica does
                 // not have yet.
-                handle.strict_read_barrier().await?;
+                let partitions = used_partitions(handle, session);
+                handle.strict_read_barrier(ReadScope::Partitions(&partitions)).await?;
             }
             // The will of the previous connection is published now, unless the client resumes its session before the
             // will's delay has passed.
@@ -156,6 +159,15 @@ impl OwnedSession {
             _ => self.replace(&old, Some(released)).await.map(|()| false),
         }
     }
+}
+
+/// Returns the partitions that a session reads, those of its messages in flight, and those of the stream `default`.
+fn used_partitions(handle: &StoreHandle, session: &Session) -> Vec<PartitionId> {
+    let filters = session.subscriptions.keys().filter_map(|filter| parse_filter(filter).ok());
+    let patterns: Vec<_> = filters.map(|(_, pattern)| pattern).collect();
+    let sent = session.sent.iter().filter_map(|it| Some(PartitionId(it.delivery.as_ref()?.at.0)));
+    let partitions: BTreeSet<_> = sent.chain(handle.covering_partitions(&patterns)).collect();
+    partitions.into_iter().collect()
 }
 
 fn with_session(session: &Session, state: &ClientState) -> ClientState {

@@ -3,22 +3,20 @@
 //! A group is a saved state with one position in each partition. Whichever member sees new records assigns them
 //! round-robin to the members that are connected and have capacity. A record stays assigned until its member has
 //! acknowledged it. If that member's connection ends, the record goes to another one. So a group delivers at least
-//! once.
+//! once. It begins a partition only after it has assigned the records before that partition's fences.
 
 use std::collections::{HashSet, VecDeque};
 
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{PartitionId, Pattern, Positions};
 use aklight_net::framed::FramedServerState;
-use aklight_store::reading::PatternWatch;
+use aklight_store::client_formats::MQTT_SHARED;
+use aklight_store::reading::{PatternWatch, ReadScope};
 use aklight_store::{ClientState, ClientStateHandle, ClientStateWatch, StoreHandle};
 use serde::{Deserialize, Serialize};
 
 use super::reason::{Reason, SERVER_BUSY};
-use super::session::RecordPosition;
+use super::session::{RecordPosition, to_log_position};
 use super::session_owner::SESSION;
-
-/// The name under which the groups of shared subscriptions are saved in the cluster's metadata.
-const GROUP: &str = "mqtt-share";
 
 /// The maximum number of records that are assigned to one member.
 const ASSIGNED_MAX: usize = 128;
@@ -32,7 +30,7 @@ const ATTEMPTS_MAX: usize = 32;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct SharedGroup {
     /// For each partition, the first offset that was never assigned.
-    next: Vec<u64>,
+    next: Positions,
     /// The records that were assigned to members that have disconnected, and that must be assigned again.
     returned: VecDeque<RecordPosition>,
     members: Vec<SharedMember>,
@@ -108,12 +106,12 @@ pub(super) struct GroupMembership {
     /// The assigned records that were passed on for delivery.
     dispatched: HashSet<RecordPosition>,
     /// For each partition, the offset up to which the log was scanned without finding a new record for the group.
-    scanned: Vec<u64>,
+    scanned: Positions,
 }
 
 impl GroupMembership {
     pub(super) fn new(handle: &StoreHandle, filter: &str, pattern: Pattern) -> Self {
-        let stored = handle.account_state(GROUP, filter);
+        let stored = handle.account_state(MQTT_SHARED, filter);
         Self {
             filter: filter.to_owned(),
             needs_update: true,
@@ -123,7 +121,7 @@ impl GroupMembership {
             pattern,
             stored,
             dispatched: HashSet::new(),
-            scanned: vec![0; handle.ends().len()],
+            scanned: Positions::default(),
         }
     }
 
@@ -172,11 +170,17 @@ impl GroupMembership {
                 group.members.iter().filter(|member| member.client_id == own_member.client_id);
             let assigned = own.flat_map(|it| &it.assigned).copied();
             let new: Vec<_> = assigned.filter(|it| self.dispatched.insert(*it)).collect();
-            let ends = handle.ends();
-            if new.iter().any(|(partition, offset)| *offset >= ends[*partition as usize].0) {
+            let mut missing: Vec<_> = new
+                .iter()
+                .map(|position| to_log_position(*position))
+                .filter(|(id, offset)| handle.partition(*id).is_none_or(|it| *offset >= it.end))
+                .map(|(id, _)| id)
+                .collect();
+            missing.dedup();
+            if !missing.is_empty() {
                 // This broker catches up with the log. A member at another broker has assigned records that the local
                 // replica does not have yet.
-                handle.strict_read_barrier().await?;
+                handle.strict_read_barrier(ReadScope::Partitions(&missing)).await?;
             }
             return Ok(new);
         }
@@ -199,7 +203,7 @@ impl GroupMembership {
         }
         group.check_members(handle);
         if group.members.is_empty() {
-            let next = handle.ends().iter().map(|end| end.0).collect();
+            let next = handle.ends(std::slice::from_ref(&self.pattern));
             group = SharedGroup { next, ..SharedGroup::default() };
         }
         // A connection that has lost its session must not disturb the one that has it now.
@@ -242,20 +246,40 @@ impl GroupMembership {
             }
             group.returned.pop_front();
         }
-        let (filter, count) = (handle.filter(&self.pattern)?, self.scanned.len());
-        // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others.
-        let first = rand::random_range(0..count);
-        for index in (0..count).map(|index| (first + index) % count) {
-            let (from, mut is_found) = (Offset(group.next[index].max(self.scanned[index])), false);
-            let reading =
-                handle.read_from((PartitionId(index as u32), from), &filter, |offset, _| {
-                    is_found = true;
-                    group.assign((index as u32, offset.0))
-                });
-            let scanned_to = reading.await?.0;
-            group.next[index] = scanned_to;
+        let (filter, patterns) =
+            (handle.filter(&self.pattern)?, std::slice::from_ref(&self.pattern));
+        let (covering, ends) = (handle.covering_partitions(patterns), handle.ends(patterns));
+        let is_covered = |id: PartitionId| covering.binary_search(&id).is_ok();
+        // This drops the positions in deleted streams. A higher id may belong to a stream that is not known here yet.
+        self.scanned.retain(|id, _| is_covered(id));
+        group.next.retain(|id, _| is_covered(id) || Some(&id) > covering.last());
+        self.scanned.iter().for_each(|(id, offset)| group.next.raise(id, offset));
+        // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others. It then visits
+        // all of them in order, so a partition that has waited for a fence comes after the partition of that fence.
+        let first = rand::random_range(0..ends.len());
+        let order: Vec<_> = ends.iter().skip(first).chain(ends.iter()).collect();
+        for (id, end) in order {
+            let from = group.next.get(id);
+            let position = |older| is_covered(older).then(|| group.next.get(older));
+            if from >= end || !handle.has_passed_fences(id, position) {
+                continue;
+            }
+            let (mut is_found, mut has_capacity) = (false, true);
+            let reading = handle.read_from((id, from), &filter, |offset, _| {
+                (is_found, has_capacity) = (true, group.assign((id.0, offset.0)));
+                has_capacity
+            });
+            let scanned_to = match reading.await {
+                // The stream was deleted during this call.
+                Err(_) if handle.partition(id).is_none() => continue,
+                result => result?,
+            };
+            group.next.set(id, scanned_to);
             if !is_found {
-                self.scanned[index] = scanned_to;
+                self.scanned.set(id, scanned_to);
+            }
+            if !has_capacity {
+                break;
             }
         }
         Ok(())

@@ -2,21 +2,23 @@
 //!
 //! These subscriptions share one position in each partition. A record that matches several is delivered once, with the
 //! highest QoS. Some records are read ahead, and the partitions are merged by time. So messages usually arrive in the
-//! order in which they were published, although only the order within a topic is promised.
+//! order in which they were published, although only the order within a partition, and across a fence, is promised.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use aklight_common::record::{Record, RecordAttributesBuf};
 use aklight_common::tree::PatternTree;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
 use aklight_store::reading::{Batch, PatternWatch, PendingRecords, SubscriptionSet};
 use aklight_store::{StoreError, StoreHandle};
 use futures_util::future::select_all;
 use tokio::sync::watch;
 
 use super::headers::SENDER;
-use super::session::{Delivery, DeliverySource, RecordPosition, Session, Subscription};
+use super::session::{
+    Delivery, DeliverySource, RecordPosition, Session, Subscription, to_log_position,
+};
 use super::topic_names::FilterKind;
 
 /// Up to this many patterns, a connection is woken only by records that match. With more, every commit wakes it.
@@ -57,7 +59,7 @@ pub(super) struct Subscriptions {
     watched: Vec<Pattern>,
     watches: Vec<PatternWatch>,
     commits: Option<watch::Receiver<u64>>,
-    /// The records that were read ahead, by partition. The list is empty if there are none.
+    /// The records that were read ahead: a queue for each partition that has some, ordered by partition.
     read_ahead: Vec<VecDeque<LoadedRecord>>,
     /// Whether the log may have more records for the subscriptions.
     has_more: bool,
@@ -70,19 +72,15 @@ impl Subscriptions {
         handle: &StoreHandle,
         (kind, pattern): (FilterKind, &Pattern),
         subscription: &Subscription,
-        next: &[u64],
+        next: &Positions,
     ) {
-        let next = match next {
-            _ if !self.subscription_set.is_empty() => (0..)
-                .map(|id| self.subscription_set.next(PartitionId(id)))
-                .take(subscription.start.len())
-                .collect(),
-            [] => subscription.start.iter().copied().map(Offset).collect(),
-            next => next.iter().copied().map(Offset).collect(),
-        };
+        // The session's position may be 0 or outdated in a partition that only this filter overlaps.
+        let covering = handle.covering_partitions(std::slice::from_ref(pattern)).into_iter();
+        let start = covering.map(|id| (id, next.get(id).max(subscription.start.get(id))));
+        let start = start.filter(|(_, offset)| offset.0 > 0).collect();
         self.trees[usize::from(kind == FilterKind::Last)]
             .insert(pattern, Box::new(subscription.clone()));
-        self.subscription_set.subscribe(pattern, next);
+        handle.subscribe(&mut self.subscription_set, pattern, start);
         if self.commits.is_none() && !self.watched.contains(pattern) {
             self.watched.push(pattern.clone());
             self.watches.push(handle.watch(pattern.clone()));
@@ -119,12 +117,15 @@ impl Subscriptions {
     }
 
     /// Writes to the session the position at which delivery continues in each partition.
-    pub(super) fn update_positions(&self, session: &mut Session, partitions: usize) {
-        session.next = (0..partitions)
+    pub(super) fn update_positions(&self, session: &mut Session, default_partitions: usize) {
+        let partitions = self.subscription_set.positions().iter();
+        let next: Positions = partitions
             .filter(|_| !self.subscription_set.is_empty())
-            .map(|index| self.unsent(index))
+            .map(|(id, _)| (id, self.unsent(id)))
+            .filter(|(id, offset)| offset.0 > 0 || (id.0 as usize) < default_partitions)
             .collect();
-        session.half_sent.retain(|(id, offset)| session.next.get(*id as usize) == Some(offset));
+        session.half_sent.retain(|(id, offset)| next.get(PartitionId(*id)).0 == *offset);
+        session.next = next;
         for LoadedRecord { delivery, .. } in self.read_ahead.iter().filter_map(VecDeque::front) {
             if delivery.source == DeliverySource::Last && !session.half_sent.contains(&delivery.at)
             {
@@ -134,11 +135,13 @@ impl Subscriptions {
     }
 
     /// Returns the first offset of a partition that was neither sent nor skipped.
-    pub(super) fn unsent(&self, partition: usize) -> u64 {
-        match self.read_ahead.get(partition).and_then(VecDeque::front) {
-            Some(unsent) => unsent.delivery.at.1,
-            None => self.subscription_set.next(PartitionId(partition as u32)).0,
-        }
+    pub(super) fn unsent(&self, partition: PartitionId) -> Offset {
+        self.first_read_ahead(partition).unwrap_or_else(|| self.subscription_set.next(partition))
+    }
+
+    fn first_read_ahead(&self, partition: PartitionId) -> Option<Offset> {
+        let mut fronts = self.read_ahead.iter().map(|queue| to_log_position(queue[0].delivery.at));
+        fronts.find(|(id, _)| *id == partition).map(|(_, offset)| offset)
     }
 
     /// Whether there may be a record to deliver.
@@ -160,13 +163,21 @@ impl Subscriptions {
     }
 
     /// Returns the oldest record that was read ahead.
-    pub(super) fn pop(&mut self) -> Option<LoadedRecord> {
-        let filled = self.read_ahead.iter_mut().filter(|read_ahead| !read_ahead.is_empty());
-        let oldest = filled.min_by_key(|read_ahead| read_ahead[0].time_us)?.pop_front();
-        if self.read_ahead.iter().all(VecDeque::is_empty) {
+    pub(super) fn pop(&mut self, handle: &StoreHandle) -> Option<LoadedRecord> {
+        let fronts = self.read_ahead.iter().map(|queue| &queue[0]).enumerate();
+        let (oldest, record) = fronts.min_by_key(|(_, record)| record.time_us)?;
+        // Times come from the clocks of different brokers, so they cannot keep the order across a fence. The first
+        // queue never waits for a fence.
+        let partition = PartitionId(record.delivery.at.0);
+        let is_ready =
+            oldest == 0 || handle.has_passed_fences(partition, |id| self.first_read_ahead(id));
+        let index = if is_ready { oldest } else { 0 };
+        let record = self.read_ahead[index].pop_front();
+        self.read_ahead.retain(|queue| !queue.is_empty());
+        if self.read_ahead.is_empty() {
             self.read_ahead = Vec::new();
         }
-        oldest
+        record
     }
 
     /// Reads ahead, unless records from the previous read are still waiting.
@@ -236,7 +247,6 @@ impl ReadAheadBuilder<'_> {
     }
 
     fn buffer_record(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
-        let index = partition.0 as usize;
         let sender = record.attributes.header(SENDER);
         let is_own = sender.is_some_and(|it| it == self.name.to_string().as_bytes());
         for (tree, source) in self.trees.iter().zip([DeliverySource::Plain, DeliverySource::Last]) {
@@ -245,7 +255,9 @@ impl ReadAheadBuilder<'_> {
             }
             let mut delivery = None;
             tree.matches(record.topic, &mut 0, &mut |subscription| {
-                if subscription.start[index] <= offset && !(is_own && subscription.is_no_local()) {
+                if subscription.start.get(partition).0 <= offset
+                    && !(is_own && subscription.is_no_local())
+                {
                     let new = || Delivery::new((partition.0, offset), source.clone());
                     delivery =
                         Some(delivery.take().unwrap_or_else(new).with_subscription(subscription));
@@ -253,8 +265,11 @@ impl ReadAheadBuilder<'_> {
                 ControlFlow::Continue(())
             });
             if let Some(delivery) = delivery {
-                self.read_ahead.resize_with(self.read_ahead.len().max(index + 1), VecDeque::new);
-                self.read_ahead[index].push_back(LoadedRecord::new(delivery, record));
+                let loaded = LoadedRecord::new(delivery, record);
+                match self.read_ahead.last_mut() {
+                    Some(queue) if queue[0].delivery.at.0 == partition.0 => queue.push_back(loaded),
+                    _ => self.read_ahead.push(VecDeque::from([loaded])),
+                }
                 self.bytes.1 += LoadedRecord::bytes(record);
             }
         }

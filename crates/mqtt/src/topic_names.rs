@@ -1,76 +1,13 @@
-//! Translates between MQTT's topics and AKLight's topics, and parses topic filters.
-//!
-//! AKLight topics have no empty level and no `|`. An empty level is stored as `%`, and `|` as `%7C`. A text that
-//! already looks like one of these gets `25` after its percent sign. All other text stays as it is.
+//! Checks the topic names and filters in packets. [`aklight_common::mqtt_topic`] translates them.
 
 use std::borrow::Cow;
 
 use aklight_common::Pattern;
+use aklight_common::mqtt_topic::{self, SHARE_PREFIX, escape};
+pub(super) use aklight_common::mqtt_topic::{FilterKind, LAST_PREFIX, to_mqtt_name};
 use aklight_common::topic::check_topic;
 
 use super::reason::{Reason, TOPIC_FILTER_INVALID, TOPIC_NAME_INVALID};
-
-/// The prefix of a filter that also delivers the newest record of each topic.
-pub(super) const LAST_PREFIX: &str = "$last/";
-
-/// The prefix of a shared subscription. The name of the group follows.
-const SHARE_PREFIX: &str = "$share/";
-
-/// The kind of a subscription, which the prefix of its filter selects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FilterKind {
-    Plain,
-    Last,
-    Shared,
-}
-
-/// Whether a percent sign that is followed by `after` would be read as an escape. `is_level_start` is set if the sign is the
-/// first character of a topic level.
-fn is_escape(after: &str, is_level_start: bool) -> bool {
-    let rest = after.trim_start_matches("25");
-    rest.starts_with("7C") || is_level_start && rest.is_empty()
-}
-
-fn escape(name: &str) -> Cow<'_, str> {
-    if !name.contains(['%', '|']) && !name.split('/').any(str::is_empty) {
-        return Cow::Borrowed(name);
-    }
-    let level = |level: &str| {
-        let mut text = String::from(if level.is_empty() { "%" } else { "" });
-        for (index, character) in level.char_indices() {
-            match character {
-                '|' => text.push_str("%7C"),
-                '%' if is_escape(&level[index + 1..], index == 0) => text.push_str("%25"),
-                character => text.push(character),
-            }
-        }
-        text
-    };
-    Cow::Owned(name.split('/').map(level).collect::<Vec<_>>().join("/"))
-}
-
-/// Returns the MQTT name of an AKLight topic.
-pub(super) fn to_mqtt_name(topic: &str) -> Cow<'_, str> {
-    if !topic.contains('%') {
-        return Cow::Borrowed(topic);
-    }
-    let level = |level: &str| {
-        let mut parts = level.split('%');
-        let mut text = parts.next().unwrap_or_default().to_owned();
-        for after in parts {
-            match (after.strip_prefix("7C"), after.strip_prefix("25")) {
-                (Some(rest), _) => text.extend(["|", rest]),
-                (_, Some(rest)) if is_escape(rest, after.len() + 1 == level.len()) => {
-                    text.extend(["%", rest])
-                }
-                _ if level == "%" => {}
-                _ => text.extend(["%", after]),
-            }
-        }
-        text
-    };
-    Cow::Owned(topic.split('/').map(level).collect::<Vec<_>>().join("/"))
-}
 
 /// Returns the AKLight topic for the name in a PUBLISH packet.
 pub(super) fn to_topic(name: &str) -> Result<Cow<'_, str>, Reason> {
@@ -87,22 +24,7 @@ pub(super) fn to_topic(name: &str) -> Result<Cow<'_, str>, Reason> {
 
 /// Returns the kind and the pattern of a topic filter.
 pub(super) fn parse_filter(filter: &str) -> Result<(FilterKind, Pattern), Reason> {
-    let invalid = |text: &str| Reason::new(TOPIC_FILTER_INVALID, text);
-    let (kind, pattern) =
-        match (filter.strip_prefix(LAST_PREFIX), filter.strip_prefix(SHARE_PREFIX)) {
-            (Some(pattern), _) => (FilterKind::Last, pattern),
-            (_, Some(rest)) => {
-                let is_name =
-                    |group: &str| (1..=255).contains(&group.len()) && !group.contains(['+', '#']);
-                let parts = rest.split_once('/').filter(|(group, _)| is_name(group));
-                (FilterKind::Shared, parts.ok_or_else(|| invalid("write $share/GROUP/FILTER"))?.1)
-            }
-            _ => (FilterKind::Plain, filter),
-        };
-    if pattern.is_empty() {
-        return Err(invalid("a topic filter must not be empty"));
-    }
-    Ok((kind, Pattern::new(&escape(pattern)).map_err(|error| invalid(&error.to_string()))?))
+    mqtt_topic::parse_filter(filter).map_err(|text| Reason::new(TOPIC_FILTER_INVALID, text))
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@
 //! only once, and stores the result in its own table under that id.
 //!
 //! Invariants: Lines are encoded only from committed batches, which never change. As a further precaution, the cache
-//! key is the index and term of the batch's Raft entry, and not the offset of its first record. The cached lines take
-//! at most `CACHE_BYTES_MAX` bytes. No lines are cached while there are fewer than two subscribers.
+//! key is the index and term of the batch's Raft entry, and not the offset of its first record. Records that have
+//! survived compaction have no entry; the store derives an index and a term from their range of offsets. The cached
+//! lines take at most `CACHE_BYTES_MAX` bytes. No lines are cached while there are fewer than two subscribers.
 //!
 //! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a batch
 //! encodes the lines itself and assigns its own topic ids, so other subscribers do not wait for it.

@@ -6,7 +6,7 @@ use aklight_common::queue::{
 use aklight_common::record::{Record, RecordAttributes, RecordAttributesBuf};
 
 /// A message's size is counted as its key, payload and headers plus this many bytes. These bytes cover the framing of
-/// the record, including the two headers that a carried record gets (see [`QueueTopic::Carried`]).
+/// the record. Checkpoints hold sizes, so the value must be the same in every release.
 const OVERHEAD_BYTES: usize = 64;
 
 /// The first header of a record in [`QueueTopic::Carried`]: the id of the message.
@@ -22,7 +22,7 @@ pub enum QueueTopic {
     Messages,
     /// `$queue/NAME/state`: the changes to the queue's state (events).
     State,
-    /// `$queue/NAME/carried`: unacknowledged messages that were written again before retention deleted their records.
+    /// `$queue/NAME/carried`: copies of unacknowledged messages. Only releases without streams write them.
     Carried,
 }
 
@@ -118,14 +118,6 @@ pub fn size(record: &Record<'_>) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// Returns the headers with which a message is written to [`QueueTopic::Carried`].
-#[must_use]
-pub fn carried_headers(id: u64, message: &Record<'_>) -> RecordAttributesBuf {
-    let (id, sent) = (id.to_string(), message.time_us.to_string());
-    let carried = [(ID_HEADER, id.as_bytes()), (SENT_HEADER, sent.as_bytes())];
-    rebuild_attributes(message.attributes, carried.into_iter().chain(message.attributes.headers()))
-}
-
 /// Returns the id of the message in a record of [`QueueTopic::Carried`].
 pub(crate) fn carried_id(record: &Record<'_>) -> Option<u64> {
     parse_number(record.attributes.headers().next().filter(|(name, _)| *name == ID_HEADER)?.1)
@@ -136,7 +128,7 @@ pub(crate) fn carried_id(record: &Record<'_>) -> Option<u64> {
 pub fn original(record: &Record<'_>) -> Option<(u64, RecordAttributesBuf)> {
     carried_id(record)?;
     let mut headers = record.attributes.headers().skip(1);
-    let sent_us = parse_number(headers.next()?.1)?;
+    let sent_us = parse_number(headers.next().filter(|(name, _)| *name == SENT_HEADER)?.1)?;
     Some((sent_us, rebuild_attributes(record.attributes, headers)))
 }
 

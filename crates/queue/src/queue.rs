@@ -159,7 +159,7 @@ impl Queue {
         self.ranges.insert(id, MessageRange { offset: id, count: 1, bytes, meta });
     }
 
-    /// Records that the record of a message was written again at `offset`.
+    /// Records that an older release has copied the record of a message to `offset`.
     pub(crate) fn relocate(&mut self, id: u64, offset: u64) {
         for (id, range) in self.ranges.extract(IdRange(id, 1).range(), |_| true) {
             self.ranges.insert(id, MessageRange { offset, ..range });
@@ -359,26 +359,17 @@ impl Queue {
         self.slices(IdRange(id, 1).range(), |_| true).next().map(|slice| slice.offset)
     }
 
-    /// Returns messages whose records are before the offset `below`, up to about `bytes_max` bytes.
-    #[must_use]
-    pub fn older_than(&self, below: u64, bytes_max: u64) -> Vec<MessageSlice> {
-        let old = self.ranges.by_id.range(..below).filter(|(_, range)| range.offset < below);
-        self.slices_up_to(old.map(|(id, _)| *id), bytes_max)
+    /// Returns the offsets of the records of unacknowledged messages, as the ranges that begin before `below`.
+    pub fn offsets_before(&self, below: u64) -> impl Iterator<Item = Range<u64>> {
+        let old = self.ranges.by_id.range(..below).filter(move |(_, range)| range.offset < below);
+        old.map(|(_, range)| range.offset..range.offset + u64::from(range.count))
     }
 
     /// Returns messages that are moving to another queue, ordered by sequence number, up to about `bytes_max` bytes.
     #[must_use]
     pub fn moving(&self, bytes_max: u64) -> Vec<MessageSlice> {
-        self.slices_up_to(self.ranges.moving.iter().map(|(_, id)| *id), bytes_max)
-    }
-
-    fn slices_up_to(
-        &self,
-        ranges: impl Iterator<Item = u64>,
-        mut bytes_left: u64,
-    ) -> Vec<MessageSlice> {
-        let mut slices = Vec::new();
-        for id in ranges {
+        let (mut slices, mut bytes_left) = (Vec::new(), bytes_max);
+        for &(_, id) in &self.ranges.moving {
             let range = &self.ranges.by_id[&id];
             let fitting = bytes_left.div_ceil(range.bytes_of(1).max(1).into());
             let count = fitting.min(range.count.into()) as u32;

@@ -40,8 +40,8 @@ impl ClockReading {
 /// Messages with consecutive ids, whose records have consecutive offsets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageRange {
-    /// The offset of the first message's record. It equals the message's id, unless the record was copied to the end of
-    /// the log to save it from retention.
+    /// The offset of the first message's record. It equals the message's id, unless an older release has copied the
+    /// record to save it from retention.
     #[serde(rename = "at")]
     pub offset: u64,
     pub count: u32,

@@ -134,9 +134,8 @@ impl QueueTable {
 
     /// Returns how many more bytes a queue accepts. `retention_bytes` is the retention limit of the partition.
     ///
-    /// One queue may hold a quarter of `retention_bytes`, and all queues together half. Retention copies unacknowledged
-    /// messages to the end of the log before it deletes their records, so it would free no space if they filled the
-    /// log.
+    /// One queue may hold a quarter of `retention_bytes`, and all queues together half. Retention keeps the records of
+    /// unacknowledged messages, so it could free no space if they filled the partition.
     ///
     /// # Errors
     /// When the queue accepts no more messages. The error text gives the reason.

@@ -321,7 +321,7 @@ fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
             })),
             10 | 11 => partition.advance(n.into()),
             12 => {
-                let attributes = carried_headers(receipt.id, &Record::new("t", b"", b""));
+                let attributes = headers(&[("$id", &receipt.id.to_string()), ("$sent", "0")]);
                 partition.append(QueueTopic::Carried, "", Vec::new(), attributes);
             }
             13 => drop(partition.write(&QueueEvent::Move {

@@ -3,6 +3,7 @@
 //! ```text
 //! data/lock               locked while a broker runs here, because two brokers would corrupt each other's logs
 //! data/broker.json        the broker and the cluster that own this directory
+//! data/streams.json       the streams whose partitions have been created here
 //! data/cluster.secret     the cluster's secret, unless it is kept elsewhere
 //! data/metadata.log/      the metadata's log
 //! data/partition_0.log/   the log of partition 0, and so on
@@ -23,11 +24,16 @@ use aklight_log::disk::{DiskLock, replace_file};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::streams::StreamTable;
+
 /// The version of `broker.json`. Version 1 had no fields for clusters.
 const VERSION: u32 = 2;
 
 /// The file that holds the last disk error, until its alert is resolved.
 const DISK_ERROR_FILE: &str = "disk_error";
+
+/// The file that holds a copy of the table of streams (see `node/streams.rs`).
+pub const STREAMS_FILE: &str = "streams.json";
 
 /// The name of the file that identifies the broker of a data directory. Every broker's directory has one.
 pub const IDENTITY_FILE: &str = "broker.json";
@@ -36,7 +42,7 @@ pub const IDENTITY_FILE: &str = "broker.json";
 /// expected, because the file system creates it if the data directory is the root of a separate disk.
 #[must_use]
 pub fn is_expected_entry(name: &str) -> bool {
-    let has_known_prefix = [IDENTITY_FILE, SECRET_FILE, "metadata.log", "partition_"]
+    let has_known_prefix = [IDENTITY_FILE, STREAMS_FILE, SECRET_FILE, "metadata.log", "partition_"]
         .iter()
         .any(|own| name.starts_with(own));
     has_known_prefix || matches!(name, "lock" | "lost+found" | DISK_ERROR_FILE)
@@ -293,7 +299,22 @@ impl DataDir {
         self.dir.join(format!("partition_{id}.log"))
     }
 
-    /// Returns the number of partitions that have a log in this directory.
+    /// Returns the partitions that have a directory.
+    pub fn partition_dirs(&self) -> io::Result<Vec<PartitionId>> {
+        Ok(self.disk.list(&self.dir)?.iter().filter_map(|name| partition_of_dir(name)).collect())
+    }
+
+    /// Returns the table that [`Self::save_streams`] has saved, if there is one. The metadata has it too.
+    pub fn saved_streams(&self) -> Option<Arc<StreamTable>> {
+        read_saved_streams(&*self.disk, &self.dir)
+    }
+
+    /// Records that the logs of all partitions of these streams have been created in this directory.
+    pub fn save_streams(&self, streams: &StreamTable) -> io::Result<()> {
+        replace_file(&*self.disk, &self.dir, STREAMS_FILE, &[&serde_json::to_vec(streams)?])
+    }
+
+    /// Returns the number of consecutive partitions from 0 on that have a log in this directory.
     pub fn count_partition_dirs(&self) -> u32 {
         (0..)
             .map(PartitionId)
@@ -325,6 +346,19 @@ impl DataDir {
     }
 }
 
+/// Returns the partition whose log has this directory name.
+pub(crate) fn partition_of_dir(name: &str) -> Option<PartitionId> {
+    name.strip_prefix("partition_")?.strip_suffix(".log")?.parse().ok().map(PartitionId)
+}
+
+pub(crate) fn read_saved_streams(disk: &dyn Disk, dir: &Path) -> Option<Arc<StreamTable>> {
+    let bytes = read(disk, &dir.join(STREAMS_FILE)).ok()?;
+    let warn = |error: &_| {
+        tracing::warn!(%error, "{STREAMS_FILE} is corrupt, and the broker writes it again");
+    };
+    serde_json::from_slice(&bytes).inspect_err(warn).ok()
+}
+
 fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, DataDirError> {
     let failed =
         |cause| DataDirError::Io { dir: dir.to_owned(), what: "it cannot be locked", cause };
@@ -354,7 +388,7 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, DataDirError> 
 }
 
 pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
-    let file = disk.open(path)?;
+    let file = disk.open_read(path)?;
     let length = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; length];
     let mut position = 0;

@@ -16,6 +16,9 @@ pub enum StoreError {
     /// The cluster has no such partition.
     #[error("{0}")]
     NoPartition(String),
+    /// The cluster has no such stream.
+    #[error("{0}")]
+    NoStream(String),
     /// The cluster knows no such consumer.
     #[error("{0}")]
     NoConsumer(String),

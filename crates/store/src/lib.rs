@@ -13,10 +13,12 @@
 //! disk, clock and network that it is given.
 //!
 //! Modules import each other in one direction only. In this list, a module may import those to its left:
-//! replication → partition → {read, metadata} → queues → {cluster, retention} → store → writer → {control, history} →
-//! {handle, node}.
+//! {replication, streams} → base → partition → {read, metadata} → queues → {cluster, retention} → store → writer →
+//! {control, history} → {handle, node}.
 
+mod base;
 mod blocking;
+pub mod client_formats;
 mod cluster;
 mod config;
 mod control;
@@ -25,6 +27,7 @@ mod error;
 pub mod events;
 mod handle;
 pub mod history;
+pub mod inspect;
 mod metadata;
 mod node;
 mod partition;
@@ -35,6 +38,7 @@ mod replication;
 mod retention;
 pub mod stats;
 mod store;
+mod streams;
 mod telemetry;
 mod timestamp;
 mod writer;
@@ -48,8 +52,9 @@ pub use config::StoreConfig;
 pub use control::{AlertingCheck, ClusterChange, ReadinessFailure};
 pub use error::{LogGap, StoreError};
 pub use handle::{
-    ClientStateHandle, ClientStateWatch, ConsumerView, OffsetRange, OutgoingMessage, PartitionView,
-    QueueHandle, RegisteredConsumer, StartPosition, StateOwnerGuard, StoreHandle, TimeRangeReader,
+    ClientStateHandle, ClientStateWatch, CreateTimeRange, OffsetRange, OutgoingMessage,
+    PartitionView, QueueHandle, RegisteredConsumer, StartPosition, StateOwnerGuard, StoreHandle,
+    TimeRangeReader, TopicLayout,
 };
 pub use metadata::{ClientState, StateOwner, Will, read_accounts};
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
@@ -59,6 +64,7 @@ pub use partition::sequences::GAPLESS_SUFFIX;
 pub use partition::{AppendOutcome, AppendResult};
 pub use queues::{DeliveredMessage, DeliveredMessages};
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};
+pub use streams::{PARTITIONS_MAX, SEGMENT_BYTES_MIN};
 pub use telemetry::Telemetry;
 pub use writer::{AppendHandle, BatchWriter};
 
@@ -66,7 +72,7 @@ pub use writer::{AppendHandle, BatchWriter};
 pub mod reading {
     pub use aklight_log::Batch;
 
-    pub use crate::read::barrier::READ_TIMEOUT;
+    pub use crate::read::barrier::{READ_TIMEOUT, ReadScope};
     pub use crate::read::latest::{LatestRecord, LatestRecords};
     pub use crate::read::pattern_watch::PatternWatch;
     pub use crate::read::scan::{ScanChunk, TopicFilter, TopicScan};

@@ -10,16 +10,20 @@
 //! checkpoints, and logs are synced.
 
 mod logs;
+mod streams;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
 use aklight_auth::Authenticator;
 use aklight_common::clock::SharedClock;
 use aklight_common::{BrokerId, PartitionId, RaftIndex};
 use aklight_log::{Disk, Log, LogOptions, OpenError, OpenReport, RepairError};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use logs::OpenedLogs;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -27,9 +31,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::base::{BaseDir, BaseFile};
 use crate::blocking::BlockingExecutor;
 use crate::cluster::{
-    self, FailureDetector, FaultyTransport, JoinError, PeerRpcHandler, ReplicaRepair,
+    self, FailureDetector, FaultyTransport, JoinError, PeerRpcHandler, QuiescenceMonitor,
+    ReplicaRepair,
 };
 use crate::config::{PARTITIONS_DEFAULT, StoreConfig};
 use crate::control;
@@ -39,21 +45,27 @@ use crate::metadata::{
     BrokerInfo, ConsumerExpiry, MetadataError, MetadataStateMachine, MetadataStore,
 };
 use crate::partition::scrub::Scrubber;
-use crate::partition::{Partition, PartitionStateMachine, Partitions, compression};
+use crate::partition::{
+    Partition, PartitionContext, PartitionStateMachine, Partitions, base_manifest, compression,
+};
 use crate::read::pattern_watch::WatchRegistry;
 use crate::replication::{
     BootstrapMode, GroupConfig, GroupError, GroupId, PeerTransport, Peers, RaftGroup,
-    ReplicatedStateMachine, committed_hint,
+    ReplicatedStateMachine, committed_hint, spawn_blocking_io, state_of_checkpoint,
 };
 use crate::retention::RetentionTask;
 use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
+use crate::streams::{StreamDefaults, StreamTable};
 use crate::telemetry::Telemetry;
 use crate::timestamp::TimestampGenerator;
 
 /// How long a shutdown waits for the partition actors, and then for a segment that is being compressed. The waits are
 /// short, because Docker kills a container that does not stop in time (`stop_grace_period` in the Compose file).
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many Raft groups are opened or closed at a time. Each takes a thread while it waits for the disk.
+const GROUPS_AT_ONCE: usize = 8;
 
 /// The interval between checks whether the cluster has been created.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -98,6 +110,9 @@ pub enum NodeError {
     /// The Raft group of a partition or of the metadata cannot start.
     #[error(transparent)]
     Group(#[from] GroupError),
+    /// The copy of the table of streams cannot be written.
+    #[error("the list of streams cannot be saved in the data directory: {0}")]
+    Streams(std::io::Error),
     /// The metadata cannot be written.
     #[error("the metadata cannot be written: {0}")]
     Metadata(MetadataError),
@@ -168,8 +183,8 @@ pub struct AdvertisedAddresses {
 /// A running broker that can serve clients.
 pub struct Node {
     store: Arc<Store>,
-    groups: Vec<RaftGroup>,
-    compression_task: Option<JoinHandle<()>>,
+    /// The tasks that change the files of partitions. They must end before the logs are closed.
+    file_tasks: Vec<JoinHandle<()>>,
     commit_task: JoinHandle<()>,
     actors: TaskTracker,
     stop_commit_task: CancellationToken,
@@ -177,20 +192,19 @@ pub struct Node {
     data_dir: Arc<DataDir>,
 }
 
-/// The parts of a starting broker that its Raft groups are built from.
-struct StartupContext<'a> {
-    config: &'a StoreConfig,
-    data_dir: &'a Arc<DataDir>,
-    environment: &'a NodeEnvironment,
-    peers: &'a Arc<Peers>,
-    rpc_handler: &'a Arc<PeerRpcHandler>,
-    events: &'a Arc<EventLog>,
-    timestamps: &'a Arc<TimestampGenerator>,
-}
-
-/// The parts that all partitions share.
-#[derive(Default)]
-struct SharedPartitionState {
+/// The parts of a broker that its Raft groups are built from.
+struct NodeContext {
+    config: StoreConfig,
+    data_dir: Arc<DataDir>,
+    /// The streams whose logs the data directory had at the start.
+    saved_streams: Option<Arc<StreamTable>>,
+    environment: NodeEnvironment,
+    peers: Arc<Peers>,
+    rpc_handler: Arc<PeerRpcHandler>,
+    events: Arc<EventLog>,
+    timestamps: Arc<TimestampGenerator>,
+    open_permits: Semaphore,
+    shared_quota_bytes: Arc<AtomicI64>,
     commits: Arc<watch::Sender<u64>>,
     actors: TaskTracker,
     stop_actors: CancellationToken,
@@ -216,19 +230,22 @@ impl Node {
         let transport = FaultyTransport { inner: transport, faults: rpc_handler.faults().clone() };
         let peers = Arc::new(Peers::new(config.broker, Arc::new(transport)));
         let timestamps = Arc::new(TimestampGenerator::new(clock));
-        let context = StartupContext {
-            config: &config,
-            data_dir: &data_dir,
-            environment: &environment,
-            peers: &peers,
-            rpc_handler: &rpc_handler,
-            events: &events,
-            timestamps: &timestamps,
-        };
-        let shared = SharedPartitionState::default();
-        let (metadata, partitions, own_info) = context.start_groups(&addresses, &shared).await?;
-        let groups = partitions.iter().map(Partition::group).chain([metadata.group()]);
-        let groups = groups.cloned().collect();
+        let context = Arc::new(NodeContext {
+            config,
+            data_dir: data_dir.clone(),
+            saved_streams: data_dir.saved_streams(),
+            environment,
+            peers,
+            rpc_handler,
+            events,
+            timestamps,
+            open_permits: Semaphore::new(GROUPS_AT_ONCE),
+            shared_quota_bytes: Arc::new(i64::MAX.into()),
+            commits: Arc::default(),
+            actors: TaskTracker::new(),
+            stop_actors: CancellationToken::new(),
+        });
+        let (metadata, partitions, own_info) = context.start_groups(&addresses).await?;
         let store =
             context.build_store(metadata.clone(), partitions, addresses.client, stats.clone());
         context.start_serving_peers(&store);
@@ -238,18 +255,25 @@ impl Node {
         store.spawn_until_stopped(control::expire_client_states(store.clone()));
         store.spawn_until_stopped(control::run_audit_writer(store.clone()));
         control::spawn_queue_tasks(&store);
-        let compression_task = context.spawn_log_maintenance(&store, stats);
+        let file_tasks = context.spawn_log_maintenance(&store, stats);
+        store.spawn_until_stopped(control::write_fences(store.clone()));
+        // A single broker needs no other one to create the built-in streams, so its first client already finds them.
+        if store.peers.others().is_empty()
+            && let Err(error) = control::enable_streams_now(&store).await
+        {
+            tracing::warn!(%error, "the built-in streams cannot be created yet");
+        }
+        store.spawn_until_stopped(control::create_built_in_streams(store.clone()));
         store.connect_authenticator().await;
         let stop_commit_task = CancellationToken::new();
         let commit_task = tokio::spawn(metadata.run(stop_commit_task.clone()));
         Ok(Self {
             store,
-            groups,
             commit_task,
-            compression_task,
-            actors: shared.actors,
+            file_tasks,
+            actors: context.actors.clone(),
             stop_commit_task,
-            stop_actors: shared.stop_actors,
+            stop_actors: context.stop_actors.clone(),
             data_dir,
         })
     }
@@ -290,29 +314,29 @@ impl Node {
         if timeout(DRAIN_TIMEOUT, self.actors.wait()).await.is_err() {
             tracing::warn!("stopping with unacknowledged records: the log does not accept them");
         }
-        if let Some(compression_task) = self.compression_task
-            && timeout(DRAIN_TIMEOUT, compression_task).await.is_err()
-        {
-            tracing::warn!("stopping while a segment is being compressed: it stays uncompressed");
+        if timeout(DRAIN_TIMEOUT, join_all(self.file_tasks)).await.is_err() {
+            tracing::warn!(
+                "stopping while a log is compressed, compacted or created: the next start continues"
+            );
         }
-        for group in self.groups {
+        let stopping = stream::iter(self.store.groups()).for_each_concurrent(GROUPS_AT_ONCE, |group| async {
             if let Err(error) = group.shutdown().await {
                 tracing::warn!(%error, "cannot write a checkpoint: the next start reads more of the log");
             }
-        }
+        });
+        stopping.await;
     }
 }
 
-impl StartupContext<'_> {
+impl NodeContext {
     /// Finds the cluster or creates it, and starts the Raft group of the metadata and one for each partition. Also
     /// returns what this broker announces about itself.
     async fn start_groups(
         &self,
         addresses: &AdvertisedAddresses,
-        shared: &SharedPartitionState,
     ) -> Result<(Arc<MetadataStore>, Arc<Partitions>, BrokerInfo), NodeError> {
         let Self { config, data_dir, peers, rpc_handler, events, .. } = self;
-        rpc_handler.set_peers((*peers).clone());
+        rpc_handler.set_peers(peers.clone());
         let BrokerIdentity { peers: peer_addresses, initial_members, .. } = data_dir.identity();
         peer_addresses.iter().for_each(|(id, address)| peers.set_address(BrokerId(*id), address));
         let has_peers = config.peers.len() > 1 || !peers.others().is_empty();
@@ -339,15 +363,44 @@ impl StartupContext<'_> {
         let count = self.wait_for_partition_count(&metadata, &own_info, existing_partitions);
         let count = self.unless_removed(count).await?;
         // All partitions start in parallel, so that a partition that waits for a repair does not delay the others.
-        let mut opened_logs = opened_logs.into_iter();
-        let partitions = (0..count).map(PartitionId).map(|id| {
-            let bootstrap = partition_bootstrap_mode(id, &bootstrap, &metadata.group().voters());
-            self.start_partition(id, opened_logs.next(), bootstrap, shared)
-        });
-        let partitions = futures_util::future::try_join_all(partitions).await?;
+        if let Some(saved) = &self.saved_streams {
+            metadata.state().publish_streams(saved.clone());
+        }
+        let mut changes = metadata.state().watch_streams();
+        // A new cluster's table is published just after its number of partitions.
+        let _ = changes.wait_for(|streams| streams.next_partition().0 >= count).await;
+        let (streams, mut opened_logs) = (changes.borrow().clone(), opened_logs.into_iter());
+        // The logs that may not exist yet are created later, because that can fail on a full disk.
+        let is_saved =
+            |id| self.saved_streams.as_ref().is_some_and(|it| it.for_partition(id).is_some());
+        let (mut starting, ids) = (Vec::new(), streams.partitions());
+        for id in ids.filter(|id| id.0 < count || is_saved(*id)) {
+            data_dir.check_log_exists(&data_dir.partition(id), !peers.others().is_empty())?;
+            let (opened, bootstrap) = match id.0 < count {
+                true => (
+                    opened_logs.next(),
+                    partition_bootstrap_mode(id, &bootstrap, &metadata.group().voters()),
+                ),
+                false => (None, self.bootstrap_mode(&streams, id)),
+            };
+            starting.push(self.start_partition(id, opened, bootstrap, changes.clone()));
+        }
+        opened_logs.for_each(|(log, _)| log.close());
+        let partitions =
+            futures_util::future::try_join_all(starting).await?.into_iter().flatten().collect();
         logs::mark_complete(data_dir, !peers.others().is_empty())?;
-        let partitions = Arc::new(Partitions::new(partitions, shared.commits.subscribe()));
-        Ok((metadata, partitions, own_info))
+        let StoreConfig { retention, disk_bytes, .. } = *config;
+        let defaults =
+            StreamDefaults { retention, segment_bytes: config.log.segment_bytes, disk_bytes };
+        let partitions = Partitions::new(
+            partitions,
+            changes,
+            self.commits.clone(),
+            metadata.group().clone(),
+            defaults,
+            self.shared_quota_bytes.clone(),
+        );
+        Ok((metadata, Arc::new(partitions), own_info))
     }
 
     /// Starts a Raft group on `log`. Returns `None` if the start finds corruption that the opening of the log has
@@ -371,7 +424,11 @@ impl StartupContext<'_> {
                 log.close();
                 Ok(None)
             }
-            Err(error) => Err(error.into()),
+            Err(error) => {
+                // A later attempt must be able to lock the directory.
+                log.close();
+                Err(error.into())
+            }
         }
     }
 
@@ -407,13 +464,46 @@ impl StartupContext<'_> {
         // Registering the inactive replica lets the other brokers read the intact, committed entries of this log. They
         // may need these entries to repair their own logs.
         let committed = committed_hint(&log);
-        self.rpc_handler.register_inactive(id, log, committed);
-        let disk = &self.environment.disk;
-        let committed = RaftIndex(committed);
-        let repairer = ReplicaRepair { disk, peers: self.peers, events: self.events, committed };
+        self.rpc_handler.register_inactive(id, log.clone(), committed);
+        let repairer = ReplicaRepair {
+            log: &log,
+            peers: &self.peers,
+            events: &self.events,
+            committed: RaftIndex(committed),
+        };
         let repair = repairer.repair(id, dir);
         self.unless_removed(async { Ok(repair.await?) }).await?;
         Ok(self.open(id, dir).await?.0)
+    }
+
+    /// Replaces the base of a partition by that of another broker if one of its files is corrupt or missing. Returns
+    /// whether it has done so. The log is closed in that case, and may lack entries when it is opened again.
+    async fn repair_base(&self, id: GroupId, dir: &BaseDir, log: &Log) -> Result<bool, NodeError> {
+        if self.peers.others().is_empty() {
+            return Ok(false);
+        }
+        let (checked, checked_dir) = (log.clone(), dir.clone());
+        let permit = self.open_permits.acquire().await;
+        let is_intact = spawn_blocking_io(move || {
+            let Some((_, checkpoint)) = checked.read_checkpoint().map_err(std::io::Error::other)?
+            else {
+                return Ok(true);
+            };
+            let files = base_manifest(state_of_checkpoint(&checkpoint)?)?.files;
+            files
+                .into_iter()
+                .try_fold(true, |all, file| Ok(all && BaseFile::is_intact(&checked_dir, file)?))
+        });
+        // An unreadable checkpoint is reported when the group starts.
+        if is_intact.await.unwrap_or(true) {
+            return Ok(false);
+        }
+        drop(permit);
+        log.close();
+        let committed = RaftIndex(committed_hint(log));
+        let repairer = ReplicaRepair { log, peers: &self.peers, events: &self.events, committed };
+        self.unless_removed(async { Ok(repairer.replace_base(id).await?) }).await?;
+        Ok(true)
     }
 
     /// Awaits `future`, which needs responses from the other brokers. Returns an error if they report that this broker
@@ -426,7 +516,7 @@ impl StartupContext<'_> {
             let incarnation = self.data_dir.identity().incarnation;
             loop {
                 sleep(REMOVAL_CHECK_INTERVAL).await;
-                if cluster::is_removal_confirmed(self.peers, &incarnation).await {
+                if cluster::is_removal_confirmed(&self.peers, &incarnation).await {
                     self.data_dir.mark_removed();
                     let (broker, cluster) = (self.config.broker, self.peers.cluster());
                     return JoinError::Removed { broker, cluster };
@@ -501,7 +591,8 @@ impl StartupContext<'_> {
         own_info: &BrokerInfo,
         existing_partitions: u32,
     ) -> Result<(), NodeError> {
-        let partitions = match (existing_partitions, self.config.partitions) {
+        let saved = self.saved_streams.as_ref().map(|it| it.default_stream().partition_count());
+        let partitions = match (saved.unwrap_or(existing_partitions), self.config.partitions) {
             (0, configured) => configured.unwrap_or(PARTITIONS_DEFAULT),
             (stored, Some(given)) if stored != given => {
                 return Err(NodeError::PartitionCountMismatch { stored, given });
@@ -511,40 +602,64 @@ impl StartupContext<'_> {
             (stored, _) => stored,
         };
         let members = metadata.group().voters();
-        match cluster::fetch_initial_members(self.peers, own_info.clone(), &members).await {
+        match cluster::fetch_initial_members(&self.peers, own_info.clone(), &members).await {
             // If another broker has become the leader, it creates the cluster instead, and this broker
             // receives the metadata from it.
-            Some(brokers) => match metadata.create(partitions, brokers).await {
-                Err(error) if members.len() > 1 => {
-                    tracing::warn!(%error, "cannot create the metadata yet: trying again");
+            Some(brokers) => {
+                match metadata.create(partitions, brokers, self.saved_streams.clone()).await {
+                    Err(error) if members.len() > 1 => {
+                        tracing::warn!(%error, "cannot create the metadata yet: trying again");
+                    }
+                    created => created?,
                 }
-                created => created?,
-            },
+            }
             None => sleep(POLL_INTERVAL).await,
         }
         Ok(())
     }
 
+    /// Starts the local replica of a partition. Returns `None` if its stream is deleted while it waits for a repair.
     async fn start_partition(
         &self,
         id: PartitionId,
         mut opened: Option<(Log, OpenReport)>,
         bootstrap: BootstrapMode,
-        shared: &SharedPartitionState,
-    ) -> Result<Partition, NodeError> {
+        streams: watch::Receiver<Arc<StreamTable>>,
+    ) -> Result<Option<Arc<Partition>>, NodeError> {
         let group_id = GroupId::Partition(id);
         let dir = self.data_dir.partition(id);
-        self.data_dir.check_log_exists(&dir, !self.peers.others().is_empty())?;
+        let base_dir = BaseDir { disk: self.environment.disk.clone(), path: dir.clone() };
         let (state_machine, group) = loop {
             let (log, report) = match opened.take() {
                 Some(opened) => opened,
                 None => self.open(group_id, &dir).await?,
             };
-            let log = self.repair_log(group_id, &dir, log, report).await?;
-            self.rpc_handler.register_inactive(group_id, log.clone(), committed_hint(&log));
-            let state_machine =
-                PartitionStateMachine::new(self.timestamps.clone(), shared.commits.clone());
-            let state_machine = Arc::new(state_machine);
+            let repaired = async {
+                let log = self.repair_log(group_id, &dir, log, report).await?;
+                self.rpc_handler.register_inactive(group_id, log.clone(), committed_hint(&log));
+                Ok::<_, NodeError>(
+                    (!self.repair_base(group_id, &base_dir, &log).await?).then_some(log),
+                )
+            };
+            let is_deleted =
+                async { streams.clone().wait_for(|streams| streams.is_deleted(id)).await.is_ok() };
+            let repaired = tokio::select! {
+                biased;
+                repaired = repaired => repaired?,
+                true = is_deleted => {
+                    self.rpc_handler.unregister(group_id);
+                    return Ok(None);
+                }
+            };
+            let Some(log) = repaired else { continue };
+            let state_machine = Arc::new(PartitionStateMachine::new(PartitionContext {
+                id,
+                timestamps: self.timestamps.clone(),
+                commits: self.commits.clone(),
+                streams: streams.clone(),
+                dir: base_dir.clone(),
+                shared_quota_bytes: self.shared_quota_bytes.clone(),
+            }));
             if let Some(group) =
                 self.start_group(group_id, log, state_machine.clone(), &bootstrap).await?
             {
@@ -554,10 +669,10 @@ impl StartupContext<'_> {
                 break (state_machine, group);
             }
         };
-        let (peers, stop) = (self.peers.clone(), shared.stop_actors.clone());
-        let (partition, actor) = Partition::new(id, group, &state_machine, peers, stop);
-        shared.actors.spawn(actor.run());
-        Ok(partition)
+        let (peers, stop) = (self.peers.clone(), self.stop_actors.child_token());
+        let (partition, actor) = Partition::new(id, group, state_machine, peers, stop);
+        self.actors.spawn(actor.run());
+        Ok(Some(Arc::new(partition)))
     }
 
     /// Creates the `Store` through which client connections and HTTP requests reach the broker's data.
@@ -591,8 +706,10 @@ impl StartupContext<'_> {
             inflight_bytes_max,
             remote_polls: Semaphore::new(REMOTE_POLLS_MAX),
             state_owners: parking_lot::Mutex::default(),
+            partitions_max: usize::MAX.into(),
             blocking_executor: BlockingExecutor::default(),
             readiness: Arc::default(),
+            lag_cache: tokio::sync::Mutex::default(),
             broker: self.config.broker,
             address,
             events: self.events.clone(),
@@ -606,37 +723,54 @@ impl StartupContext<'_> {
     /// partitions.
     fn start_serving_peers(&self, store: &Store) {
         self.rpc_handler.set_partitions(store.partitions.clone());
-        store.partitions.iter().for_each(|partition| partition.group().set_electable(true));
+        for partition in store.partitions.all().iter() {
+            if store.partitions.is_default(partition.id) || self.peers.others().is_empty() {
+                partition.group().set_electable(true);
+            } else {
+                partition.group().allow_campaign_later();
+            }
+        }
+        let (peers, partitions) = (self.peers.clone(), store.partitions.clone());
+        let monitor = QuiescenceMonitor::new(peers, partitions, store.stats.clone());
+        self.rpc_handler.set_quiescence_monitor(monitor.clone());
+        store.spawn_until_stopped(monitor.run());
         self.rpc_handler.set_failure_detector(store.failure_detector.clone());
         store.spawn_until_stopped(store.failure_detector.clone().run());
     }
 
-    /// Starts the tasks that compress, scrub and delete segments until the broker stops. Returns the task that
-    /// compresses, which must finish before the logs are closed.
-    fn spawn_log_maintenance(&self, store: &Store, stats: Stats) -> Option<JoinHandle<()>> {
+    /// Starts the tasks that compress, scrub and delete segments and that follow the table of streams, until the broker
+    /// stops. Returns the tasks that must finish before the logs are closed.
+    fn spawn_log_maintenance(self: &Arc<Self>, store: &Store, stats: Stats) -> Vec<JoinHandle<()>> {
         let Store { partitions, stopping, .. } = store;
-        let (clock, events) = (&self.environment.clock, self.events);
+        let (clock, events) = (self.environment.clock.clone(), self.events.clone());
+        let mut tasks =
+            vec![tokio::spawn(self.clone().follow_streams(partitions.clone(), stopping.clone()))];
         let compression_enabled = self.config.compression_enabled;
-        let compression_task = compression_enabled.then(|| {
-            let (partitions, clock) = (partitions.clone(), clock.clone());
-            tokio::spawn(compression::run(partitions, clock, events.clone(), stopping.clone()))
-        });
-        let logs =
-            store.groups().map(|group| (group.id().to_string(), group.log().clone())).collect();
-        let (events, clock) = (events.clone(), clock.clone());
-        let scrub = Scrubber { logs, clock, events: events.clone(), stats: stats.clone() };
+        if compression_enabled {
+            tasks.push(tokio::spawn(compression::run(
+                partitions.clone(),
+                clock.clone(),
+                events.clone(),
+                stopping.clone(),
+            )));
+        }
+        let scrub = Scrubber {
+            partitions: partitions.clone(),
+            clock,
+            events: events.clone(),
+            stats: stats.clone(),
+        };
         store.spawn_until_stopped(scrub.run());
+        let reserve_bytes = self.config.log.reserve_bytes;
         let retention = RetentionTask {
             partitions: partitions.clone(),
-            retention: self.config.retention,
-            disk_bytes: self.config.disk_bytes,
-            reserve_bytes: self.config.log.reserve_bytes,
+            reserve_bytes,
             compression_enabled,
             events,
             stats,
         };
-        tokio::spawn(retention.run(stopping.clone()));
-        compression_task
+        tasks.push(tokio::spawn(retention.run(stopping.clone())));
+        tasks
     }
 }
 

@@ -25,6 +25,8 @@ pub struct Stats {
     pub slow_clients_disconnected: Counter,
     /// The number of bytes that records may take on the disk, or 0 if there is no limit.
     pub disk_bytes_max: Gauge,
+    /// The partitions whose replica on this broker neither sends nor expects heartbeats.
+    pub quiescent_partitions: Gauge,
     /// The time at which the last scrub pass ended, in seconds since the Unix epoch. It is 0 until the first pass has
     /// ended.
     pub scrub_finished: Gauge,
@@ -88,6 +90,11 @@ impl Stats {
             "client_states",
             "Sessions and groups of MQTT and Kafka clients that the cluster keeps",
             self.client_states.clone(),
+        );
+        registry.register(
+            "quiescent_partitions",
+            "Idle partitions whose replica on this broker neither sends nor expects heartbeats",
+            self.quiescent_partitions.clone(),
         );
         registry.register("connections", "Connections open now", self.connections.clone());
     }

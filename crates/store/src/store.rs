@@ -4,6 +4,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use aklight_auth::Authenticator;
 use aklight_common::BrokerId;
@@ -15,9 +16,10 @@ use crate::blocking::BlockingExecutor;
 use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault, short_name};
 use crate::events::EventLog;
 use crate::metadata::{MemberStatus, MetadataStore};
-use crate::partition::{Partition, Partitions};
+use crate::partition::Partitions;
+use crate::read::lag::LagCache;
 use crate::read::pattern_watch::WatchRegistry;
-use crate::replication::{GroupId, Peers, RaftGroup};
+use crate::replication::{Peers, RaftGroup};
 use crate::stats::{Stats, WritePathCounts};
 use crate::timestamp::TimestampGenerator;
 
@@ -38,12 +40,16 @@ pub struct Store {
     /// Limits how many queue workers of this broker long-poll a leader on another broker.
     pub(crate) remote_polls: Semaphore,
     pub(crate) watches: Arc<WatchRegistry>,
+    /// The number of partitions for which this broker has file descriptors.
+    pub(crate) partitions_max: AtomicUsize,
     /// The `StateOwner::token` of each open connection that may use a client's saved state. If a state names a
     /// connection of this broker that is not in this set, the state is released.
     pub(crate) state_owners: Mutex<HashSet<u64>>,
     pub(crate) blocking_executor: BlockingExecutor,
     /// Held while a readiness check reads the log. The check needs no login, so it may occupy only one thread.
     pub(crate) readiness: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the lag of consumers is counted, so that counting occupies only one thread.
+    pub(crate) lag_cache: tokio::sync::Mutex<LagCache>,
     pub(crate) broker: BrokerId,
     /// The address at which clients reach this broker.
     pub(crate) address: String,
@@ -56,6 +62,12 @@ pub struct Store {
 }
 
 impl Store {
+    /// Makes this broker refuse requests that would raise the number of partitions above `partitions`, for which its limit
+    /// on open files suffices.
+    pub fn set_partitions_max(&self, partitions: usize) {
+        self.partitions_max.store(partitions, Ordering::Relaxed);
+    }
+
     /// Returns the authenticator.
     #[must_use]
     pub const fn authenticator(&self) -> &Arc<Authenticator> {
@@ -77,7 +89,7 @@ impl Store {
     /// Returns how often the partitions took each write path of a single replica since the broker started.
     #[must_use]
     pub fn write_paths(&self) -> WritePathCounts {
-        self.partitions.iter().map(Partition::write_paths).sum()
+        self.partitions.all().iter().map(|partition| partition.write_paths()).sum()
     }
 
     /// Returns the executor for expensive work, which would block the async runtime's threads for too long.
@@ -129,19 +141,25 @@ impl Store {
         self.metadata.state().member_status(broker, "") == MemberStatus::Removed
     }
 
-    /// Returns the number of partitions of the cluster.
+    /// Returns the number of partitions of the stream `default`.
     #[must_use]
-    pub fn partitions(&self) -> usize {
-        self.partitions.len()
+    pub fn default_partitions(&self) -> usize {
+        self.partitions.default.len()
+    }
+
+    /// Returns the number of partitions of all streams that are open on this broker.
+    #[must_use]
+    pub fn open_partitions(&self) -> usize {
+        self.partitions.all().len()
     }
 
     /// Returns all Raft groups: that of the metadata, and then one for each partition.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = &RaftGroup> {
-        std::iter::once(self.metadata.group()).chain(self.partitions.iter().map(Partition::group))
-    }
-
-    pub(crate) fn group_ids(&self) -> impl Iterator<Item = GroupId> {
-        self.groups().map(RaftGroup::id)
+    pub(crate) fn groups(&self) -> Vec<RaftGroup> {
+        let partitions = self.partitions.all();
+        std::iter::once(self.metadata.group())
+            .chain(partitions.iter().map(|it| it.group()))
+            .cloned()
+            .collect()
     }
 
     /// Runs a background task, and cancels it when the broker shuts down.

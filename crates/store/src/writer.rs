@@ -2,6 +2,8 @@
 //! for each partition, and passes the batches to the partitions.
 
 pub mod audit;
+mod rerouting;
+mod routing;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,18 +11,20 @@ use std::time::Duration;
 use aklight_auth::{AUDIT_TOPIC, Acl, AuthError, Principal};
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_common::queue::{QueueName, TOPIC_PREFIX, WORKERS_PREFIX};
-use aklight_common::record::{Record, RecordBatchBuilder};
+use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId};
 use aklight_queue::{SendOptions, size};
+use routing::RecordRouter;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::StoreError;
 use crate::metadata::{FORMAT_HEADERS, FORMAT_QUEUES};
-use crate::partition::retained::RETAINED_COPIES_TOPIC;
-use crate::partition::topics::TopicIndex;
-use crate::partition::{AppendOutcome, AppendResult, PRODUCE_TIMEOUT, PendingBatch, ProduceError};
+use crate::partition::retained::{RETAIN_HEADER, RETAINED_COPIES_TOPIC, retained_bytes};
+use crate::partition::{
+    AppendOutcome, AppendResult, PRODUCE_TIMEOUT, PendingBatch, ProduceError, newest_retained,
+};
 use crate::store::{Store, permits};
 
 /// How long a client waits for a record or an acknowledgement to become durable. This is a little longer than the
@@ -29,6 +33,9 @@ pub const APPEND_TIMEOUT: Duration = PRODUCE_TIMEOUT.saturating_add(Duration::fr
 
 /// The maximum size of a record in bytes. It is 4 MiB below the limit for a batch, to leave space for other records.
 const RECORD_BYTES_MAX: usize = aklight_log::BODY_BYTES_MAX - (4 << 20);
+
+/// The maximum size in bytes of a record that only the permission `work` allows. A worker's report has at most 2 KiB.
+const WORKER_REPORT_BYTES_MAX: u32 = 4 << 10;
 
 /// Brokers use producer ids with this prefix when they move messages between queues. Clients may not use such ids.
 pub const MOVE_PRODUCER_PREFIX: &str = "$queue.";
@@ -50,8 +57,19 @@ impl AppendHandle {
         Self { partition, receiver, deadline: Instant::now() + APPEND_TIMEOUT }
     }
 
+    /// Returns the handle of a batch that was not stored.
+    fn refused(partition: PartitionId, reason: &str) -> Self {
+        let (sender, receiver) = oneshot::channel();
+        let _ = sender.send(Err(ProduceError::NotStored(reason.to_owned())));
+        Self::new(partition, receiver)
+    }
+
     /// Returns where the records are stored, in the order in which they were added, or `None` while that is not known.
     pub fn try_result(&mut self) -> Option<Result<AppendResult, StoreError>> {
+        // `try_recv` would also consume a channel that was closed without a result, and `wait` would then panic.
+        if self.receiver.is_empty() {
+            return None;
+        }
         let result = self.receiver.try_recv().ok()?;
         Some(result.map_err(StoreError::from))
     }
@@ -79,9 +97,13 @@ pub struct BatchWriter {
     has_account: bool,
     // The principal's ACL. It is looked up once for the records that arrive together.
     acl: Acl,
+    router: RecordRouter,
+    // The partitions that have had records, in the order of their ids.
     batches: Vec<OpenBatch>,
-    // For each partition, the size of its previous batch in bytes. It is used to reserve space for the next batch.
-    size_hints: Vec<usize>,
+    // How much of the quota for retained records is left, in bytes. It is cached until `submit`.
+    retained_bytes_left: Option<u64>,
+    // The end of the current wait for a stream that is being created or changed.
+    move_deadline: Option<Instant>,
     expected_bytes: usize,
     // The timestamp of the last record. Records that arrived together get consecutive timestamps.
     last_us: Option<u64>,
@@ -99,6 +121,9 @@ struct QueueDestination {
 /// The records that were gathered for one partition.
 #[derive(Default)]
 struct OpenBatch {
+    partition: PartitionId,
+    // The size of the partition's previous batch in bytes. It is used to reserve space for the next batch.
+    size_hint: usize,
     body: RecordBatchBuilder,
     sequenced: u32,
     has_messages: bool,
@@ -108,22 +133,23 @@ struct OpenBatch {
 
 impl BatchWriter {
     pub(crate) fn new(store: Arc<Store>, principal: Option<Principal>) -> Self {
-        let partitions = store.partitions.len();
         Self {
+            router: RecordRouter::new(&store),
             store,
             has_account: principal.as_ref().and_then(Principal::account_name).is_some(),
             principal,
             acl: Acl::UNLIMITED,
-            batches: std::iter::repeat_with(OpenBatch::default).take(partitions).collect(),
-            size_hints: vec![0; partitions],
+            batches: Vec::new(),
+            retained_bytes_left: None,
+            move_deadline: None,
             expected_bytes: 0,
             last_us: None,
             queue: None,
         }
     }
 
-    /// Stores one record in the given partition, or in the one that its key selects. Returns its offset once a majority
-    /// has it on disk.
+    /// Stores one record in the given partition if that belongs to the record's stream, or else in the one that its key
+    /// selects. Returns its offset once a majority has it on disk.
     pub(crate) async fn write(
         mut self,
         partition: Option<PartitionId>,
@@ -131,7 +157,7 @@ impl BatchWriter {
     ) -> Result<Offset, StoreError> {
         check_topic(record.topic.as_bytes())
             .map_err(|error| StoreError::Invalid(error.to_string()))?;
-        match partition {
+        match partition.filter(|partition| self.router.check(*partition, record.topic).is_ok()) {
             Some(partition) => self.add_to_partition(partition, &record)?,
             None => self.add(&record)?,
         };
@@ -160,20 +186,64 @@ impl BatchWriter {
         if record.topic.starts_with('$') && record.topic.starts_with(TOPIC_PREFIX) {
             return self.add_message(record);
         }
-        let partitioner = &self.store.partitions.partitioner;
-        let partition = match record.sequence {
-            Some(sequence) => partitioner.route_idempotent(sequence.sequence, record.key),
-            None => partitioner.route(record.key),
-        };
+        self.refresh_router();
+        let partition = self.router.by_key(&self.store.partitions, record)?;
         self.add_to_batch(partition, record)?;
         Ok(partition)
+    }
+
+    /// Whether [`Self::add`] would refuse a record with a sequence number for now, because the stream of its topic is being
+    /// created or changed. To keep the client's order, submit the earlier records and call [`Self::wait_for_move`].
+    #[inline]
+    pub fn is_moving(&mut self, topic: &str) -> bool {
+        self.refresh_router();
+        self.router.is_moving(&self.store.partitions, topic)
+    }
+
+    /// Waits until [`Self::is_moving`] is false, but no longer than a record waits for its partition. After a timeout,
+    /// the following records do not wait.
+    pub async fn wait_for_move(&mut self, topic: &str) {
+        let mut commits = self.store.partitions.commits.subscribe();
+        let deadline = *self.move_deadline.get_or_insert_with(|| Instant::now() + PRODUCE_TIMEOUT);
+        while self.is_moving(topic) {
+            if timeout_at(deadline, commits.changed()).await.is_err() || Instant::now() >= deadline
+            {
+                // The client's retries wait again after a while.
+                self.move_deadline.take_if(|deadline| deadline.elapsed() > PRODUCE_TIMEOUT);
+                return;
+            }
+        }
+        self.move_deadline = None;
+    }
+
+    /// Reads the table of streams before the first of the records that arrive together.
+    #[inline]
+    fn refresh_router(&mut self) {
+        if self.last_us.is_none() {
+            self.router.refresh(&self.store);
+        }
+    }
+
+    /// Returns the index of a partition's batch.
+    #[inline]
+    fn batch_index(&mut self, partition: PartitionId) -> usize {
+        if self.batches.get(partition.0 as usize).is_some_and(|batch| batch.partition == partition)
+        {
+            return partition.0 as usize;
+        }
+        self.batches.binary_search_by_key(&partition, |batch| batch.partition).unwrap_or_else(
+            |index| {
+                self.batches.insert(index, OpenBatch { partition, ..OpenBatch::default() });
+                index
+            },
+        )
     }
 
     /// Adds a record to the partition that the client has chosen, and returns that partition. A message for a queue
     /// goes to the queue's partition instead.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::add`], and when there is no such partition.
+    /// Fails in the same cases as [`Self::add`], and when the stream of the topic has no such partition.
     pub fn add_to_partition(
         &mut self,
         partition: PartitionId,
@@ -182,23 +252,50 @@ impl BatchWriter {
         if record.topic.starts_with(TOPIC_PREFIX) {
             return self.add_message(record);
         }
-        self.store.partitions.find(partition)?;
+        self.refresh_router();
+        self.router.check(partition, record.topic)?;
         self.add_to_batch(partition, record).map(|()| partition)
     }
 
-    /// Adds a record to the partition that its topic selects, so that the topic's records keep their order. A retained
-    /// record must be added in this way. Returns the partition.
+    /// Returns the number of records that were added to a partition since the last [`Self::submit`].
+    #[must_use]
+    pub fn record_count(&self, partition: PartitionId) -> u32 {
+        let index = self.batches.binary_search_by_key(&partition, |batch| batch.partition);
+        index.map_or(0, |index| self.batches[index].body.records())
+    }
+
+    /// Removes all but the first `count` records that were added to a partition. The others are encoded again.
+    #[cold]
+    pub fn truncate(&mut self, partition: PartitionId, count: u32) {
+        let index = self.batch_index(partition);
+        let batch = &mut self.batches[index];
+        let body = std::mem::take(&mut batch.body).finish();
+        batch.sequenced = 0;
+        for record in body.records().map_while(Result::ok).take(count as usize) {
+            batch.sequenced += u32::from(record.sequence.is_some());
+            batch.body.push(&record);
+        }
+    }
+
+    /// Adds a message of MQTT to the partition that keeps the order of its publisher: the first one of its stream, unless
+    /// the stream is partitioned by topic levels. Returns the partition.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::add`].
     pub fn add_by_topic(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
-        self.add_to_partition(self.store.partitions.partitioner.route_topic(record.topic), record)
+        if record.topic.starts_with(TOPIC_PREFIX) {
+            return self.add_message(record);
+        }
+        self.refresh_router();
+        let partition = self.router.by_topic(&self.store.partitions, record)?;
+        self.add_to_batch(partition, record).map(|()| partition)
     }
 
     /// Adds a message for a queue. The local replica decides whether the queue is full, so a queue can exceed its limit
     /// by the messages that this broker has not applied yet.
     #[inline(never)]
     fn add_message(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
+        self.refresh_router();
         let mut queue = match self.queue.take() {
             Some(queue) if queue.topic == record.topic => queue,
             _ => self.authorize(record).and_then(|()| self.destination(record.topic))?,
@@ -215,7 +312,8 @@ impl BatchWriter {
         };
         if let Ok(partition) = added {
             queue.bytes_left = queue.bytes_left.saturating_sub(size(record).into());
-            self.batches[partition.0 as usize].has_messages = true;
+            let index = self.batch_index(partition);
+            self.batches[index].has_messages = true;
         }
         self.queue = Some(queue);
         added
@@ -229,9 +327,11 @@ impl BatchWriter {
         to: &QueueName,
         record: &Record<'_>,
     ) -> Result<(), StoreError> {
-        let partition = self.store.partitions.for_queue(to.as_str())?.id;
+        self.refresh_router();
+        let partition = self.store.partitions.for_queue(to.as_str()).id;
         self.add_to_batch(partition, record)?;
-        self.batches[partition.0 as usize].has_messages = true;
+        let index = self.batch_index(partition);
+        self.batches[index].has_messages = true;
         Ok(())
     }
 
@@ -243,7 +343,7 @@ impl BatchWriter {
             let text = "the cluster does not allow queues yet: try again";
             return Err(StoreError::Unavailable(text.to_owned()));
         }
-        let partition = self.store.partitions.for_queue(name)?;
+        let partition = self.store.partitions.for_queue(name);
         let bytes_left = partition.queues.remaining_bytes(name)?;
         Ok(QueueDestination { topic: topic.to_owned(), partition: partition.id, bytes_left })
     }
@@ -286,26 +386,31 @@ impl BatchWriter {
         if !record.attributes.is_none()
             || record.key.len() + record.payload.len() > RECORD_BYTES_MAX
         {
-            check_size_and_headers(&self.store, record)?;
+            self.check_size_and_headers(record)?;
         }
-        let share = self.expected_bytes / self.batches.len();
-        let batch = &mut self.batches[partition.0 as usize];
+        let index = self.batch_index(partition);
+        let batch = &mut self.batches[index];
         if batch.body.is_empty() {
             // A client that sent many records to a partition usually continues to do so. The size of the new batch is
-            // therefore estimated from the size of the partition's previous batch (`size_hints`).
-            let size_hint =
-                self.size_hints[partition.0 as usize].min(self.expected_bytes).max(share);
+            // therefore estimated from the size of the partition's previous batch.
+            let partitions = &self.store.partitions;
+            let share = if partitions.is_default(partition) {
+                self.expected_bytes / partitions.default.len()
+            } else {
+                0
+            };
+            let size_hint = batch.size_hint.min(self.expected_bytes).max(share);
             batch.body.reserve(size_hint + size_hint / 8);
             batch.topic_limit_reached =
-                topics_of(&self.store, partition).is_some_and(TopicIndex::is_full);
+                partitions.get(partition).is_some_and(|it| it.topics.is_full());
         }
         if batch.topic_limit_reached
-            && let Some(topics) =
-                topics_of(&self.store, partition).filter(|topics| !topics.contains(record.topic))
+            && let Some(full) =
+                self.store.partitions.get(partition).filter(|it| !it.topics.contains(record.topic))
         {
             return Err(StoreError::Refused(format!(
                 "partition {partition} has reached its limit of {} topics: use an existing topic until retention has deleted some",
-                topics.total()
+                full.topics.total()
             )));
         }
         batch.sequenced += u32::from(record.sequence.is_some());
@@ -315,6 +420,51 @@ impl BatchWriter {
         };
         self.last_us = Some(time_us);
         batch.body.push(&Record { time_us, ..*record });
+        Ok(())
+    }
+
+    /// Refuses a record that is too large for a batch. Also refuses a record with headers as long as some broker of the
+    /// cluster may be too old to read headers. Storing either record would stop the partition.
+    #[inline(never)]
+    fn check_size_and_headers(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
+        if size(record) as usize > RECORD_BYTES_MAX {
+            return Err(StoreError::Invalid(format!(
+                "a record must have at most {RECORD_BYTES_MAX} bytes"
+            )));
+        }
+        if !record.attributes.is_none() && self.router.format_version < FORMAT_HEADERS {
+            // The version may have been raised since the first of the records that arrive together.
+            self.router.format_version = self.store.metadata.state().format_version();
+            if self.router.format_version < FORMAT_HEADERS {
+                return Err(StoreError::Unavailable(
+                    "the cluster does not allow headers yet: try again".to_owned(),
+                ));
+            }
+        }
+        if record.attributes.header(RETAIN_HEADER).is_some() {
+            self.check_retained_quota(record)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses a retained record that would exceed the quota. Clearing one, or replacing it by one that is not larger,
+    /// always works. The local replicas decide, so the quota can be exceeded by the records that are being written.
+    fn check_retained_quota(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
+        let partitions = &self.store.partitions;
+        let related = partitions.related(self.router.streams.for_topic(record.topic));
+        let replaced = newest_retained(&related, record.topic).map_or(0, |(_, entry)| entry.bytes);
+        let added = retained_bytes(record).saturating_sub(replaced);
+        if added == 0 {
+            return Ok(());
+        }
+        let left = self.retained_bytes_left.get_or_insert_with(|| partitions.retained_quota().1);
+        *left = left.checked_sub(added).ok_or_else(|| {
+            StoreError::Refused(format!(
+                "retained messages have used up their quota of {} MiB: clear some with an empty retained message, or publish without the retain flag",
+                partitions.retained_quota().0 >> 20
+            ))
+        })?;
         Ok(())
     }
 
@@ -328,7 +478,7 @@ impl BatchWriter {
         let is_allowed = self.acl.can_write(record.topic.as_bytes())
             || self.acl.can_write_series(record.topic, record.payload);
         if !is_allowed || is_reserved(record.topic) {
-            authorize_topic(principal, record.topic)?;
+            authorize_record(principal, record)?;
         }
         match record.sequence {
             Some(sequence) if !self.acl.can_produce_as(sequence.producer) => {
@@ -346,37 +496,66 @@ impl BatchWriter {
         Ok(())
     }
 
-    /// Submits each batch to its partition, and returns a handle for the result of each. Waits up to a few seconds for
-    /// memory and for capacity in the partition's queue. If that wait times out, the batch is rejected, and its handle
-    /// reports the error.
-    pub async fn submit(&mut self) -> Vec<AppendHandle> {
+    /// Submits each batch to its partition, and returns a handle for the result of each, in the order of the
+    /// partitions' ids. Waits up to a few seconds for memory and for capacity in the partition's queue. If that wait
+    /// times out, the batch is rejected, and its handle reports the error.
+    pub fn submit(&mut self) -> impl Future<Output = Vec<AppendHandle>> {
+        self.submit_with(|_| {})
+    }
+
+    /// Like [`Self::submit`], and passes each batch to `inspect`, in the order of the handles.
+    async fn submit_with(&mut self, mut inspect: impl FnMut(&RecordBatch)) -> Vec<AppendHandle> {
         let store = &self.store;
         if let Some(last_us) = self.last_us.take() {
             store.timestamps.observe(last_us);
         }
-        self.queue = None;
+        (self.queue, self.retained_bytes_left) = (None, None);
+        self.batches
+            .retain(|batch| !batch.body.is_empty() || store.partitions.is_default(batch.partition));
         let deadline = Instant::now() + PRODUCE_TIMEOUT;
         let mut appends = Vec::new();
-        for (batch, partition) in self.batches.iter_mut().zip(store.partitions.iter()) {
-            if batch.body.is_empty() {
-                continue;
-            }
-            let OpenBatch { body, sequenced, has_messages, .. } = std::mem::take(batch);
-            self.size_hints[partition.id.0 as usize] = body.len();
+        for batch in self.batches.iter_mut().filter(|batch| !batch.body.is_empty()) {
+            let next = OpenBatch {
+                partition: batch.partition,
+                size_hint: batch.body.len(),
+                ..OpenBatch::default()
+            };
+            let OpenBatch { partition: id, body, sequenced, has_messages, .. } =
+                std::mem::replace(batch, next);
             let body = body.finish();
+            inspect(&body);
+            let is_fenced = self.router.streams.range_of(id).is_some_and(|range| range.is_fenced());
+            let partition = match store.partitions.get(id).filter(|_| is_fenced) {
+                None => Box::pin(timeout_at(deadline, store.partitions.wait_until_writable(id)))
+                    .await
+                    .ok()
+                    .flatten(),
+                open => open,
+            };
+            let Some(partition) = partition else {
+                appends
+                    .push(AppendHandle::refused(id, "the stream is being created, or was deleted"));
+                continue;
+            };
             let Ok(permit) = timeout_at(deadline, acquire_memory(store, body.bytes.len())).await
             else {
-                let (sender, receiver) = oneshot::channel();
-                let reason = "earlier records use all memory that is reserved for records";
-                let _ = sender.send(Err(ProduceError::NotStored(reason.to_owned())));
-                appends.push(AppendHandle::new(partition.id, receiver));
+                appends.push(AppendHandle::refused(
+                    id,
+                    "earlier records use all memory that is reserved for records",
+                ));
                 continue;
             };
             let (pending, receiver) = PendingBatch::new(body, sequenced, permit);
-            // Submitting fails only at shutdown, when the partition's queue is closed. The `AppendHandle` then gets no
-            // result, so it reports that the outcome is unknown.
-            let _ = partition.submit(pending.with_messages(has_messages)).await;
-            appends.push(AppendHandle::new(partition.id, receiver));
+            let pending = pending
+                .with_messages(has_messages)
+                .with_streams_version(self.router.streams.version());
+            appends.push(match partition.submit(pending).await {
+                Ok(()) => AppendHandle::new(id, receiver),
+                Err(_) => AppendHandle::refused(
+                    id,
+                    "the broker is shutting down, or the stream was deleted",
+                ),
+            });
         }
         appends
     }
@@ -386,20 +565,39 @@ fn is_reserved(topic: &str) -> bool {
     topic == AUDIT_TOPIC || topic == RETAINED_COPIES_TOPIC
 }
 
+#[cold]
+fn authorize_record(principal: &Principal, record: &Record<'_>) -> Result<(), StoreError> {
+    authorize_topic(principal, record.topic)?;
+    if may_write_record(&principal.acl()?, record) {
+        return Ok(());
+    }
+    let error = AuthError::Forbidden(format!(
+        "the permission work allows only reports of up to {WORKER_REPORT_BYTES_MAX} bytes: a larger record needs 'write {}'",
+        record.topic
+    ));
+    Err(principal.deny(&format!("write {}", record.topic), error).into())
+}
+
+/// Like `may_write`, but also limits the size of a worker's report.
+pub fn may_write_record(acl: &Acl, record: &Record<'_>) -> bool {
+    acl.can_write(record.topic.as_bytes())
+        || size(record) <= WORKER_REPORT_BYTES_MAX && may_write(acl, record.topic)
+}
+
 /// Checks that a principal may store records in a topic.
 #[cold]
 pub fn authorize_topic(principal: &Principal, topic: &str) -> Result<(), StoreError> {
-    let action = format!("write {topic}");
+    let action = format_args!("write {topic}");
     if is_reserved(topic) {
         let error = AuthError::Forbidden(format!("only brokers write to {topic}"));
-        return Err(principal.deny(&action, error).into());
+        return Err(principal.deny(&action.to_string(), error).into());
     }
-    principal.authorize(&action, &action, |acl| may_write(acl, topic))?;
+    principal.authorize(action, action, |acl| may_write(acl, topic))?;
     Ok(())
 }
 
 /// Whether `acl` allows writing to `topic`. Does not check whether the topic is reserved for brokers.
-pub fn may_write(acl: &Acl, topic: &str) -> bool {
+fn may_write(acl: &Acl, topic: &str) -> bool {
     // A worker reports its state in a topic that contains its queue's name. The permission to work on that queue
     // suffices.
     let queue = topic.strip_prefix(WORKERS_PREFIX).and_then(|rest| rest.split_once('/'));
@@ -441,25 +639,6 @@ fn check_names(record: &Record<'_>) -> Result<(), StoreError> {
     let producer = record.sequence.map_or("", |sequence| sequence.producer);
     let fits = record.topic.len() <= TOPIC_BYTES_MAX && producer.len() <= CLIENT_ID_BYTES_MAX;
     if fits { Ok(()) } else { Err(too_long()) }
-}
-
-/// Refuses a record that is too large for a batch. Also refuses a record with headers as long as some broker of the
-/// cluster may be too old to read headers. Storing either record would stop the partition.
-#[cold]
-fn check_size_and_headers(store: &Store, record: &Record<'_>) -> Result<(), StoreError> {
-    if size(record) as usize > RECORD_BYTES_MAX {
-        return Err(StoreError::Invalid(format!(
-            "a record must have at most {RECORD_BYTES_MAX} bytes"
-        )));
-    }
-    if record.attributes.is_none() || store.metadata.state().format_version() >= FORMAT_HEADERS {
-        return Ok(());
-    }
-    Err(StoreError::Unavailable("the cluster does not allow headers yet: try again".to_owned()))
-}
-
-fn topics_of(store: &Store, partition: PartitionId) -> Option<&TopicIndex> {
-    store.partitions.get(partition).map(|partition| &*partition.topics)
 }
 
 async fn acquire_memory(store: &Store, bytes: usize) -> OwnedSemaphorePermit {

@@ -5,7 +5,7 @@
 //! cannot be reached, the request fails, and the caller retries it if it still needs the reply.
 
 use aklight_cli_support::http::HttpArgs;
-use aklight_client::{Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message};
+use aklight_client::{Client, ClientConfig, ClientError, ClusterInfo, Message};
 use aklight_common::Pattern;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_consumer::removed_hosts::RemovedHosts;
@@ -219,21 +219,18 @@ async fn fetch_since(
 ) -> Result<Vec<Message>, ClientError> {
     let mut records = Vec::new();
     let Ok(pattern) = Pattern::new(pattern) else { return Ok(records) };
-    for partition in client.cluster().await?.partitions {
+    for partition in client.partitions_for(&pattern).await? {
         let ts = |message: &Message| JsonPayload::from_message(message).map(|payload| payload.ts());
         let mut offset = client.offset_for_time(&pattern, &partition, from_ms, ts).await?;
         let len_max = records.len() + RECORDS_MAX;
         while offset < partition.end && records.len() < len_max {
-            let (pattern, partition) = (pattern.clone(), Some(partition.id));
-            let max = FETCH_RECORDS_DEFAULT;
-            let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
-            let response = client.fetch(&request).await?;
-            let next = response.next.iter().map(|(_, next)| *next).find(|next| *next > offset);
-            records.extend(response.messages);
-            match next {
-                Some(next) => offset = next,
-                None => break,
+            let (page, next) =
+                client.fetch_page(&pattern, partition.id, offset, FETCH_RECORDS_DEFAULT).await?;
+            records.extend(page);
+            if next <= offset {
+                break;
             }
+            offset = next;
         }
     }
     Ok(records)

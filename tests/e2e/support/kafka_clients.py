@@ -1,6 +1,7 @@
 """Kafka clients of a `Cluster`: confluent-kafka and kcat."""
 
 import confluent_kafka
+from confluent_kafka import admin
 
 from support import TIMEOUT, run, wait_for
 
@@ -20,6 +21,15 @@ def consumer(cluster, group, settings=None):
         "log_level": 0,
     }
     return confluent_kafka.Consumer(defaults | (settings or {}))
+
+
+def admin_client(cluster):
+    return admin.AdminClient({"bootstrap.servers": cluster.kafka_addresses})
+
+
+def create_topic(cluster, topic, partitions, config=None):
+    client = admin_client(cluster)
+    client.create_topics([admin.NewTopic(topic, partitions, config=config or {})])[topic].result()
 
 
 def produce(cluster, topic, values, settings=None):

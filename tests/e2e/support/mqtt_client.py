@@ -66,8 +66,8 @@ class MqttClient:
         wait_for(self._subscribed.is_set, what="SUBACK")
         return self
 
-    def publish(self, topic, number, qos):
-        self._paho.publish(topic, str(number), qos)
+    def publish(self, topic, number, qos, retain=False):
+        self._paho.publish(topic, str(number), qos, retain)
 
     def numbers(self, topic=None):
         """Returns the payloads so far, of one topic or of all."""

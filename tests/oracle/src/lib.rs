@@ -16,6 +16,7 @@
 //! report an outcome as unknown exactly when it cannot determine whether the record was stored.
 //!
 //! The messages of work queues have events of their own ([`QueueClientEvent`]), and take about 500 bytes each.
+//! A workload that changes streams has an oracle of its own ([`StreamOracle`]).
 
 mod event;
 mod history;
@@ -24,6 +25,7 @@ mod messages;
 mod offset_maps;
 mod oracle;
 mod queue_event;
+mod streams;
 mod violation;
 
 pub use event::{Event, ObservedRecord, ProduceOutcome, ProducerSequence, RecordId};
@@ -32,4 +34,5 @@ pub use history::RecordCounts;
 pub use messages::QueueCounts;
 pub use oracle::{Oracle, TimeLimits};
 pub use queue_event::{QueueClientEvent, ReceivedMessage};
+pub use streams::{RecordKind, StoredRecord, StreamEvent, StreamOracle};
 pub use violation::{Rule, Violation};

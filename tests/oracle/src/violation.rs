@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The guarantees of the cluster that the oracle checks. Each has a file of its own in `invariants`.
+/// The guarantees of the cluster that the oracle checks. They are in `invariants` and `streams`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "`as_str` describes each of them")]
 pub enum Rule {
@@ -27,6 +27,8 @@ pub enum Rule {
     GroupOrder,
     AttemptNumbers,
     DeadLetterOnce,
+    DeliveryOrder,
+    Tombstones,
 }
 
 impl Rule {
@@ -59,6 +61,8 @@ impl Rule {
             Self::GroupOrder => "the messages of a group are delivered in order",
             Self::AttemptNumbers => "each attempt has a higher number than the one before",
             Self::DeadLetterOnce => "a dead letter arrives once",
+            Self::DeliveryOrder => "a consumer receives the records of a key in order",
+            Self::Tombstones => "a deleted key does not reappear",
         }
     }
 }

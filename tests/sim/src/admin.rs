@@ -87,12 +87,12 @@ impl ClusterAdmin {
             host.crash(CrashKind::PowerLoss);
             host.is_decommissioned = true;
         }
-        let group = ["metadata", "partition 0", "partition 1"];
-        let group = self.rng.pick(&group).copied().unwrap_or("metadata");
         let is_single = hosts.len() == 1;
         let may_serve = |host: &&SimHost| (is_single || host.id != target) && !host.is_paused;
         let serving: Vec<_> = hosts.iter().filter(may_serve).collect();
         let Some(target_host) = self.rng.pick(&serving).copied() else { return };
+        let groups = target_host.cluster().map(|view| view.groups).unwrap_or_default();
+        let Some(group) = self.rng.pick(&groups).map(|view| view.group.clone()) else { return };
         let outcome = OutcomeSlot::default();
         let slot = outcome.clone();
         let spawned = target_host.spawn(move |store| async move {
@@ -100,9 +100,7 @@ impl ClusterAdmin {
             let new = BrokerId(new_broker.unwrap_or_default());
             let address = peer(new.0).address;
             let command = match change {
-                AdminOp::TransferLeader => {
-                    ClusterChange::TransferLeader { group: group.to_owned(), to: target }
-                }
+                AdminOp::TransferLeader => ClusterChange::TransferLeader { group, to: target },
                 AdminOp::Add => ClusterChange::AddBroker { broker: new, peer: address },
                 AdminOp::Remove => ClusterChange::RemoveBroker(target),
                 AdminOp::Replace => {

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
 
-use crate::injected_bugs::{InjectedBug, has_take};
+use crate::injected_bugs::{InjectedBug, has_take, with_skipped_compaction};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 
@@ -96,6 +96,13 @@ impl SimDisk {
             log.purge(covered, Box::new(drop));
             driver.run_once();
         }
+        if self.bug == Some(InjectedBug::SkippedCompaction)
+            && let Ok(Some((covered, checkpoint))) = log.read_checkpoint()
+            && let Some(changed) = with_skipped_compaction(&checkpoint)
+        {
+            // If the disk is full, this start has no bug.
+            let _ = log.save_checkpoint(covered, changed);
+        }
         let latency = latency.clone();
         tokio::spawn(async move {
             loop {
@@ -148,6 +155,11 @@ impl Disk for SimDisk {
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.record("remove", path, [0; 2]);
         self.inner.remove(path)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        self.record("remove directory", dir, [0; 2]);
+        self.inner.remove_dir(dir)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

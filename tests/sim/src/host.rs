@@ -6,7 +6,7 @@
 //! happen while the tasks are dropped do not reach the disk.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aklight_auth::{AuthConfig, AuthRequest, Authenticator, Credential};
@@ -14,7 +14,7 @@ use aklight_common::BrokerId;
 use aklight_common::clock::SharedClock;
 use aklight_kafka::KafkaServer;
 use aklight_line::LineServer;
-use aklight_log::disk::MemoryDisk;
+use aklight_log::disk::{Disk as _, MemoryDisk};
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_mqtt::MqttServer;
 use aklight_net::ClientLimits;
@@ -45,16 +45,17 @@ fn anonymous_handle(node: &Node) -> StoreHandle {
     store.handle(principal.expect("simulated brokers require no authentication"))
 }
 
-/// The number of partitions in a simulated cluster: the default of a cluster.
+/// The number of partitions of the stream `default`, as in a cluster with the default settings.
 pub const PARTITIONS: u32 = 2;
+
+const DATA_DIR: &str = "/data";
 
 /// Returns the options of the logs. Segments are small, so that even a short run creates many segments. Little
 /// space is preallocated, because the simulated disk copies this space at each crash.
 fn log_options(sim: &SimContext) -> LogOptions {
     LogOptions {
         fsync: sim.fsync,
-        // Retention deletes only whole segments. So with a short retention, a segment must fill within about a second.
-        segment_bytes: if sim.retention_us < RETENTION_US { 8 << 10 } else { 32 << 10 },
+        segment_bytes: sim.segment_bytes,
         preallocate_bytes: 8 << 10,
         tail_cache_bytes: 16 << 10,
         reserve_bytes: 64 << 10,
@@ -74,7 +75,7 @@ const LIMITS: ClientLimits = ClientLimits {
 pub const RETENTION_US: u64 = 24 * 3600 * 1_000_000;
 
 /// How long brokers keep records in a run with queues, in microseconds. The short time tests two cases: retention
-/// deletes the records of unfinished messages, and a broker needs a snapshot after a few seconds of downtime.
+/// moves unfinished messages to the base, and a broker needs a snapshot after a few seconds of downtime.
 pub const SHORT_RETENTION_US: u64 = 1_000_000;
 
 /// How long a broker that failed to start waits before the next attempt, in microseconds.
@@ -93,6 +94,7 @@ pub struct SimContext {
     pub fsync: Fsync,
     /// How long brokers keep records, in microseconds.
     pub retention_us: u64,
+    pub segment_bytes: u64,
 }
 
 /// The state of the broker on a running host.
@@ -255,7 +257,7 @@ impl SimHost {
         let age_us = if is_early { 1_000_000 } else { self.sim.retention_us };
         StoreConfig {
             broker: BrokerId(self.id),
-            data_dir: PathBuf::from("/data"),
+            data_dir: PathBuf::from(DATA_DIR),
             peers: self.peers.clone(),
             partitions: Some(PARTITIONS),
             log: log_options(&self.sim),
@@ -302,6 +304,7 @@ impl SimHost {
                     line: LineServer::new(node.store().clone(), LIMITS, self.clock.clone()),
                     kafka: KafkaServer::new(node.store().clone(), LIMITS, kafka_addresses(self.id)),
                     mqtt: MqttServer::new(node.store().clone(), LIMITS, 0),
+                    store: anonymous_handle(node),
                 };
                 self.sim.listeners.open(self.id, running.incarnation, runtime, servers);
             }
@@ -435,16 +438,26 @@ impl SimHost {
         true
     }
 
-    /// Corrupts the host's disk: flips one bit of a log segment, or truncates one. The host must be stopped.
+    /// Returns the partitions that have a directory on the host's disk.
+    pub fn partition_dirs(&self) -> Vec<u32> {
+        let parse = |name: &String| -> Option<u32> {
+            name.strip_prefix("partition_")?.strip_suffix(".log")?.parse().ok()
+        };
+        self.disk.list(Path::new(DATA_DIR)).unwrap_or_default().iter().filter_map(parse).collect()
+    }
+
+    /// Flips one bit of a log segment or of a base file, or truncates one. The host must be stopped.
     pub fn corrupt_disk(&self, rng: &mut SimRng) {
         let files = self.disk.files();
         let segments: Vec<_> = files
             .iter()
-            .filter(|(path, bytes)| path.extension().is_some_and(|e| e == "log") && *bytes > 0)
+            .filter(|(path, _)| path.extension().is_some_and(|e| e == "log" || e == "base"))
+            .filter(|(_, bytes)| *bytes > 0)
             .collect();
         let Some((path, bytes)) = rng.pick(&segments) else { return };
         let position = usize::try_from(rng.below(*bytes)).unwrap_or(0);
         self.sim.trace.record("corruption", &[self.id, position as u64]);
+        self.sim.trace.log(format_args!("the corrupt file is {}", path.display()));
         if rng.one_in(4) {
             self.disk.truncate(path, position);
         } else {

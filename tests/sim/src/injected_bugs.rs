@@ -5,6 +5,7 @@
 //! bug looks like a bug in the broker itself.
 
 use std::fmt;
+use std::ops::Range;
 
 use aklight_oracle::Rule;
 use aklight_store::transport::RpcKind;
@@ -18,10 +19,44 @@ const MOVE_PRODUCER_PREFIX: &[u8] = b"$queue.";
 /// The beginning of the state records `take` and `take_new` (`crates/queue/src/event.rs`).
 const TAKE_PREFIX: &[u8] = b"{\"take";
 
+/// A part of the error with which a leader refuses records whose topic has moved
+/// (`crates/store/src/partition/admission.rs`).
+const TOPIC_MOVED_TEXT: &[u8] = b"a stream was created, changed or deleted";
+
+/// The first byte of a leader's response if it has stored a forwarded batch. The first offset follows.
+const STORED_RESPONSE_TAG: u8 = 2;
+
+/// Returns the index after the first occurrence of `text`.
+fn find_end(bytes: &[u8], text: &[u8]) -> Option<usize> {
+    Some(bytes.windows(text.len()).position(|window| window == text)? + text.len())
+}
+
+/// If a leader's response refuses records because their topic has moved, returns an acknowledgement at `offset`.
+#[must_use]
+pub fn ack_for_moved_topic(response: &[u8], offset: u64) -> Option<Bytes> {
+    find_end(response, TOPIC_MOVED_TEXT)?;
+    let mut ack = vec![STORED_RESPONSE_TAG];
+    ack.extend_from_slice(&offset.to_le_bytes());
+    Some(ack.into())
+}
+
+/// Copies a partition's checkpoint, and marks all records that it covers as compacted (`crates/store/src/base/mod.rs`).
+/// Returns `None` if the partition has no base.
+#[must_use]
+pub fn with_skipped_compaction(checkpoint: &[u8]) -> Option<Vec<u8>> {
+    let number = |field: &str| -> Option<Range<usize>> {
+        let start = find_end(checkpoint, format!("\"{field}\":").as_bytes())?;
+        let digits = checkpoint[start..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+        Some(start..start + digits)
+    };
+    let (old, new) = (number("compacted_end")?, number("next_offset")?);
+    Some([&checkpoint[..old.start], &checkpoint[new], &checkpoint[old.end..]].concat())
+}
+
 /// Whether these bytes of a log contain a `take` record, which assigns messages of a queue to a worker.
 #[must_use]
 pub fn has_take(bytes: &[u8]) -> bool {
-    bytes.windows(TAKE_PREFIX.len()).any(|window| window == TAKE_PREFIX)
+    find_end(bytes, TAKE_PREFIX).is_some()
 }
 
 /// Copies a batch that one broker forwards to another, and changes the producer id of the messages that move between
@@ -71,8 +106,14 @@ pub enum InjectedBug {
     /// receiver cannot recognize a repeated move by its sequence numbers.
     NonIdempotentMoves,
     /// When a partition's log is opened, it drops all entries that its checkpoint covers. Unlike retention, it does not
-    /// first copy the unfinished messages of queues to the end of the log.
+    /// first move the unfinished messages of queues to the base.
     PurgedUnackedMessages,
+    /// When a partition's log is opened, its checkpoint claims that all records so far are compacted. So their
+    /// tombstones expire, although the older values of the same keys are still there.
+    SkippedCompaction,
+    /// A leader refuses forwarded records because another partition has taken over their topic, but the network turns
+    /// the refusal into an acknowledgement.
+    AckAfterFence,
 }
 
 impl InjectedBug {
@@ -98,6 +139,12 @@ impl InjectedBug {
         )
     }
 
+    /// Whether the bug shows only in a run with streams.
+    #[must_use]
+    pub const fn needs_streams(self) -> bool {
+        matches!(self, Self::SkippedCompaction | Self::AckAfterFence)
+    }
+
     /// Returns the guarantees of AKLight that the bug violates. The simulation has found the bug if it reports a
     /// violation of one of them.
     #[must_use]
@@ -114,6 +161,8 @@ impl InjectedBug {
             Self::EarlyVisibilityTimeout => &[Rule::ExclusiveDelivery],
             Self::NonIdempotentMoves => &[Rule::DeadLetterOnce],
             Self::PurgedUnackedMessages => &[Rule::NoMessageLoss],
+            Self::SkippedCompaction => &[Rule::Tombstones],
+            Self::AckAfterFence => &[Rule::Durability],
         }
     }
 }

@@ -11,9 +11,11 @@ use aklight_mqtt as mqtt;
 use aklight_mqtt::MqttServer;
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_net::framed::ClientConnection;
+use aklight_store::StoreHandle;
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 
 use crate::breakable_stream::{BreakableStream, ConnectionBreaker};
 
@@ -33,6 +35,8 @@ pub struct ProtocolServers {
     pub line: Arc<LineServer>,
     pub kafka: Arc<KafkaServer>,
     pub mqtt: Arc<MqttServer>,
+    /// Stands in for the HTTP server, which is not simulated.
+    pub store: StoreHandle,
 }
 
 /// The protocol that a client speaks.
@@ -104,6 +108,21 @@ impl SimListeners {
         listener.connections.retain(ConnectionBreaker::is_used);
         listener.connections.push(breaker);
         Some((client_end, listener.incarnation))
+    }
+
+    /// Runs a task on a broker. Returns `None` if the broker accepts no clients.
+    pub fn spawn<T, F>(
+        &self,
+        broker: u64,
+        work: impl FnOnce(StoreHandle) -> F,
+    ) -> Option<JoinHandle<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let inner = self.inner.lock();
+        let listener = inner.get(&broker)?;
+        Some(listener.runtime.spawn(work(listener.servers.store.clone())))
     }
 
     /// Breaks all client connections of a broker.

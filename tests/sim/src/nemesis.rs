@@ -36,6 +36,8 @@ enum FaultKind {
     AddBroker,
     RemoveBroker,
     ReplaceBroker,
+    /// Occurs only in a run with streams.
+    LongOutage,
 }
 
 const FAULT_KINDS: [FaultKind; 21] = [
@@ -65,6 +67,10 @@ const FAULT_KINDS: [FaultKind; 21] = [
 /// The limits of clock skew in microseconds, of which a clock fault picks one: five minutes, two hours, ten days and
 /// thirty years.
 const SKEW_LIMITS_US: [u64; 4] = [300_000_000, 7_200_000_000, 864_000_000_000, 946_080_000_000_000];
+
+/// The shortest and the longest duration of a long outage, in microseconds. Compaction purges an entry 10 to 20 seconds
+/// after it was written, so the broker then usually needs a snapshot with files.
+const OUTAGE_US: (u64, u64) = (12_000_000, 32_000_000);
 
 /// How a fault ends.
 #[derive(Debug, Clone, Copy)]
@@ -104,6 +110,8 @@ pub struct Nemesis {
     rng: SimRng,
     enabled: Vec<FaultKind>,
     next_us: u64,
+    /// No long outage begins before this time, so that the cluster usually has a majority.
+    next_outage_us: u64,
     interval_us_max: u64,
     recoveries: Vec<(u64, FaultRecovery)>,
     /// The only broker whose disk may be corrupted. The other brokers still have replicas of the data that this broker
@@ -116,7 +124,7 @@ pub struct Nemesis {
 impl Nemesis {
     /// Creates the nemesis for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run includes
     /// an injected bug, the faults that reveal it are always included.
-    pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>) -> Self {
+    pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>, has_streams: bool) -> Self {
         let mut rng = SimRng::for_component(seed, "nemesis");
         let mut enabled = FAULT_KINDS.to_vec();
         rng.shuffle(&mut enabled);
@@ -129,6 +137,9 @@ impl Nemesis {
                 FaultKind::ResetClients,
             ]);
         }
+        if has_streams && brokers > 1 {
+            enabled.push(FaultKind::LongOutage);
+        }
         if brokers == 1 {
             // Leave out the faults that destroy a broker's data, because a single broker has the only replica.
             enabled
@@ -139,7 +150,17 @@ impl Nemesis {
         let corruptible = rng.between(1, brokers);
         let faults = FaultCounts::default();
         let (recoveries, admin) = (Vec::new(), ClusterAdmin::new(seed, brokers));
-        Self { rng, enabled, next_us: 0, interval_us_max, recoveries, corruptible, faults, admin }
+        Self {
+            rng,
+            enabled,
+            next_us: 0,
+            next_outage_us: 0,
+            interval_us_max,
+            recoveries,
+            corruptible,
+            faults,
+            admin,
+        }
     }
 
     /// Ends the expired faults, and injects the next fault if its time has come.
@@ -173,6 +194,7 @@ impl Nemesis {
             | FaultKind::CrashLeader
             | FaultKind::CrashSome
             | FaultKind::CrashAll => self.crash(kind, hosts, now_us),
+            FaultKind::LongOutage => self.begin_outage(hosts, now_us),
             FaultKind::Restart => self.restart(hosts, now_us),
             FaultKind::Pause => self.pause(hosts, until_us),
             FaultKind::SlowDisk | FaultKind::FullDisk | FaultKind::FailingSync => {
@@ -332,6 +354,17 @@ impl Nemesis {
             let later_us = if self.rng.one_in(3) { 300_000 } else { 6_000_000 };
             self.start_later(host.id, now_us + 10_000, now_us + later_us);
         }
+    }
+
+    fn begin_outage(&mut self, hosts: &mut [SimHost], now_us: u64) {
+        if now_us < self.next_outage_us {
+            return;
+        }
+        let Some(host) = self.random_running_host(hosts) else { return };
+        host.crash(CrashKind::PowerLoss);
+        self.faults.crashes += 1;
+        self.next_outage_us = now_us + OUTAGE_US.1;
+        self.start_later(host.id, now_us + OUTAGE_US.0, self.next_outage_us);
     }
 
     /// Skews the clock of a random host. The skew may be minutes, hours, days or years, in either direction. In half of

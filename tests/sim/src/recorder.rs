@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use aklight_oracle::{
     Event, Oracle, ProduceOutcome, ProducerSequence, QueueClientEvent, QueueCounts, RecordCounts,
-    RecordId, TimeLimits, Violation,
+    RecordId, StreamEvent, StreamOracle, TimeLimits, Violation,
 };
 use parking_lot::Mutex;
 
@@ -27,6 +27,9 @@ pub struct HistoryRecorder {
 
 struct RecorderState {
     oracle: Oracle,
+    streams: StreamOracle,
+    /// The requests to change streams, with their times and results.
+    request_log: Vec<String>,
     text: String,
     records: u64,
     connections: u32,
@@ -39,6 +42,8 @@ impl HistoryRecorder {
         let limits = TimeLimits { converge_us_max: CONVERGE_US_MAX, retention_us };
         let inner = RecorderState {
             oracle: Oracle::new(limits),
+            streams: StreamOracle::default(),
+            request_log: Vec::new(),
             text: String::new(),
             records: 0,
             connections: 0,
@@ -93,6 +98,40 @@ impl HistoryRecorder {
         self.inner.lock().oracle.queue_counts()
     }
 
+    /// Reports an event of a run with streams, and records it in the trace.
+    pub fn stream(&self, event: &StreamEvent) {
+        match event {
+            StreamEvent::Read { broker, started_us, records } => {
+                self.trace.record("full read", &[broker.0, *started_us, records.len() as u64]);
+            }
+            _ => self.trace.record(&format!("{event:?}"), &[]),
+        }
+        let mut inner = self.inner.lock();
+        let violations = inner.streams.violations().len();
+        inner.streams.observe(self.trace.now_us(), event);
+        for found in inner.streams.violations().iter().skip(violations) {
+            self.trace.log(format_args!("VIOLATION {found}"));
+        }
+    }
+
+    /// Calls a function with the oracle of a run with streams.
+    pub fn with_streams<T>(&self, f: impl FnOnce(&StreamOracle) -> T) -> T {
+        f(&self.inner.lock().streams)
+    }
+
+    /// Adds a request to change a stream, which has just ended, to the [`Self::request_log`].
+    pub fn log_request(&self, started_us: u64, text: &str) {
+        let (from, to) = (started_us as f64 / 1e6, self.now_us() as f64 / 1e6);
+        let line = format!("request from {from:.3} s to {to:.3} s: {text}");
+        self.trace.log(format_args!("{line}"));
+        self.inner.lock().request_log.push(line);
+    }
+
+    /// Returns the requests to change streams, for the report of a failed run.
+    pub fn request_log(&self) -> Vec<String> {
+        self.inner.lock().request_log.clone()
+    }
+
     pub fn next_connection_id(&self) -> u32 {
         let mut inner = self.inner.lock();
         inner.connections += 1;
@@ -123,7 +162,10 @@ impl HistoryRecorder {
     /// Ends the recording of events. Returns the violations that the oracle found, and the number of further violations
     /// that were left out of the list.
     pub fn finish(&self) -> (Vec<Violation>, u64) {
-        let unused = Oracle::new(self.limits);
-        std::mem::replace(&mut self.inner.lock().oracle, unused).finish()
+        let (mut inner, unused) = (self.inner.lock(), Oracle::new(self.limits));
+        let (mut violations, omitted) = std::mem::take(&mut inner.streams).finish();
+        let (more, more_omitted) = std::mem::replace(&mut inner.oracle, unused).finish();
+        violations.extend(more);
+        (violations, omitted + more_omitted)
     }
 }

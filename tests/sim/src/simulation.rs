@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use aklight_common::queue::QueueView;
 use aklight_common::{BrokerId, Term};
 use aklight_log::Fsync;
-use aklight_oracle::Event;
+use aklight_oracle::{Event, StreamOracle};
 use aklight_store::stats::WritePathCounts;
 use aklight_store::{StoreError, StoreHandle};
 use tokio::runtime::Runtime;
@@ -61,8 +61,21 @@ const CLOCK_JUMP_US: u64 = 10_000_000;
 /// for the final audit.
 const DRAIN_US_MAX: u64 = 60_000_000;
 
-/// The interval between two requests for the queues' counts, in microseconds.
-const QUEUE_POLL_US: u64 = 250_000;
+/// The interval between two requests for the queues' counts or for the list of streams, in microseconds.
+const POLL_US: u64 = 250_000;
+
+/// The shortest and the longest time with faults, in microseconds.
+const FAULTS_US: (u64, u64) = (8_000_000, 30_000_000);
+
+/// The same for a run with streams. Retention runs every ten seconds, and drops a tombstone in its third round.
+const STREAM_FAULTS_US: (u64, u64) = (35_000_000, 65_000_000);
+
+/// How long a healthy cluster may take to compact all records, in microseconds. The limit allows for three rounds of
+/// retention, and for the 15 seconds in which a replica does not compact after it has sent a snapshot.
+const COMPACTION_US_MAX: u64 = 60_000_000;
+
+/// How long a healthy cluster may keep the directories of a deleted stream, in microseconds.
+const REMOVAL_US_MAX: u64 = 10_000_000;
 
 /// How long the simulation waits for the response to its own request, in microseconds. A broker takes at most 5 s.
 const REQUEST_US_MAX: u64 = 8_000_000;
@@ -83,6 +96,9 @@ pub struct RunMode {
     /// Add Kafka and MQTT clients
     #[arg(long, conflicts_with = "queues")]
     pub kafka_mqtt: bool,
+    /// Create, change, compact and delete streams, with clients of their own
+    #[arg(long, conflicts_with_all = ["queues", "kafka_mqtt"])]
+    pub streams: bool,
 }
 
 /// Everything that determines a run.
@@ -123,6 +139,7 @@ struct Simulation {
     progress: Arc<ClientProgress>,
     has_queues: bool,
     has_kafka_mqtt: bool,
+    has_streams: bool,
     observed_terms: BTreeSet<(u32, u64)>,
 }
 
@@ -134,10 +151,26 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let trace = Trace::new(verbose);
     let fsync = if mode.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
     let net = SimNetwork::new(seed, trace.clone(), bug);
-    let has_queues = mode.queues || bug.is_some_and(InjectedBug::needs_queues);
+    // Queues and streams exclude each other. An injected bug that needs one of them overrides the mode.
+    let (has_queues, has_streams) = match bug {
+        Some(bug) if bug.needs_queues() => (true, false),
+        Some(bug) if bug.needs_streams() => (false, true),
+        _ => (mode.queues, mode.streams),
+    };
     let retention_us = if has_queues { SHORT_RETENTION_US } else { RETENTION_US };
+    // Small segments let retention delete records after about a second, and give a base several files.
+    let segment_bytes = if has_queues || has_streams { 8 << 10 } else { 32 << 10 };
     let listeners = SimListeners::default();
-    let sim = SimContext { seed, trace: trace.clone(), net, listeners, bug, fsync, retention_us };
+    let sim = SimContext {
+        seed,
+        trace: trace.clone(),
+        net,
+        listeners,
+        bug,
+        fsync,
+        retention_us,
+        segment_bytes,
+    };
     let mut rng = SimRng::for_component(seed, "world");
     let cluster_size = if rng.one_in(3) { 5 } else { 3 };
     let brokers = if mode.single_replica { 1 } else { cluster_size };
@@ -147,7 +180,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
     let mut simulation = Simulation {
         recorder: HistoryRecorder::new(trace, retention_us),
-        nemesis: Nemesis::new(seed, brokers, bug),
+        nemesis: Nemesis::new(seed, brokers, bug, has_streams),
         sim,
         hosts,
         clients,
@@ -157,6 +190,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         progress: Arc::default(),
         has_queues,
         has_kafka_mqtt: mode.kafka_mqtt,
+        has_streams,
         observed_terms: BTreeSet::new(),
     };
     simulation.simulate(brokers)
@@ -192,8 +226,14 @@ impl Simulation {
                 );
             }
         }
+        while self.has_streams && self.request(client::streams::set_up)?.is_none() {
+            if self.now_us() > BOOTSTRAP_US_MAX {
+                return Ok(self.report(vec!["a stream was not created in time".to_owned()]));
+            }
+        }
         self.start_clients();
-        let until_us = self.now_us() + self.rng.between(8_000_000, 30_000_000);
+        let (shortest_us, longest_us) = if self.has_streams { STREAM_FAULTS_US } else { FAULTS_US };
+        let until_us = self.now_us() + self.rng.between(shortest_us, longest_us);
         while self.now_us() < until_us {
             self.nemesis.step(&mut self.hosts, &self.sim)?;
             self.tick()?;
@@ -218,9 +258,16 @@ impl Simulation {
         }
         let audit = AuditStatus::default();
         let ctx = self.client_context("auditor");
-        let ids = self.hosts.iter().map(|host| host.id).collect();
-        let auditing = self.clients.spawn(client::audit(ctx, ids, audit.clone()));
-        while !auditing.is_finished() && self.now_us() < healed_us + CONVERGE_US_MAX {
+        let ids: Vec<_> = self.hosts.iter().map(|host| host.id).collect();
+        let (auditing, audit_us_max) = if self.has_streams {
+            // A record whose timestamp is in the future is not compacted until that time has come.
+            let expects_compaction = self.nemesis.faults.clocks == 0;
+            let task = client::streams::audit(ctx, ids, audit.clone(), expects_compaction);
+            (self.clients.spawn(task), CONVERGE_US_MAX + COMPACTION_US_MAX)
+        } else {
+            (self.clients.spawn(client::audit(ctx, ids, audit.clone())), CONVERGE_US_MAX)
+        };
+        while !auditing.is_finished() && self.now_us() < healed_us + audit_us_max {
             self.tick()?;
         }
         if !auditing.is_finished() {
@@ -228,6 +275,8 @@ impl Simulation {
                 "the cluster did not converge; the simulation still waits for: {}",
                 pending_cleanup.unwrap_or_else(|| audit.lock().clone())
             ));
+        } else if self.has_streams {
+            extra.extend(self.wait_for_deleted_dirs()?);
         }
         extra.append(&mut self.progress.violations.lock());
         Ok(self.report(extra))
@@ -297,6 +346,9 @@ impl Simulation {
     }
 
     fn start_clients(&self) {
+        if self.has_streams {
+            return client::streams::start(&self.clients, |name| self.client_context(name));
+        }
         let ctx = |name: String| self.client_context(&name);
         // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
         // log. One of each kind is enough, and more would slow the run down.
@@ -327,6 +379,7 @@ impl Simulation {
 
     fn report(&self, extra: Vec<String>) -> RunReport {
         let (counts, messages) = (self.recorder.counts(), self.recorder.queue_counts());
+        let in_streams = self.recorder.with_streams(StreamOracle::counts);
         let (violations, omitted) = self.recorder.finish();
         let mut texts: Vec<_> = violations.iter().map(ToString::to_string).collect();
         if omitted > 0 {
@@ -337,6 +390,9 @@ impl Simulation {
             if let Some(reason) = host.start_error.as_ref().filter(|_| !texts.is_empty()) {
                 texts.push(format!("broker {} once failed to start: {reason}", host.id));
             }
+        }
+        if !texts.is_empty() {
+            texts.extend(self.recorder.request_log());
         }
         let faults = self.nemesis.faults;
         let write_paths: WritePathCounts =
@@ -363,6 +419,10 @@ impl Simulation {
             ("received", messages.received),
             ("finished", messages.finished),
             ("dead_lettered", messages.dead),
+            ("stream_acked", in_streams.acked),
+            ("stream_delivered", in_streams.delivered),
+            ("stream_read", in_streams.read),
+            ("stream_changes", self.progress.stream_changes.load(Ordering::Relaxed)),
             ("mailbox_inline", write_paths.mailbox_inline),
             ("log_inline", write_paths.log_inline),
             ("log_queued", write_paths.log_queued),
@@ -371,9 +431,29 @@ impl Simulation {
     }
 }
 
-/// The additional steps of a run with queues. The line protocol has no commands for settings and counts, so these steps
-/// call a broker's store directly.
+/// The additional steps of a run with queues or streams. The line protocol has no commands for settings and counts, so
+/// these steps call a broker's store directly.
 impl Simulation {
+    /// Waits until no host has the directory of a deleted partition. On a timeout, returns a text that names one.
+    fn wait_for_deleted_dirs(&mut self) -> std::io::Result<Option<String>> {
+        let until_us = self.now_us() + REMOVAL_US_MAX;
+        let mut text = "the streams cannot be listed".to_owned();
+        while self.now_us() < until_us {
+            if let Some(views) = self.request(|store| async move { store.streams().await })? {
+                let existing: Vec<_> =
+                    views.iter().flat_map(|view| &view.partitions).map(|it| it.id).collect();
+                let left = self.hosts.iter().find_map(|host| {
+                    let id = host.partition_dirs().into_iter().find(|id| !existing.contains(id))?;
+                    Some(format!("broker {} keeps the files of deleted partition {id}", host.id))
+                });
+                let Some(left) = left else { return Ok(None) };
+                text = left;
+            }
+            (0..POLL_US / TICK_US).try_for_each(|_| self.tick())?;
+        }
+        Ok(Some(text))
+    }
+
     /// Creates the queues, and starts their senders and workers. Returns false if the queues cannot be created.
     fn start_queues(&mut self) -> std::io::Result<bool> {
         while self.request(|store| async move { client::create(&store).await })?.is_none() {
@@ -408,7 +488,7 @@ impl Simulation {
                 return Ok(None);
             }
             before.clone_from(&views);
-            (0..QUEUE_POLL_US / TICK_US).try_for_each(|_| self.tick())?;
+            (0..POLL_US / TICK_US).try_for_each(|_| self.tick())?;
         }
         let counts: Vec<_> =
             views.iter().flatten().map(|view| (view.name.as_str(), view.counts)).collect();

@@ -238,11 +238,17 @@ impl Cluster {
         })
     }
 
-    /// Waits until every running broker is ready and every group has a leader.
+    /// Waits until every running broker is ready and has the built-in streams, and every group has a leader.
     pub fn wait_until_ready(&self) {
         let running = self.running();
+        // A new cluster creates these streams after it has begun to serve clients, and `state` last.
+        let has_streams = |view: Value| {
+            view["groups"].as_array().expect("a list").iter().any(|it| it["stream"] == "state")
+        };
         wait_until("all brokers are ready", || {
-            running.iter().all(|id| self.get(*id, "/readyz").0 == 200)
+            running.iter().all(|id| {
+                self.get(*id, "/readyz").0 == 200 && self.view(*id).is_some_and(has_streams)
+            })
         });
         let view = self.view(running[0]).expect("a cluster view");
         for group in view["groups"].as_array().expect("a list") {

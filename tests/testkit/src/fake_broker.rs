@@ -1,8 +1,9 @@
 //! An in-memory broker that speaks the line protocol on a real socket, with fault injection.
 //!
-//! It has two partitions. It stores records, recognizes duplicates by their sequence number, pushes new records to
-//! subscribers, and returns stored records on request. A [`FaultPlan`] makes one connection fail at an exact point,
-//! which a real broker cannot do. A [`Fault`] and the fields of [`BrokerState`] apply to all connections.
+//! It has two partitions, and a test may add records to others, as if streams had been created. It stores records,
+//! recognizes duplicates by their sequence number, pushes new records to subscribers, and returns stored records on
+//! request. A [`FaultPlan`] makes one connection fail at an exact point, which a real broker cannot do. A [`Fault`] and
+//! the fields of [`BrokerState`] apply to all connections.
 
 mod session;
 
@@ -15,8 +16,11 @@ use aklight_protocol::wire::{Command, ErrorCode};
 use serde_json::Value;
 use session::Session;
 
-/// The partition in which an ordered fake broker keeps the lease records. The key `consumers/c1` maps to it.
+/// The partition in which an ordered fake broker keeps the lease records at first. The key `consumers/c1` maps to it.
 const LEASE_PARTITION: u32 = 1;
+
+/// The number of partitions of the stream `default`. Replies name the others only while they have records.
+const DEFAULT_PARTITIONS: usize = 2;
 
 /// How one connection fails.
 #[derive(Debug, Clone, Default)]
@@ -106,8 +110,8 @@ impl StoredRecord {
 /// What the fake broker has stored and received, and the faults that apply to all connections.
 #[derive(Default)]
 pub struct BrokerState {
-    /// The records of each partition. The index of a record is its offset.
-    pub partitions: [Vec<StoredRecord>; 2],
+    /// The records of each partition. The index of a record is its offset. Clearing one with an id above 1 deletes it.
+    pub partitions: Vec<Vec<StoredRecord>>,
     /// The first unacknowledged offset of each persistent consumer, by partition.
     pub positions: HashMap<String, BTreeMap<u32, u64>>,
     /// The highest sequence number of each producer.
@@ -133,8 +137,8 @@ pub struct BrokerState {
     pub isolated: bool,
     /// Report in CLUSTER that the partitions have no leader, but serve all commands.
     pub leaderless: bool,
-    /// The start offset that CLUSTER reports for partition 0.
-    pub start: u64,
+    /// The partition in which an ordered fake broker stores lease records.
+    pub lease_partition: u32,
     /// The states (`alive` or `dead`) that CLUSTER reports for other brokers, whose ids begin at 2.
     pub peers: Vec<&'static str>,
     /// How many of the next records under `alerts/` are refused with `busy`.
@@ -157,11 +161,12 @@ pub struct BrokerState {
 impl BrokerState {
     /// Returns the lease records of an ordered fake broker.
     pub fn leases(&self) -> &[StoredRecord] {
-        &self.partitions[LEASE_PARTITION as usize]
+        self.partitions.get(self.lease_partition as usize).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Stores a record, pushes it to the subscribers, and returns its offset.
     fn append(&mut self, record: StoredRecord, partition: u32) -> u64 {
+        self.partitions.resize(self.partitions.len().max(partition as usize + 1), Vec::new());
         self.partitions[partition as usize].push(record);
         self.push();
         self.partitions[partition as usize].len() as u64 - 1
@@ -223,7 +228,11 @@ impl FakeBroker {
     /// Returns a fake broker that is stopped.
     pub fn unreachable() -> Self {
         let address = aklight_app::port_reservation::reserve(0).expect("a port");
-        Self { address, shared: Arc::default(), accept_thread: Mutex::default() }
+        let partitions = vec![Vec::new(); DEFAULT_PARTITIONS];
+        let state =
+            BrokerState { partitions, lease_partition: LEASE_PARTITION, ..BrokerState::default() };
+        let shared = Arc::new(SharedState { state: state.into(), fault_changed: Condvar::new() });
+        Self { address, shared, accept_thread: Mutex::default() }
     }
 
     /// Closes the port and all connections.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use aklight_client::{PartitionInfo, default_http_address};
 use aklight_common::{BrokerId, Term};
 use aklight_oracle::Event;
+use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -69,8 +70,8 @@ pub async fn poll_leaders(context: ChaosContext, timeline: Timeline, http: Chaos
     loop {
         for address in &addresses {
             for observed in http.leaders(address).await {
-                if context.recorder.record_leader(observed.number, observed.term, observed.leader) {
-                    let GroupLeader { group, leader, term, .. } = observed;
+                let GroupLeader { group, number, leader, term, is_shown } = observed;
+                if context.recorder.record_leader(number, term, leader) && is_shown {
                     timeline
                         .event(&format!("           broker{leader} leads {group} in term {term}"));
                 }
@@ -86,6 +87,8 @@ struct GroupLeader {
     number: u32,
     leader: BrokerId,
     term: Term,
+    /// False for the partitions outside the stream `default`, whose elections would fill the output.
+    is_shown: bool,
 }
 
 /// Sends HTTP requests to brokers. Cheap to clone.
@@ -125,14 +128,31 @@ impl ChaosHttpClient {
         if let Some(ms) = ms {
             request["ms"] = json!(ms);
         }
-        let sent = self.client.post(format!("http://{address}/fault")).json(&request).send().await;
-        let response = sent.map_err(|error| format!("POST /fault: {error}"))?;
-        let status = response.status();
-        if !status.is_success() {
-            let text = response.text().await.unwrap_or_default();
-            return Err(format!("POST /fault returned {status}: {text}"));
+        let url = format!("http://{address}/fault");
+        self.request(Method::POST, &url, Some(request), HTTP_TIMEOUT).await.map(drop)
+    }
+
+    /// Sends a request, and returns the JSON of the response, or null if it has none.
+    ///
+    /// # Errors
+    /// The reason why the broker rejected the request or did not respond.
+    pub async fn request(
+        &self,
+        method: Method,
+        url: &str,
+        body: Option<Value>,
+        timeout: Duration,
+    ) -> Result<Value, String> {
+        let mut request = self.client.request(method.clone(), url).timeout(timeout);
+        if let Some(body) = &body {
+            request = request.json(body);
         }
-        Ok(())
+        let response = request.send().await.map_err(|error| format!("{method} {url}: {error}"))?;
+        let (status, text) = (response.status(), response.text().await.unwrap_or_default());
+        if !status.is_success() {
+            return Err(format!("{method} {url} returned {status}: {text}"));
+        }
+        Ok(serde_json::from_str(&text).unwrap_or_default())
     }
 }
 
@@ -144,7 +164,8 @@ fn parse_leader(group: &Value) -> Option<GroupLeader> {
     };
     let leader = BrokerId(group["leader"].as_u64()?);
     let term = Term(group["term"].as_u64()?);
-    Some(GroupLeader { group: name.to_owned(), number, leader, term })
+    let is_shown = group["stream"].as_str().is_none_or(|stream| stream == "default");
+    Some(GroupLeader { group: name.to_owned(), number, leader, term, is_shown })
 }
 
 #[cfg(test)]

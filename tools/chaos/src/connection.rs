@@ -180,6 +180,11 @@ impl LineConnection {
     }
 }
 
+/// Returns `None` for any reply but OK.
+pub fn parse_ok(reply: &Reply<'_>) -> Option<()> {
+    matches!(reply, Reply::Ok).then_some(())
+}
+
 /// Returns the position in an ACK, or `None` for any other reply.
 pub fn parse_ack(reply: &Reply<'_>) -> Option<(PartitionId, Offset)> {
     let Reply::Ack { partition, offset, .. } = reply else { return None };

@@ -14,13 +14,13 @@ use std::time::Duration;
 use aklight_client::PartitionInfo;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{BrokerId, Offset, PartitionId};
-use aklight_oracle::{Event, ObservedRecord, ProduceOutcome};
-use aklight_protocol::wire::{Command, Reply};
+use aklight_oracle::{Event, ObservedRecord, ProduceOutcome, ProducerSequence};
+use aklight_protocol::wire::{Command, ProducerMode, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{LineConnection, parse_ack};
+use super::connection::{LineConnection, parse_ack, parse_ok};
 use super::consumers::ConsumedOffsets;
 use super::context::{ChaosContext, RunStage};
 use super::producers::encode_fields;
@@ -77,8 +77,8 @@ pub async fn wait_for_convergence(
 
 type ProbeOffsets = BTreeMap<(PartitionId, bool), Offset>;
 
-/// Appends two probe records to each partition, and returns their offsets. One has an even-numbered topic and
-/// one an odd-numbered topic, because a consumer may subscribe to only one of these two sets.
+/// Appends probe records to each partition of the run's topics, and returns their offsets. Some have an even-numbered
+/// topic and some an odd-numbered topic, because a consumer may subscribe to only one of these two sets.
 async fn write_probes(context: &ChaosContext) -> ProbeOffsets {
     let mut probes = ProbeOffsets::new();
     let mut broker = 0;
@@ -99,17 +99,24 @@ async fn write_probes_at(
 ) -> Result<(), String> {
     let mut conn =
         LineConnection::open(&context.addresses[broker], REPLY_TIMEOUT, &context.clock).await?;
-    let partitions = conn.partitions().await?;
+    // The list may include partitions of other streams, so its length is an upper bound.
+    let partitions = conn.partitions().await?.len() as u64;
     let connection = context.recorder.next_connection_id();
+    let id = format!("chaos-{}-probe{connection}", context.run_id);
+    let mode = ProducerMode::PerRecord;
+    conn.call(&Command::RegisterProducer { id: &id, mode }, parse_ok).await?;
     for topic in [0_u16, 1] {
-        // `key: 0` means that the record has no key. The broker assigns such records to the partitions round-robin, so
-        // this loop reaches every partition.
-        while partitions.iter().any(|p| !probes.contains_key(&(p.id, topic == 1))) {
-            let attempt = SendAttempt { connection, key: 0, topic, sequence: None };
+        // `key: 0` means that the record has no key. Its sequence number then selects the partition, so this loop
+        // reaches every one.
+        let first = 1 + u64::from(topic) * partitions;
+        for sequence in first..first + partitions {
+            let numbered = Some(ProducerSequence { producer: u32::MAX, sequence });
+            let attempt = SendAttempt { connection, key: 0, topic, sequence: numbered };
             let record = context.recorder.record_send(attempt);
             let ((key, payload), name) = (encode_fields(0, record), context.recorder.topic(topic));
             let (key, payload) = (key.into(), payload.into());
-            let ack = conn.call(&Command::Produce { topic: &name, key, payload }, parse_ack).await;
+            let command = Command::ProduceOnce { sequence, topic: &name, key, payload };
+            let ack = conn.call(&command, parse_ack).await;
             let outcome = match ack {
                 Ok((partition, offset)) => ProduceOutcome::Acked(partition, offset),
                 Err(_) => ProduceOutcome::Unknown,
@@ -152,11 +159,15 @@ async fn end_offsets_agree(context: &ChaosContext) -> bool {
     end_offsets.windows(2).all(|pair| pair[0] == pair[1])
 }
 
+/// Returns the partitions of the run's topics. Those of other streams may have gaps, and may still be written.
 async fn partitions(context: &ChaosContext, address: &str) -> Result<Vec<PartitionInfo>, String> {
-    LineConnection::open(address, REPLY_TIMEOUT, &context.clock).await?.partitions().await
+    let mut conn = LineConnection::open(address, REPLY_TIMEOUT, &context.clock).await?;
+    let mut partitions = conn.partitions().await?;
+    partitions.retain(|partition| context.recorder.has_records_in(partition.id));
+    Ok(partitions)
 }
 
-/// Reads every replica of every partition, and reports the records to the oracle, which compares them with the
+/// Reads every replica of the run's partitions, and reports the records to the oracle, which compares them with the
 /// replies that clients received. Returns the number of records that each broker holds.
 pub async fn read_replicas(context: &ChaosContext) -> Vec<u64> {
     let mut counts = Vec::new();
@@ -179,7 +190,7 @@ async fn read_replica(
     records: &mut u64,
 ) -> Result<(), String> {
     let mut conn = LineConnection::open(address, REPLY_TIMEOUT, &context.clock).await?;
-    for PartitionInfo { id, start, end, .. } in conn.partitions().await? {
+    for PartitionInfo { id, start, end, .. } in partitions(context, address).await? {
         let (mut fetched, end) = fetch(context, &mut conn, "#", id, start..end).await?;
         // The pattern `#` does not match the topics of queues.
         let (queue_records, _) = fetch(context, &mut conn, "$queue/#", id, start..end).await?;

@@ -18,8 +18,9 @@
 //!
 //! The modules: [`brokers`] runs each broker as a [`process`], [`nemesis`] injects faults, and [`disk`] is a small disk.
 //! [`producers`], [`client_workload`] and [`consumers`] create the load. `client_workload` uses AKLight's client
-//! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers. It is not
-//! used with `--against`, because its queue would remain in the user's cluster. [`cluster_poller`] polls the brokers.
+//! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers, and
+//! [`streams`] changes streams under load. They are not used with `--against`, because the queue and the streams would
+//! remain in the user's cluster. [`cluster_poller`] polls the brokers.
 //! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
 //! duplicated records. [`final_check`] waits until the healed cluster has converged and reads it, and [`report`] prints
 //! the events of the run.
@@ -46,6 +47,7 @@ mod queue;
 mod recorder;
 mod report;
 mod sales;
+mod streams;
 
 use std::fs;
 use std::path::PathBuf;
@@ -81,6 +83,7 @@ use self::nemesis::Nemesis;
 use self::producers::ProducerTask;
 use self::recorder::{HistoryRecorder, TopicSubset};
 use self::report::{ChaosReport, Timeline};
+use self::streams::StreamWorkload;
 
 /// How long a new cluster may take until it serves clients.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -229,7 +232,8 @@ fn run_record_workload(
 /// Gives the last broker a small disk that can be filled, if this process may mount one.
 fn mount_small_disk(chaos: &ChaosRun, brokers: &[TestBroker]) -> Option<(usize, SmallDisk)> {
     let victim = brokers.len().checked_sub(1)?;
-    let per_second = chaos.records_per_second + queue::RECORDS_PER_SECOND_MAX;
+    let per_second =
+        chaos.records_per_second + queue::RECORDS_PER_SECOND_MAX + streams::RECORDS_PER_SECOND_MAX;
     let records = chaos.duration_ms as f64 / 1000.0 * per_second;
     let bytes = SMALL_DISK_BYTES + records as u64 * RECORD_BYTES;
     match SmallDisk::mount(&brokers[victim].dir, bytes) {
@@ -281,9 +285,16 @@ impl ChaosRun {
         self.timeline.event("the cluster is ready; starting the load");
         let addresses =
             nemesis.brokers.iter().map(|broker| broker.line_address.to_string()).collect();
-        let mut workload = self.start_workload(addresses, ChaosHttpClient::new()?);
+        let http = ChaosHttpClient::new()?;
+        let mut workload = self.start_workload(addresses, http.clone());
         queue::start(&workload.context, &mut workload.producers);
         let recorder = Arc::clone(&workload.context.recorder);
+        let (context, timeline) = (workload.context.clone(), self.timeline.clone());
+        let streams = StreamWorkload { context, http, timeline };
+        match streams.set_up().await {
+            Ok(()) => drop(workload.producers.spawn(streams.run())),
+            Err(reason) => recorder.record_error(reason),
+        }
         let mut exit = EXIT_SUCCESS;
         let until_ms = self.clock.monotonic_ms() + self.duration_ms;
         tokio::select! {

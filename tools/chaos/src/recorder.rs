@@ -8,14 +8,14 @@
 //! Each record identifies itself: its topic is `chaos/<run>/even|odd/<topic>`, its key is a number (or empty for 0),
 //! and its payload is the number of the record. Any other record does not belong to this run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aklight_common::clock::SharedClock;
-use aklight_common::{BrokerId, Pattern, Term};
+use aklight_common::{BrokerId, PartitionId, Pattern, Term};
 use aklight_oracle::{
     Event, ObservedRecord, Oracle, ProduceOutcome, ProducerSequence, QueueCounts, RecordCounts,
-    RecordId, TimeLimits, Violation,
+    RecordId, StreamEvent, StreamOracle, TimeLimits, Violation,
 };
 use aklight_protocol::wire::Reply;
 
@@ -91,6 +91,9 @@ pub struct HistoryRecorder {
 
 struct RecorderState {
     oracle: Oracle,
+    streams: StreamOracle,
+    /// The partitions that have acknowledged a record that was reported to `oracle`.
+    partitions: BTreeSet<PartitionId>,
     next_record: u64,
     next_connection: u32,
     next_request_id: u64,
@@ -108,6 +111,8 @@ impl HistoryRecorder {
     pub fn new(run_id: &str, clock: SharedClock) -> Self {
         let state = RecorderState {
             oracle: Oracle::new(LIMITS),
+            streams: StreamOracle::default(),
+            partitions: BTreeSet::new(),
             next_record: 0,
             next_connection: 0,
             next_request_id: 0,
@@ -129,6 +134,21 @@ impl HistoryRecorder {
     /// Passes an event to the oracle.
     pub fn observe(&self, event: &Event) {
         self.state().oracle.observe(event);
+    }
+
+    /// Passes an event to the oracle of the workload with streams.
+    pub fn observe_stream(&self, event: &StreamEvent) {
+        self.state().streams.observe(self.clock.monotonic_us(), event);
+    }
+
+    /// Calls a function with the oracle of the workload with streams.
+    pub fn with_streams<T>(&self, f: impl FnOnce(&StreamOracle) -> T) -> T {
+        f(&self.state().streams)
+    }
+
+    /// Whether a partition has acknowledged a record on one of the run's numbered topics.
+    pub fn has_records_in(&self, partition: PartitionId) -> bool {
+        self.state().partitions.contains(&partition)
     }
 
     /// Returns the name of the topic with this number.
@@ -175,7 +195,8 @@ impl HistoryRecorder {
         let at_us = self.clock.monotonic_us();
         let mut state = self.state();
         state.oracle.observe(&Event::ProduceCompleted { record, outcome, at_us });
-        if matches!(outcome, ProduceOutcome::Acked(..)) {
+        if let ProduceOutcome::Acked(partition, _) = outcome {
+            state.partitions.insert(partition);
             let since_us = state.last_ack_us.map_or(0, |last_us| at_us.saturating_sub(last_us));
             if since_us > state.ack_gap.longest_us {
                 state.ack_gap = AckGap { longest_us: since_us, ended_us: at_us };
@@ -236,9 +257,11 @@ impl HistoryRecorder {
         let mut state = self.state();
         let oracle = std::mem::replace(&mut state.oracle, Oracle::new(LIMITS));
         let errors = std::mem::take(&mut state.errors);
+        let (in_streams, omitted_in_streams) = std::mem::take(&mut state.streams).finish();
         drop(state);
-        let (violations, omitted) = oracle.finish();
-        (errors, violations, omitted)
+        let (mut violations, omitted) = oracle.finish();
+        violations.extend(in_streams);
+        (errors, violations, omitted + omitted_in_streams)
     }
 
     /// Returns the record in a MESSAGE line, or `None` for any other line.

@@ -5,7 +5,7 @@
 use std::io::Write;
 
 use aklight_common::clock::SharedClock;
-use aklight_oracle::{QueueCounts, Rule};
+use aklight_oracle::{QueueCounts, RecordCounts, Rule, StreamOracle};
 
 use super::nemesis::FaultCounts;
 use super::recorder::{AckGap, HistoryRecorder};
@@ -26,6 +26,7 @@ impl ChaosReport {
         let elections = recorder.elections();
         let (counts, ack_gap) = recorder.counts();
         let messages = recorder.queue_counts();
+        let in_streams = recorder.with_streams(StreamOracle::counts);
         let (errors, violations, omitted) = recorder.finish();
         timeline.line("");
         let sent = counts.sent;
@@ -36,6 +37,7 @@ impl ChaosReport {
         timeline
             .line(&format!("consumers    {} records delivered, with repeats", counts.delivered));
         print_queue(timeline, messages);
+        print_streams(timeline, in_streams);
         let replica_records: Vec<_> = self.replica_records.iter().map(u64::to_string).collect();
         timeline
             .line(&format!("replicas     {} records, read at the end", replica_records.join(", ")));
@@ -100,6 +102,17 @@ fn print_queue(timeline: &Timeline, QueueCounts { sent, finished, dead, received
     if sent > 0 {
         timeline.line(&format!(
             "queue        {sent} messages sent, {finished} finished, {dead} of them as dead letters; {received} attempts"
+        ));
+    }
+}
+
+fn print_streams(
+    timeline: &Timeline,
+    RecordCounts { sent, acked, delivered, read, .. }: RecordCounts,
+) {
+    if sent > 0 {
+        timeline.line(&format!(
+            "streams      {sent} records sent, {acked} acknowledged, {delivered} delivered, {read} read at the end"
         ));
     }
 }

@@ -50,6 +50,9 @@ fn a_run_with_faults_loses_no_data_and_cleans_up() {
     assert!(acked > 100, "{output}");
     let messages = parse_count(&chaos.stdout_lines, "queue", "messages");
     assert_eq!(parse_count(&chaos.stdout_lines, "queue", "finished"), messages, "{output}");
+    let in_streams = |word: &str| parse_count(&chaos.stdout_lines, "streams", word);
+    assert_eq!(in_streams("acknowledged"), in_streams("records"), "{output}");
+    assert!(in_streams("read") > 0 && output.contains("POST /streams"), "{output}");
     assert!(parse_count(&chaos.stdout_lines, "replicas", "records,") >= acked, "{output}");
     assert!(!is_alive(processes[0].0) && !dir.exists(), "{output}");
 }

@@ -5,8 +5,9 @@ use crate::source::{production_files, read};
 
 /// The modules of the store, from the lowest layer to the highest. A module may use lower layers only. Modules that are
 /// not listed, such as `config` and `error`, may be used by any layer.
-const STORE_LAYERS: [&[&str]; 9] = [
-    &["replication"],
+const STORE_LAYERS: [&[&str]; 10] = [
+    &["replication", "streams"],
+    &["base"],
     &["partition"],
     &["read", "metadata"],
     &["queues"],
@@ -87,7 +88,8 @@ fn only_the_authenticator_of_the_broker_creates_principals() {
 #[test]
 fn client_operations_require_a_principal() {
     let allowed = "authenticate authenticator handle log_in redeem_login_link addresses blocking_executor cluster_name \
-                   events fault is_removed partitions readiness_failures shutdown_reason stats status stopping write_paths";
+                   default_partitions events fault is_removed open_partitions readiness_failures set_partitions_max \
+                   shutdown_reason stats status stopping write_paths";
     let files = production_files();
     let files = files.iter().filter(|file| file.path.starts_with("crates/store/"));
     let blocks = files.flat_map(|file| file.text.split("\nimpl Store {\n").skip(1));

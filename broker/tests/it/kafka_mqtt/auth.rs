@@ -130,8 +130,19 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
         });
         assert!(open >= 256, "the clients were disconnected only by the time limit for a login");
     }
-    assert_eq!(authenticated[0].produce("a", None, 1).0, 0);
+    assert_eq!(authenticated[0].produce("metrics.a", None, 1).0, 0);
     devices[0].publish(0, "a", "1");
+}
+
+#[test]
+fn only_a_writer_creates_a_kafka_topic_and_only_within_its_quota() {
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
+    let key = server.key(r#"{"id": "shop", "rights": ["read shop/#", "write shop/own/#"]}"#);
+    let (mut kafka, _) = log_in(server.kafka, &key);
+    assert_eq!((kafka.metadata(1, "shop.a").0, kafka.create("shop.a", 1, &[])), (3, 29));
+    assert_eq!(kafka.metadata(1, "other").0, 29);
+    assert_eq!(kafka.metadata(1, "shop.own.a"), (0, 2));
+    assert_eq!(kafka.create("shop.own.b", 255, &[]), 44);
 }
 
 #[test]
@@ -139,7 +150,7 @@ fn the_deletion_of_a_kafka_group_is_recorded() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let (mut kafka, _) = log_in(server.kafka, &server.root());
     let commit = request(ApiKey::OffsetCommit, 0, |out| {
-        out.string("g").count(1).string("a").count(1).i32(0).i64(1).string("")
+        out.string("g").count(1).string("metrics.a").count(1).i32(0).i64(1).string("")
     });
     kafka.call(&commit, |r| r.i32());
     kafka.call(&request(ApiKey::DeleteGroups, 0, |out| out.count(1).string("g")), |r| r.i32());

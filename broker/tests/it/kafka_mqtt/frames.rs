@@ -50,6 +50,47 @@ pub fn produce(batches: &[(&str, &[u8])]) -> Vec<u8> {
     })
 }
 
+pub fn create_topics(
+    topics: &[&str],
+    (partitions, replicas): (i32, i16),
+    configs: &[(&str, &str)],
+    validate_only: bool,
+) -> Vec<u8> {
+    request(ApiKey::CreateTopics, 4, |out| {
+        out.count(topics.len());
+        for topic in topics {
+            out.string(topic).i32(partitions).i16(replicas).count(0).count(configs.len());
+            for (name, value) in configs {
+                out.string(name).string(value);
+            }
+        }
+        out.i32(0).i8(validate_only.into())
+    })
+}
+
+pub fn create_partitions(topic: &str, total: i32) -> Vec<u8> {
+    request(ApiKey::CreatePartitions, 1, |out| {
+        out.count(1).string(topic).i32(total).i32(-1).i32(0).i8(0)
+    })
+}
+
+pub fn delete_topic(topic: &str) -> Vec<u8> {
+    request(ApiKey::DeleteTopics, 1, |out| out.count(1).string(topic).i32(0))
+}
+
+/// Returns a DeleteRecords request for partition 0.
+pub fn delete_records(topic: &str, before: i64) -> Vec<u8> {
+    request(ApiKey::DeleteRecords, 1, |out| {
+        out.count(1).string(topic).count(1).i32(0).i64(before).i32(0)
+    })
+}
+
+pub fn alter_config(topic: &str, name: &str, operation: i8, value: &str) -> Vec<u8> {
+    request(ApiKey::IncrementalAlterConfigs, 0, |out| {
+        out.count(1).i8(2).string(topic).count(1).string(name).i8(operation).string(value).i8(0)
+    })
+}
+
 #[derive(Default, Clone, Copy)]
 pub struct ConnectOptions<'a> {
     pub id: &'a str,
@@ -97,7 +138,12 @@ pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
             let checksum = crc32c::crc32c(checked).to_be_bytes();
             batch[17..21].copy_from_slice(&checksum);
         }
-        return produce(&[("t", &batch)]);
+        return produce(&[("metrics.t", &batch)]);
+    }
+    if rng.random_ratio(1, 10) {
+        let mut body = admin_frame(rng).split_off(4);
+        corrupt(&mut body, rng);
+        return [&(body.len() as u32).to_be_bytes()[..], &body[..]].concat();
     }
     let api = SUPPORTED_APIS.choose(rng).expect("some");
     let numbers = [0, 0, 1, 1, 1, 2, -1, 1000, i64::from(i32::MAX), i64::from(i32::MIN), i64::MAX];
@@ -114,6 +160,22 @@ pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
         out.bytes.extend([0; 24]);
         out
     })
+}
+
+/// Returns a request that changes a topic. Random fields would hardly ever form one.
+fn admin_frame(rng: &mut SmallRng) -> Vec<u8> {
+    let names = ["cleanup.policy", "retention.ms", "segment.ms", "min.compaction.lag.ms", "x"];
+    let values = ["compact", "delete,", "", "-1", "0", "1", "9223372036854775807"];
+    let (name, value) = (*names.choose(rng).expect("some"), *values.choose(rng).expect("some"));
+    let topic = *["t", "g", "_all_", "a..b"].choose(rng).expect("some");
+    let number: i32 = rng.random_range(-2..4);
+    match rng.random_range(0..8) {
+        0 | 1 => create_topics(&[topic], (number, -1), &[(name, value)], rng.random()),
+        2 => create_partitions(topic, number),
+        3 => delete_topic(topic),
+        4 => delete_records(topic, number.into()),
+        _ => alter_config(topic, name, rng.random_range(0..4), value),
+    }
 }
 
 pub fn mqtt_frame(rng: &mut SmallRng) -> Vec<u8> {

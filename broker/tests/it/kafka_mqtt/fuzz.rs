@@ -18,9 +18,12 @@ fn no_frame_makes_the_broker_panic() {
     let mut server = KafkaMqttBroker::start(&[]);
     for seed in 0..300 {
         let rng = &mut SmallRng::seed_from_u64(seed);
-        // Some frames are skipped: an invalid one would end the connection, and a fetch or a join could block.
+        // Some frames are skipped: an invalid one would end the connection, a fetch or a join could block, and many
+        // partitions take long to create.
         let is_non_blocking = |frame: &Vec<u8>| match request::decode(frame) {
             Ok((_, Request::Fetch(fetch))) => fetch.wait_ms < 10,
+            Ok((_, Request::CreateTopics { mut topics, .. })) => topics.all(|it| it.partitions < 9),
+            Ok((_, Request::CreatePartitions { mut topics, .. })) => topics.all(|it| it.count < 9),
             Ok((
                 _,
                 Request::JoinGroup(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_),
@@ -45,7 +48,7 @@ fn no_frame_makes_the_broker_panic() {
             let _ = socket.read_to_end(&mut Vec::new());
         }
     }
-    assert_eq!(server.kafka_client().produce("t", None, 1).0, 0);
+    assert_eq!(server.kafka_client().produce("metrics.t", None, 1).0, 0);
     server.broker.signal(Signal::SIGTERM);
     let (status, log) = server.broker.wait_for_exit();
     assert!(status.success() && !log.contains("panicked"), "{log}");

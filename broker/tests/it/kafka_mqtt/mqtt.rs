@@ -15,14 +15,15 @@ use crate::kafka_mqtt::frames::{
 };
 use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
 use crate::support::cluster::Cluster;
-use crate::support::{TWO_SEGMENTS, open_socket, wait_until};
+use crate::support::tmpfs::Tmpfs;
+use crate::support::{TWO_SEGMENTS, create_stream, delete_stream, open_socket, post, wait_until};
 
 /// The properties of CONNECT for a session that lasts an hour, and for one message in flight.
 pub const PERSISTENT: &[u8] = &[0x11, 0, 0, 14, 16];
 const ONE_IN_FLIGHT: &[u8] = &[0x21, 0, 1];
 
 /// The bits of a PUBLISH packet, apart from its QoS.
-const RETAIN: u8 = 1;
+pub const RETAIN: u8 = 1;
 const DUP: u8 = 8;
 
 /// A client of MQTT 5.
@@ -46,7 +47,7 @@ impl MqttTestClient {
     }
 
     /// Disconnects, and waits until the broker has saved the session.
-    fn disconnect(mut self) {
+    pub fn disconnect(mut self) {
         self.send(&[DISCONNECT, 0]);
         self.0.read_to_end(&mut Vec::new()).expect("closed");
     }
@@ -97,7 +98,7 @@ impl MqttTestClient {
     }
 
     /// Returns the next message as `topic=payload`, and its packet identifier.
-    fn message(&mut self) -> (String, u16) {
+    pub fn message(&mut self) -> (String, u16) {
         let frame = self.next();
         let Ok(Packet::Publish { id, message }) = packet::decode(&frame, true) else {
             panic!("{frame:?}")
@@ -127,7 +128,7 @@ fn retained_messages_outlive_retention_and_a_kill() {
     ] {
         writer.publish(flags, topic, payload);
     }
-    // These messages are too large for one read, so retention moves them before the slow client has got them all.
+    // These messages are too large for one read, so retention passes them before the slow client has got them all.
     let large = "x".repeat(150_000);
     (0..4).for_each(|n| writer.publish(RETAIN, &format!("large/{n}"), &large));
     let mut slow = server.mqtt_client(session("", ONE_IN_FLIGHT));
@@ -142,6 +143,136 @@ fn retained_messages_outlive_retention_and_a_kill() {
     reader.subscribe("r/#", 1);
     assert_eq!(reader.receive(), "r/a=1");
     assert_eq!(reader.call(&[PINGREQ, 0]), [PINGRESP, 0]);
+}
+
+#[test]
+fn a_retained_message_is_replaced_and_cleared_after_its_topic_was_claimed() {
+    let server = KafkaMqttBroker::start(&[]);
+    let assert_retained = |server: &KafkaMqttBroker, expected: &[&str]| {
+        let mut reader = server.mqtt_client(ConnectOptions::default());
+        reader.subscribe("r/#", 1);
+        // New messages follow the retained ones.
+        server.mqtt_client(ConnectOptions::default()).publish(0, "r/end", "");
+        let received = std::iter::repeat_with(|| reader.receive());
+        assert_eq!(received.take_while(|it| it != "r/end=").collect::<Vec<_>>(), expected);
+    };
+    let mut writer = server.mqtt_client(ConnectOptions::default());
+    ["r/kept", "r/replaced", "r/cleared"].iter().for_each(|it| writer.publish(RETAIN, it, "old"));
+    create_stream(&server.broker, "r", "r/#");
+    writer.publish(RETAIN, "r/replaced", "new");
+    writer.publish(RETAIN, "r/cleared", "");
+    assert_retained(&server, &["r/kept=old", "r/replaced=new"]);
+    let server = server.kill_and_restart(&[]);
+    assert_retained(&server, &["r/kept=old", "r/replaced=new"]);
+    delete_stream(&server.broker, "r");
+    assert_retained(&server, &["r/kept=old"]);
+}
+
+#[test]
+fn a_retained_message_beyond_the_quota_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "64m") else { return };
+    let data = tempfile::tempdir_in(dir.path()).expect("a directory");
+    let server = KafkaMqttBroker::start_in(data, &[]);
+    let (mut writer, large) = (server.mqtt_client(ConnectOptions::default()), "x".repeat(500_000));
+    let mut responses =
+        (0..20).map(|n| writer.call(&publish(QOS_1 | RETAIN, &format!("r/{n}"), &large)));
+    let refusal = responses.find(|it| *it != ack(PUBACK, 1)).expect("a refusal");
+    assert_eq!([refusal[0], refusal[4 + usize::from(refusal[1] >> 7)]], [PUBACK, 0x97]);
+    writer.publish(0, "r/passing", &large);
+    writer.publish(RETAIN, "r/0", "");
+    writer.publish(RETAIN, "r/new", "small");
+}
+
+/// Publishes numbered messages to several topics below `s`. They exceed what a connection reads ahead in one partition.
+fn publish_numbered(writer: &mut MqttTestClient, numbers: std::ops::Range<u32>) {
+    numbers.for_each(|n| writer.publish(0, &format!("s/{}", n % 5), &format!("{n:020000}")));
+}
+
+#[track_caller]
+fn receive_numbered(reader: &mut MqttTestClient, numbers: std::ops::Range<u32>) {
+    let mut number = || reader.receive()["s/0=".len()..].parse::<u32>().expect("a number");
+    assert_eq!(numbers.clone().map(|_| number()).collect::<Vec<_>>(), Vec::from_iter(numbers));
+}
+
+#[test]
+fn the_messages_and_the_will_of_a_publisher_keep_their_order_across_topics() {
+    let server = KafkaMqttBroker::start(&[]);
+    let options = session("reader", PERSISTENT);
+    let mut reader = server.mqtt_client(options);
+    reader.subscribe("s/#", 1);
+    reader.disconnect();
+    let will = Some("s/will");
+    let mut writer = server.mqtt_client(ConnectOptions { will, ..ConnectOptions::default() });
+    publish_numbered(&mut writer, 0..100);
+    drop(writer);
+    let mut line_client = server.broker.connect();
+    wait_until("the will is stored", || line_client.listing("TOPICS|s/will").len() == 2);
+    let mut reader = server.mqtt_client(options);
+    receive_numbered(&mut reader, 0..100);
+    assert_eq!(reader.receive(), "s/will=gone");
+}
+
+#[test]
+fn an_offline_client_gets_a_new_stream_after_the_older_messages() {
+    for filter in ["s/#", "$share/g/s/#"] {
+        let server = KafkaMqttBroker::start(&[]);
+        let options = session("reader", PERSISTENT);
+        let mut reader = server.mqtt_client(options);
+        reader.subscribe(filter, 1);
+        reader.disconnect();
+        let mut writer = server.mqtt_client(ConnectOptions::default());
+        publish_numbered(&mut writer, 0..150);
+        create_stream(&server.broker, "s", "s/#");
+        publish_numbered(&mut writer, 150..160);
+        let mut reader = server.mqtt_client(options);
+        receive_numbered(&mut reader, 0..160);
+        reader.disconnect();
+        publish_numbered(&mut writer, 160..165);
+        delete_stream(&server.broker, "s");
+        publish_numbered(&mut writer, 165..170);
+        receive_numbered(&mut server.mqtt_client(options), 165..170);
+    }
+}
+
+#[test]
+fn a_new_filter_gets_no_old_messages_of_another_stream() {
+    let server = KafkaMqttBroker::start(&[]);
+    create_stream(&server.broker, "s", "s/#");
+    let options = session("reader", PERSISTENT);
+    let mut reader = server.mqtt_client(options);
+    reader.subscribe("other", 1);
+    let mut writer = server.mqtt_client(ConnectOptions::default());
+    ["s/a", "s/b"].iter().for_each(|topic| writer.publish(0, topic, "old"));
+    assert_eq!([reader.subscribe("s/a", 1), reader.subscribe("$share/g/s/b", 1)], [1, 1]);
+    reader.disconnect();
+    let mut reader = server.mqtt_client(options);
+    for topic in ["s/a", "s/b"] {
+        writer.publish(0, topic, "new");
+        assert_eq!(reader.receive(), format!("{topic}=new"));
+    }
+}
+
+#[test]
+fn a_publisher_loses_nothing_while_streams_claim_its_topics() {
+    let server = KafkaMqttBroker::start(&[]);
+    let [mut reader, mut writer] = [(); 2].map(|()| server.mqtt_client(ConnectOptions::default()));
+    reader.subscribe("s/#", 0);
+    let (http, mut sent) = (server.broker.http, 0_u32);
+    std::thread::scope(|scope| {
+        let creating = scope.spawn(move || {
+            for (name, pattern) in [("a", "s/#"), ("b", "s/t/#"), ("c", "s/t/u")] {
+                let stream = serde_json::json!({"name": name, "topics": [pattern]});
+                assert_eq!(post(http, "/streams", &stream.to_string()).0, 201);
+            }
+        });
+        while !creating.is_finished() {
+            writer.send(&publish(0, "s/t/u", &sent.to_string()));
+            writer.publish(0, "s/t/u", &(sent + 1).to_string());
+            sent += 2;
+        }
+    });
+    (0..sent).for_each(|n| assert_eq!(reader.receive(), format!("s/t/u={n}")));
 }
 
 #[test]

@@ -48,6 +48,21 @@ pub fn produce(client: &mut LineClient, topic: &str, payload: &Value) {
     client.acked(&format!("PRODUCE|{topic}|k|{payload}"));
 }
 
+/// Creates a stream with one partition that claims a pattern, at a broker that requires no login.
+#[track_caller]
+pub fn create_stream(broker: &BrokerProcess, name: &str, pattern: &str) {
+    let stream = serde_json::json!({"name": name, "topics": [pattern]});
+    let (status, body) = post(broker.http, "/streams", &stream.to_string());
+    assert_eq!(status, 201, "{body}");
+}
+
+#[track_caller]
+pub fn delete_stream(broker: &BrokerProcess, name: &str) {
+    let head = format!("DELETE /streams/{name} HTTP/1.1\r\n");
+    let (status, body) = try_http(broker.http, &head, "").expect("HTTP is served");
+    assert_eq!(status, 204, "{body}");
+}
+
 /// Returns the start offset and the end offset of partition 0.
 pub fn log_range(client: &mut LineClient) -> std::ops::Range<u64> {
     let lines = client.listing("CLUSTER");

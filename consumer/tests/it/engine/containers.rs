@@ -328,3 +328,29 @@ fn earlier_samples_of_a_removed_host_are_ignored() {
     harness.feed(WEB, 99.0);
     harness.assert_sent(2, "the host sends samples again");
 }
+
+/// The samples are in another stream than the descriptions, so the last one arrives after the removal.
+#[test]
+fn a_sample_that_arrives_after_the_removal_of_its_container_leaves_no_alert() {
+    let mut harness = TestEngine::new(MEMORY_RULE);
+    harness.remove_web();
+    for (offset, at_ms, expected) in
+        [(0, NOW_MS - 1, &["firing", "ok"][..]), (1, NOW_MS + 1, &["firing"][..])]
+    {
+        let mut sample = message(WEB, &format!(r#"{{"ts":{at_ms},"value":99}}"#));
+        (sample.partition, sample.offset) = (PartitionId(4), Offset(offset));
+        harness.engine.on_message(&sample, NOW_MS);
+        harness.engine.commit(NOW_MS);
+        assert_eq!(harness.take_statuses("alerts/"), expected);
+    }
+}
+
+#[test]
+fn an_alert_ends_when_another_container_takes_its_name() {
+    let mut harness = TestEngine::new(MEMORY_RULE);
+    harness.feed(WEB, 99.0);
+    harness.feed("metrics/docker/p/new/memory", 5.0);
+    harness.payload("info/docker/p/new", r#"{"value":0,"id":"abc","renamed":"web"}"#);
+    harness.engine.commit(NOW_MS);
+    assert_eq!(harness.take_statuses("alerts/"), ["firing", "ok"]);
+}

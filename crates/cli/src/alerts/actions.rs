@@ -11,9 +11,9 @@ use aklight_app::settings::nearest;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{ConsumerStatus, fetch_consumers};
 use aklight_cli_support::output::{printable, printable_str};
-use aklight_client::Client;
-use aklight_common::Pattern;
+use aklight_client::{Client, ErrorCode};
 use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_common::{Pattern, Topic};
 use aklight_consumer::alerts::actions::{self, ALL_RULES};
 use aklight_consumer::rules::container::container_of;
 use anyhow::{bail, ensure};
@@ -125,7 +125,7 @@ async fn submit(
 /// Returns the pattern for the topics or the container that the user named. Fails if they do not exist.
 async fn resolve_pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Result<Pattern> {
     let Some(name) = &args.container else {
-        if client.topics(&args.pattern).await?.is_empty() {
+        if fetch_topics(client, &args.pattern).await?.is_empty() {
             bail!("no topic matches {}: `aklight topics` lists all topics", args.pattern);
         }
         return Ok(args.pattern.clone());
@@ -138,12 +138,26 @@ async fn resolve_pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Resu
     Ok(Pattern::new(&format!("metrics/docker/+/{name}/#"))?)
 }
 
-/// Returns the names of all containers that are measured.
+/// Returns the matching topics that have records or alerts. An alert outlives the samples of its topic.
+async fn fetch_topics(client: &mut Client, pattern: &Pattern) -> anyhow::Result<Vec<Topic>> {
+    let mut topics: Vec<_> = client.topics(pattern).await?.into_iter().map(|it| it.topic).collect();
+    // If this pattern is too long, so is the topic of every such alert.
+    if let Ok(alerts) = Pattern::new(&format!("alerts/+/{pattern}")) {
+        let alerts = match client.topics(&alerts).await {
+            Err(error) if error.code() == Some(ErrorCode::Forbidden) => Vec::new(),
+            alerts => alerts?,
+        };
+        let sample_topics = alerts.iter().filter_map(|it| it.topic.as_str().splitn(3, '/').nth(2));
+        topics.extend(sample_topics.filter_map(|topic| Topic::new(topic).ok()));
+    }
+    Ok(topics)
+}
+
+/// Returns the names of all containers that are measured or have alerts.
 async fn fetch_container_names(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {
-    let topics = client.topics(&Pattern::new("metrics/docker/+/+/+")?).await?;
-    let name =
-        |topic: &aklight_common::Topic| Some(container_of(topic)?.rsplit_once('/')?.1.to_owned());
-    Ok(topics.iter().filter_map(|info| name(&info.topic)).collect())
+    let topics = fetch_topics(client, &Pattern::new("metrics/docker/+/+/+")?).await?;
+    let name = |topic: &Topic| Some(container_of(topic)?.rsplit_once('/')?.1.to_owned());
+    Ok(topics.iter().filter_map(name).collect())
 }
 
 /// Fails if the rule is unknown. A rule is known if a consumer has it, or if an alert was recorded under

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use aklight_auth::{AccountDirectory, AccountKind, RestoredAccess};
 use aklight_cli_support::findings::Findings;
-use aklight_cli_support::log_check::list_logs;
+use aklight_cli_support::log_check::{list_logs, read_inventory, verify_log};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_log::{LogProblemKind, RealDisk};
 use anyhow::Context;
@@ -21,7 +21,7 @@ pub struct IntegrityReport {
     pub records: u64,
     /// The corruption. Paths are relative to the inspected directory.
     pub corruption: Findings,
-    /// Whether anything other than log entries is corrupt. A broker may then refuse to start.
+    /// Whether anything other than log entries and `.base` files is corrupt. A broker may then refuse to start.
     pub has_corrupt_state: bool,
 }
 
@@ -30,11 +30,16 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
     use LogProblemKind::{Corrupt, Missing, MissingTail};
     let mut report = IntegrityReport::default();
     for broker in brokers {
-        super::dirs::read_identity(&dir.join(broker))?;
-        for (_, log) in list_logs(&dir.join(broker))? {
-            let verified = aklight_log::verify(&RealDisk, &log)?;
+        let broker_dir = dir.join(broker);
+        super::dirs::read_identity(&broker_dir)?;
+        for (_, log) in list_logs(&broker_dir, &read_inventory(&broker_dir))? {
+            let Some((verified, base)) = verify_log(&log)? else { continue };
             report.logs += 1;
-            report.records += verified.records;
+            report.records += verified.records + base.records;
+            for (file, problem) in &base.problems {
+                let file = file.strip_prefix(dir).unwrap_or(file);
+                report.corruption.add(format!("{} {problem}", file.display()));
+            }
             for mut problem in verified.problems {
                 problem.file = problem.file.strip_prefix(dir).unwrap_or(&problem.file).to_owned();
                 report.has_corrupt_state |=

@@ -4,21 +4,30 @@
 //! Such a log can be opened if the order of writes was kept. The small state files (such as `vote` and
 //! `checkpoint`) refer to log entries, and all these entries must be in the segments. Segments only
 //! grow, so the small files are read first and the segments afterwards. If retention or a checkpoint
-//! changes the log during the read, the log is read again.
+//! changes the log during the read, the log is read again. The `.base` files never change, and are deleted only after
+//! a checkpoint that no longer names them.
+//!
+//! All logs must belong to one version of the table of streams. With a later fence a partition would refuse all
+//! records, and the log of a later partition would be taken for that of the next new stream. So the files of all logs
+//! are first opened and measured, which is quick, and that is repeated if a stream has changed in the meantime. The
+//! metadata comes first, so that no offset in it lies past the end of a log.
 //!
 //! A running broker is copied only if it is not part of a cluster. The brokers of a running cluster
 //! would be copied at different times, so the last copy could hold entries that are missing in the other
 //! copies.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use aklight_store::data_dir::{self, IDENTITY_FILE};
+use aklight_cli_support::log_check::{list_logs, read_inventory};
+use aklight_log::RealDisk;
+use aklight_store::data_dir::{self, IDENTITY_FILE, STREAMS_FILE};
 use anyhow::{Context, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tar::{Builder, Header};
 
 use super::dirs::{OFFSETS_DIR, broker_dirs, entry_names, is_running, read_identity};
@@ -33,7 +42,7 @@ const STATE_FILES: [&str; 3] = ["vote", "purged", "checkpoint"];
 /// The number of bytes that are read at once when a file is searched backwards for its last non-zero byte.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// The maximum number of attempts to read a log that changes during the read.
+/// The maximum number of attempts to read a log, or a set of logs, that changes during the read.
 const ATTEMPTS_MAX: usize = 100;
 
 /// The size of a backup.
@@ -66,6 +75,9 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
             );
         }
     }
+    // All files of a broker are open at the same time. If the limit stays too low, opening them reports that.
+    let _ = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     // Fast compression is enough: sealed segments are already compressed, and the rest is mostly preallocated space.
     let archive = Builder::new(GzEncoder::new(writer, Compression::fast()));
     let mut backup = BackupWriter { dir, archive, summary: BackupSummary::default() };
@@ -89,14 +101,17 @@ struct BackupWriter<'a, W: Write> {
 impl<W: Write> BackupWriter<'_, W> {
     fn add_broker(&mut self, relative: &Path) -> anyhow::Result<()> {
         self.add_dir(relative, |name| name == IDENTITY_FILE)?;
-        for name in entry_names(&self.dir.join(relative))? {
-            let log = relative.join(&name);
-            // The name is checked so that only logs are copied. The broker's directory may hold other entries, such as
-            // `lost+found` if the directory is the root of a file system.
-            if data_dir::is_expected_entry(&name) && name.ends_with(".log") {
-                self.add_log(&log)?;
-                self.summary.logs += 1;
+        let BrokerSnapshot { streams, logs } = take_broker_snapshot(&self.dir.join(relative))?;
+        self.add_bytes(&relative.join(STREAMS_FILE), &streams)?;
+        for (name, LogSnapshot { state_files, files }) in logs {
+            let log = relative.join(name);
+            for (name, bytes) in state_files {
+                self.add_bytes(&log.join(name), &bytes)?;
             }
+            for (name, file) in files {
+                self.add(&log.join(name), file)?;
+            }
+            self.summary.logs += 1;
         }
         Ok(())
     }
@@ -109,44 +124,53 @@ impl<W: Write> BackupWriter<'_, W> {
             let full_path = self.dir.join(&path);
             if filter(&name) && is_included(&name) && full_path.is_file() {
                 let read_error = || format!("{} cannot be read", full_path.display());
-                let file = File::open(&full_path).with_context(read_error)?;
+                let file = FileSnapshot::open(&full_path).with_context(read_error)?;
                 self.add(&path, file)?;
             }
         }
         Ok(())
     }
 
-    fn add_log(&mut self, relative: &Path) -> anyhow::Result<()> {
-        let read_error = || format!("{} cannot be read", self.dir.join(relative).display());
-        let LogSnapshot { state_files, files } =
-            take_snapshot(&self.dir.join(relative)).with_context(read_error)?;
-        for (name, bytes) in &state_files {
-            let mut header = Header::new_gnu();
-            header.set_mode(0o600);
-            header.set_size(bytes.len() as u64);
-            self.archive.append_data(&mut header, relative.join(name), bytes.as_slice())?;
+    /// Adds a small file, unless it has no bytes, which means that it does not exist.
+    fn add_bytes(&mut self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        if bytes.is_empty() {
+            return Ok(());
         }
-        for (name, file) in files {
-            self.add(&relative.join(name), file)?;
-        }
-        Ok(())
+        let mut header = Header::new_gnu();
+        header.set_mode(0o600);
+        header.set_size(bytes.len() as u64);
+        self.archive.append_data(&mut header, path, bytes)
     }
 
-    /// Adds the current contents of a file to the backup. A segment file may end with preallocated zeros, which the
-    /// broker may overwrite with new batches during the copy. The backup stores zeros there anyway. Otherwise it could
-    /// have a gap: it might get a later batch but miss an earlier one.
-    fn add(&mut self, path: &Path, file: File) -> anyhow::Result<()> {
-        let metadata = file.metadata()?;
+    fn add(&mut self, path: &Path, snapshot: FileSnapshot) -> anyhow::Result<()> {
+        let FileSnapshot { file, metadata, data_len } = snapshot;
         let mut header = Header::new_gnu();
         header.set_metadata(&metadata);
         header.set_size(metadata.len());
-        let data_len = data_end(&file, metadata.len())?;
         let bytes = file.take(data_len).chain(io::repeat(0)).take(metadata.len());
         self.archive
             .append_data(&mut header, path, bytes)
             .with_context(|| format!("{} cannot be copied", path.display()))?;
         self.summary.bytes += metadata.len();
         Ok(())
+    }
+}
+
+/// A file as it was at one moment. It is kept open, so that it remains readable even if the broker deletes it.
+struct FileSnapshot {
+    file: File,
+    metadata: Metadata,
+    /// The size without the trailing zeros. A segment may end with preallocated zeros, which the broker may overwrite
+    /// with new batches during the copy. The backup stores zeros there anyway. Otherwise it could have a gap: it might
+    /// get a later batch but miss an earlier one.
+    data_len: u64,
+}
+
+impl FileSnapshot {
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let metadata = file.metadata()?;
+        Ok(Self { data_len: data_end(&file, metadata.len())?, file, metadata })
     }
 }
 
@@ -173,13 +197,45 @@ fn data_end(file: &File, size: u64) -> io::Result<u64> {
     Ok(0)
 }
 
+/// The logs of a broker, which all belong to one version of the table of streams.
+struct BrokerSnapshot {
+    /// The contents of `streams.json`.
+    streams: Vec<u8>,
+    logs: Vec<(String, LogSnapshot)>,
+}
+
+fn take_broker_snapshot(dir: &Path) -> anyhow::Result<BrokerSnapshot> {
+    // In a cluster, a deletion at the end of the metadata's log may never be committed.
+    let skips_deleted = !data_dir::has_peers(&RealDisk, dir);
+    let read_error = |path: &Path| format!("{} cannot be read", path.display());
+    for _ in 0..ATTEMPTS_MAX {
+        let inventory = read_inventory(dir);
+        let streams =
+            read(dir, STREAMS_FILE).with_context(|| read_error(&dir.join(STREAMS_FILE)))?;
+        let mut logs = Vec::new();
+        for (name, log) in list_logs(dir, &inventory)? {
+            // The directory may hold the files of other programs.
+            if data_dir::is_expected_entry(&name) && !(skips_deleted && inventory.is_deleted(&name))
+            {
+                logs.push((name, take_snapshot(&log).with_context(|| read_error(&log))?));
+            }
+        }
+        if read_inventory(dir) == inventory {
+            return Ok(BrokerSnapshot { streams, logs });
+        }
+    }
+    bail!(
+        "the streams in {} changed during each attempt to copy them: run the command again",
+        dir.display()
+    )
+}
+
 /// A consistent set of the files of one log. A copy of these files can be opened as a log.
 struct LogSnapshot {
     /// The names and contents of the log's small state files, such as `vote` and `committed`.
     state_files: Vec<(&'static str, Vec<u8>)>,
-    /// The segments and their auxiliary files. The files are kept open, so that they remain readable even if
-    /// the broker deletes them.
-    files: Vec<(String, File)>,
+    /// The segments, their auxiliary files, and the `.base` files.
+    files: Vec<(String, FileSnapshot)>,
 }
 
 fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
@@ -194,7 +250,6 @@ fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
             is_stable &= read(log, name)? == *bytes;
         }
         if is_stable {
-            state_files.retain(|(_, bytes)| !bytes.is_empty());
             return Ok(LogSnapshot { state_files, files });
         }
     }
@@ -202,22 +257,22 @@ fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
 }
 
 /// Reads a small file. Returns no bytes if the file does not exist.
-fn read(log: &Path, name: &str) -> io::Result<Vec<u8>> {
-    match fs::read(log.join(name)) {
+fn read(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
+    match fs::read(dir.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read,
     }
 }
 
-/// Opens the segments of a log and their auxiliary files. Returns `None` if a file was deleted before it
-/// could be opened.
-fn open_segments(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
+/// Opens the files of a log, except its small state files. Returns `None` if a file was deleted before it could be
+/// opened.
+fn open_segments(log: &Path) -> io::Result<Option<Vec<(String, FileSnapshot)>>> {
     let mut files = Vec::new();
     for name in entry_names(log)? {
         if name == COMMITTED_FILE || STATE_FILES.contains(&name.as_str()) || !is_included(&name) {
             continue;
         }
-        match File::open(log.join(&name)) {
+        match FileSnapshot::open(&log.join(&name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => files.push((name, file?)),
         }
@@ -227,5 +282,5 @@ fn open_segments(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
 
 /// Whether a file belongs in a backup. Lock files and temporary files do not.
 fn is_included(name: &str) -> bool {
-    !matches!(name.rsplit('.').next(), Some("lock" | "new"))
+    !matches!(name.rsplit('.').next(), Some("lock" | "new" | "partial"))
 }

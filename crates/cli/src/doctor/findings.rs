@@ -111,11 +111,15 @@ fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         let text = format!("broker {id} ({address}) does not respond: restart it");
         findings.push(Finding::problem("broker", text));
     }
-    for group in cluster.groups.iter().filter(|group| group.leader.is_none()) {
-        let text = format!(
-            "{} has no leader and accepts no records: start the brokers that do not respond",
-            printable(group.group.as_bytes())
-        );
+    let leaderless: Vec<_> = cluster.groups.iter().filter(|group| group.leader.is_none()).collect();
+    if let [first, others @ ..] = leaderless.as_slice() {
+        let stream = first.stream.as_ref().map(|name| format!(" of the stream {name}"));
+        let name = printable(format!("{}{}", first.group, stream.unwrap_or_default()).as_bytes());
+        let problem = match others.len() {
+            0 => "has no leader and accepts no records".to_owned(),
+            count => format!("and {count} more partitions have no leader and accept no records"),
+        };
+        let text = format!("{name} {problem}: start the brokers that do not respond");
         findings.push(Finding::problem("broker", text));
     }
     if findings.is_empty() {
@@ -364,9 +368,17 @@ mod tests {
     #[test]
     fn each_problem_is_reported_with_a_fix() {
         type Change = fn(&mut Diagnostics);
-        let cases: [(Change, &str); 14] = [
+        let cases: [(Change, &str); 15] = [
             (|it| it.cluster.brokers[0].state = BrokerState::Dead, "does not respond: restart it"),
             (|it| it.cluster.groups[0].leader = None, "partition 0 has no leader"),
+            (
+                |it| {
+                    it.cluster.groups[0].leader = None;
+                    it.cluster.groups[0].stream = Some("logs".into());
+                    it.cluster.groups = vec![it.cluster.groups[0].clone(); 1_000];
+                },
+                "partition 0 of the stream logs and 999 more partitions have no leader",
+            ),
             (|it| it.cluster.version = "1.3.0".into(), "the broker is 1.3.0, this program 1.2.3"),
             (|it| it.requested_ms = NOW + 180_000, "180 s ahead of the broker's"),
             (|it| it.usage["records"] = json!([]), "no host is reporting"),

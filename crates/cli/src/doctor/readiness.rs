@@ -43,6 +43,12 @@ async fn fetch_reasons(address: &str) -> reqwest::Result<Vec<String>> {
         return response.error_for_status().map(|_| Vec::new());
     }
     let text = response.text().await?;
-    let reasons = text.lines().filter(|line| !line.starts_with("insecure:"));
-    Ok(reasons.map(|line| printable(line.as_bytes())).collect())
+    let reasons: Vec<_> = text.lines().filter(|line| !line.starts_with("insecure:")).collect();
+    // A reason is repeated for each partition, with details in parentheses.
+    let similar = reasons.chunk_by(|one, next| one.split('(').next() == next.split('(').next());
+    let describe = |lines: &[&str]| match lines.len() - 1 {
+        0 => printable(lines[0].as_bytes()),
+        more => format!("{}, and {more} more of this kind", printable(lines[0].as_bytes())),
+    };
+    Ok(similar.map(describe).collect())
 }

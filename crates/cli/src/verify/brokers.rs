@@ -4,17 +4,18 @@
 //! memory stays small. In each partition, only the range of offsets that all brokers have is compared. Records that one
 //! broker has not received yet, or has already deleted, are therefore not reported as differences. Records at the same
 //! offset must be equal in topic, key and payload. Within the compared range, a record that only some of the brokers
-//! have is an error too.
+//! have is an error too, unless its stream is compacted: each replica compacts at its own time.
 //!
 //! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers, such as votes
 //! and blank entries; `log_check` compares those in the data directories. The second kind is topics that begin
 //! with `$`, because the pattern for all topics does not match them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use aklight_cli_support::findings::Findings;
 use aklight_client::{
-    Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message, PartitionInfo,
+    AdminClient, Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message,
+    PartitionInfo,
 };
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, Pattern};
@@ -31,6 +32,9 @@ pub struct CompareStats {
     pub bytes: u64,
 }
 
+/// The records that only some brokers have. For each partition: the first one, and the number of others.
+type MissingRecords = BTreeMap<PartitionId, (String, u64)>;
+
 /// Compares the records that these brokers serve. `config` lists all of them.
 ///
 /// # Errors
@@ -46,7 +50,7 @@ pub async fn compare(
         let cluster = client.cluster().await.with_context(|| broker.clone())?;
         clients.push((client, cluster));
     }
-    let mut stats = CompareStats::default();
+    let (mut stats, mut missing) = (CompareStats::default(), MissingRecords::new());
     let mut partitions: Vec<PartitionId> =
         clients.iter().flat_map(|(_, cluster)| &cluster.partitions).map(|p| p.id).collect();
     partitions.sort_unstable();
@@ -54,21 +58,47 @@ pub async fn compare(
     for partition in partitions {
         let mut readers = Vec::new();
         for (client, cluster) in &mut clients {
-            match partition_info(cluster, partition) {
-                Some(info) => readers.push((info, PartitionReader::new(client, partition))),
-                None => {
-                    findings.add(format!("{} has no partition {partition}", client.broker()));
-                }
+            // A broker does not name a partition of which it has not received a record yet.
+            if let Some(info) = partition_info(cluster, partition) {
+                readers.push((info, PartitionReader::new(client, partition)));
             }
         }
         stats.partitions += 1;
-        compare_partition(readers, findings, &mut stats).await?;
+        compare_partition(readers, findings, &mut missing, &mut stats).await?;
     }
+    report_missing(config, missing, findings).await;
     for (client, _) in clients {
         // The comparison is finished, so an error while closing the connection does not matter.
         let _ = client.quit().await;
     }
     Ok(stats)
+}
+
+/// Adds a finding for each partition that lacks records on some broker, and is not compacted.
+async fn report_missing(
+    config: &ClientConfig,
+    mut missing: MissingRecords,
+    findings: &mut Findings,
+) {
+    if missing.is_empty() {
+        return;
+    }
+    // The line protocol does not say which partitions are compacted.
+    match AdminClient::new(config.clone()).streams().await {
+        Ok(streams) => {
+            for stream in streams.iter().filter(|stream| stream.settings.cleanup.compacts()) {
+                for partition in &stream.partitions {
+                    missing.remove(&PartitionId(partition.id));
+                }
+            }
+        }
+        Err(error) => findings.add(format!(
+            "missing records are normal in compacted streams, but the streams cannot be listed: {error}"
+        )),
+    }
+    for (first, others) in missing.into_values() {
+        findings.add(format!("{first}; {others} more records are missing in this partition"));
+    }
 }
 
 fn partition_info(cluster: &ClusterInfo, partition: PartitionId) -> Option<PartitionInfo> {
@@ -78,6 +108,7 @@ fn partition_info(cluster: &ClusterInfo, partition: PartitionId) -> Option<Parti
 async fn compare_partition(
     readers: Vec<(PartitionInfo, PartitionReader<'_>)>,
     findings: &mut Findings,
+    missing: &mut MissingRecords,
     stats: &mut CompareStats,
 ) -> anyhow::Result<()> {
     let Some(mut from) = readers.iter().map(|(info, _)| info.start).max() else { return Ok(()) };
@@ -96,7 +127,7 @@ async fn compare_partition(
             readers.iter().filter_map(PartitionReader::first).map(|message| message.offset).min();
         let offset = lowest.unwrap_or(until);
         if offset < until {
-            compare_at(offset, &readers, findings, stats);
+            compare_at(offset, &readers, findings, missing, stats);
         }
         from = offset.next();
     }
@@ -108,6 +139,7 @@ fn compare_at(
     offset: Offset,
     readers: &[PartitionReader<'_>],
     findings: &mut Findings,
+    missing: &mut MissingRecords,
     stats: &mut CompareStats,
 ) {
     let records: Vec<_> =
@@ -123,7 +155,11 @@ fn compare_at(
         match message {
             None if other.is_corrupt_at(offset) => {}
             None => {
-                findings.add(format!("{position}: {one_name} has a record, {other_name} has none"))
+                let text = format!("{position}: {one_name} has a record, {other_name} has none");
+                missing
+                    .entry(first.partition)
+                    .and_modify(|(_, others)| *others += 1)
+                    .or_insert((text, 0));
             }
             Some(message) if *message != first => findings.add(format!(
                 "{position}: {one_name} and {other_name} hold different records: {} and {}",
@@ -178,6 +214,7 @@ impl<'a> PartitionReader<'a> {
     /// Discards the buffered records before `from`. Then fetches records until the buffer holds at least
     /// one, or the offset `until` is reached. Returns the offset at which the comparison continues. This is
     /// normally `from`. If retention has deleted records in the meantime, it is the new log start offset.
+    /// If the stream was deleted, it is `until`.
     async fn advance_to(
         &mut self,
         from: Offset,
@@ -198,8 +235,11 @@ impl<'a> PartitionReader<'a> {
             };
             let response = match self.client.fetch(&request).await {
                 Ok(response) => response,
-                Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
-                    let start = self.fetch_start_offset().await?;
+                Err(ClientError::Rejected(error)) => {
+                    let Some(start) = self.fetch_start_offset().await? else { return Ok(until) };
+                    if error.code != ErrorCode::OffsetOutOfRange {
+                        return Err(ClientError::Rejected(error)).context(self.name().to_owned());
+                    }
                     if start > self.fetch_offset {
                         self.fetch_offset = start;
                         return Ok(start);
@@ -219,9 +259,10 @@ impl<'a> PartitionReader<'a> {
         Ok(from)
     }
 
-    async fn fetch_start_offset(&mut self) -> anyhow::Result<Offset> {
+    /// Returns the log start offset, or `None` if the partition no longer exists.
+    async fn fetch_start_offset(&mut self) -> anyhow::Result<Option<Offset>> {
         let cluster = self.client.cluster().await.context(self.client.broker().to_owned())?;
-        Ok(partition_info(&cluster, self.partition).map_or(Offset(0), |info| info.start))
+        Ok(partition_info(&cluster, self.partition).map(|info| info.start))
     }
 
     /// Skips a range of offsets that the broker reports as corrupt. The protocol guarantees that the error

@@ -4,6 +4,7 @@
 mod crash_loops;
 mod payload_formats;
 mod protocols;
+mod retention;
 mod test_consumer;
 
 use std::collections::BTreeMap;
@@ -159,6 +160,9 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     assert!(listed.contains("c1 is down: this may be out of date"), "{listed}");
     broker.cli(&["forget", "c1"]);
     assert!(!list().contains("c1") && broker.list().is_empty(), "{}", list());
+    // Otherwise the alert would come back when retention deletes the record that hides the consumer.
+    let alerts = broker.process.connect().listing("LAST|alerts/#");
+    assert!(alerts.len() == 2 && alerts[0].ends_with("/web/cpu|"), "{alerts:?}");
 }
 
 /// Stores one CPU sample for each of `containers` containers, all in one batch.

@@ -7,10 +7,35 @@ use std::process::Stdio;
 
 use crate::support::{aklight, run, temp_dir, unused_address};
 
-const COMMANDS: [&str; 26] = [
-    "serve", "up", "broker", "producer", "consumer", "top", "alerts", "rules", "forget", "topics",
-    "produce", "tail", "fetch", "queue", "work", "sql", "job", "cluster", "users", "keys",
-    "secret", "backup", "restore", "doctor", "debug", "stress",
+const COMMANDS: [&str; 28] = [
+    "serve",
+    "up",
+    "broker",
+    "producer",
+    "consumer",
+    "top",
+    "alerts",
+    "rules",
+    "forget",
+    "topics",
+    "produce",
+    "tail",
+    "fetch",
+    "stream",
+    "consumers",
+    "queue",
+    "work",
+    "sql",
+    "job",
+    "cluster",
+    "users",
+    "keys",
+    "secret",
+    "backup",
+    "restore",
+    "doctor",
+    "debug",
+    "stress",
 ];
 
 const HIDDEN_COMMANDS: [&str; 6] =

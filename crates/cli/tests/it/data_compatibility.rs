@@ -204,6 +204,72 @@ fn records_keep_their_headers_and_sequences_and_consumers_their_offsets() {
 }
 
 #[test]
+fn the_old_partitions_become_the_default_stream_without_being_rewritten() {
+    let old = Installation::start();
+    assert_includes(
+        &old.json_output(&["stream", "list"]),
+        &json!([
+            {"name": "default", "partitions": [{"id": 0, "start": 0}, {"id": 1, "start": 0}]},
+            {"name": "audit", "partitions": [{"id": 2}]},
+            {"name": "state", "partitions": [{"id": 3}]},
+        ]),
+    );
+    let mut archive =
+        tar::Archive::new(flate2::read::GzDecoder::new(File::open(ARCHIVE).expect("opened")));
+    let mut segments = 0;
+    for mut entry in archive.entries().expect("read").map(|entry| entry.expect("read")) {
+        let path = entry.path().expect("a path").display().to_string();
+        if path.contains("partition_") && path.ends_with(".log") && entry.size() > 0 {
+            let mut before = Vec::new();
+            entry.read_to_end(&mut before).expect("read");
+            // New batches overwrite the preallocated zeros.
+            before.truncate(before.iter().rposition(|byte| *byte != 0).expect("a batch"));
+            assert!(
+                fs::read(old.dir.path().join(&path)).expect("read").starts_with(&before),
+                "{path}"
+            );
+            segments += 1;
+        }
+    }
+    assert!(segments >= 2, "{segments} segments");
+    // An older release refuses to start when it finds this line.
+    wait_until("the checkpoint has the new format version", || {
+        let checkpoint =
+            fs::read(old.dir.path().join("data/metadata.log/checkpoint")).expect("read");
+        String::from_utf8_lossy(&checkpoint).contains("level 6\n")
+    });
+}
+
+#[test]
+fn old_records_keep_their_positions_when_a_stream_claims_their_topics() {
+    let old = Installation::start();
+    for name in DATA_SETS {
+        let run = |commands: String| old.lines(old.admin_key(), &commands);
+        let records = || {
+            let lines = run(format!("FETCH|{name}/orders|0\nLAST|{name}/retained"));
+            lines
+                .lines()
+                .filter_map(|line| line.strip_prefix("MESSAGE|"))
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        };
+        let before = records();
+        assert_eq!(before.len(), 3, "{before:?}");
+        // The topic of the Kafka group is left out, because a claim would make its offsets invalid.
+        let (orders, retained) = (format!("{name}/orders"), format!("{name}/retained"));
+        let stream = old.json_output(&["stream", "add", name, &orders, &retained]);
+        assert_eq!(records(), before);
+
+        let acks = run(format!(
+            "REGISTER_PRODUCER|{name}\nPRODUCE_ONCE|7|{name}/orders|o1|again\nPRODUCE_ONCE|9|{name}/orders|o1|new"
+        ));
+        let original = before[0].split('|').take(3).collect::<Vec<_>>().join("|");
+        let partition = &stream["partitions"][0]["id"];
+        assert_eq!(acks, format!("OK\nOK\nACK|{original}\nACK|{name}/orders|0|{partition}\nBYE"));
+    }
+}
+
+#[test]
 fn queues_keep_their_settings_and_the_state_of_each_message() {
     let old = Installation::start();
     for name in DATA_SETS {

@@ -12,6 +12,8 @@ mod data_compatibility;
 mod docs;
 mod login;
 mod repair;
+mod stream_readers;
+mod streams;
 mod support;
 mod top;
 mod up;

@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::support::{TestBroker, aklight, error_of, find_payload, flip_bit, run, temp_dir};
+use crate::support::{
+    BrokerProcess, TestBroker, aklight, error_of, find_payload, flip_bit, run, stdout_of, temp_dir,
+    wait_until,
+};
 
 fn produce(broker: &TestBroker, payload: &str) {
     broker.cli(&["produce", "a/b", "key", payload]);
@@ -118,7 +121,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
     copy(intact.path(), &truncated);
     let (code, text) = verify_dirs(&[intact.path(), &flipped, &truncated]);
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("3 directories, 9 logs") && text.contains("12 records"), "{text}");
+    assert!(text.contains("3 directories, 15 logs") && text.contains("12 records"), "{text}");
     assert!(!text.contains(" 0 entries compared") && text.contains(": 0 findings"), "{text}");
 
     let (path, position) = find(&flipped, "payload two");
@@ -141,9 +144,67 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
 }
 
 #[test]
+fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
+    let broker = TestBroker::start();
+    broker.cli(&["stream", "add", "gone", "gone"]);
+    broker.cli(&["stream", "remove", "gone"]);
+    wait_until("its log is deleted", || !broker.path("data/partition_4.log").exists());
+    assert_eq!(broker.process.terminate().code(), Some(0));
+    let (intact, other) = (broker.dir, temp_dir());
+    copy(intact.path(), other.path());
+    for (log, file) in [(4, "00000000000000000000.log"), (5, "lock")] {
+        let log = other.path().join(format!("data/partition_{log}.log"));
+        fs::create_dir(&log).expect("a directory");
+        fs::write(log.join(file), "").expect("written");
+    }
+    let (code, text) = verify_dirs(&[intact.path(), other.path()]);
+    assert_eq!(code, Some(0), "{text}");
+
+    fs::remove_dir_all(other.path().join("data/partition_3.log")).expect("removed");
+    let (_, text) = verify_dirs(&[intact.path(), other.path()]);
+    assert!(text.contains("has no partition_3.log") && text.contains(": 1 findings"), "{text}");
+}
+
+#[test]
+fn only_a_compacted_stream_may_lack_a_record_on_one_broker() {
+    let (compacted, complete) = (TestBroker::start(), TestBroker::start());
+    compacted.cli(&["stream", "add", "a", "a/b", "--cleanup=compact", "--max-compaction-lag=1ms"]);
+    complete.cli(&["stream", "add", "a", "a/b"]);
+    for broker in [&compacted, &complete] {
+        ["one", "two", "three"].iter().for_each(|payload| produce(broker, payload));
+    }
+    wait_until("it is compacted", || !compacted.cli(&["fetch", "a/b"]).contains("two"));
+    // The first broker says which streams are compacted.
+    let (code, text) = verify(&[&compacted, &complete]);
+    assert_eq!(code, Some(0), "{text}");
+    let (code, text) = verify(&[&complete, &compacted]);
+    assert_eq!(code, Some(1), "{text}");
+    assert!(
+        text.starts_with("offset 0 of partition 4") && text.contains("has none; 1 more"),
+        "{text}"
+    );
+}
+
+#[test]
 fn diverging_intact_directories_are_detected() {
-    let one = data_dir_with(&["the same", "mine", "and more"]);
-    let other = data_dir_with(&["the same", "yours", "and more"]);
+    // Both begin as a copy, because two new brokers need not write the same fences for their built-in streams.
+    let common = data_dir_with(&["the same"]);
+    let [one, other] = ["mine", "yours"].map(|payload| {
+        let dir = temp_dir();
+        copy(common.path(), dir.path());
+        let broker = BrokerProcess::start(&dir.path().join("data"));
+        for payload in [payload, "and more"] {
+            stdout_of(&[
+                "produce",
+                "a/b",
+                "key",
+                payload,
+                &format!("--brokers={}", broker.address),
+            ]);
+        }
+        assert_eq!(broker.terminate().code(), Some(0));
+        dir
+    });
     for single in [&one, &other] {
         let (code, text) = verify_dirs(&[single.path()]);
         assert_eq!(code, Some(0), "{text}");

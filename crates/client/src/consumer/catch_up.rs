@@ -12,7 +12,7 @@
 //! record from the first record of the reply to a FETCH. The separate connection goes to the same
 //! broker, because another broker may not have received all records yet.
 
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{PartitionId, Pattern};
 use aklight_protocol::wire::ErrorCode;
 
 use super::ConsumerEvent;
@@ -21,7 +21,6 @@ use super::progress::DeliveryProgress;
 use super::task::{ConsumerTask, next_message};
 use crate::connection::Client;
 use crate::error::ClientError;
-use crate::types::{FetchRequest, FetchResponse};
 
 /// The maximum number of pushed records that a non-persistent consumer buffers while it waits for the replies to its
 /// SUBSCRIBEs. The SUBSCRIBEs are sent in one packet, so there are usually only a few such records.
@@ -42,7 +41,7 @@ impl ConsumerTask {
         connected: ConsumerEvent,
     ) -> Result<(), String> {
         if self.connected_before {
-            self.catch_up(broker).await?;
+            self.catch_up(broker).await.map_err(|error| error.to_string())?;
         }
         for pattern in &self.patterns {
             connection.subscribe(pattern.as_str());
@@ -67,7 +66,7 @@ impl ConsumerTask {
             }
         }
         if self.connected_before {
-            self.catch_up(broker).await?;
+            self.catch_up(broker).await.map_err(|error| error.to_string())?;
         }
         self.pending.push_back(connected);
         for message in buffered {
@@ -78,30 +77,14 @@ impl ConsumerTask {
 
     /// Fetches and delivers the missed records, from the first undelivered offset of each partition to the end of
     /// the log.
-    async fn catch_up(&mut self, broker: &str) -> Result<(), String> {
-        let DeliveryProgress::Live(live) = &self.progress else { return Ok(()) };
+    async fn catch_up(&mut self, broker: &str) -> Result<(), ClientError> {
         let mut config = self.config.clone();
         config.brokers = vec![broker.to_owned()];
-        let mut client = Client::connect(config).await.map_err(|error| error.to_string())?;
-        for (pattern_index, partition, mut from) in live.gaps() {
-            loop {
-                let fetched =
-                    self.fetch_gap(&mut client, pattern_index, partition, &mut from).await?;
-                let DeliveryProgress::Live(live) = &mut self.progress else { return Ok(()) };
-                let is_full_page = fetched.messages.len() as u64 >= CATCH_UP_RECORDS;
-                for message in fetched.messages {
-                    if live.mark_fetched(pattern_index, &message) {
-                        self.pending.push_back(ConsumerEvent::Message(message));
-                    }
-                }
-                let reported = fetched.next.iter().find(|(id, _)| *id == partition);
-                let next = reported.map_or(from, |(_, next)| *next);
-                live.advance_to(pattern_index, partition, next);
-                self.deliver_pending().await;
-                if !is_full_page || next <= from {
-                    break;
-                }
-                from = next;
+        let mut client = Client::connect(config).await?;
+        for (pattern_index, pattern) in self.patterns.clone().into_iter().enumerate() {
+            // The partitions are listed each time, because a stream may have been created since the registration.
+            for partition in client.partitions_for(&pattern).await? {
+                self.fetch_missed(&mut client, pattern_index, &pattern, partition.id).await?;
             }
         }
         // An error does not matter here, because all records have been fetched.
@@ -109,35 +92,36 @@ impl ConsumerTask {
         Ok(())
     }
 
-    async fn fetch_gap(
-        &self,
+    async fn fetch_missed(
+        &mut self,
         client: &mut Client,
         pattern_index: usize,
+        pattern: &Pattern,
         partition: PartitionId,
-        from: &mut Offset,
-    ) -> Result<FetchResponse, String> {
-        let DeliveryProgress::Live(live) = &self.progress else {
-            return Ok(FetchResponse::default());
-        };
-        let mut request = FetchRequest {
-            pattern: live.pattern(pattern_index).clone(),
-            offset: *from,
-            partition: Some(partition),
-            max: CATCH_UP_RECORDS,
-            wait_ms: 0,
-        };
-        match client.fetch(&request).await {
-            Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
-                let cluster = client.cluster().await.map_err(|error| error.to_string())?;
-                let info = cluster.partitions.iter().find(|p| p.id == partition);
-                let start = info.map_or(*from, |info| info.start);
-                tracing::warn!(%partition, missed_from = %from, %start, "records were deleted before this subscription read them");
-                *from = start;
-                request.offset = start;
-                client.fetch(&request).await
+    ) -> Result<(), ClientError> {
+        while let DeliveryProgress::Live(live) = &mut self.progress {
+            let from = live.position(pattern_index, partition);
+            let page = client.fetch_page(pattern, partition, from, CATCH_UP_RECORDS).await;
+            let (messages, next) = match page {
+                // A corrupt record is skipped, as the broker does for a subscription.
+                Err(error) if error.code() == Some(ErrorCode::OffsetOutOfRange) => {
+                    live.advance_to(pattern_index, partition, from.next());
+                    continue;
+                }
+                page => page?,
+            };
+            let is_full_page = messages.len() as u64 >= CATCH_UP_RECORDS;
+            for message in messages {
+                if live.mark_fetched(pattern_index, &message) {
+                    self.pending.push_back(ConsumerEvent::Message(message));
+                }
             }
-            fetched => fetched,
+            live.advance_to(pattern_index, partition, next);
+            self.deliver_pending().await;
+            if !is_full_page || next <= from {
+                break;
+            }
         }
-        .map_err(|error| error.to_string())
+        Ok(())
     }
 }

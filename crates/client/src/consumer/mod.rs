@@ -49,7 +49,8 @@ pub enum ConsumerEvent {
         /// The broker's address, as it was configured.
         broker: String,
         /// The positions from the reply to REGISTER_CONSUMER. For each partition this is the next offset that the
-        /// consumer has not acknowledged, or the end of the log if the consumer is not persistent.
+        /// consumer has not acknowledged, or the end of the log if the consumer is not persistent. A partition that
+        /// is not listed has the position 0.
         positions: Vec<(PartitionId, Offset)>,
     },
     /// A connection was lost, or an attempt to connect failed.
@@ -77,7 +78,7 @@ struct SharedAcks {
 }
 
 /// Follows the topics that match some patterns, and reconnects by itself. In a pattern, `+` matches one level of a
-/// topic and `#` all levels below.
+/// topic and `#` all levels below. Streams that are created later are read from their first record.
 ///
 /// Dropping a consumer discards the acknowledgements that were not sent yet. [`Consumer::close`] sends them first.
 ///

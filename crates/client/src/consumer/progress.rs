@@ -10,11 +10,12 @@
 //! A live consumer has one position (`next`) for each pattern and partition. Every matching record below
 //! this offset was either delivered or stored before the subscription began. If several patterns match a
 //! record, the subscription treats the record as delivered as soon as any of these patterns has a
-//! position above the record's offset.
+//! position above the record's offset. A partition that the first registration did not name has the position 0, so
+//! the records of a stream that was created while the consumer was disconnected are fetched too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
 
 use crate::types::Message;
 
@@ -66,21 +67,24 @@ impl DeliveredOffsets {
 /// The positions up to which a live consumer (one that is not persistent) has received the records.
 #[derive(Debug)]
 pub(super) struct LivePositions {
-    patterns: Vec<(Pattern, BTreeMap<PartitionId, Offset>)>,
+    patterns: Vec<(Pattern, Positions)>,
 }
 
 impl LivePositions {
     pub(super) fn new(patterns: &[Pattern]) -> Self {
-        Self { patterns: patterns.iter().map(|p| (p.clone(), BTreeMap::new())).collect() }
+        Self { patterns: patterns.iter().map(|p| (p.clone(), Positions::default())).collect() }
     }
 
-    /// Processes the broker's reply to the registration. `ends` holds the end offset of each partition. If a partition
-    /// has no read position yet, reading starts at its end offset.
-    pub(super) fn on_registered(&mut self, ends: &[(PartitionId, Offset)]) {
-        for (partition, end) in ends {
-            for (_, positions) in &mut self.patterns {
-                let next = positions.entry(*partition).or_insert(*end);
-                if *next > *end {
+    /// Processes the broker's reply to a registration. `ends` holds the end offsets of the partitions, at which the
+    /// first connection starts to read.
+    pub(super) fn on_registered(&mut self, ends: &[(PartitionId, Offset)], is_first: bool) {
+        for (_, positions) in &mut self.patterns {
+            if is_first {
+                *positions = ends.iter().copied().collect();
+            }
+            for (partition, end) in ends {
+                let next = positions.get(*partition);
+                if next > *end {
                     tracing::warn!(
                         %partition, broker_end = %end, position = %next,
                         "the broker's log ends before the records that this subscription has already received: if the broker's data was deleted, subscribe again"
@@ -90,15 +94,9 @@ impl LivePositions {
         }
     }
 
-    /// Returns where to fetch missed records, as tuples of a pattern's index, a partition, and the first
-    /// offset to fetch.
-    pub(super) fn gaps(&self) -> Vec<(usize, PartitionId, Offset)> {
-        let patterns = self.patterns.iter().enumerate();
-        patterns.flat_map(|(n, (_, p))| p.iter().map(move |(p, next)| (n, *p, *next))).collect()
-    }
-
-    pub(super) fn pattern(&self, pattern_index: usize) -> &Pattern {
-        &self.patterns[pattern_index].0
+    /// Returns the offset from which missed records of a pattern are fetched.
+    pub(super) fn position(&self, pattern_index: usize, partition: PartitionId) -> Offset {
+        self.patterns[pattern_index].1.get(partition)
     }
 
     /// Marks a pushed record as delivered. Returns false if it was delivered before.
@@ -106,7 +104,7 @@ impl LivePositions {
         let is_new = self.is_undelivered(message);
         for (pattern, positions) in &mut self.patterns {
             if pattern.matches(message.topic.as_str()) {
-                advance(positions, message.partition, message.offset.next());
+                positions.raise(message.partition, message.offset.next());
             }
         }
         is_new
@@ -127,20 +125,15 @@ impl LivePositions {
         partition: PartitionId,
         next: Offset,
     ) {
-        advance(&mut self.patterns[pattern_index].1, partition, next);
+        self.patterns[pattern_index].1.raise(partition, next);
     }
 
     fn is_undelivered(&self, message: &Message) -> bool {
         !self.patterns.iter().any(|(pattern, positions)| {
-            positions.get(&message.partition).is_some_and(|next| *next > message.offset)
+            positions.get(message.partition) > message.offset
                 && pattern.matches(message.topic.as_str())
         })
     }
-}
-
-fn advance(positions: &mut BTreeMap<PartitionId, Offset>, partition: PartitionId, next: Offset) {
-    let position = positions.entry(partition).or_default();
-    *position = (*position).max(next);
 }
 
 #[cfg(test)]
@@ -180,7 +173,7 @@ mod tests {
     fn a_record_that_two_patterns_match_is_delivered_once_and_hides_nothing() {
         let patterns = ["a/#", "+/x"].map(|p| Pattern::new(p).expect("a pattern"));
         let mut positions = LivePositions::new(&patterns);
-        positions.on_registered(&[(P, Offset(10))]);
+        positions.on_registered(&[(P, Offset(10))], true);
         assert!(positions.mark_pushed(&message("a/x", 10)));
         assert!(!positions.mark_pushed(&message("a/x", 10)));
         // The client fetches three records that the broker did not push: offset 11 (`b/x`), 12 (`a/x`) and 13 (`a/y`).
@@ -191,16 +184,16 @@ mod tests {
         assert!(positions.mark_fetched(1, &message("b/x", 11)), "12 must not hide it");
         assert!(!positions.mark_fetched(1, &message("a/x", 12)));
         positions.advance_to(1, P, Offset(14));
-        assert_eq!(positions.gaps(), [(0, P, Offset(14)), (1, P, Offset(14))]);
+        assert_eq!([0, 1].map(|pattern| positions.position(pattern, P)), [Offset(14); 2]);
         assert!(!positions.mark_pushed(&message("a/y", 13)));
         assert!(positions.mark_pushed(&message("b/x", 14)));
     }
 
     #[test]
-    fn a_position_survives_a_reconnection() {
+    fn a_position_survives_a_reconnection_and_a_new_partition_begins_at_0() {
         let mut positions = LivePositions::new(&[Pattern::all()]);
-        positions.on_registered(&[(P, Offset(3))]);
-        positions.on_registered(&[(P, Offset(8))]);
-        assert_eq!(positions.gaps(), [(0, P, Offset(3))]);
+        positions.on_registered(&[(P, Offset(3))], true);
+        positions.on_registered(&[(P, Offset(8)), (PartitionId(7), Offset(5))], false);
+        assert_eq!([P, PartitionId(7)].map(|id| positions.position(0, id)), [Offset(3), Offset(0)]);
     }
 }

@@ -149,7 +149,7 @@ impl ConsumerTask {
         match next_message(connection).await? {
             ServerMessage::Registered(positions) => {
                 if let DeliveryProgress::Live(live) = &mut self.progress {
-                    live.on_registered(&positions);
+                    live.on_registered(&positions, !self.connected_before);
                 }
                 Ok(positions)
             }

@@ -322,6 +322,27 @@ async fn a_live_subscription_fetches_what_it_missed() {
 }
 
 #[tokio::test]
+async fn a_live_subscription_follows_the_streams_that_changed_while_it_was_disconnected() {
+    let broker = FakeBroker::start(vec![]);
+    broker.append("a", "before subscribing", 4);
+    broker.append("a", "deleted", 5);
+    let mut live = Consumer::open(config(&[broker.name()]), false, vec![pattern("a")]);
+    wait_connected(&mut live).await;
+    broker.disconnect_all(true);
+    broker.lock().partitions[5].clear();
+    broker.append("a", "in a known partition", 4);
+    broker.append("a", "in a new partition", 9);
+    broker.lock().closed = false;
+    assert_eq!(next_payloads(&mut live, 2).await, ["in a known partition", "in a new partition"]);
+    broker.append("a", "pushed", 9);
+    assert_eq!(next_payloads(&mut live, 1).await, ["pushed"]);
+
+    let mut client = Client::connect(config(&[broker.name()])).await.expect("connected");
+    let page = client.fetch_page(&pattern("a"), PartitionId(5), Offset(0), 1).await;
+    assert_eq!(page.expect("a deleted partition has ended"), (Vec::new(), Offset(u64::MAX)));
+}
+
+#[tokio::test]
 async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];

@@ -5,10 +5,11 @@
 
 use aklight_common::Pattern;
 use aklight_protocol::wire::command::check_client_id;
-use aklight_store::{ClusterChange, StoreError};
+use aklight_store::reading::ReadScope;
+use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use super::AuthenticatedStore;
@@ -67,5 +68,30 @@ pub(crate) async fn handler(
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
     let pattern = Pattern::new(&pattern).map_err(Problem::bad_request)?;
     store.write_after(&pattern, &topic, key.as_bytes(), tombstone.to_string().as_bytes()).await?;
+    if let ForgetRequest::Consumer(name) = &forget {
+        clear_alerts(&store, name).await?;
+    }
     Ok(DoneResponse::json(format!("forgotten: {name}")))
+}
+
+/// Clears the pending and firing alerts of a consumer. Nobody else would end them, so they would be kept forever.
+async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem> {
+    let alerts = Pattern::new("alerts/#").map_err(Problem::bad_request)?;
+    if !store.may_read_any(&alerts) {
+        return Ok(());
+    }
+    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(&alerts))).await;
+    let latest: Vec<_> = store.latest_yielding(&alerts).await?.into_iter().collect();
+    let mut topics = Vec::new();
+    store.read_latest(&latest, &mut |_, _, record| {
+        let alert: Value = serde_json::from_slice(record.payload).unwrap_or_default();
+        if alert["consumer"] == consumer && alert["state"] != "ok" {
+            topics.push(record.topic.to_owned());
+        }
+    })?;
+    for topic in topics {
+        let earlier = Pattern::new(&topic).map_err(Problem::bad_request)?;
+        store.write_after(&earlier, &topic, topic.as_bytes(), b"").await?;
+    }
+    Ok(())
 }

@@ -5,6 +5,7 @@
 //! milliseconds by which that clock lags the broker's clock. The store's `history` module decides which
 //! records are read.
 
+use aklight_common::Pattern;
 use aklight_store::history;
 use axum::extract::Query;
 use axum::response::Response;
@@ -12,7 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 use utoipa::IntoParams;
 
-use super::{Patterns, ReadContext, UnixMillis};
+use super::{Patterns, ROLLUP_TOPICS, ReadContext, UnixMillis};
 use crate::problem::Problem;
 use crate::schemas::History;
 
@@ -87,7 +88,8 @@ pub(crate) async fn handler(
     }
     let Patterns(patterns) = query.r#match;
     let clock_offset_ms = query.behind.unwrap_or_default();
-    let read = context.read(move |store, _| {
+    let topics = patterns.iter().cloned().chain(Pattern::new(ROLLUP_TOPICS)).collect();
+    let read = context.read(topics, move |store, _| {
         let series_count = store.history_series_count(&patterns, from)? * fields.len();
         if series_count > SERIES_MAX {
             return Err(Problem::bad_request(format!(

@@ -90,7 +90,7 @@ pub(crate) async fn handler(
 ) -> Result<Response, Problem> {
     let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } = query;
     let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
-    let read = context.read(move |store, cancelled| {
+    let read = context.read(patterns.clone(), move |store, cancelled| {
         let mut latest = store.latest(&patterns)?;
         let is_included = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         latest.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));

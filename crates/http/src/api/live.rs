@@ -20,6 +20,7 @@ use std::time::Duration;
 use aklight_common::record::Record;
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_store::StoreError;
+use aklight_store::reading::ReadScope;
 use axum::extract::Query;
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
@@ -73,8 +74,8 @@ pub(crate) async fn handler(
         Problem::unavailable(format!("{STREAMS_MAX} streams are open already: try again later"))
     })?;
     conn.move_to_stream_pool();
-    store.read_barrier(None).await;
-    let ends = store.ends();
+    store.read_barrier(ReadScope::Patterns(&patterns)).await;
+    let ends = store.ends(&patterns);
     let commits = store.commits();
     let waiter = SseWaiter::new(store, &patterns, &ends, KEEPALIVE_INTERVAL);
     let session = SseSession { waiter, commits, phase: SessionPhase::Hello, permit };

@@ -31,6 +31,7 @@ use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_net::connection_limit::ConnectionLimiter;
 use aklight_net::response_budget::ResponseBudget;
 use aklight_store::StoreHandle;
+use aklight_store::reading::ReadScope;
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::header;
 use axum::http::request::Parts;
@@ -55,6 +56,9 @@ const PATTERNS_MAX: usize = 16;
 /// The maximum size of the records in a response, in bytes. This is enough for a few thousand topics with samples of
 /// the usual size.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// The topics of the rollups, which a read of values over time may use in place of samples.
+pub(super) const ROLLUP_TOPICS: &str = "rollup/#";
 
 /// The limits that all API requests share: on concurrent reads of the log, on responses that clients have not read
 /// yet, and on open event streams.
@@ -92,15 +96,15 @@ impl FromRequestParts<SharedState> for ReadContext {
 }
 
 impl ReadContext {
-    /// Responds with the JSON that `read` returns. `read` runs on a blocking thread, and sees all records that were
-    /// acknowledged before the request. Its token is cancelled when the client disconnects, and it should then return
-    /// early.
-    pub(super) async fn read<F>(self, read: F) -> Result<Response, Problem>
+    /// Responds with the JSON that `read` returns. `read` runs on a blocking thread, and sees all records of `topics`
+    /// that were acknowledged before the request. Its token is cancelled when the client disconnects, and it should
+    /// then return early.
+    pub(super) async fn read<F>(self, topics: Vec<Pattern>, read: F) -> Result<Response, Problem>
     where
         F: FnOnce(&StoreHandle, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
     {
         let Self { state, store, conn } = self;
-        store.read_barrier(None).await;
+        store.read_barrier(ReadScope::Patterns(&topics)).await;
         let permit = state.api.reads.acquire(store.principal().name()).await;
         // This future is dropped when the connection ends.
         let cancelled = CancellationToken::new();

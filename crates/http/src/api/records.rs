@@ -100,7 +100,8 @@ pub(crate) async fn handler(
     if !query.limit.is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit)) {
         return Err(Problem::bad_request(format!("limit must be a number from 1 to {LIMIT_MAX}")));
     }
-    context.read(move |store, cancelled| read(store, &query, cancelled)).await
+    let topics = query.r#match.0.clone();
+    context.read(topics, move |store, cancelled| read(store, &query, cancelled)).await
 }
 
 fn read(

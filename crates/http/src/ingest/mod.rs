@@ -19,9 +19,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use aklight_common::record::Record;
-use aklight_common::series;
+use aklight_common::{Pattern, series};
 use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_store::StoreHandle;
+use aklight_store::reading::ReadScope;
 use axum::http::StatusCode;
 use batch::{Rejections, SampleBatch, SeriesSamples};
 use bytes::{Buf, Bytes};
@@ -92,7 +93,8 @@ impl IngestState {
         .await?;
         let _delta_guard =
             if batch.has_deltas() { Some(self.delta_lock.lock().await) } else { None };
-        store.strict_read_barrier().await?;
+        let topics = [Pattern::new(&format!("{}#", series::PREFIX)).map_err(Problem::internal)?];
+        store.strict_read_barrier(ReadScope::Patterns(&topics)).await?;
         batch = run_blocking(store, move |store| batch.deduplicate(store).map(|()| batch)).await?;
         let has_new = |batch: &SampleBatch| batch.series.iter().any(|points| points.is_new);
         let mut create_guard = None;

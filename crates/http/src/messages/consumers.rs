@@ -1,49 +1,122 @@
-//! `/messages/consumers`: shows the offsets and lag of the line protocol's persistent consumers, and rewinds them.
-//!
-//! The cluster stores a consumer's positions, but not its patterns. So the lag counts the records of all topics.
+//! `/messages/consumers`: shows the consumers of all protocols with their lag, and resets and deletes them.
 
-use aklight_store::ConsumerView;
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::api::{ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView};
+use aklight_store::StartPosition;
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 use super::content::parse_object;
 use super::times::{NumberOrText, StartTime};
 use crate::AuthenticatedStore;
+use crate::body::DoneResponse;
 use crate::problem::Problem;
 
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Consumers {
-    consumers: Vec<ListedConsumer>,
+    consumers: Vec<ConsumerView>,
 }
 
-#[derive(Serialize, ToSchema)]
-pub(crate) struct ListedConsumer {
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct ConsumerPath {
+    /// The id of the consumer, percent-encoded.
     id: String,
-    /// For each partition, the first offset that the consumer has not acknowledged.
-    offsets: Vec<u64>,
-    /// The number of records from these offsets on, in all topics.
-    lag: u64,
 }
 
-impl From<ConsumerView> for ListedConsumer {
-    fn from(ConsumerView { id, positions, lag }: ConsumerView) -> Self {
-        Self { id, offsets: positions.iter().map(|offset| offset.0).collect(), lag }
-    }
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ConsumerQuery {
+    /// The kind, if several consumers have the id.
+    #[param(inline)]
+    kind: Option<ConsumerKind>,
+    /// The account, if several MQTT consumers have the id.
+    account: Option<String>,
 }
 
-/// Lists the persistent consumers with their lag.
+fn selector(
+    ConsumerPath { id }: ConsumerPath,
+    ConsumerQuery { kind, account }: ConsumerQuery,
+) -> ConsumerSelector {
+    ConsumerSelector { id, kind, account }
+}
+
+/// Lists native consumers, Kafka groups, MQTT sessions and shared subscriptions, with their lag.
 ///
-/// Only consumers whose ids the account may use are listed. With the permission `read #`, all are.
+/// Only consumers that the account may use are listed. With the permission `read #`, all are.
 #[utoipa::path(get, path = "/messages/consumers",
-    responses((status = 200, description = "The consumers, ordered by id", body = Consumers)))]
+    responses((status = 200, description = "The consumers, ordered by kind, account and id", body = Consumers)))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Consumers>, Problem> {
-    let consumers = store.consumers().await?.into_iter().map(Into::into).collect();
-    Ok(Json(Consumers { consumers }))
+    // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
+    drop(store.refresh_states().await);
+    Ok(Json(Consumers { consumers: store.consumers().await? }))
+}
+
+/// Returns a consumer, with its position and lag in each partition.
+#[utoipa::path(get, path = "/messages/consumers/{id}", params(ConsumerPath, ConsumerQuery),
+    responses((status = 200, description = "The consumer", body = ConsumerView),
+        (status = 404, description = "There is no such consumer")))]
+pub(crate) async fn get(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(path): Path<ConsumerPath>,
+    Query(query): Query<ConsumerQuery>,
+) -> Result<Json<ConsumerView>, Problem> {
+    Ok(Json(store.consumer(&selector(path, query)).await?))
+}
+
+/// Moves the positions of a consumer backwards or forwards.
+///
+/// Requires the permission `consumer ID`. An MQTT consumer can be reset by its own account and by administrators.
+#[utoipa::path(post, path = "/messages/consumers/{id}/reset", params(ConsumerPath, ConsumerQuery),
+    request_body = ConsumerReset,
+    responses((status = 200, description = "The consumer with its new positions", body = ConsumerView),
+        (status = 404, description = "There is no such consumer"),
+        (status = 409, description = "The consumer is connected")))]
+pub(crate) async fn reset(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(path): Path<ConsumerPath>,
+    Query(query): Query<ConsumerQuery>,
+    body: Bytes,
+) -> Result<Json<ConsumerView>, Problem> {
+    let ConsumerReset { to, offsets, pattern } = parse_object(&body)?;
+    let target = match (to.as_deref(), offsets.is_empty()) {
+        (Some("earliest"), true) => StartPosition::Offset(Offset(0)),
+        (Some("latest"), true) => StartPosition::End,
+        (Some(time), true) => {
+            let time =
+                StartTime::try_from(NumberOrText::Text(time.to_owned())).map_err(|rule| {
+                    Problem::bad_request(format!("'to' must be earliest, latest or a time: {rule}"))
+                })?;
+            StartPosition::Time(time.unix_us(store.now_us()))
+        }
+        (None, false) => StartPosition::Positions(
+            offsets.into_iter().map(|(id, offset)| (PartitionId(id), Offset(offset))).collect(),
+        ),
+        _ => return Err(Problem::bad_request("give either 'to' or 'offsets'")),
+    };
+    let pattern = pattern.as_deref().map(Pattern::new).transpose().map_err(Problem::bad_request)?;
+    Ok(Json(store.reset_consumer(&selector(path, query), &target, pattern.as_ref()).await?))
+}
+
+/// Deletes a consumer with its positions.
+///
+/// Requires the same permission as a reset.
+#[utoipa::path(delete, path = "/messages/consumers/{id}", params(ConsumerPath, ConsumerQuery),
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 404, description = "There is no such consumer"),
+        (status = 409, description = "The consumer is connected")))]
+pub(crate) async fn delete(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(path): Path<ConsumerPath>,
+    Query(query): Query<ConsumerQuery>,
+) -> Result<Json<DoneResponse>, Problem> {
+    Ok(DoneResponse::json(store.delete_consumer(&selector(path, query)).await?))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -54,18 +127,18 @@ struct RewindRequest {
     to: StartTime,
 }
 
-/// Rewinds a persistent consumer, so that it receives the records since a given time again.
+/// Rewinds a native consumer, so that it receives the records since a given time again.
 ///
-/// Requires the permission `consumer ID`. An offset never moves forward.
+/// Requires the permission `consumer ID`. Unlike a reset, it never moves an offset forward.
 #[utoipa::path(post, path = "/messages/consumers/{id}/rewind", request_body = RewindRequest,
-    params(("id" = String, Path, description = "The id of the consumer")),
-    responses((status = 200, description = "The consumer with its new offsets", body = ListedConsumer),
+    params(ConsumerPath),
+    responses((status = 200, description = "The consumer with its new offsets", body = ConsumerView),
         (status = 409, description = "The consumer is connected")))]
 pub(crate) async fn rewind(
     AuthenticatedStore(store): AuthenticatedStore,
-    Path(id): Path<String>,
+    Path(ConsumerPath { id }): Path<ConsumerPath>,
     body: Bytes,
-) -> Result<Json<ListedConsumer>, Problem> {
+) -> Result<Json<ConsumerView>, Problem> {
     let RewindRequest { to } = parse_object(&body)?;
-    Ok(Json(store.rewind(&id, to.unix_us(store.now_us())).await?.into()))
+    Ok(Json(store.rewind(&id, to.unix_us(store.now_us())).await?))
 }

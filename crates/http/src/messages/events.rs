@@ -5,15 +5,17 @@
 //! data: {"topic":"news","partition":0,"offset":45,"time":1795233755011,"key":"news","data":"hello"}
 //! ```
 //!
-//! The id holds the next offset of every partition. So a client can resume after any event, at any broker. The id
-//! differs between streams. The `data` line does not, so it is encoded once for all of them ([`FanoutCache`]).
+//! The id holds the next offset of every partition that the stream reads. So a client can resume after any event, at
+//! any broker. Outside the stream `default`, it leaves out the partitions that are at offset 0, and those in which the
+//! principal may read nothing. The id differs between event streams. The `data` line does not, so it is encoded once
+//! for all of them ([`FanoutCache`]).
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io::Write;
 
 use aklight_common::record::RawRecord;
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, Positions};
 use aklight_net::fanout_cache::{BatchLines, FanoutCache};
 use aklight_store::reading::{Batch, PendingRecords, SubscriptionSet};
 use aklight_store::{StoreError, StoreHandle};
@@ -24,9 +26,15 @@ use serde_json::Value;
 use super::content::Encoding;
 
 /// One read of the log produces about this many bytes of events, for all partitions together. If a client stops
-/// reading, the broker holds at most this much for it, plus one long record for each partition, plus hyper's write
-/// buffer of 8 KiB.
+/// reading, the broker holds at most this much for it, plus one long record, plus hyper's write buffer of 8 KiB.
 const READ_BYTES: usize = 32 << 10;
+
+/// The maximum number of partitions in an id. A client must be able to send the id back, and the headers of a request
+/// are limited to 8 KiB. The stream `default` has at most 256 partitions.
+pub(super) const ID_PARTITIONS_MAX: usize = 300;
+
+/// The id that replaces one with too many partitions. Without any id, a client would resume at an older event.
+pub(super) const OVERFLOW_ID: &str = "overflow";
 
 /// A line from `FanoutCache` is sent without copying if it has at least this many bytes. Shorter lines are copied,
 /// because that is cheaper and does not keep the lines of the whole batch in memory.
@@ -73,21 +81,49 @@ fn put_data<T>(
     out.len() - start
 }
 
+/// Limits the events of one read of the log. A read visits the partitions in the order of their ids. If the budget does
+/// not last for all of them, the next read begins with the first one that got nothing. So a busy partition starves no
+/// other.
+#[derive(Default)]
+struct ReadBudget {
+    bytes: usize,
+    /// The partitions before this one are skipped.
+    first: PartitionId,
+    /// The last partition that was admitted.
+    current: PartitionId,
+    next_first: Option<PartitionId>,
+}
+
+impl ReadBudget {
+    /// Whether a partition may add events now.
+    fn admit(&mut self, partition: PartitionId) -> bool {
+        let is_admitted = self.bytes > 0 && partition >= self.first;
+        if is_admitted {
+            self.current = partition;
+        } else if self.bytes == 0 && partition > self.current {
+            self.next_first = self.next_first.or(Some(partition));
+        }
+        is_admitted
+    }
+}
+
 /// The events that wait to be sent.
 pub(super) struct SseBuffer {
-    /// For each partition, the offset at which a client continues after the last event.
-    positions: Vec<Offset>,
-    /// For each partition, the number of bytes that the current read may still add.
-    budgets: Vec<usize>,
+    /// The offsets at which a client continues after the last event.
+    positions: Positions,
+    /// The partitions in which the principal may read nothing. Their offsets are not used.
+    hidden: Positions,
+    budget: ReadBudget,
     chunks: VecDeque<Bytes>,
     /// The bytes that are sent after all of `chunks`.
     tail: Vec<u8>,
 }
 
 impl SseBuffer {
-    pub(super) fn new(positions: Vec<Offset>) -> Self {
-        let budgets = vec![0; positions.len()];
-        Self { positions, budgets, chunks: VecDeque::new(), tail: Vec::new() }
+    pub(super) fn new(mut positions: Positions, hidden: Positions) -> Self {
+        positions.retain(|id, _| !hidden.contains(id));
+        let budget = ReadBudget::default();
+        Self { positions, hidden, budget, chunks: VecDeque::new(), tail: Vec::new() }
     }
 
     /// Returns the next bytes to send.
@@ -105,11 +141,11 @@ impl SseBuffer {
     /// Adds the id of the next event. Returns its length.
     fn put_id(&mut self) -> usize {
         let start = self.tail.len();
-        for (partition, offset) in self.positions.iter().enumerate() {
-            let separator = if partition == 0 { "id: " } else { "," };
-            let _ = write!(self.tail, "{separator}{partition}:{offset}");
-        }
-        self.tail.push(b'\n');
+        let _ = if self.positions.len() <= ID_PARTITIONS_MAX {
+            writeln!(self.tail, "id: {}", self.positions)
+        } else {
+            writeln!(self.tail, "id: {OVERFLOW_ID}")
+        };
         self.tail.len() - start
     }
 
@@ -125,20 +161,27 @@ impl SseBuffer {
         end - start
     }
 
-    /// Prepares for a read of the log. Each partition gets an equal share, so that a busy partition starves no other.
+    /// Prepares for a read of the log.
     pub(super) fn begin_read(&mut self) {
-        let share = READ_BYTES.div_ceil(self.budgets.len());
-        self.budgets.fill(share);
+        let first = self.budget.next_first.unwrap_or_default();
+        self.budget = ReadBudget { bytes: READ_BYTES, first, ..ReadBudget::default() };
     }
 
     /// Updates the positions after a successful read of the log, so that they also pass the records of other topics.
-    pub(super) fn end_read(&mut self, subscriptions: &SubscriptionSet) {
-        for (position, partition) in self.positions.iter_mut().zip(0..) {
-            *position = subscriptions.next(PartitionId(partition));
+    pub(super) fn end_read(&mut self, subscriptions: &SubscriptionSet, store: &StoreHandle) {
+        let cursor = subscriptions.positions();
+        self.positions.retain(|id, _| cursor.contains(id));
+        self.hidden.retain(|id, _| cursor.contains(id));
+        for (id, next) in cursor.iter().filter(|(_, next)| next.0 > 0) {
+            if self.positions.contains(id) || !self.hidden.contains(id) && store.is_visible(id) {
+                self.positions.set(id, next);
+            } else {
+                self.hidden.set(id, next);
+            }
         }
     }
 
-    /// Adds an event for each subscribed record of a batch, until the partition's byte budget in `budgets` is used up.
+    /// Adds an event for each subscribed record of a batch, until the budget of the read is used up.
     /// Returns their number, and the offset at which the next read must continue.
     pub(super) fn push_batch(
         &mut self,
@@ -147,8 +190,7 @@ impl SseBuffer {
         store: &StoreHandle,
         fanout: &FanoutCache,
     ) -> Result<(u64, Offset), StoreError> {
-        let (partition, index, base) =
-            (pending.partition, pending.partition.0 as usize, batch.header.base_offset);
+        let (partition, base) = (pending.partition, batch.header.base_offset);
         let filter = |topic| {
             let subscribed =
                 std::str::from_utf8(topic).ok().filter(|topic| pending.is_subscribed(topic));
@@ -159,7 +201,7 @@ impl SseBuffer {
         // never encoded.
         let (mut records, mut lines) = (batch.stored_records(), None);
         let (mut sent, mut next) = (0, base);
-        while self.budgets[index] > 0
+        while self.budget.admit(partition)
             && let Some(record) = records.next(filter)
         {
             let (record, offset) = (record?, next);
@@ -172,13 +214,13 @@ impl SseBuffer {
                     put_data(out, (partition, offset), topic, record);
                 })?);
             }
-            self.positions[index] = next;
+            self.positions.set(partition, next);
             let mut bytes = self.put_id();
             bytes += match lines.as_ref().and_then(Option::as_ref) {
                 Some(lines) => self.put_shared(lines, (offset.0 - base.0) as usize),
                 None => put_data(&mut self.tail, (partition, offset), topic, &record),
             };
-            self.budgets[index] = self.budgets[index].saturating_sub(bytes);
+            self.budget.bytes = self.budget.bytes.saturating_sub(bytes);
             sent += 1;
         }
         Ok((sent, next.max(pending.from)))

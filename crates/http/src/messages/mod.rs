@@ -5,7 +5,7 @@
 //! - `/messages/topics`, `POST /messages/messages/topic/NAME`: creates, lists and deletes topics, and publishes
 //!   (`topics`)
 //! - `GET /messages/messages/topic/PATTERN`: sends records as server-sent events (`stream`, `events`)
-//! - `/messages/consumers`: shows the lag of persistent consumers, and rewinds them (`consumers`)
+//! - `/messages/consumers`: shows the lag of the consumers of all protocols, and resets them (`consumers`)
 //!
 //! The handlers only translate. The store checks the permissions for each topic and queue. `content` reads bodies and
 //! keeps bytes that are not text intact. `times` parses durations and timestamps.

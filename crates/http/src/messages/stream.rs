@@ -8,7 +8,8 @@
 //! event: cut     {"error": …}   the stream ends for this reason
 //! ```
 //!
-//! Every event has an id. A client that sends it as `Last-Event-ID` resumes without loss or duplicates.
+//! Every event has an id. A client that sends it as `Last-Event-ID` resumes without loss or duplicates, also in
+//! partitions that were created in the meantime.
 //!
 //! A stream is a position in the log, like a subscription of the line protocol. It reads only when its earlier events
 //! were sent, so a slow client lags and delays nobody. The stream of the web UI (`api/live`) differs: it sends lists
@@ -33,7 +34,7 @@ use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 use utoipa::IntoParams;
 
-use super::events::SseBuffer;
+use super::events::{ID_PARTITIONS_MAX, OVERFLOW_ID, SseBuffer};
 use super::times::StartTime;
 use super::topics::parse_pattern;
 use crate::limits::ConnectionContext;
@@ -70,7 +71,7 @@ pub(crate) struct StreamQuery {
     #[param(value_type = Option<String>)]
     from: Option<StartTime>,
     /// Begins at this offset in every partition, or at those of a list such as `0:46,1:49`. A partition that the list
-    /// does not name begins at its end.
+    /// does not name begins at its end if it belongs to the stream `default`, and otherwise at offset 0.
     offset: Option<String>,
 }
 
@@ -91,6 +92,11 @@ fn parse_start(
     now_us: u64,
 ) -> Result<StartPosition, Problem> {
     if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
+        if id == OVERFLOW_ID {
+            return Err(Problem::bad_request(format!(
+                "a subscription to more than {ID_PARTITIONS_MAX} partitions with records cannot be resumed: use narrower patterns, or begin at a time with from"
+            )));
+        }
         let invalid =
             || Problem::bad_request("Last-Event-ID must be the id of an event, as in 0:46,1:49");
         return id.to_str().ok().and_then(parse_positions).ok_or_else(invalid);
@@ -131,11 +137,16 @@ pub(crate) async fn subscribe(
 ) -> Result<Response, Problem> {
     let patterns = [parse_pattern(&name)?];
     store.authorize_read(&patterns)?;
-    let positions = store.positions(parse_start(&params, &headers, store.now_us())?).await?;
+    let start = parse_start(&params, &headers, store.now_us())?;
+    let mut positions = store.positions(&patterns, start).await?;
+    // Ids do not name the partitions in which the principal may read nothing, so these begin at their end.
+    let mut hidden = store.ends(&patterns);
+    hidden.retain(|id, _| !store.is_visible(id));
+    hidden.iter().for_each(|(id, end)| positions.raise(id, end));
     let mut session = Box::new(SseSession {
         watch: store.watch(patterns[0].clone()),
         waiter: SseWaiter::new(store, &patterns, &positions, KEEPALIVE_INTERVAL),
-        events: SseBuffer::new(positions),
+        events: SseBuffer::new(positions, hidden),
         _subscriber: state.streams.fanout.register(),
         state,
         has_more: true,
@@ -208,7 +219,7 @@ impl SseSession {
         };
         match store.push_watched(subscriptions, std::slice::from_mut(watch), &mut deliver) {
             Ok(pushed) => {
-                events.end_read(subscriptions);
+                events.end_read(subscriptions, store);
                 for gap in &pushed.gaps {
                     events.push_status("gap", &json!({ "error": gap.text }));
                 }

@@ -1,11 +1,13 @@
 //! `/messages/topics` and `POST /messages/messages/topic/NAME`: lists, creates and deletes topics, and publishes.
 //!
-//! A topic exists as soon as it has a record, so creating one only puts it into the list. Deleting one hides its
-//! records from this interface. They stay in the log until retention removes them.
+//! A topic exists as soon as it has a record. A topic that is created before that gets a stream of its own, and is
+//! deleted with it. Deleting any other topic hides its records from this interface. They stay in the log until
+//! retention removes them.
 
 use aklight_common::limits::HEADERS_MAX;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, Topic};
+use aklight_protocol::api::NewStream;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query};
@@ -92,18 +94,21 @@ struct NewTopic {
     name: String,
 }
 
-/// Creates a topic, which is then listed even while it has no records.
+/// Creates a topic with a stream of its own.
 ///
-/// The first record also creates its topic.
+/// The stream has as many partitions as the stream `default`. The first record also creates its topic, but no stream.
 #[utoipa::path(post, path = "/messages/topics", request_body = NewTopic,
     responses((status = 201, description = "The new topic", body = ListedTopic),
-        (status = 409, description = "The topic exists, or the cluster has reached its limit of created topics")))]
+        (status = 409, description = "The topic exists, or its stream cannot be created")))]
 pub(crate) async fn create(
     AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,
 ) -> Result<(StatusCode, Json<ListedTopic>), Problem> {
     let NewTopic { name } = parse_object(&body)?;
-    if !store.create_topic(&parse_topic(&name)?).await? {
+    let topic = parse_topic(&name)?;
+    let stream =
+        NewStream { partitions: Some(store.default_partition_count()), ..NewStream::default() };
+    if !store.create_topic(&topic, stream, false).await? {
         let text = format!("the topic '{name}' exists already");
         return Err(Problem::new(StatusCode::CONFLICT, text));
     }
@@ -112,7 +117,8 @@ pub(crate) async fn create(
 
 /// Removes a topic from the list, and its existing records from the event streams of `/messages`.
 ///
-/// The records are not erased. The line protocol, `/api` and backups have them until retention removes them.
+/// If the topic has a stream of its own, that is deleted with its records. Records in other streams are not erased. The
+/// line protocol, `/api` and backups have them until retention removes them.
 #[utoipa::path(delete, path = "/messages/topics/{name}", params(TopicPath),
     responses((status = 200, description = "Done", body = DoneResponse),
         (status = 409, description = "The cluster has reached its limit of deleted topics")))]
@@ -124,7 +130,7 @@ pub(crate) async fn delete(
         return Err(Problem::new(StatusCode::NOT_FOUND, format!("there is no topic '{name}'")));
     }
     Ok(DoneResponse::json(format!(
-        "the topic '{name}' is deleted; its records stay in the log until retention removes them"
+        "the topic '{name}' is deleted; any records of it in a shared stream stay there until retention removes them"
     )))
 }
 

@@ -5,32 +5,29 @@
 //! container values of only one broker.
 //!
 //! The broker's own metrics describe all topics, so they need the permission `read #`. A principal with a narrower
-//! permission gets only the containers, queues, jobs and workers that it may see.
+//! permission gets only the containers, queues, jobs, workers and consumers (`consumers`) that it may see.
 //!
 //! The response is Prometheus text, version 0.0.4, which all scrapers can read. prometheus-client writes
 //! the newer format, OpenMetrics, and `to_text` converts it to the older one.
 
+mod consumers;
 mod containers;
 mod jobs;
+mod partitions;
 mod queues;
 mod snapshot;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
 
 use aklight_auth::Permission;
 use aklight_common::Pattern;
-use aklight_store::StoreHandle;
 use aklight_store::stats::Stats;
 use axum::extract::{ConnectInfo, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode_registry;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use snapshot::ScrapeSnapshot;
 use tokio::sync::Semaphore;
 
@@ -46,20 +43,10 @@ const CONCURRENT_READS_MAX: usize = 1;
 
 const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PartitionLabel {
-    partition: u32,
-}
-
-type PartitionGauges = Family<PartitionLabel, Gauge<i64, AtomicI64>>;
-
 /// The state that all scrapes share.
 pub(super) struct MetricsState {
     names: MetricNamingScheme,
     registry: Registry,
-    end_offsets: PartitionGauges,
-    start_offsets: PartitionGauges,
-    bytes: PartitionGauges,
     read_permits: Arc<Semaphore>,
 }
 
@@ -67,28 +54,10 @@ impl MetricsState {
     pub(super) fn new(stats: &Stats, names: MetricNamingScheme) -> Self {
         let mut registry = Registry::with_prefix("aklight");
         stats.register(&mut registry);
-        let (end_offsets, start_offsets, bytes) =
-            (PartitionGauges::default(), PartitionGauges::default(), PartitionGauges::default());
-        let help = "The next offset that readers will see";
-        registry.register("partition_end_offset", help, end_offsets.clone());
-        let help = "The log start offset";
-        registry.register("partition_start_offset", help, start_offsets.clone());
-        let help = "Size of the partition's log on disk";
-        registry.register_with_unit("partition_size", help, Unit::Bytes, bytes.clone());
         let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "The broker's version", build);
         let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
-        Self { names, registry, end_offsets, start_offsets, bytes, read_permits }
-    }
-
-    fn update_partition_gauges(&self, store: &StoreHandle) {
-        let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        for partition in store.partitions() {
-            let label = PartitionLabel { partition: partition.id.0 };
-            self.end_offsets.get_or_create(&label).set(to_i64(partition.end.0));
-            self.start_offsets.get_or_create(&label).set(to_i64(partition.start.0));
-            self.bytes.get_or_create(&label).set(to_i64(partition.bytes));
-        }
+        Self { names, registry, read_permits }
     }
 }
 
@@ -104,16 +73,15 @@ pub(super) async fn handler(
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
 ) -> Result<Response, Problem> {
     let metrics = &state.metrics;
+    let consumers = store.consumers().await?;
     let acl = store.principal().authorize("GET /metrics", "read metrics/docker/#", |acl| {
         readable_pattern(acl, containers::SAMPLES_PATTERN).is_some()
             || queues::can_read_any(acl)
             || jobs::can_read_any(acl)
+            || !consumers.is_empty()
     })?;
-    let mut broker_metrics = String::new();
-    if acl.has(Permission::Read, &Pattern::all()) {
-        metrics.update_partition_gauges(&store);
-        broker_metrics = to_text(&metrics.registry)?;
-    }
+    let reads_all = acl.has(Permission::Read, &Pattern::all());
+    let broker_metrics = if reads_all { to_text(&metrics.registry)? } else { String::new() };
     let content_type = [(header::CONTENT_TYPE, TEXT_FORMAT)];
     let names = metrics.names;
     let queues = store.queues().await?;
@@ -122,9 +90,13 @@ pub(super) async fn handler(
         // The permit is held until the read is done, even if the client no longer waits for the response.
         let _permit = permit;
         let (mut snapshot, mut registry) = (ScrapeSnapshot::default(), Registry::default());
+        if reads_all {
+            partitions::collect(&store, &mut snapshot);
+        }
         containers::collect(&store, names, &mut snapshot)?;
         queues::collect(&store, &queues, &mut snapshot)?;
         jobs::collect(&store, &mut snapshot)?;
+        consumers::collect(&consumers, &mut snapshot);
         registry.register_collector(Box::new(snapshot));
         to_text(&registry)
     });
@@ -191,11 +163,9 @@ mod tests {
     #[test]
     fn family_names_match_their_sample_names() {
         let metrics = MetricsState::new(&Stats::default(), MetricNamingScheme::default());
-        metrics.bytes.get_or_create(&PartitionLabel { partition: 0 }).set(7);
         let text = to_text(&metrics.registry).expect("encodes");
         for expected in [
             "# HELP aklight_records_stored_total Records acknowledged to producers.\n# TYPE aklight_records_stored_total counter\naklight_records_stored_total 0\n",
-            "# TYPE aklight_partition_size_bytes gauge\naklight_partition_size_bytes{partition=\"0\"} 7\n",
             "# TYPE aklight_build_info gauge\naklight_build_info{version=",
         ] {
             assert!(text.contains(expected), "{expected}\n{text}");

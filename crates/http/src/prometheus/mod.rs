@@ -46,6 +46,7 @@ mod samples;
 
 use std::io::{self, Write};
 
+use aklight_common::Pattern;
 use aklight_promql::Error;
 use aklight_store::StoreHandle;
 use axum::Json;
@@ -58,9 +59,12 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
-use super::api::ReadContext;
+use super::api::{ROLLUP_TOPICS, ReadContext};
 use super::problem::Problem;
 use super::{SharedState, body};
+
+/// All topics that a request may read.
+const TOPICS: [&str; 5] = ["metrics/#", "info/#", "alerts/#", "consumers/#", ROLLUP_TOPICS];
 
 /// The query timeout. It equals Grafana's default timeout. A limit is needed because only a few
 /// requests may read the log at a time.
@@ -157,7 +161,8 @@ impl PrometheusRequest {
         data: fn(Deadline<'_>, &QueryParams, &mut Vec<u8>) -> Result<(), Error>,
     ) -> Response {
         let Self { context, params } = self;
-        let read = context.read(move |store, cancelled| {
+        let topics = TOPICS.into_iter().flat_map(Pattern::new).collect();
+        let read = context.read(topics, move |store, cancelled| {
             let mut out = br#"{"status":"success","data":"#.to_vec();
             data(Deadline::new(store, cancelled), &params, &mut out).map_err(to_problem)?;
             if is_too_large(&out) {

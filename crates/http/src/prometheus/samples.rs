@@ -236,7 +236,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
     /// query's last step. Returns false if the byte budget of `spans` ran out before the end of `span`.
     fn read_span(
         &mut self,
-        spans: &mut TimeRangeReader<'_>,
+        spans: &mut TimeRangeReader,
         span: Range<i64>,
         pending: &mut PendingTopics<'_>,
     ) -> Result<bool, Error> {
@@ -251,7 +251,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
         if self.querier.budget_left == 0 { Err(too_many_samples()) } else { Ok(is_complete) }
     }
 
-    fn spans(&self, topics: &[&str], budget: usize) -> Result<TimeRangeReader<'log>, Error> {
+    fn spans(&self, topics: &[&str], budget: usize) -> Result<TimeRangeReader, Error> {
         self.querier
             .deadline
             .store
@@ -261,7 +261,7 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
 
     fn read_complete(
         &mut self,
-        spans: &mut TimeRangeReader<'_>,
+        spans: &mut TimeRangeReader,
         span: Range<i64>,
         pending: &mut PendingTopics<'_>,
     ) -> Result<(), Error> {
@@ -380,7 +380,9 @@ impl<'a, 'log> SeriesGroup<'a, 'log> {
         spans
             .read(&(0..u64::MAX), &mut |_, _, record| _ = self.add_record(record, i64::MIN))
             .map_err(store_error)?;
-        for changes in &mut self.samples {
+        for (found, changes) in self.found.iter().zip(&mut self.samples) {
+            // The newest record of an alert outlives retention, but then a read by time does not find it.
+            changes.extend(found.newest.filter(|newest| newest.ms <= steps.last_ms()));
             changes.sort_by_key(|change| change.ms);
             let repeat = |ms| {
                 let state = changes[..changes.partition_point(|it| it.ms <= ms)].last()?;

@@ -32,8 +32,9 @@ Errors have the form of RFC 9457, unless a route implements a protocol that has 
 
 /// The headings of `/docs`, in their order. A route is listed under the heading whose list contains the first segment
 /// of the route's path.
-const SECTIONS: [(&str, &[&str]); 5] = [
+const SECTIONS: [(&str, &[&str]); 6] = [
     ("Topics and queues", &["messages"]),
+    ("Streams", &["streams"]),
     ("Monitoring", &["api", "metrics", "v1"]),
     ("Accounts", &["auth", "oauth", ".well-known"]),
     ("Cluster", &["cluster", "fault", "debug", "livez", "readyz"]),

@@ -1,14 +1,14 @@
 //! Resolves table names, and stores the definitions of tables in the log.
 //!
 //! The newest record of `jobs/tables/NAME` is a [`TableDefinition`]. The record is empty if the table was dropped.
-//! Brokers write the record again before retention would delete it. Nothing is cached, so a change is seen by the next
-//! statement on every host.
+//! Brokers keep that record beyond their retention, where only LAST finds it. Nothing is cached, so a change is seen by
+//! the next statement on every host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aklight_client::FetchRequest;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, Pattern};
 use aklight_protocol::jobs::{KEY, OutputTarget, RowFormat, TABLES, check_name};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use datafusion::arrow::array::{ArrayRef, RecordBatch, StringArray};
@@ -239,8 +239,8 @@ impl Session {
     /// Returns the JSON objects among the first records of each partition.
     async fn sample_objects(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
         let mut objects = Vec::new();
-        for (id, offsets) in (0..).zip(self.snapshot.offsets(false).await?) {
-            let (offset, partition) = (Offset(offsets.start), Some(PartitionId(id)));
+        for (id, offsets) in self.snapshot.offsets(&pattern, false).await? {
+            let (offset, partition) = (Offset(offsets.start), Some(id));
             let (pattern, max) = (pattern.clone(), SAMPLE_RECORDS);
             let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
             let records = self.snapshot.pool.fetch(&request).await?.messages;

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_client::{ClientError, ConnectionPool, FetchRequest, TopicCount};
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::Result;
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
@@ -78,8 +78,8 @@ pub async fn prune_offsets(
     pool: &ConnectionPool,
     filters: &[Expr],
     topics: &[TopicCount],
-    mut offsets: Vec<Range<u64>>,
-) -> Result<Vec<Range<u64>>> {
+    mut offsets: Vec<(PartitionId, Range<u64>)>,
+) -> Result<Vec<(PartitionId, Range<u64>)>> {
     // The offsets are not narrowed for a user's own samples, which may be imported in any order and with any time.
     if topics.iter().any(|it| TopicColumns::from_topic(it.topic.as_str()).producer.is_none()) {
         return Ok(offsets);
@@ -89,17 +89,19 @@ pub async fn prune_offsets(
     let latest = bounds().filter(|(op, _)| !matches!(op, Operator::Gt | Operator::GtEq));
     let (earliest, latest) = (earliest.map(|(_, ms)| ms).max(), latest.map(|(_, ms)| ms).min());
     if let Some(ms) = earliest {
-        for (range, start) in offsets
-            .iter_mut()
-            .zip(offsets_for_time(pool, ms.saturating_sub(CLOCK_SKEW_MS_MAX)).await?)
-        {
-            range.start = range.start.max(start.0);
+        let starts = offsets_for_time(pool, ms.saturating_sub(CLOCK_SKEW_MS_MAX)).await?;
+        for (partition, range) in &mut offsets {
+            range.start = range.start.max(starts.get(*partition).0);
         }
     }
     if let Some(ms) = latest.filter(|_| topics.len() <= CHECKED_TOPICS_MAX) {
         let ends = offsets_for_time(pool, ms.saturating_add(INGEST_DELAY_MS)).await?;
-        for ((partition, range), end) in (0..).map(PartitionId).zip(&mut offsets).zip(ends) {
-            if end.0 < range.end && !has_late_samples(pool, topics, (partition, end), ms).await? {
+        for (partition, range) in &mut offsets {
+            let end = ends.get(*partition);
+            if ends.contains(*partition)
+                && end.0 < range.end
+                && !has_late_samples(pool, topics, (*partition, end), ms).await?
+            {
                 range.end = end.0;
             }
         }
@@ -109,9 +111,11 @@ pub async fn prune_offsets(
 
 /// Returns, for each partition, the offset of the first record that arrived at or after the time `ms`. The result is
 /// empty if the broker is too old to know the SINCE command.
-async fn offsets_for_time(pool: &ConnectionPool, ms: u64) -> Result<Vec<Offset>> {
+async fn offsets_for_time(pool: &ConnectionPool, ms: u64) -> Result<Positions> {
     match pool.offsets_for_time(ms).await {
-        Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => Ok(Vec::new()),
+        Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => {
+            Ok(Positions::default())
+        }
         offsets => Ok(offsets?),
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_client::{ConnectionPool, PartitionInfo};
-use aklight_common::Pattern;
+use aklight_common::{PartitionId, Pattern, Positions};
 use anyhow::{Result, ensure};
 use tokio::sync::OnceCell;
 
@@ -18,13 +18,13 @@ const SPLIT_OFFSETS_MIN: u64 = 50_000;
 /// table's records lie in only a part of the partition.
 const SPLITS_PER_TASK: u64 = 8;
 
-/// The range of offsets that one run of a job reads. Each list has one offset per partition.
+/// The range of offsets that one run of a job reads. A partition that is newer than the positions has the offset 0.
 #[derive(Debug, Clone, Default)]
 pub struct OffsetWindow {
-    /// The first offsets that the job's previous run did not read. If the list is empty, all records count as new.
-    pub from: Vec<u64>,
-    /// The end offsets. If the list is empty, the run uses the ends of the log at the time of its first read.
-    pub to: Vec<u64>,
+    /// The first offsets that the job's previous run did not read. If there are none, all records count as new.
+    pub from: Positions,
+    /// The end offsets. If there are none, the run uses the ends of the log at the time of its first read.
+    pub to: Positions,
 }
 
 /// A view of the log with fixed end offsets, so that all tables of one run read up to the same point.
@@ -33,29 +33,30 @@ pub struct LogSnapshot {
     pub pool: ConnectionPool,
     pub progress: Arc<RunProgress>,
     window: OffsetWindow,
-    /// The partitions. They are requested only when a topic is read, so that a query over files needs no broker.
-    partitions: OnceCell<Vec<PartitionInfo>>,
+    /// The end offsets of a window that has none. They are requested only when a topic is read, so that a query over
+    /// files needs no broker.
+    ends: OnceCell<Positions>,
 }
 
 impl LogSnapshot {
     pub fn new(pool: ConnectionPool, window: OffsetWindow, progress: Arc<RunProgress>) -> Self {
-        Self { pool, progress, window, partitions: OnceCell::new() }
+        Self { pool, progress, window, ends: OnceCell::new() }
     }
 
-    /// Returns the range of offsets to read in each partition. If `only_new` is set, a range begins where the previous
-    /// run ended, and otherwise at the oldest stored record.
-    pub async fn offsets(&self, only_new: bool) -> Result<Vec<Range<u64>>> {
-        let partitions = self.partitions.get_or_try_init(|| self.pool.partitions()).await?;
-        let range = |(index, &PartitionInfo { id, start, end, .. }): (usize, _)| {
-            let from = self.window.from.get(index).filter(|_| only_new).map_or(start.0, |it| *it);
-            ensure!(
-                from >= start.0,
-                "retention has deleted the offsets {from} to {start} of partition {id} before this job \
-                 has read them: `aklight job retry` continues without them"
-            );
-            Ok(from..self.window.to.get(index).map_or(end.0, |to| end.0.min(*to)))
-        };
-        partitions.iter().enumerate().map(range).collect()
+    /// Returns the range of offsets to read in each partition that may hold records for `pattern`. If `only_new` is
+    /// set, a range begins where the previous run ended, and otherwise at the oldest stored record.
+    pub async fn offsets(
+        &self,
+        pattern: &Pattern,
+        only_new: bool,
+    ) -> Result<Vec<(PartitionId, Range<u64>)>> {
+        let mut ends = &self.window.to;
+        if ends.is_empty() {
+            ends = self.ends.get_or_try_init(|| end_offsets(&self.pool)).await?;
+        }
+        let partitions = self.pool.partitions_for(pattern).await?;
+        let from = Some(&self.window.from).filter(|from| only_new && !from.is_empty());
+        ranges(&partitions, from, ends)
     }
 
     /// Divides ranges of offsets into splits, and assigns them round-robin to at most `tasks` tasks. Returns one list
@@ -63,11 +64,11 @@ impl LogSnapshot {
     pub fn assign_splits(
         &self,
         format: LineFormat,
-        ranges: &[(Pattern, u32, Range<u64>)],
+        ranges: &[(Pattern, PartitionId, Range<u64>)],
         tasks: usize,
     ) -> Vec<Vec<LogSplit>> {
         let mut splits = Vec::new();
-        for &(ref pattern, partition, ref offsets) in ranges {
+        for &(ref pattern, PartitionId(partition), ref offsets) in ranges {
             for offsets in split_range(offsets.clone(), tasks as u64 * SPLITS_PER_TASK) {
                 splits.push(LogSplit { format, pattern: pattern.clone(), partition, offsets });
             }
@@ -81,6 +82,31 @@ impl LogSnapshot {
     }
 }
 
+async fn end_offsets(pool: &ConnectionPool) -> Result<Positions> {
+    Ok(pool.partitions().await?.into_iter().map(|it| (it.id, it.end)).collect())
+}
+
+/// Returns the offsets between `from`, or else the log start offset, and `to` in each partition that has any.
+fn ranges(
+    partitions: &[PartitionInfo],
+    from: Option<&Positions>,
+    to: &Positions,
+) -> Result<Vec<(PartitionId, Range<u64>)>> {
+    let mut ranges = Vec::new();
+    for &PartitionInfo { id, start, end, .. } in partitions {
+        let (from, to) = (from.map_or(start, |from| from.get(id)), to.get(id).min(end));
+        if from < to {
+            ensure!(
+                from >= start,
+                "retention has deleted the offsets {from} to {start} of partition {id} before this job \
+                 has read them: `aklight job retry` continues without them"
+            );
+            ranges.push((id, from.0..to.0));
+        }
+    }
+    Ok(ranges)
+}
+
 /// Divides a range into at most `parts_max` ranges of nearly equal length.
 fn split_range(offsets: Range<u64>, parts_max: u64) -> impl Iterator<Item = Range<u64>> {
     let length = offsets.end.saturating_sub(offsets.start);
@@ -90,7 +116,26 @@ fn split_range(offsets: Range<u64>, parts_max: u64) -> impl Iterator<Item = Rang
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::Offset;
+
     use super::*;
+
+    #[test]
+    fn a_new_partition_is_read_from_offset_0_by_the_first_run_that_knows_it() {
+        let positions = |json: &str| serde_json::from_str::<Positions>(json).expect("positions");
+        let partition = |id, start| PartitionInfo {
+            id: PartitionId(id),
+            leader: None,
+            start: Offset(start),
+            end: Offset(9),
+        };
+        // Partition 4 was deleted, 6 is newer than the previous run, and 8 is newer than this one.
+        let (from, to) = (positions(r#"{"0":5,"4":7}"#), positions(r#"{"0":8,"4":9,"6":3}"#));
+        let read = ranges(&[partition(0, 2), partition(6, 0), partition(8, 1)], Some(&from), &to);
+        assert_eq!(read.expect("ranges"), [(PartitionId(0), 5..8), (PartitionId(6), 0..3)]);
+        let error = ranges(&[partition(6, 1)], Some(&from), &to).expect_err("a record is gone");
+        assert!(error.to_string().contains("offsets 0 to 1 of partition 6"), "{error}");
+    }
 
     #[test]
     fn the_parts_of_a_range_cover_it_once() {

@@ -57,16 +57,15 @@ impl TopicTable {
         filters: &[Expr],
     ) -> anyhow::Result<(Vec<Vec<LogSplit>>, u64)> {
         let pool = &self.snapshot.pool;
-        let offsets = self.snapshot.offsets(self.only_new).await?;
         let (mut ranges, mut records) = (Vec::new(), 0);
         for pattern in &self.patterns {
+            let offsets = self.snapshot.offsets(pattern, self.only_new).await?;
             let candidates = pool.topics(pattern).await?;
             let (patterns, topics) = pushdown::prune_topics(state, filters, pattern, candidates)?;
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
-            let offsets = pushdown::prune_offsets(pool, filters, &topics, offsets.clone()).await?;
+            let offsets = pushdown::prune_offsets(pool, filters, &topics, offsets).await?;
             for pattern in patterns {
-                ranges
-                    .extend((0..).zip(&offsets).map(|(id, it)| (pattern.clone(), id, it.clone())));
+                ranges.extend(offsets.iter().map(|(id, it)| (pattern.clone(), *id, it.clone())));
             }
         }
         let offsets = ranges.iter().map(|(.., it)| it.end.saturating_sub(it.start)).sum();

@@ -168,7 +168,7 @@ impl MapReduce<'_> {
         match OutputTarget::from_location(self.from) {
             OutputTarget::Topic(topics) => {
                 let pattern = catalog::pattern_of(&topics).context("from")?;
-                let offsets = (0..).zip(session.snapshot.offsets(true).await?);
+                let offsets = session.snapshot.offsets(&pattern, true).await?.into_iter();
                 let ranges: Vec<_> =
                     offsets.map(|(id, offsets)| (pattern.clone(), id, offsets)).collect();
                 let assigned =

@@ -23,11 +23,12 @@ use std::time::Duration;
 
 use aklight_client::Backoff;
 use aklight_client::job_journal::JournalError;
+use aklight_common::Positions;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_protocol::jobs::{
     Computation, Job, JobState, JobStatus, OutputTarget, RowFormat, RunCommit, unretried,
 };
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use compute::{PriorCommits, compute};
 use datafusion::datasource::listing::ListingTableUrl;
 use futures::FutureExt;
@@ -35,7 +36,7 @@ use object_store::ObjectStoreExt;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::engine::{self, Engine, RunContext};
+use crate::engine::{self, Engine, RunContext, catalog};
 use crate::log::OffsetWindow;
 use crate::progress::RunProgress;
 use crate::{failure, output};
@@ -205,8 +206,10 @@ impl JobRunner {
         }
         // If a client has just started or retried the job, the first run starts at once, because the client is waiting
         // for the result.
-        let mut is_requested =
-            status.is_retrying || last.as_ref().is_none_or(|it| it.next < self.job.ends);
+        let mut is_requested = status.is_retrying
+            || last
+                .as_ref()
+                .is_none_or(|it| self.job.ends.iter().any(|(id, end)| it.next.get(id) < end));
         loop {
             match (&last, self.job.every_ms) {
                 (Some(_), None) => return Ok(()),
@@ -229,9 +232,9 @@ impl JobRunner {
     async fn retry_dead_letters(&self, mut last: Option<RunCommit>) -> Result<Option<RunCommit>> {
         let journal = &self.engine.journal;
         for repeated in unretried(journal.commits(&self.job).await?) {
-            let starts = self.start_offsets().await?;
-            if repeated.from.iter().zip(&starts).any(|(from, start)| from < start) {
-                // The run is not repeated, because retention has deleted a part of its input.
+            if self.input_starts().await?.is_some_and(|starts| is_input_deleted(&repeated, &starts))
+            {
+                // The run is not repeated, because a part of its input is gone.
                 ensure!(
                     self.job.every_ms.is_some(),
                     "retention has deleted records that the job has read: run it again"
@@ -244,9 +247,15 @@ impl JobRunner {
         Ok(last)
     }
 
-    /// Returns the log start offset of each partition.
-    async fn start_offsets(&self) -> Result<Vec<u64>> {
-        Ok(self.engine.journal.pool.partitions().await?.iter().map(|it| it.start.0).collect())
+    /// Returns the log start offset of each partition that the job's programs read, or `None` if they read no topics.
+    async fn input_starts(&self) -> Result<Option<Positions>> {
+        let Computation::Programs { from, .. } = &self.job.work else { return Ok(None) };
+        let OutputTarget::Topic(topics) = OutputTarget::from_location(from) else {
+            return Ok(None);
+        };
+        let pattern = catalog::pattern_of(&topics).context("from")?;
+        let partitions = self.engine.journal.pool.partitions_for(&pattern).await?;
+        Ok(Some(partitions.into_iter().map(|it| (it.id, it.start)).collect()))
     }
 
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
@@ -263,11 +272,11 @@ impl JobRunner {
             OutputTarget::Client => {}
         }
         let (ts, window) = (journal.pool.time_ms().await?, self.freeze_window(prior).await?);
-        let reads_topics = matches!(&self.job.work, Computation::Programs { from, .. } if matches!(OutputTarget::from_location(from), OutputTarget::Topic(_)));
-        let from = if reads_topics && window.from.is_empty() {
-            self.start_offsets().await?
-        } else {
-            window.from.clone()
+        // The commit names only the partitions of the input, so that other streams cannot prevent a repeat.
+        let from: Positions = match self.input_starts().await? {
+            Some(starts) if window.from.is_empty() => starts,
+            Some(starts) => starts.iter().map(|(id, _)| (id, window.from.get(id))).collect(),
+            None => window.from.clone(),
         };
         let input =
             RunContext { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
@@ -316,16 +325,18 @@ impl JobRunner {
             PriorCommits { repeated: Some(it), .. } => {
                 return Ok(OffsetWindow { from: it.from.clone(), to: it.to.clone() });
             }
-            PriorCommits { previous: Some(it), .. } => {
-                OffsetWindow { from: it.next.clone(), to: journal.end_offsets().await? }
+            PriorCommits { previous: Some(it), .. } => OffsetWindow {
+                from: it.next.clone(),
+                to: journal.end_offsets_after(&it.next).await?,
+            },
+            PriorCommits { .. } => {
+                OffsetWindow { from: Positions::default(), to: self.job.ends.clone() }
             }
-            PriorCommits { .. } => OffsetWindow { from: Vec::new(), to: self.job.ends.clone() },
         };
         // A retry skips the records that retention has deleted. The user has already been notified of the loss.
-        if self.status().is_retrying {
-            let starts = self.start_offsets().await?;
-            for (from, start) in window.from.iter_mut().zip(starts) {
-                *from = start.max(*from);
+        if self.status().is_retrying && !window.from.is_empty() {
+            for partition in journal.pool.partitions().await? {
+                window.from.raise(partition.id, partition.start);
             }
         }
         Ok(window)
@@ -390,4 +401,12 @@ impl JobRunner {
         });
         Ok(())
     }
+}
+
+/// Whether records that a run has read are deleted, by retention or with their stream. `starts` holds the log start
+/// offsets of the input's partitions.
+fn is_input_deleted(run: &RunCommit, starts: &Positions) -> bool {
+    run.from
+        .iter()
+        .any(|(id, from)| from < run.to.get(id) && (!starts.contains(id) || from < starts.get(id)))
 }

@@ -143,13 +143,15 @@ impl RunningJobs<'_> {
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::Positions;
     use aklight_protocol::jobs::{Computation, OutputTarget, RowFormat};
 
     use super::*;
 
     fn job(id: &str) -> Job {
         let work = Computation::Sql { sql: String::new(), from: None, last: None, verify: false };
-        let (id, name, ends, dir) = (id.into(), Some("top".into()), Vec::new(), "/".into());
+        let (id, name, ends, dir) =
+            (id.into(), Some("top".into()), Positions::default(), "/".into());
         Job {
             id,
             name,

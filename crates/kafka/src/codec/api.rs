@@ -24,11 +24,15 @@ pub enum ApiKey {
     ApiVersions = 18,
     CreateTopics = 19,
     DeleteTopics = 20,
+    DeleteRecords = 21,
     InitProducerId = 22,
     OffsetForLeaderEpoch = 23,
     DescribeConfigs = 32,
+    AlterConfigs = 33,
     SaslAuthenticate = 36,
+    CreatePartitions = 37,
     DeleteGroups = 42,
+    IncrementalAlterConfigs = 44,
 }
 
 /// A type of request, with the versions that the broker supports.
@@ -67,9 +71,13 @@ pub const SUPPORTED_APIS: &[SupportedApi] = &[
     SupportedApi::new(ApiKey::ApiVersions, 0..=2),
     SupportedApi::new(ApiKey::CreateTopics, 0..=4),
     SupportedApi::new(ApiKey::DeleteTopics, 0..=3),
+    SupportedApi::new(ApiKey::DeleteRecords, 0..=1),
     SupportedApi::new(ApiKey::InitProducerId, 0..=1),
     SupportedApi::new(ApiKey::OffsetForLeaderEpoch, 0..=3),
     SupportedApi::new(ApiKey::DescribeConfigs, 0..=2),
+    SupportedApi::new(ApiKey::AlterConfigs, 0..=1),
     SupportedApi::new(ApiKey::SaslAuthenticate, 0..=1),
+    SupportedApi::new(ApiKey::CreatePartitions, 0..=1),
     SupportedApi::new(ApiKey::DeleteGroups, 0..=1),
+    SupportedApi::new(ApiKey::IncrementalAlterConfigs, 0..=0),
 ];

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX};
-use aklight_common::record::{RawRecord, RecordAttributesBuf, put_varint};
+use aklight_common::record::{RawRecord, RecordAttributes, RecordAttributesBuf, put_varint};
 
 use super::decompress::{decompress, decompress_cost};
 use super::wire::Decoder;
@@ -34,6 +34,9 @@ const CODEC_MASK: i16 = 0b111;
 const LOG_APPEND_TIME: i16 = 1 << 3;
 const TRANSACTION_MASK: i16 = 0b11 << 4;
 
+/// The value that stands for the absence of a timestamp.
+pub(crate) const NO_TIMESTAMP: i64 = -1;
+
 /// The producer of a batch, if it is idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchProducer {
@@ -54,18 +57,21 @@ pub struct ProducedBatch<'a> {
     pub count: u32,
     /// The cost of starting the decompressor, in bytes. The batch counts at least this much towards the size limit.
     pub(crate) decompress_cost: usize,
+    base_time_ms: i64,
     records: Cow<'a, [u8]>,
 }
 
 /// A record of a batch.
 #[derive(Debug)]
 pub struct KafkaRecord<'a> {
-    /// The key.
-    pub key: &'a [u8],
+    /// The key, unless it is null.
+    pub key: Option<&'a [u8]>,
     /// The value.
     pub payload: &'a [u8],
     /// The headers.
-    pub attributes: RecordAttributesBuf,
+    pub attributes: RecordAttributes<'a>,
+    /// The producer's timestamp in Unix milliseconds, if it gave one.
+    pub timestamp_ms: Option<i64>,
 }
 
 fn invalid(text: &str) -> KafkaError {
@@ -96,13 +102,20 @@ impl<'a> ProducedBatch<'a> {
         let mut parse_header = || {
             let (_offset, length, _epoch, _magic, crc) =
                 (r.i64()?, r.i32()?, r.i32()?, r.i8()?, r.i32()?);
-            let (attributes, _last_offset_and_times) = (r.i16()?, r.take(20)?);
+            let (attributes, _last_offset, base_time_ms, _time_ms_max) =
+                (r.i16()?, r.i32()?, r.i64()?, r.i64()?);
             let producer = BatchProducer { id: r.i64()?, epoch: r.i16()?, sequence: r.i32()? };
             let count = u32::try_from(r.i32()?).ok().filter(|count| *count > 0)?;
-            (usize::try_from(length) == Ok(bytes.len() - 12))
-                .then_some((crc, attributes, producer, count))
+            (usize::try_from(length) == Ok(bytes.len() - 12)).then_some((
+                crc,
+                attributes,
+                base_time_ms,
+                producer,
+                count,
+            ))
         };
-        let (crc, attributes, producer, count) = parse_header().ok_or_else(malformed)?;
+        let (crc, attributes, base_time_ms, producer, count) =
+            parse_header().ok_or_else(malformed)?;
         if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
             return Err(KafkaError::new(CORRUPT_MESSAGE, "the checksum of the batch is wrong"));
         }
@@ -112,7 +125,8 @@ impl<'a> ProducedBatch<'a> {
         let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
         let codec = attributes & CODEC_MASK;
         let records = decompress(codec, r.rest, bytes_max)?;
-        Ok(Self { producer, count, decompress_cost: decompress_cost(codec, r.rest), records })
+        let decompress_cost = decompress_cost(codec, r.rest);
+        Ok(Self { producer, count, decompress_cost, base_time_ms, records })
     }
 
     /// Returns the size of the uncompressed records, in bytes.
@@ -129,23 +143,30 @@ impl<'a> ProducedBatch<'a> {
         mut visit: impl FnMut(&KafkaRecord<'_>) -> Result<(), KafkaError>,
     ) -> Result<(), KafkaError> {
         let mut r = Decoder { rest: &self.records, version: 0 };
+        let mut attributes = RecordAttributesBuf::default();
         for _ in 0..self.count {
             let rest = r.var_bytes().flatten().ok_or_else(malformed)?;
             if rest.len() > LINE_BYTES_MAX {
                 let text = format!("a record must have at most {LINE_BYTES_MAX} bytes");
                 return Err(KafkaError::new(MESSAGE_TOO_LARGE, text));
             }
-            visit(&parse_record(Decoder { rest, version: 0 }).ok_or_else(malformed)??)?;
+            let record = Decoder { rest, version: 0 };
+            let record = parse_record(record, self.base_time_ms, &mut attributes);
+            visit(&record.ok_or_else(malformed)??)?;
         }
         if r.rest.is_empty() { Ok(()) } else { Err(malformed()) }
     }
 }
 
 #[inline]
-fn parse_record(mut r: Decoder<'_>) -> Option<Result<KafkaRecord<'_>, KafkaError>> {
-    let (_attributes, _timestamp_delta, _offset) = (r.i8()?, r.varint()?, r.varint()?);
+fn parse_record<'a>(
+    mut r: Decoder<'a>,
+    base_time_ms: i64,
+    attributes: &'a mut RecordAttributesBuf,
+) -> Option<Result<KafkaRecord<'a>, KafkaError>> {
+    let (_attributes, delta_ms, _offset) = (r.i8()?, r.varint()?, r.varint()?);
     let (key, payload, headers) = (r.var_bytes()?, r.var_bytes()?, r.varint()?);
-    let mut attributes = RecordAttributesBuf::default();
+    attributes.clear();
     let has_empty_key = key.is_some_and(<[u8]>::is_empty);
     if has_empty_key {
         attributes.push(EMPTY_KEY, b"");
@@ -167,14 +188,18 @@ fn parse_record(mut r: Decoder<'_>) -> Option<Result<KafkaRecord<'_>, KafkaError
         }
     }
     attributes.set_nulls(false, payload.is_none());
-    let (key, payload) = (key.unwrap_or_default(), payload.unwrap_or_default());
-    Some(Ok(KafkaRecord { key, payload, attributes }))
+    // A client's subtraction of the base timestamp wraps around in the same way.
+    let timestamp_ms = Some(base_time_ms.wrapping_add(delta_ms)).filter(|it| *it != NO_TIMESTAMP);
+    let (payload, attributes) = (payload.unwrap_or_default(), attributes.get());
+    Some(Ok(KafkaRecord { key, payload, attributes, timestamp_ms }))
 }
 
-/// Appends records to a buffer as batches. The timestamps are the broker's (`LogAppendTime`), and Kafka has only one of
-/// those for a whole batch. So a new batch begins whenever the millisecond changes.
+/// Appends records to a buffer as batches.
 #[derive(Debug, Default)]
 pub struct BatchEncoder {
+    /// Whether the timestamps are the broker's (`LogAppendTime`) instead of the producers' (`CreateTime`). Kafka has
+    /// only one of the former for a whole batch, so a new batch then begins whenever the millisecond changes.
+    uses_log_append_time: bool,
     /// The idempotent producer to write into each batch's header. Only code that acts as a Kafka client sets it.
     pub producer: Option<BatchProducer>,
     open: Option<OpenBatch>,
@@ -186,7 +211,8 @@ struct OpenBatch {
     position: usize,
     first: u64,
     last: u64,
-    time_ms: u64,
+    base_time_ms: i64,
+    time_ms_max: i64,
     count: u32,
 }
 
@@ -203,6 +229,11 @@ fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
 }
 
 impl BatchEncoder {
+    /// Creates an encoder for a topic with this type of timestamps.
+    pub(crate) fn new(uses_log_append_time: bool) -> Self {
+        Self { uses_log_append_time, ..Self::default() }
+    }
+
     /// Appends a record. Offsets must increase. If `add_topic_header` is set, the record gets the header
     /// `TOPIC_HEADER`.
     #[inline]
@@ -213,21 +244,31 @@ impl BatchEncoder {
         record: &RawRecord<'_, &[u8]>,
         add_topic_header: bool,
     ) {
-        let time_ms = record.time_us / 1000;
-        let fits =
-            |open: &OpenBatch| open.time_ms == time_ms && offset - open.first < i32::MAX as u64;
+        // A delta is limited to 32 bits, so that no client overflows when it converts the delta to a smaller unit.
+        let (time_ms, delta_ms_max) = match self.uses_log_append_time {
+            true => (record.log_append_time_ms(), 0),
+            false => (record.create_time_ms(), i32::MAX as u64),
+        };
+        let fits = |open: &OpenBatch| {
+            time_ms.abs_diff(open.base_time_ms) <= delta_ms_max
+                && offset - open.first < i32::MAX as u64
+        };
         if !self.open.as_ref().is_some_and(fits) {
             self.close(out);
         }
         let open = self.open.get_or_insert_with(|| {
             let position = out.len();
             out.resize(position + HEADER_BYTES, 0);
-            OpenBatch { position, first: offset, last: offset, time_ms, count: 0 }
+            let (base_time_ms, time_ms_max) = (time_ms, time_ms);
+            OpenBatch { position, first: offset, last: offset, base_time_ms, time_ms_max, count: 0 }
         });
         (open.last, open.count) = (offset, open.count + 1);
+        open.time_ms_max = open.time_ms_max.max(time_ms);
         let (bytes, attributes) = (&mut self.record, record.attributes);
         bytes.clear();
-        bytes.extend_from_slice(&[0, 0]);
+        bytes.push(0);
+        let delta_ms = time_ms - open.base_time_ms;
+        put_varint(bytes, ((delta_ms << 1) ^ (delta_ms >> 63)).cast_unsigned());
         put_varint(bytes, 2 * (offset - open.first));
         let has_key = !record.key.is_empty() || attributes.header(EMPTY_KEY).is_some();
         put_nullable(bytes, has_key.then_some(record.key));
@@ -251,9 +292,9 @@ impl BatchEncoder {
 
     /// Completes the last batch.
     pub fn close(&mut self, out: &mut [u8]) {
-        let Some(OpenBatch { position, first, last, time_ms, count }) = self.open.take() else {
-            return;
-        };
+        let Some(open) = self.open.take() else { return };
+        let OpenBatch { position, first, last, base_time_ms, time_ms_max, count } = open;
+        let attributes = if self.uses_log_append_time { LOG_APPEND_TIME } else { 0 };
         let batch = &mut out[position..];
         let producer = self.producer.unwrap_or(BatchProducer { id: -1, epoch: -1, sequence: -1 });
         let fields: [&[u8]; 13] = [
@@ -262,10 +303,10 @@ impl BatchEncoder {
             &(-1_i32).to_be_bytes(),
             &[2],
             &[0; 4],
-            &LOG_APPEND_TIME.to_be_bytes(),
+            &attributes.to_be_bytes(),
             &((last - first) as u32).to_be_bytes(),
-            &time_ms.to_be_bytes(),
-            &time_ms.to_be_bytes(),
+            &base_time_ms.to_be_bytes(),
+            &time_ms_max.to_be_bytes(),
             &producer.id.to_be_bytes(),
             &producer.epoch.to_be_bytes(),
             &producer.sequence.to_be_bytes(),
@@ -278,5 +319,65 @@ impl BatchEncoder {
         }
         let crc = crc32c::crc32c(&batch[CRC_START..]);
         batch[CRC_START - 4..CRC_START].copy_from_slice(&crc.to_be_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a batch has `LogAppendTime`, its highest timestamp, and the timestamp of each record.
+    type BatchTimes = (bool, i64, Vec<Option<i64>>);
+
+    /// Encodes records that the broker has received a millisecond apart, and decodes them again.
+    fn round_trip(uses_log_append_time: bool, times: &[Option<i64>]) -> Vec<BatchTimes> {
+        let mut encoder = BatchEncoder::new(uses_log_append_time);
+        let (mut bytes, mut buffer) = (Vec::new(), Vec::new());
+        for (offset, time_ms) in (0_u64..).zip(times) {
+            let attributes = match time_ms {
+                Some(time_ms) => RecordAttributes::NONE.with_timestamp(*time_ms, &mut buffer),
+                None => RecordAttributes::NONE,
+            };
+            let (time_us, topic) = (1000 * offset, &b"t"[..]);
+            let record =
+                RawRecord { time_us, topic, key: b"", payload: b"", sequence: None, attributes };
+            encoder.push(&mut bytes, offset, &record, false);
+        }
+        encoder.close(&mut bytes);
+        let (mut rest, mut batches) = (&bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let field = |position: usize| Decoder { rest: &rest[position..], version: 0 };
+            let (batch, later) = rest.split_at(12 + field(8).i32().expect("a length") as usize);
+            let mut times = Vec::new();
+            let parsed = ProducedBatch::parse(batch, 0).expect("valid");
+            let visited = parsed.for_each(|record| {
+                times.push(record.timestamp_ms);
+                Ok(())
+            });
+            assert_eq!(visited, Ok(()));
+            let is_log_append_time = field(CRC_START).i16() == Some(LOG_APPEND_TIME);
+            batches.push((is_log_append_time, field(35).i64().expect("a timestamp"), times));
+            rest = later;
+        }
+        batches
+    }
+
+    #[test]
+    fn one_batch_holds_timestamps_in_any_order() {
+        let batches = round_trip(false, &[Some(500), Some(9000), None, Some(-7), Some(-1)]);
+        assert_eq!(batches, [(false, 9000, vec![Some(500), Some(9000), Some(2), Some(-7), None])]);
+    }
+
+    #[test]
+    fn extreme_timestamps_begin_new_batches() {
+        let times = [i64::MAX, i64::MIN, 0, i64::MAX];
+        let expected = times.map(|time_ms| (false, time_ms, vec![Some(time_ms)]));
+        assert_eq!(round_trip(false, &times.map(Some)), expected);
+    }
+
+    #[test]
+    fn log_append_time_replaces_the_timestamps_of_producers() {
+        let batches = round_trip(true, &[Some(500), Some(500)]);
+        assert_eq!(batches, [(true, 0, vec![Some(0)]), (true, 1, vec![Some(1)])]);
     }
 }

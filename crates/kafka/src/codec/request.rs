@@ -85,6 +85,61 @@ pub struct ConfigResource<'a> {
     pub keys: Option<List<'a, &'a str>>,
 }
 
+/// A change of one setting. A null value stands for the default.
+#[derive(Debug, Clone, Copy)]
+pub struct ConfigChange<'a> {
+    pub name: &'a str,
+    pub operation: ConfigOperation,
+    pub value: Option<&'a str>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum ConfigOperation {
+    Set,
+    Delete,
+    Append,
+    Subtract,
+}
+
+#[derive(Debug, Clone)]
+pub struct AlterConfigsResource<'a> {
+    pub kind: i8,
+    pub name: &'a str,
+    pub changes: List<'a, ConfigChange<'a>>,
+}
+
+#[derive(Debug, Clone)]
+pub struct AlterConfigsRequest<'a> {
+    pub resources: List<'a, AlterConfigsResource<'a>>,
+    /// Whether the request is IncrementalAlterConfigs, which keeps the settings that it does not name.
+    pub is_incremental: bool,
+    pub validate_only: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct CreatableTopic<'a> {
+    pub name: &'a str,
+    pub partitions: i32,
+    pub replicas: i16,
+    /// The number of each partition, with the brokers of its replicas.
+    pub assignments: List<'a, (i32, List<'a, i32>)>,
+    pub configs: List<'a, ConfigChange<'a>>,
+}
+
+#[derive(Debug, Clone)]
+pub struct CreatePartitionsTopic<'a> {
+    pub name: &'a str,
+    pub count: i32,
+    /// The brokers of the replicas of each new partition.
+    pub assignments: List<'a, List<'a, i32>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct DeleteRecordsPartition {
+    pub index: i32,
+    pub offset: i64,
+}
+
 /// The body of a request. A variant has the name of its [`ApiKey`].
 #[derive(Debug, Clone)]
 pub enum Request<'a> {
@@ -103,11 +158,14 @@ pub enum Request<'a> {
     ListGroups,
     SaslHandshake(&'a str),
     ApiVersions { is_supported: bool },
-    CreateTopics { names: List<'a, &'a str>, validate_only: bool },
+    CreateTopics { topics: List<'a, CreatableTopic<'a>>, validate_only: bool },
+    CreatePartitions { topics: List<'a, CreatePartitionsTopic<'a>>, validate_only: bool },
     DeleteTopics(List<'a, &'a str>),
+    DeleteRecords(TopicList<'a, DeleteRecordsPartition>),
     InitProducerId { is_transactional: bool },
     OffsetForLeaderEpoch(TopicList<'a, i32>),
     DescribeConfigs(List<'a, ConfigResource<'a>>),
+    AlterConfigs(AlterConfigsRequest<'a>),
     SaslAuthenticate(&'a [u8]),
     DeleteGroups(List<'a, &'a str>),
 }
@@ -123,6 +181,7 @@ impl Request<'_> {
             Self::Fetch(fetch) => count(&fetch.topics),
             Self::ListOffsets(topics) => count(topics),
             Self::OffsetCommit(_, topics) => count(topics),
+            Self::DeleteRecords(topics) => count(topics),
             Self::OffsetFetch(_, Some(topics)) | Self::OffsetForLeaderEpoch(topics) => {
                 count(topics)
             }
@@ -184,7 +243,8 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::Metadata => {
             let names = r.nullable_list(Decoder::string)?;
             let names = names.filter(|names| r.version > 0 || names.len() > 0);
-            Request::Metadata { names, auto_create: r.since(4, Decoder::i8)? != 0 }
+            // Versions without the field always request the creation of missing topics.
+            Request::Metadata { names, auto_create: r.version < 4 || r.i8()? != 0 }
         }
         ApiKey::OffsetCommit => decode_commit(r)?,
         ApiKey::OffsetFetch => {
@@ -208,10 +268,17 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::SaslHandshake => Request::SaslHandshake(r.string()?),
         ApiKey::ApiVersions => Request::ApiVersions { is_supported: true },
         ApiKey::CreateTopics => {
-            let (names, _timeout) = (r.list(new_topic)?, r.i32()?);
-            Request::CreateTopics { names, validate_only: r.since(1, Decoder::i8)? != 0 }
+            let (topics, _timeout) = (r.list(creatable_topic)?, r.i32()?);
+            Request::CreateTopics { topics, validate_only: r.since(1, Decoder::i8)? != 0 }
+        }
+        ApiKey::CreatePartitions => {
+            let (topics, _timeout) = (r.list(create_partitions_topic)?, r.i32()?);
+            Request::CreatePartitions { topics, validate_only: r.i8()? != 0 }
         }
         ApiKey::DeleteTopics => Request::DeleteTopics(r.list(Decoder::string)?),
+        ApiKey::DeleteRecords => {
+            Request::DeleteRecords(r.list(|r| Some((r.string()?, r.list(partition_offset)?)))?)
+        }
         ApiKey::InitProducerId => {
             Request::InitProducerId { is_transactional: r.nullable_string()?.is_some() }
         }
@@ -221,6 +288,8 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             Request::OffsetForLeaderEpoch(topics)
         }
         ApiKey::DescribeConfigs => Request::DescribeConfigs(r.list(config_resource)?),
+        ApiKey::AlterConfigs => decode_alter_configs(r, false)?,
+        ApiKey::IncrementalAlterConfigs => decode_alter_configs(r, true)?,
         ApiKey::SaslAuthenticate => Request::SaslAuthenticate(r.bytes()?),
         ApiKey::DeleteGroups => Request::DeleteGroups(r.list(Decoder::string)?),
     })
@@ -254,6 +323,10 @@ fn config_resource<'a>(r: &mut Decoder<'a>) -> Option<ConfigResource<'a>> {
 fn partition_timestamp(r: &mut Decoder<'_>) -> Option<ListOffsetsPartition> {
     let (index, _epoch) = (r.i32()?, r.since(4, Decoder::i32)?);
     Some(ListOffsetsPartition { index, time_ms: r.i64()? })
+}
+
+fn partition_offset(r: &mut Decoder<'_>) -> Option<DeleteRecordsPartition> {
+    Some(DeleteRecordsPartition { index: r.i32()?, offset: r.i64()? })
 }
 
 fn partition_epoch(r: &mut Decoder<'_>) -> Option<i32> {
@@ -294,9 +367,45 @@ fn named_bytes<'a>(r: &mut Decoder<'a>) -> Option<(&'a str, &'a [u8])> {
     Some((r.string()?, r.bytes()?))
 }
 
-fn new_topic<'a>(r: &mut Decoder<'a>) -> Option<&'a str> {
-    let (name, _partitions, _replicas) = (r.string()?, r.i32()?, r.i16()?);
-    let _assignments = r.list(|r| Some((r.i32()?, r.list(Decoder::i32)?)))?;
-    let _configs = r.list(|r| Some((r.string()?, r.nullable_string()?)))?;
-    Some(name)
+fn creatable_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatableTopic<'a>> {
+    let (name, partitions, replicas) = (r.string()?, r.i32()?, r.i16()?);
+    let assignments = r.list(|r| Some((r.i32()?, r.list(Decoder::i32)?)))?;
+    Some(CreatableTopic { name, partitions, replicas, assignments, configs: r.list(config_value)? })
+}
+
+fn create_partitions_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatePartitionsTopic<'a>> {
+    let (name, count) = (r.string()?, r.i32()?);
+    Some(CreatePartitionsTopic { name, count, assignments: r.list(|r| r.list(Decoder::i32))? })
+}
+
+fn config_value<'a>(r: &mut Decoder<'a>) -> Option<ConfigChange<'a>> {
+    let (name, operation) = (r.string()?, ConfigOperation::Set);
+    Some(ConfigChange { name, operation, value: r.nullable_string()? })
+}
+
+fn config_change<'a>(r: &mut Decoder<'a>) -> Option<ConfigChange<'a>> {
+    let name = r.string()?;
+    let operation = match r.i8()? {
+        0 => ConfigOperation::Set,
+        1 => ConfigOperation::Delete,
+        2 => ConfigOperation::Append,
+        3 => ConfigOperation::Subtract,
+        _ => return None,
+    };
+    Some(ConfigChange { name, operation, value: r.nullable_string()? })
+}
+
+fn decode_alter_configs<'a>(r: &mut Decoder<'a>, is_incremental: bool) -> Option<Request<'a>> {
+    fn resource<'a>(
+        r: &mut Decoder<'a>,
+        change: fn(&mut Decoder<'a>) -> Option<ConfigChange<'a>>,
+    ) -> Option<AlterConfigsResource<'a>> {
+        Some(AlterConfigsResource { kind: r.i8()?, name: r.string()?, changes: r.list(change)? })
+    }
+    let resources = match is_incremental {
+        true => r.list(|r| resource(r, config_change))?,
+        false => r.list(|r| resource(r, config_value))?,
+    };
+    let validate_only = r.i8()? != 0;
+    Some(Request::AlterConfigs(AlterConfigsRequest { resources, is_incremental, validate_only }))
 }

@@ -374,6 +374,14 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        let mut inner = self.shared.inner.lock();
+        if inner.names.keys().any(|path| path.starts_with(dir)) {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        inner.check_and_trace(DiskOp::Remove(name_of(dir)), dir)
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut inner = self.shared.inner.lock();
         let id = *inner.names.get(from).ok_or(io::ErrorKind::NotFound)?;
@@ -523,7 +531,7 @@ fn to_usize(position: u64) -> io::Result<usize> {
 pub enum DiskOp {
     /// A file was created, or emptied.
     Create(String),
-    /// A file was removed.
+    /// A file or a directory was removed.
     Remove(String),
     /// A file was renamed.
     Rename(String, String),

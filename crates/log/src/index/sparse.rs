@@ -32,6 +32,10 @@ impl SparseIndex {
         Self { summary: index.summary, starts: blocks.map(start).collect() }
     }
 
+    pub(crate) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + size_of_val(&*self.starts)
+    }
+
     /// Returns the block at which to start searching for `time_us`, like [`SegmentIndex::block_of_time`].
     pub(crate) fn block_of_time(&self, time_us: u64) -> Option<IndexBlock> {
         self.block(self.starts.partition_point(|start| start.time_us_max < time_us))

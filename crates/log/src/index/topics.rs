@@ -97,6 +97,20 @@ impl TopicIndex {
         matches!(self, Self::Table(table) if table.0.len() > OPEN_TOPICS_MAX)
     }
 
+    /// Returns about how many bytes of memory the topics take.
+    pub(super) fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Table(TopicTable(table)) => {
+                let heap =
+                    table.iter().map(|(topic, postings)| topic.len() + postings.deltas.capacity());
+                table.capacity() * size_of::<(Box<[u8]>, PostingsBuf)>() + heap.sum::<usize>()
+            }
+            Self::Stored(EncodedTopics { bytes, entries }) => {
+                bytes.len() + entries.capacity() * size_of::<TopicEntry>()
+            }
+        }
+    }
+
     /// Returns all topics, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
         let (table, stored) = match self {

@@ -25,6 +25,7 @@ use crate::recovery::{RecoveredLog, recover_full_scan, remove_segment};
 use crate::watermarks::{LogPosition, encode_position};
 
 /// Makes a closed log begin after the committed entry `purged`. `state` is the checkpoint that ends with this entry.
+/// If the log begins there already, only the checkpoint is replaced.
 ///
 /// # Errors
 /// When the log is open, or cannot be read or written.
@@ -35,11 +36,15 @@ pub fn advance_start(
     state: &[u8],
 ) -> Result<(), RepairError> {
     let mut recovered = recover_full_scan(disk, dir)?;
-    if !contains_entry(&recovered, purged)? {
+    let is_start = recovered.purged == Some(purged);
+    if !is_start && !contains_entry(&recovered, purged)? {
         remove_through(disk, dir, &mut recovered, purged)?;
     }
     checkpoint::write(disk, dir, purged.index, state)
         .map_err(io_error("write", &checkpoint::path(dir)))?;
+    if is_start {
+        return Ok(());
+    }
     // The segments before the purge mark are removed when the log is next opened.
     let mark = &mut recovered.purge;
     let written = mark.write(&encode_position(Some(purged))).and_then(|()| mark.sync());

@@ -1,6 +1,6 @@
-//! The inline fast path: the caller runs the writer in its own thread, and the writer thread is not woken.
+//! The inline fast path: the caller runs the writer in its own thread, and no thread of the pool is woken.
 //!
-//! There are two ways to append. [`Log::append`](crate::Log::append) always queues the batches for the writer thread.
+//! There are two ways to append. [`Log::append`](crate::Log::append) always queues the batches for the pool.
 //! [`Log::append_inline`](crate::Log::append_inline) takes the fast path if the writer is idle, the write is short and
 //! the disk has been fast. Otherwise it queues them too. Saving the committed position also takes the fast path.
 //!
@@ -15,32 +15,32 @@ use super::{FailOnPanic, LogWriter, WriterOp};
 use crate::options::Fsync;
 
 /// The size limits, in bytes, for an append in the caller's thread. The first limit applies if the
-/// append needs no sync, and the second if it does. Larger appends are left to the writer thread, so
+/// append needs no sync, and the second if it does. Larger appends are left to the pool, so
 /// that the caller can continue while the disk is busy.
 const INLINE_WRITE_BYTES_MAX: u64 = 1 << 20;
 const INLINE_SYNC_BYTES_MAX: u64 = 16 << 10;
 
-/// If a write in the caller's thread takes longer than `SLOW_WRITE_US`, callers leave all writes to the writer thread
+/// If a write in the caller's thread takes longer than `SLOW_WRITE_US`, callers leave all writes to the pool
 /// for the next `INLINE_BACKOFF_US`. A write into the page cache normally takes about ten microseconds.
 const SLOW_WRITE_US: u64 = 2_000;
 const INLINE_BACKOFF_US: u64 = 1_000_000;
 
 /// Locked while a caller writes to a disk in its own thread, so that only one caller in the process does this at a
-/// time. If the disk hangs, only that thread hangs with it. Other callers leave their writes to the writer threads, and
+/// time. If the disk hangs, only that thread hangs with it. Other callers leave their writes to the pool, and
 /// an async runtime keeps its other threads.
 static INLINE_WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// A sync is made in the caller's thread only if earlier syncs took at most this many microseconds on average.
 const FAST_SYNC_US: u64 = 500;
 
-/// An append that comes within this many microseconds after a sync is left to the writer thread. Callers that were
-/// waiting for that sync tend to append again all at once, and the writer thread can serve them with a single sync.
+/// An append that comes within this many microseconds after a sync is left to the pool. Callers that were
+/// waiting for that sync tend to append again all at once, and the writer can serve them with a single sync.
 const BACK_TO_BACK_US: u64 = 30;
 
 impl LogWriter {
     /// Runs `op` at once if it needs no waiting and no earlier operation is queued. The caller must queue any operation
     /// that this function returns. That is `op` itself if `op` was not run. If `op` was run, it may be a
-    /// `WriterOp::Wake`, which makes the writer thread schedule a sync.
+    /// `WriterOp::Wake`, which makes the pool schedule a sync.
     pub(crate) fn try_run_inline(&mut self, op: WriterOp) -> Option<WriterOp> {
         let now = self.shared.clock.monotonic_us();
         let must_wait = now < self.slow_until_us || self.is_sync_stalled();
@@ -48,7 +48,7 @@ impl LogWriter {
             return Some(op);
         }
         let Some(_guard) = INLINE_WRITE_LOCK.try_lock() else { return Some(op) };
-        let _on_panic = FailOnPanic(self.shared.clone());
+        let _on_panic = FailOnPanic::new(&self.shared);
         let was_dirty = self.is_dirty;
         // `is_hint_stale` means that the previous append deferred the write of the commit hint. By now that append is
         // often committed too, so one write stores both positions instead of two writes.

@@ -11,10 +11,11 @@ use crate::segment::Segment;
 use crate::state::PendingWrite;
 
 /// A callback that runs when an operation is done. Callbacks run in the order of the operations, except that the
-/// callback of a requested sync may run later. A callback runs in the thread that does the writing. This is usually the
-/// writer thread, but it may be the caller's thread for a short append. If the log has no writer thread, it is the
-/// thread that runs the writer instead. If the log has a writer thread, a callback must not call the log. Such a call
-/// could wait for the very thread that runs the callback, and deadlock.
+/// callback of a requested sync may run later. A callback runs in the thread that does the writing. This is usually a
+/// thread of the pool that all logs share, but it may be the caller's thread for a short append or while the log is
+/// closed. For a driven log, it is the thread that runs the writer. Unless the log is driven, a callback must not block
+/// or call any log. Such a call could wait for the very thread that runs the callback, and deadlock. It may drop
+/// handles of logs, even the last one.
 pub type DoneCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A callback, and the result that it is to be called with.
@@ -50,6 +51,11 @@ pub(crate) enum WriterOp {
     Sync {
         done: DoneCallback,
     },
+    /// Seals the open segment and creates the file of `next`, unless `next` is the open segment.
+    Roll {
+        next: Arc<Segment>,
+        done: DoneCallback,
+    },
     /// Replaces a sealed segment by its compressed copy, which is already written under a temporary name.
     SwapCompressed {
         segment: Arc<Segment>,
@@ -71,6 +77,7 @@ impl WriterOp {
             | Self::Truncate { done, .. }
             | Self::Purge { done, .. }
             | Self::Sync { done }
+            | Self::Roll { done, .. }
             | Self::SwapCompressed { done, .. } => done(Err(io::Error::other("the log is closed"))),
             Self::Wake | Self::Close => {}
         }

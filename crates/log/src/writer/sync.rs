@@ -1,10 +1,10 @@
 //! Makes written data durable: before it is acknowledged, at intervals, or when the log is closed.
 //!
 //! If acknowledgements do not wait for a sync, appends do not wait for a slow disk either. Syncs are then made in the
-//! background, by a thread that does nothing else. While a sync is running, the writer continues to write for up to
+//! background, by a pool of threads that all logs share. During a sync, the writer continues to write for up to
 //! [`SYNC_STALL_US`]. At most one sync runs at a time, because if two threads sync a file, the system reports a failure
 //! to only one of them. So an operation that needs its own sync (a truncation, a purge, a segment roll) first waits for
-//! the running one.
+//! the running one. If that sync still waits for a thread, the writer makes it itself.
 //!
 //! If acknowledgements do not wait for a sync, opening a log does not wait for a sync either. The log may then open
 //! with unsynced data. This is acceptable, because the data was not synced when it was acknowledged either. Before the
@@ -12,57 +12,53 @@
 //! otherwise never write the data to the disk (see `recovery`).
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
+use parking_lot::Mutex;
 
 use super::{DoneCallback, LogWriter};
 use crate::disk::DiskFile;
 use crate::options::Fsync;
+use crate::pool::{IDLE_TIMEOUT, Task, ThreadPool};
 use crate::recovery::rewrite_range;
 use crate::state::LogHealth;
+use crate::writer_handle::WakeFn;
 
 /// How long the writer continues to write while a background sync is running. After this time, the writer waits for the
 /// sync to finish. Otherwise, if the disk hangs, the log would keep accepting data that is never stored.
 const SYNC_STALL_US: u64 = 2_000_000;
 
-/// The channel from which the result of a sync is received.
-pub(crate) type SyncResultReceiver = Receiver<io::Result<()>>;
+/// The maximum number of threads that sync in the background. No append waits for them, so they need be fewer than
+/// the writers.
+const SYNCERS_MAX: usize = 8;
 
-/// A file to be synced, and the channel for the result.
+pub(crate) static SYNCERS: ThreadPool = ThreadPool::new("log syncer", SYNCERS_MAX, IDLE_TIMEOUT);
+
+/// A file to be synced, the channel for the result, and the function that makes the writer receive the result.
 struct SyncRequest {
     file: Arc<dyn DiskFile>,
     result_tx: Sender<io::Result<()>>,
+    wake: WakeFn,
 }
 
-/// The writer's handle of the thread that syncs files. The thread stops when the writer is dropped.
-pub(crate) struct SyncThread(Sender<SyncRequest>);
+/// A background sync. The first thread that runs the task makes the sync.
+struct SyncTask(Mutex<Option<SyncRequest>>);
 
-impl SyncThread {
-    pub(crate) fn spawn() -> io::Result<Self> {
-        let (files, queue) = bounded::<SyncRequest>(1);
-        let sync = move || {
-            for SyncRequest { file, result_tx } in queue {
-                // `send` fails only if the log's writer, which requested the sync, no longer waits for the result.
-                let _ = result_tx.send(file.sync());
-            }
+impl Task for SyncTask {
+    fn run(&self) -> bool {
+        let Some(SyncRequest { file, result_tx, wake }) = self.0.lock().take() else {
+            return false;
         };
-        std::thread::Builder::new().name("log syncer".to_owned()).spawn(sync)?;
-        Ok(Self(files))
+        let result = catch_unwind(AssertUnwindSafe(|| file.sync()));
+        let result = result.unwrap_or_else(|_| Err(io::Error::other("the sync panicked")));
+        // `send` fails only if the log's writer, which requested the sync, no longer waits for the result.
+        let _ = result_tx.send(result);
+        wake();
+        false
     }
-
-    /// Starts a sync of a file in the background. The call never blocks, because the sync thread's queue is
-    /// always empty here: the writer starts a sync only after the previous one has finished.
-    fn sync(&self, file: Arc<dyn DiskFile>) -> io::Result<SyncResultReceiver> {
-        let (result_tx, result_rx) = bounded(1);
-        self.0.send(SyncRequest { file, result_tx }).map_err(|_| syncer_stopped())?;
-        Ok(result_rx)
-    }
-}
-
-fn syncer_stopped() -> io::Error {
-    io::Error::other("the sync thread has stopped")
 }
 
 /// A sync that is running.
@@ -70,7 +66,8 @@ pub(crate) struct InFlightSync {
     /// The size of the open segment when this sync began. The sync makes that many bytes durable. The segment may
     /// safely be shortened or replaced during the sync, because those operations sync again afterwards.
     size: u64,
-    pub result: SyncResultReceiver,
+    task: Arc<SyncTask>,
+    result: Receiver<io::Result<()>>,
     waiters: Vec<DoneCallback>,
 }
 
@@ -134,22 +131,24 @@ impl LogWriter {
         }
     }
 
-    /// Begins a background sync, or syncs in the current thread if the log has no background thread for syncing.
+    /// Begins a background sync, or syncs in the current thread if the log does not sync in the background.
     fn begin_sync(&mut self) -> io::Result<()> {
-        let Some(syncer) = self.syncer.as_ref().filter(|_| self.is_dirty) else {
+        let Some(wake) = self.wake_after_sync.clone().filter(|_| self.is_dirty) else {
             return self.sync();
         };
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
         // The first `recovered_bytes` bytes were already in the file when the log was opened. They may not be durable,
-        // so they are written again before the sync. This is done here and not on the sync thread, where it could race
+        // so they are written again before the sync. This is done here and not in the background, where it could race
         // with a truncation and bring back the truncated bytes.
         rewrite_range(&*file, self.synced, std::mem::take(&mut self.recovered_bytes))?;
         // The start time is taken before the sync is requested, because this thread may be scheduled again only after
         // the sync has run for a long time.
         let start_us = self.shared.clock.monotonic_us();
-        let result = syncer.sync(file)?;
+        let (result_tx, result) = bounded(1);
+        let task = Arc::new(SyncTask(Mutex::new(Some(SyncRequest { file, result_tx, wake }))));
+        SYNCERS.submit(task.clone());
         let size = self.open.summary().size;
-        self.sync_in_flight = Some(InFlightSync { size, result, waiters: Vec::new() });
+        self.sync_in_flight = Some(InFlightSync { size, task, result, waiters: Vec::new() });
         self.is_dirty = false;
         self.last_sync_us = start_us;
         Ok(())
@@ -171,12 +170,12 @@ impl LogWriter {
     }
 
     fn poll_sync_result(&self, wait: bool) -> Option<io::Result<()>> {
-        let receiver = &self.sync_in_flight.as_ref()?.result;
-        match if wait { receiver.recv().map_err(Into::into) } else { receiver.try_recv() } {
-            Ok(result) => Some(result),
-            Err(TryRecvError::Empty) => None,
-            Err(TryRecvError::Disconnected) => Some(Err(syncer_stopped())),
+        let InFlightSync { task, result, .. } = self.sync_in_flight.as_ref()?;
+        if !wait {
+            return result.try_recv().ok();
         }
+        task.run();
+        Some(result.recv().map_err(io::Error::other).flatten())
     }
 
     /// Syncs one last time before the writer ends, and completes all callers that are still waiting for a sync.

@@ -130,7 +130,7 @@ impl LogWriter {
         state.truncations += 1;
         state.recount_stored_bytes();
         drop(state);
-        self.shared.last_read.lock().clear();
+        self.shared.indexes.set_last_read(Vec::new());
         let mut status = self.shared.status.lock();
         status.flushed = status.flushed.min(last.map(|last| last.1));
         drop(status);
@@ -235,14 +235,13 @@ impl LogWriter {
         state.written = Some(purged.index);
         state.truncations += 1;
         drop(state);
-        self.shared.preallocated_bytes.store(0, Ordering::Relaxed);
         let mut status = self.shared.status.lock();
         status.flushed = Some(purged.index);
         Ok(())
     }
 
     /// Makes the purge visible to all readers, and removes whole segments.
-    fn drop_segments(&mut self, purged: LogPosition) -> io::Result<()> {
+    pub(super) fn drop_segments(&mut self, purged: LogPosition) -> io::Result<()> {
         let mut obsolete = Vec::new();
         {
             let mut state = self.shared.state.write();

@@ -40,7 +40,7 @@ fn filled_log(options: &LogOptions) -> (MemoryDisk, Log) {
     (disk, log)
 }
 
-type DecodedRecord = (Offset, String, Vec<u8>);
+type DecodedRecord = (Offset, String, (u64, Vec<u8>));
 
 fn chunk_records(chunk: &BatchChunk) -> Vec<DecodedRecord> {
     let mut records = chunk.stored_records();
@@ -48,7 +48,7 @@ fn chunk_records(chunk: &BatchChunk) -> Vec<DecodedRecord> {
     let decoded = read.zip(chunk.base_offset.0..).map(|(record, offset)| {
         let record = record.expect("it decodes");
         let topic = String::from_utf8(record.topic.to_vec()).expect("a topic");
-        (Offset(offset), topic, record.payload.to_vec())
+        (Offset(offset), topic, (record.time_us, record.payload.to_vec()))
     });
     decoded.collect()
 }
@@ -57,7 +57,7 @@ fn batch_records(batch: &Batch) -> Vec<DecodedRecord> {
     let records = batch.records().zip(batch.header.base_offset.0..);
     let decoded = records.map(|(record, offset)| {
         let record = record.expect("it decodes");
-        (Offset(offset), record.topic.to_owned(), record.payload.to_vec())
+        (Offset(offset), record.topic.to_owned(), (record.time_us, record.payload.to_vec()))
     });
     decoded.collect()
 }

@@ -14,7 +14,7 @@
 //! | `append N …` | appends batches of N body bytes together, and waits |
 //! | `blank` | an entry without a body |
 //! | `group N …` | one append each, queued while the first is being synced |
-//! | `truncate N\|none`, `purge N`, `vote TEXT`, `committed TEXT`, `checkpoint TEXT` | as the log's methods |
+//! | `truncate N\|none`, `purge N`, `roll`, `vote TEXT`, `committed TEXT`, `checkpoint TEXT` | as the log's methods |
 //! | `fail KIND NAME` | the next such disk operation fails |
 
 use std::fmt::Write;
@@ -105,10 +105,11 @@ impl ScriptRunner {
             "group" => self.group(&sizes()),
             "truncate" => result = truncate(self.log(), words[1].parse().ok()),
             "purge" => result = purge(self.log(), parse_number(words[1])),
+            "roll" => result = self.log().roll(),
             "vote" => result = wait(|done| self.log().save_vote(words[1].into(), done)),
             "committed" => {
                 self.log().save_committed(words[1].into());
-                // `save_committed` does not wait until the log's thread has written the text to the file, so the test
+                // `save_committed` does not wait until the writer has written the text to the file, so the test
                 // waits here.
                 let path = dir().join("committed");
                 let is_written = |bytes: Vec<u8>| {
@@ -169,7 +170,7 @@ fn every_script_causes_its_expected_disk_operations() {
     let mut changed = String::new();
     for path in scripts {
         let script = std::fs::read_to_string(&path).expect("readable");
-        // With `fsync=never`, the output depends on a harmless race: either the log's thread or the next operation
+        // With `fsync=never`, the output depends on a harmless race: either the pool or the next operation
         // writes the file `committed`. The script expects the usual outcome, so a run that differs is retried.
         let mut output = run(&script);
         for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {

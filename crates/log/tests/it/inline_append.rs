@@ -87,7 +87,7 @@ fn record(index: u64) -> Vec<Batch> {
     vec![records(index, 1, 1, 10)]
 }
 
-/// Appends entries until the log writes one directly in the calling thread. The log does so when its writer thread is
+/// Appends entries until the log writes one directly in the calling thread. The log does so when its writer is
 /// idle. Returns the index for the next entry.
 fn warm_up(log: &Log, completions: &Completions) -> u64 {
     let mut next = 0;
@@ -112,7 +112,7 @@ fn an_append_without_a_sync_completes_inline() {
 }
 
 #[test]
-fn appends_queue_in_order_while_the_writer_thread_is_busy() {
+fn appends_queue_in_order_while_the_writer_is_busy() {
     let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..LogOptions::default() });
     let completions = Completions::new();
     let first = warm_up(&log, &completions);
@@ -125,9 +125,9 @@ fn appends_queue_in_order_while_the_writer_thread_is_busy() {
     assert!(completions.received.is_empty(), "the appends wait until the vote is saved");
     disk.unblock_syncs();
     for number in [0, first, first + 1, first + 2] {
-        assert!(!completions.is_inline(number), "the writer thread completes it");
+        assert!(!completions.is_inline(number), "the pool completes it");
     }
-    // The writer thread is still busy briefly after its last callback. So the test keeps appending until the log
+    // The writer is still busy briefly after its last callback. So the test keeps appending until the log
     // again writes directly in the calling thread.
     let mut next = first + 3;
     wait_until("the thread is done, and writes are inline again", || {
@@ -148,7 +148,7 @@ fn inline_and_queued_appends_write_the_same_segments() {
         wait_until("a hundred appends have run inline", || {
             clock.advance_us(PAUSE_US);
             queued.append(record(next), completions.done(next)).expect("accepted");
-            assert!(!completions.is_inline(next), "a plain append is left to the writer thread");
+            assert!(!completions.is_inline(next), "a plain append is left to the pool");
             inline.append_inline(record(next), completions.done(next)).expect("accepted");
             inline_count += u32::from(completions.is_inline(next));
             next += 1;
@@ -166,7 +166,7 @@ fn deferred_sync_options() -> LogOptions {
 }
 
 #[test]
-fn the_writer_thread_syncs_an_inline_write_after_the_interval() {
+fn the_pool_syncs_an_inline_write_after_the_interval() {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
     let (log, _) =
@@ -295,7 +295,7 @@ fn data_written_during_a_sync_is_not_marked_as_synced() {
 }
 
 /// How long the tests pause between a sync and the next append, in microseconds. Without a pause, the log would expect
-/// more appends. It would then leave the sync to its writer thread, which syncs several appends together.
+/// more appends. It would then leave the sync to the pool, which syncs several appends together.
 const PAUSE_US: u64 = 100;
 
 #[test]
@@ -377,7 +377,7 @@ impl Clock for CountingClock {
 }
 
 #[test]
-fn after_a_failed_sync_the_writer_thread_is_idle() {
+fn after_a_failed_sync_the_writer_is_idle() {
     let disk = MemoryDisk::new();
     let manual = ManualClock::at(1_000_000);
     let clock = Arc::new(CountingClock(manual.clone(), AtomicU64::new(0)));

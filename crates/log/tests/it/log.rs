@@ -594,7 +594,7 @@ fn a_callback_may_drop_the_last_handle() {
     log.append(vec![blank(0, 1)], done).expect("accepted");
     drop(log);
     disk.unblock_syncs();
-    wait_until("the writer thread must not wait for itself", || dropped.load(Ordering::SeqCst));
+    wait_until("the writer must not wait for itself", || dropped.load(Ordering::SeqCst));
 }
 
 #[test]

@@ -3,14 +3,18 @@
 
 mod chunks;
 mod compressed;
+mod count;
+mod disk_space;
+mod driven;
 mod faults;
 mod format_compatibility;
 mod golden;
 mod inline_append;
 mod log;
 mod model;
-mod no_writer_thread;
+mod pool;
 mod repair;
 mod repair_model;
+mod roll;
 mod support;
 mod verify;

@@ -30,6 +30,7 @@ enum Step {
     Purge(u8),
     PurgePast(u8),
     Vote(u8),
+    Roll,
     /// Compresses every sealed segment whose compression saves space.
     Compress,
     Reopen,
@@ -61,6 +62,7 @@ fn mutating_step() -> impl Strategy<Value = Step> {
         1 => any::<u8>().prop_map(Step::PurgePast),
         1 => any::<u8>().prop_map(Step::Vote),
         1 => Just(Step::Compress),
+        2 => Just(Step::Roll),
     ]
 }
 
@@ -226,6 +228,7 @@ impl TestedLog {
                 after.vote = Some(vec![*vote; 17]);
                 wait(|done| self.log.save_vote(vec![*vote; 17], done))
             }
+            Step::Roll => self.log.roll(),
             Step::Compress => compress(&self.log).map(|_| ()),
             _ => Ok(()),
         };

@@ -157,6 +157,9 @@ fn check(seed: u64, with_crashes: bool) -> bool {
         compress(&log).expect("compressed");
         log.close();
     }
+    if seed.is_multiple_of(3) {
+        open(&disk, options.clone()).0.roll().expect("rolled");
+    }
     let commit_index = rng.below(divergence + 1);
     let mut start = 0;
     if commit_index > 0 && rng.one_in(3) {

@@ -214,6 +214,9 @@ impl Disk for InterferingDisk {
     fn remove(&self, _: &Path) -> io::Result<()> {
         panic!("nothing is removed")
     }
+    fn remove_dir(&self, _: &Path) -> io::Result<()> {
+        panic!("nothing is removed")
+    }
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
         panic!("nothing is renamed")
     }

@@ -89,6 +89,9 @@ impl BrokerState {
 pub struct RaftGroupView {
     /// The name of the group: `metadata`, or `partition` and its number.
     pub group: String,
+    /// The stream that the partition belongs to. It is missing for the metadata.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<String>,
     /// The broker that leads.
     pub leader: Option<u64>,
     /// The current Raft term.

@@ -5,8 +5,14 @@
 
 mod account;
 mod cluster;
+mod consumer;
 mod severity;
+mod stream;
 
 pub use account::{AccountKind, AccountLimits, Session};
 pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
+pub use consumer::{
+    ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, PositionView, SubscriptionView,
+};
 pub use severity::Severity;
+pub use stream::{CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamView};

@@ -7,10 +7,13 @@
 //! | `jobs/commits/ID`; `jobs/commits` for queries | [`RunCommit`]: the accepted result of each run | the server |
 //! | [`STAGED`] | the output of attempts, in chunks | the server |
 //! | [`SERVER`] | [`JobsServerLease`]: the active server and its workers | the server |
-//! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs`; brokers renew it |
+//! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs` |
 //!
-//! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and are
-//! ordered. A query is a job without a name. All queries share their topics, so that a query creates no new topic.
+//! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so that they are ordered. The offsets
+//! of commands, statuses and leases are compared with each other, so these [`ORDERED_TOPICS`] cannot be claimed by a
+//! stream. Definitions are in the stream `state`, which keeps the newest one of each table beyond its retention.
+//!
+//! A query is a job without a name. All queries share their topics, so that a query creates no new topic.
 //!
 //! `JobJournal` in the crate `aklight-client` reads and writes these records. `docs/guides/jobs.md` describes them for
 //! users.
@@ -38,3 +41,5 @@ pub const STAGED: &str = "jobs/staged";
 pub const SERVER: &str = "jobs/server";
 /// The definition of each table is stored in a topic below this one: `jobs/tables/NAME`.
 pub const TABLES: &str = "jobs/tables";
+/// The patterns of the topics that must stay together in one partition.
+pub const ORDERED_TOPICS: [&str; 3] = [COMMANDS, "jobs/status/#", SERVER];

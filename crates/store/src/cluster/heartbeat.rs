@@ -4,6 +4,8 @@
 //! [`FAILURE_TIMEOUT`] is shown as dead. This result is used only for status pages and for the placement of leaders.
 //! Raft decides by itself which brokers take part.
 //!
+//! Most replies leave out the groups that are quiescent, whose status does not change.
+//!
 //! The replies also contain the time of the other broker's clock. Timestamps follow the median of all clocks, so with
 //! three or more brokers a single wrong clock has no effect on them (see `timestamp.rs`).
 
@@ -20,13 +22,16 @@ use tokio::time::{Instant, sleep};
 use super::faults::{FaultInjector, InjectedFault};
 use super::messages::from_json;
 use crate::events::EventLog;
-use crate::metadata::{FORMAT_VERSION, MetadataStore};
+use crate::metadata::{FORMAT_STREAMS, FORMAT_VERSION, MetadataStore};
 use crate::partition::Partitions;
 use crate::replication::{GroupId, PeerError, Peers, RaftGroup, Role, RpcKind};
 use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
 
 /// The interval between status requests to a broker.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The interval between requests for the status of all groups, including the quiescent ones.
+const FULL_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long to wait for the reply to a status request.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,6 +52,9 @@ pub struct BrokerStatus {
     #[serde(default)]
     #[serde(rename = "level")]
     pub format_version: u32,
+    /// The version of the broker's table of streams.
+    #[serde(default)]
+    pub streams_version: u64,
     /// The time on the broker's host, in microseconds since the Unix epoch. It is 0 if the broker's release is older
     /// than 0.1.0.
     #[serde(default)]
@@ -57,9 +65,27 @@ pub struct BrokerStatus {
     /// If the status request named a consumer: whether that consumer is connected to the responding broker.
     #[serde(default)]
     pub has_consumer: bool,
-    /// The status of each Raft group of which the broker has a replica.
+    /// The status of each Raft group of which the broker has a replica, in the order of their ids.
     #[serde(default)]
     pub groups: Vec<GroupStatus>,
+}
+
+impl BrokerStatus {
+    pub(crate) fn group(&self, number: u32) -> Option<&GroupStatus> {
+        self.groups.get(self.groups.binary_search_by_key(&number, |it| it.group).ok()?)
+    }
+
+    /// Replaces this status by a newer one, and keeps the groups that the newer one leaves out.
+    fn merge(&mut self, mut newer: Self) {
+        let mut groups = std::mem::take(&mut self.groups);
+        for group in newer.groups.drain(..) {
+            match groups.binary_search_by_key(&group.group, |it| it.group) {
+                Ok(index) => groups[index] = group,
+                Err(index) => groups.insert(index, group),
+            }
+        }
+        *self = Self { groups, ..newer };
+    }
 }
 
 /// The status of a broker's replica of a Raft group, as the broker reports it.
@@ -122,7 +148,9 @@ pub struct LastHeartbeat {
     pub received_at: Instant,
     /// The start of the current period in which the broker has replied without interruption.
     pub alive_since: Instant,
-    pub status: BrokerStatus,
+    pub status: Arc<BrokerStatus>,
+    /// When the status of all groups was received.
+    complete_at: Instant,
     /// An estimate of when the other broker created `status`, by this host's monotonic clock.
     monotonic_us: u64,
 }
@@ -140,17 +168,25 @@ pub struct FailureDetector {
 
 impl FailureDetector {
     pub fn local_status(&self) -> BrokerStatus {
-        let metadata = group_status(self.metadata.group(), self.peers.me());
-        let partitions = self.partitions.iter().map(|partition| GroupStatus {
-            start: partition.start().0,
-            end: partition.end().0,
-            bytes: partition.log.bounds().bytes,
-            ..group_status(partition.group(), self.peers.me())
-        });
+        self.status_of(|_| true)
+    }
+
+    /// Returns this broker's status, with the partitions that `predicate` selects.
+    pub(super) fn status_of(&self, predicate: impl Fn(&RaftGroup) -> bool) -> BrokerStatus {
+        let (metadata, partitions) =
+            (group_status(self.metadata.group(), self.peers.me()), self.partitions.all());
+        let partitions =
+            partitions.iter().filter(|it| predicate(it.group())).map(|partition| GroupStatus {
+                start: partition.start().0,
+                end: partition.end().0,
+                bytes: partition.bytes(),
+                ..group_status(partition.group(), self.peers.me())
+            });
         BrokerStatus {
             fault: self.faults.current(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             format_version: FORMAT_VERSION,
+            streams_version: self.partitions.streams().version(),
             clock_us: self.timestamps.local_clocks_us().0,
             removed: false,
             has_consumer: false,
@@ -183,17 +219,27 @@ impl FailureDetector {
     /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
     /// broker's own view of the group.
     pub fn group(&self, id: GroupId) -> GroupStatus {
-        let local = self.local_status().groups.into_iter().find(|group| group.group == id.number());
-        let reported = self.reported_groups().filter(|group| group.group == id.number());
+        let local = self.status_of(|group| group.id() == id).group(id.number()).cloned();
+        let reported =
+            self.live_heartbeats().filter_map(|last| last.status.group(id.number()).cloned());
         latest_leader_status(local.unwrap_or_default(), reported)
+    }
+
+    /// Like [`Self::group`], for all groups of which this broker has a replica.
+    pub fn groups(&self) -> Vec<GroupStatus> {
+        let others: Vec<_> = self.live_heartbeats().collect();
+        let latest = |local: GroupStatus| {
+            let number = local.group;
+            latest_leader_status(
+                local,
+                others.iter().filter_map(|last| last.status.group(number).cloned()),
+            )
+        };
+        self.local_status().groups.into_iter().map(latest).collect()
     }
 
     fn live_heartbeats(&self) -> impl Iterator<Item = LastHeartbeat> {
         self.heartbeats().into_values().filter_map(|(last, alive)| alive.then_some(last))
-    }
-
-    fn reported_groups(&self) -> impl Iterator<Item = GroupStatus> {
-        self.live_heartbeats().flat_map(|last| last.status.groups)
     }
 
     /// Returns whether another broker reports that this broker was removed from the cluster. A removed broker may be
@@ -204,16 +250,16 @@ impl FailureDetector {
 
     /// Returns whether any live broker lists `broker` as a voter or learner of some Raft group.
     pub fn is_reported_member(&self, broker: BrokerId) -> bool {
-        let mut groups = self.reported_groups();
-        groups.any(|group| group.voters.contains(&broker.0) || group.learners.contains(&broker.0))
+        let is_member = |group: &GroupStatus| {
+            group.voters.contains(&broker.0) || group.learners.contains(&broker.0)
+        };
+        self.live_heartbeats().any(|last| last.status.groups.iter().any(is_member))
     }
 
     /// Returns whether a broker might still be a voter in any Raft group. If a group has no known leader, every broker
     /// counts as a possible voter.
     pub fn may_be_voter(&self, broker: BrokerId) -> bool {
-        let groups = self.local_status().groups.into_iter().map(|local| local.group);
-        let mut reported = groups.map(|group| self.group(GroupId::from_number(group)));
-        reported.any(|group| {
+        self.groups().iter().any(|group| {
             !group.is_leader || !group.membership_committed || group.voters.contains(&broker.0)
         })
     }
@@ -251,21 +297,43 @@ impl FailureDetector {
 
     async fn send_heartbeat(&self, broker: BrokerId) {
         let sent_us = self.timestamps.local_clocks_us().1;
-        let response = request_status(&self.peers, broker, "", RPC_TIMEOUT).await;
+        let is_partial = self.heartbeats.lock().get(&broker).is_some_and(|last| {
+            // The cluster's own version counts too, because until it is raised a broker may be downgraded.
+            last.status.format_version.min(self.metadata.state().format_version()) >= FORMAT_STREAMS
+                && last.complete_at.elapsed() < FULL_STATUS_INTERVAL
+        });
+        let kind = if is_partial { RpcKind::ActiveStatus } else { RpcKind::Status };
+        let response =
+            self.peers.call(broker, GroupId::Metadata, kind, Bytes::new(), RPC_TIMEOUT).await;
+        let response = response.and_then(|body| from_json::<BrokerStatus>(&body));
         let now = Instant::now();
         // The other broker read its clock between the request and the reply. The midpoint is the best estimate.
         let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks_us().1);
         match response {
             Ok(status) => {
                 let mut heartbeats = self.heartbeats.lock();
-                let previous = heartbeats.get(&broker);
-                let recent =
-                    previous.filter(|last| now.duration_since(last.received_at) < FAILURE_TIMEOUT);
+                let previous = heartbeats.remove(&broker);
+                let recent = previous
+                    .as_ref()
+                    .filter(|last| now.duration_since(last.received_at) < FAILURE_TIMEOUT);
                 let alive_since = recent.map_or(now, |last| last.alive_since);
                 let has_recovered = recent.is_none();
+                let (status, complete_at) = match previous.filter(|_| is_partial) {
+                    Some(mut last) => {
+                        Arc::make_mut(&mut last.status).merge(status);
+                        (last.status, last.complete_at)
+                    }
+                    None => (Arc::new(status), now),
+                };
                 heartbeats.insert(
                     broker,
-                    LastHeartbeat { received_at: now, alive_since, status, monotonic_us },
+                    LastHeartbeat {
+                        received_at: now,
+                        alive_since,
+                        status,
+                        complete_at,
+                        monotonic_us,
+                    },
                 );
                 drop(heartbeats);
                 if has_recovered {
@@ -296,6 +364,17 @@ pub async fn request_status(
 ) -> Result<BrokerStatus, PeerError> {
     let body = Bytes::copy_from_slice(consumer.as_bytes());
     from_json(&peers.call(broker, GroupId::Metadata, RpcKind::Status, body, timeout).await?)
+}
+
+/// Requests the version of another broker's table of streams.
+pub async fn request_streams_version(
+    peers: &Peers,
+    broker: BrokerId,
+    timeout: Duration,
+) -> Result<u64, PeerError> {
+    let response =
+        peers.call(broker, GroupId::Metadata, RpcKind::ActiveStatus, Bytes::new(), timeout).await?;
+    Ok(from_json::<BrokerStatus>(&response)?.streams_version)
 }
 
 /// Picks the most current status of a Raft group from this broker's view (`local`) and the other brokers' reports

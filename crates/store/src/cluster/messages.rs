@@ -13,6 +13,9 @@ const SHORT_NAME_CHARS: usize = 8;
 pub(crate) struct FetchEntriesRequest {
     pub(crate) from: u64,
     pub(crate) to: u64,
+    /// In a request for a snapshot: whether the receiver is to purge its log up to `from` if it has not done so yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) purge: bool,
 }
 
 /// A request to make a broker the leader of a Raft group.

@@ -14,19 +14,23 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex};
-use aklight_log::{Batch, Corruption, Disk, LogPosition, MissingTail, RepairError, RepairReport};
+use aklight_log::{
+    Batch, Corruption, Disk, Log, LogPosition, MissingTail, RepairError, RepairReport,
+};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::messages::{FetchEntriesRequest, to_json};
 use crate::events::EventLog;
+use crate::partition::base_manifest;
 use crate::peer_message::{get_bytes, verify_checksum};
 use crate::replication::{
-    GroupId, PeerError, Peers, RpcKind, decode_entries, end_of_snapshot, spawn_blocking_io,
+    GroupId, PeerError, Peers, RpcKind, decode_entries, end_of_snapshot, fetch_snapshot_files,
+    spawn_blocking_io, state_of_checkpoint,
 };
 
 /// How long to wait for one reply, which may hold some MiB from another broker's disk.
@@ -52,7 +56,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Repairs corrupt logs with entries from other brokers, while the logs are closed.
 pub struct ReplicaRepair<'a> {
-    pub disk: &'a Arc<dyn Disk>,
+    /// The log, which is closed.
+    pub log: &'a Log,
     pub peers: &'a Peers,
     pub events: &'a EventLog,
     /// The index of the first entry that this broker does not know to be committed.
@@ -104,7 +109,7 @@ impl ReplicaRepair<'_> {
                 Err(reason) => reason,
             };
             let range = self.repair_range(&report, &report.remaining[0], overlap);
-            if self.skip_purged(id, dir, &range, started.elapsed() < UNREACHABLE_GRACE).await? {
+            if self.skip_purged(id, &range, started.elapsed() < UNREACHABLE_GRACE).await? {
                 (overlap, failed_attempt) = (1, None);
                 report = self.write(dir, Vec::new()).await?;
                 continue;
@@ -158,21 +163,22 @@ impl ReplicaRepair<'_> {
     async fn skip_purged(
         &self,
         id: GroupId,
-        dir: &Path,
         range: &RepairRange<'_>,
         require_all_peers: bool,
     ) -> Result<bool, RepairError> {
         let mut snapshots = Vec::new();
         for peer in self.peers.others() {
-            match self.fetch_snapshot(peer.id, id, range).await {
+            let request = FetchEntriesRequest { from: range.from, to: range.end(), purge: false };
+            match self.fetch_snapshot(peer.id, id, &request).await {
                 Ok(Some((last, state))) => snapshots.push((last, state, peer.id)),
                 Err(_) if !require_all_peers => {}
                 Ok(None) | Err(_) => return Ok(false),
             }
         }
         let Some((last, state, peer)) = snapshots.into_iter().min() else { return Ok(false) };
-        self.run_on_disk(dir, move |disk, dir| aklight_log::advance_start(disk, dir, last, &state))
-            .await?;
+        if !self.install_snapshot((peer, id), last, state).await? {
+            return Ok(false);
+        }
         let text = format!(
             "{id} now starts at offset {}, as on broker {peer}, whose retention has deleted the corrupt records",
             last.end_offset
@@ -181,19 +187,78 @@ impl ReplicaRepair<'_> {
         Ok(true)
     }
 
+    /// Fetches the files of another broker's snapshot, and makes the log begin after its entry `last`. Returns false if
+    /// the files cannot be fetched now.
+    async fn install_snapshot(
+        &self,
+        (peer, id): (BrokerId, GroupId),
+        last: LogPosition,
+        state: Bytes,
+    ) -> Result<bool, RepairError> {
+        let fetched = async {
+            let files = match id {
+                GroupId::Metadata => Vec::new(),
+                GroupId::Partition(_) => base_manifest(state_of_checkpoint(&state)?)?.files,
+            };
+            let files: Vec<_> = files.into_iter().map(|file| file.to_snapshot_file()).collect();
+            fetch_snapshot_files(self.peers, (peer, id), self.log, &files).await
+        };
+        if let Err(error) = fetched.await {
+            tracing::warn!(group = %id, %peer, %error, "the files of a snapshot are not complete yet");
+            return Ok(false);
+        }
+        self.run_on_disk(self.log.dir(), move |disk, dir| {
+            aklight_log::advance_start(disk, dir, last, &state)
+        })
+        .await?;
+        Ok(true)
+    }
+
+    /// Replaces the base of a partition by that of another broker, however long that takes. Replicas compact at
+    /// different times, so a mixture of their files could hold a record without its tombstone.
+    ///
+    /// # Errors
+    /// When this broker's own disk fails.
+    pub async fn replace_base(&self, id: GroupId) -> Result<(), RepairError> {
+        let from = self.log.bounds().purged.map_or(0, |(_, index)| index.0);
+        let (request, mut logged_at) =
+            (FetchEntriesRequest { from, to: from, purge: true }, None::<Instant>);
+        loop {
+            for peer in self.peers.others() {
+                if let Ok(Some((last, state))) = self.fetch_snapshot(peer.id, id, &request).await
+                    && self.install_snapshot((peer.id, id), last, state).await?
+                {
+                    self.events.info(
+                        "repair",
+                        format!("{id}: the base is repaired with the files of broker {}", peer.id),
+                    );
+                    return Ok(());
+                }
+            }
+            if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                logged_at = Some(Instant::now());
+                let text = format!(
+                    "{id} has a corrupt or missing .base file on this broker, and the replica stays offline until another broker has sent its files; if no broker can, start this one with only its own address in --peers"
+                );
+                self.events.warn("repair", text);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Fetches the snapshot of the broker `peer`. Returns the last entry that it covers, and the snapshot itself.
     /// Returns `None` if `peer` still has the first requested entry.
     async fn fetch_snapshot(
         &self,
         peer: BrokerId,
         id: GroupId,
-        range: &RepairRange<'_>,
+        request: &FetchEntriesRequest,
     ) -> Result<Option<(LogPosition, Bytes)>, PeerError> {
-        let body = to_json(&FetchEntriesRequest { from: range.from, to: range.end() })?;
+        let body = to_json(request)?;
         let response = self.peers.call(peer, id, RpcKind::FetchSnapshot, body, RPC_TIMEOUT).await?;
         let state = verify_checksum(response).and_then(|mut response| get_bytes(&mut response));
         let state = state.map_err(PeerError::refused)?;
-        let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= range.from);
+        let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= request.from);
         Ok(last.map(|last| (last, state)))
     }
 
@@ -208,7 +273,7 @@ impl ReplicaRepair<'_> {
         dir: &Path,
         work: impl FnOnce(&dyn Disk, &Path) -> Result<T, RepairError> + Send + 'static,
     ) -> Result<T, RepairError> {
-        let (disk, dir) = (self.disk.clone(), dir.to_owned());
+        let (disk, dir) = (self.log.disk().clone(), dir.to_owned());
         // `spawn_blocking_io` expects an `io::Result`, so the result of the work is wrapped in another `Ok`.
         let report = spawn_blocking_io(move || Ok(work(&*disk, &dir))).await;
         report.unwrap_or_else(|source| {
@@ -331,7 +396,7 @@ impl ReplicaRepair<'_> {
             if next >= range.end() || range.covers_tail(&batches) {
                 return Ok(batches);
             }
-            let body = to_json(&FetchEntriesRequest { from: next, to: range.end() })?;
+            let body = to_json(&FetchEntriesRequest { from: next, to: range.end(), purge: false })?;
             let response =
                 match self.peers.call(peer, id, RpcKind::FetchEntries, body, RPC_TIMEOUT).await {
                     // All lost entries have arrived, so the error is ignored. This request was only for the entry after

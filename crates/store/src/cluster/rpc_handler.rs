@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex};
 use aklight_log::Log;
@@ -20,11 +21,14 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, stream};
 use parking_lot::RwLock;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::faults::{FaultInjector, InjectedFault, injected_error};
 use super::handshake::{ClusterInfo, HandshakeHandler};
 use super::heartbeat::{BrokerStatus, FailureDetector};
 use super::messages::{FetchEntriesRequest, TransferLeaderRequest, from_json, to_json};
+use super::quiescence::QuiescenceMonitor;
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::{Partition, Partitions};
 use crate::peer_message::{put_bytes, seal, with_checksum};
@@ -34,12 +38,18 @@ use crate::replication::{
     WIRE_VERSION, committed_entries,
 };
 
+/// How long a vote for a partition waits until this broker has opened it. All brokers open a new partition at about the
+/// same time, and a refusal would delay its first leader by an election timeout.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(300);
+
 /// Checks the messages of other brokers, and dispatches them to the components of this broker. This dispatcher is
 /// created before the components. Each component is added when it starts.
 pub struct PeerRpcHandler {
     me: BrokerId,
     faults: Arc<FaultInjector>,
     components: RwLock<BrokerComponents>,
+    /// Notified when a replica becomes active.
+    activations: watch::Sender<()>,
 }
 
 /// The parts of this broker that process the messages of other brokers. A part is missing until it has started.
@@ -52,6 +62,7 @@ struct BrokerComponents {
     partitions: Option<Arc<Partitions>>,
     metadata: Option<Arc<MetadataStore>>,
     failure_detector: Option<Arc<FailureDetector>>,
+    quiescence_monitor: Option<Arc<QuiescenceMonitor>>,
 }
 
 /// The local replica of a Raft group.
@@ -68,7 +79,7 @@ impl PeerRpcHandler {
     /// Creates a dispatcher for the messages of other brokers. The handlers of these messages are registered later.
     #[must_use]
     pub fn new(me: BrokerId, faults: Arc<FaultInjector>) -> Self {
-        Self { me, faults, components: RwLock::default() }
+        Self { me, faults, components: RwLock::default(), activations: watch::channel(()).0 }
     }
 
     pub(crate) fn faults(&self) -> &Arc<FaultInjector> {
@@ -96,6 +107,15 @@ impl PeerRpcHandler {
 
     pub(crate) fn register_active(&self, group: RaftGroup) {
         self.components.write().groups.insert(group.id(), LocalReplica::Active(group));
+        self.activations.send_replace(());
+    }
+
+    pub(crate) fn unregister(&self, id: GroupId) {
+        self.components.write().groups.remove(&id);
+    }
+
+    pub(crate) fn set_quiescence_monitor(&self, monitor: Arc<QuiescenceMonitor>) {
+        self.components.write().quiescence_monitor = Some(monitor);
     }
 
     pub(crate) fn set_partitions(&self, partitions: Arc<Partitions>) {
@@ -174,7 +194,9 @@ impl PeerRpcHandler {
         let is_allowed = match self.member_status(from, "") {
             _ if matches!(kind, RpcKind::Handshake | RpcKind::Bootstrap) => true,
             _ if from == self.me => false,
-            MemberStatus::Removed => kind == RpcKind::Status || is_voter(),
+            MemberStatus::Removed => {
+                matches!(kind, RpcKind::Status | RpcKind::ActiveStatus) || is_voter()
+            }
             MemberStatus::Member | MemberStatus::IncarnationMismatch | MemberStatus::Expected => {
                 true
             }
@@ -217,7 +239,7 @@ impl PeerRpcHandler {
     }
 
     fn fetch_entries(&self, id: GroupId, body: &[u8]) -> Result<Bytes, PeerError> {
-        let FetchEntriesRequest { from, to } = from_json(body)?;
+        let FetchEntriesRequest { from, to, .. } = from_json(body)?;
         match self.replica(id)? {
             LocalReplica::Active(group) => group.committed_entries(from, to),
             LocalReplica::Inactive { log, committed } => {
@@ -250,13 +272,37 @@ impl PeerRpcHandler {
             RpcKind::Fault => self.set_fault(&message.body),
             RpcKind::FetchEntries => self.fetch_entries(id, &message.body),
             RpcKind::FetchSnapshot => {
-                let FetchEntriesRequest { from, .. } = from_json(&message.body)?;
+                let FetchEntriesRequest { from, purge, .. } = from_json(&message.body)?;
+                if purge {
+                    self.group(id)?.request_snapshot(RaftIndex(from));
+                }
                 let snapshot = self.group(id)?.snapshot_for(RaftIndex(from)).await?;
                 let mut response = with_checksum(8 + snapshot.len());
                 put_bytes(&mut response, &snapshot);
                 Ok(seal(response))
             }
-            RpcKind::Status => {
+            RpcKind::LastIndexes => {
+                let last_index =
+                    |number| self.group(GroupId::from_number(number)).ok()?.last_index();
+                to_json(
+                    &from_json::<Vec<u32>>(&message.body)?
+                        .into_iter()
+                        .map(last_index)
+                        .collect::<Vec<_>>(),
+                )
+            }
+            RpcKind::IdleGroups => {
+                let monitor = self.components.read().quiescence_monitor.clone();
+                monitor.ok_or_else(starting)?.handle_poll(&message.body)
+            }
+            RpcKind::Vote if self.group(id).is_err() => {
+                let mut activations = self.activations.subscribe();
+                let _ = timeout(OPEN_TIMEOUT, activations.wait_for(|()| self.group(id).is_ok()))
+                    .await
+                    .map(drop);
+                self.group(id)?.handle(kind, message.body).await
+            }
+            RpcKind::Status | RpcKind::ActiveStatus => {
                 let detector =
                     self.components.read().failure_detector.clone().ok_or_else(starting)?;
                 let removed =
@@ -266,7 +312,9 @@ impl PeerRpcHandler {
                 let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
                 let metadata = self.components.read().metadata.clone();
                 let has_consumer = metadata.is_some_and(|metadata| metadata.is_connected(consumer));
-                to_json(&BrokerStatus { removed, has_consumer, ..detector.local_status() })
+                let status =
+                    detector.status_of(|group| kind == RpcKind::Status || !group.is_quiescent());
+                to_json(&BrokerStatus { removed, has_consumer, ..status })
             }
             RpcKind::RequestLeaderTransfer => {
                 let TransferLeaderRequest { to } = from_json(&message.body)?;
@@ -275,7 +323,8 @@ impl PeerRpcHandler {
             }
             RpcKind::Queue | RpcKind::Receive => {
                 let partitions = self.components.read().partitions.clone();
-                queues::serve_peer(find_partition(partitions.as_deref(), id)?, &message.body).await
+                queues::serve_peer(&*find_partition(partitions.as_deref(), id)?, &message.body)
+                    .await
             }
             _ => self.group(id)?.handle(kind, message.body).await,
         }
@@ -313,7 +362,10 @@ impl PeerRpcHandler {
 }
 
 /// Returns the partition that a message is about. The request is refused while this broker starts.
-fn find_partition(partitions: Option<&Partitions>, id: GroupId) -> Result<&Partition, PeerError> {
+fn find_partition(
+    partitions: Option<&Partitions>,
+    id: GroupId,
+) -> Result<Arc<Partition>, PeerError> {
     let found = match id {
         GroupId::Partition(partition) => {
             partitions.and_then(|partitions| partitions.get(partition))

@@ -20,7 +20,7 @@ use crate::metadata::{ClientState, ClientStateChange, MetadataCommand, StateOwne
 use crate::read::barrier::READ_TIMEOUT;
 use crate::replication::Role;
 use crate::store::Store;
-use crate::writer::{BatchWriter, may_write};
+use crate::writer::{BatchWriter, may_write_record};
 
 /// The interval between rounds. Wills and sessions are timed in whole seconds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,24 +48,36 @@ pub async fn expire_client_states(store: Arc<Store>) {
     }
 }
 
-/// Publishes wills. A will that the cluster refuses, for example because its queue is full, is reported and dropped.
+/// Publishes wills. A will that the cluster refuses, for example because its queue or its stream is full, is reported
+/// and dropped.
 ///
 /// # Errors
 /// When it is not certain that the other wills are stored.
 pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), StoreError> {
     let mut writer = BatchWriter::new(store.clone(), None);
+    let report = |error: StoreError| {
+        store.events.warn("will", format!("the will of a client is not stored: {error}"));
+    };
     for will in wills {
         if let Some(Err(error)) = will.with_record(|record| writer.add_by_topic(record)) {
-            store.events.warn("will", format!("the will of a client is not stored: {error}"));
+            report(error);
         }
     }
-    writer.flush().await
+    for (_, error) in writer.flush_by_topic().await {
+        match error {
+            // A stream can stay full for ever. Retries would repeat the other wills, and block the client's session.
+            StoreError::Busy(_) => report(error),
+            _ => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 struct ClientStateReaper<'a> {
     store: &'a Arc<Store>,
-    /// For each broker whose connections own saved states: the number of rounds for which it has appeared dead.
-    dead_rounds: BTreeMap<u64, u32>,
+    /// For each connection that owns a saved state, given as broker and token: the number of rounds for which its broker
+    /// has appeared dead. A restarted broker accepts connections before the others see it, and those begin at 0.
+    dead_rounds: BTreeMap<(u64, u64), u32>,
     /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,
 }
@@ -81,7 +93,7 @@ enum CleanupStep {
 impl ClientStateReaper<'_> {
     async fn run_round(&mut self) -> Result<(), StoreError> {
         let Store { metadata, failure_detector, .. } = &**self.store;
-        self.dead_rounds.retain(|broker, _| !failure_detector.is_alive(BrokerId(*broker)));
+        self.dead_rounds.retain(|(broker, _), _| !failure_detector.is_alive(BrokerId(*broker)));
         self.dead_rounds.values_mut().for_each(|rounds| *rounds = rounds.saturating_add(1));
         if self.pending_steps().is_empty() {
             return Ok(());
@@ -122,7 +134,7 @@ impl ClientStateReaper<'_> {
             return Ok(Some(will));
         }
         let acl = self.store.authenticator().acl_of(&state.account)?;
-        let is_allowed = acl.and_then(|acl| will.with_record(|it| may_write(&acl, it.topic)));
+        let is_allowed = acl.and_then(|acl| will.with_record(|it| may_write_record(&acl, it)));
         if is_allowed == Some(true) {
             return Ok(Some(will));
         }
@@ -173,6 +185,7 @@ impl ClientStateReaper<'_> {
         if owner.broker == self.store.broker.0 {
             return !self.store.state_owners.lock().contains(&owner.token);
         }
-        *self.dead_rounds.entry(owner.broker).or_default() >= DEAD_ROUNDS && is_leader
+        *self.dead_rounds.entry((owner.broker, owner.token)).or_default() >= DEAD_ROUNDS
+            && is_leader
     }
 }

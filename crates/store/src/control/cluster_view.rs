@@ -5,6 +5,8 @@
 //! Raft group the status from its leader. A broker that has lost its connection to the others shows an old state, and
 //! shows the other brokers as dead.
 
+use std::sync::Arc;
+
 use aklight_common::BrokerId;
 use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 
@@ -12,10 +14,11 @@ use crate::cluster::{GroupStatus, short_name};
 use crate::metadata::BrokerInfo;
 use crate::replication::GroupId;
 use crate::store::Store;
+use crate::streams::StreamTable;
 
 /// The cluster as this broker sees it.
 pub fn status(store: &Store) -> ClusterView {
-    let mut groups: Vec<_> = store.group_ids().map(|id| store.failure_detector.group(id)).collect();
+    let (mut groups, streams) = (store.failure_detector.groups(), store.partitions.streams());
     for group in &mut groups {
         // A dead leader is left out. Otherwise it would be shown as the leader for as long as the group has no majority
         // to elect a new one.
@@ -28,7 +31,7 @@ pub fn status(store: &Store) -> ClusterView {
         reported_by: store.broker.0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         brokers: broker_views(store, &voters),
-        groups: groups.into_iter().map(group_view).collect(),
+        groups: groups.into_iter().map(|status| group_view(status, &streams)).collect(),
     }
 }
 
@@ -36,7 +39,7 @@ fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
     let heartbeats = store.failure_detector.heartbeats();
     let status_of = |id: BrokerId| {
         if id == store.broker {
-            return (BrokerState::Alive, Some(store.failure_detector.local_status()));
+            return (BrokerState::Alive, Some(Arc::new(store.failure_detector.local_status())));
         }
         match heartbeats.get(&id) {
             Some((heartbeat, true)) => (BrokerState::Alive, Some(heartbeat.status.clone())),
@@ -70,7 +73,11 @@ fn broker_views(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
     view.collect()
 }
 
-fn group_view(status: GroupStatus) -> RaftGroupView {
+fn group_view(status: GroupStatus, streams: &StreamTable) -> RaftGroupView {
+    let stream = match GroupId::from_number(status.group) {
+        GroupId::Metadata => None,
+        GroupId::Partition(id) => streams.for_partition(id).map(|stream| stream.name.clone()),
+    };
     let last = status.last.unwrap_or(0);
     let mut last_indexes = status.replicas;
     if let (true, Some(leader)) = (status.is_leader, status.leader) {
@@ -83,6 +90,7 @@ fn group_view(status: GroupStatus) -> RaftGroupView {
     });
     RaftGroupView {
         group: GroupId::from_number(status.group).to_string(),
+        stream,
         leader: status.leader,
         term: status.term,
         voters: status.voters,
@@ -108,7 +116,8 @@ mod tests {
             replicas: [(2, Some(80)), (3, Some(70)), (4, None)].into(),
             ..GroupStatus::default()
         };
-        let view = group_view(leader.clone());
+        let view = group_view(leader.clone(), &StreamTable::new(1));
+        assert_eq!(view.stream.as_deref(), Some("default"));
         assert_eq!(view.group, "partition 0");
         let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
@@ -116,7 +125,7 @@ mod tests {
         assert_eq!(json, serde_json::json!({ "broker": 3, "last": 70, "lag": 20, "behind": 20 }));
         let follower = GroupStatus { is_leader: false, ..leader };
         assert!(
-            group_view(follower).replicas.is_empty(),
+            group_view(follower, &StreamTable::new(1)).replicas.is_empty(),
             "a follower does not know the other replicas"
         );
     }

@@ -1,9 +1,9 @@
 //! Deletes the positions of persistent consumers: when a user requests it, or when they have expired
-//! (`metadata/consumer_expiry.rs`). Also rewinds positions. The positions of a connected consumer are not changed.
+//! (`metadata/consumer_expiry.rs`). Also resets positions. The positions of a connected consumer are not changed.
 
 use std::sync::Arc;
 
-use aklight_common::Offset;
+use aklight_common::Positions;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
@@ -36,11 +36,27 @@ pub(super) async fn delete_consumer(store: &Store, id: &str) -> Result<String, S
 pub async fn rewind_consumer(
     store: &Store,
     id: &str,
-    positions: &[Offset],
+    positions: &Positions,
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
     raise_format_version(store, FORMAT_QUEUES).await?;
-    Ok(store.metadata.rewind(id, positions).await?)
+    let (consumer, positions) = (id.to_owned(), positions.clone());
+    Ok(store.metadata.reset(&MetadataCommand::Rewind { consumer, positions }).await?)
+}
+
+/// Sets the positions of a persistent consumer in the partitions that `positions` names. The cluster must support
+/// streams.
+///
+/// # Errors
+/// When no consumer has that id, or the consumer is connected.
+pub async fn reset_consumer(
+    store: &Store,
+    id: &str,
+    positions: Positions,
+) -> Result<(), StoreError> {
+    check_disconnected(store, id).await?;
+    let consumer = id.to_owned();
+    Ok(store.metadata.reset(&MetadataCommand::SetPositions { consumer, positions }).await?)
 }
 
 /// Checks that a persistent consumer exists and is not connected.

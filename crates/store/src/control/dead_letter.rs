@@ -31,10 +31,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Starts one task for each partition. The task runs the dispatcher of the partition's queues, and moves messages to
 /// other queues, until the broker stops.
 pub fn spawn_queue_tasks(store: &Arc<Store>) {
-    for index in 0..store.partitions.len() {
+    for partition in store.partitions.default.clone() {
         let store = store.clone();
         tokio::spawn(async move {
-            let Some(partition) = store.partitions.iter().nth(index) else { return };
+            let partition = &*partition;
             tokio::select! {
                 biased;
                 () = queues::dispatch(partition) => {}

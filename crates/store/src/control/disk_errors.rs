@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the error after which one of the broker's logs refuses writes, if there is one.
 fn log_error(store: &Store) -> Option<String> {
-    store.groups().find_map(|group| match group.log().health() {
+    store.groups().iter().find_map(|group| match group.log().health() {
         LogHealth::Failed(error) => Some(error),
         LogHealth::Writable => None,
     })

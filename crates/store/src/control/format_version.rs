@@ -2,8 +2,8 @@
 //! is written only when every member can read it.
 //!
 //! Each broker reports the highest version that it can read
-//! ([`BrokerStatus::format_version`](crate::cluster::BrokerStatus)). A feature that needs a higher version raises it
-//! when the feature is first used. Until then, every broker can be downgraded to its previous release.
+//! ([`BrokerStatus::format_version`](crate::cluster::BrokerStatus)). The version is raised as soon as all members support streams.
+//! Until then, a feature that needs a higher version than the current one raises it when the feature is first used.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use aklight_common::BrokerId;
 
 use crate::cluster::GroupStatus;
 use crate::error::StoreError;
-use crate::metadata::{FORMAT_ACCOUNTS, FORMAT_HOST_KEYS, MetadataCommand};
+use crate::metadata::{FORMAT_ACCOUNTS, FORMAT_HOST_KEYS, FORMAT_STREAMS, MetadataCommand};
 use crate::read::barrier::READ_TIMEOUT;
 use crate::store::Store;
 
@@ -39,12 +39,16 @@ pub async fn raise_format_version(store: &Store, version: u32) -> Result<(), Sto
     if state.format_version() >= version {
         return Ok(());
     }
-    let groups = store.group_ids().map(|id| store.failure_detector.group(id));
+    let groups = store.failure_detector.groups().into_iter();
     let mut others = required_readers(state.brokers().into_keys(), groups);
     others.remove(&store.broker);
     let reported = store.failure_detector.heartbeats().into_iter();
     let reported =
         reported.map(|(id, (heartbeat, _))| (id, heartbeat.status.format_version)).collect();
+    // Otherwise the first clients of a new cluster would see the behavior of an older release for a moment.
+    let supports_streams =
+        first_unsupported(FORMAT_STREAMS, others.iter().copied(), &reported).is_none();
+    let version = if supports_streams { version.max(FORMAT_STREAMS) } else { version };
     match first_unsupported(version, others.into_iter(), &reported) {
         None => {}
         Some((broker, Some(_))) => {

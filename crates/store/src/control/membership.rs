@@ -19,7 +19,8 @@ use tokio::time::{sleep, timeout};
 use super::consumer_positions::delete_consumer;
 use super::quorum::{check_quorum_without, format_ids, is_reachable};
 use crate::cluster::{
-    FAULT_DELAY_MS_MAX, InjectedFault, TransferLeaderRequest, faults_disabled_message, to_json,
+    FAULT_DELAY_MS_MAX, GroupStatus, InjectedFault, TransferLeaderRequest, faults_disabled_message,
+    to_json,
 };
 use crate::error::StoreError;
 use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
@@ -370,7 +371,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
 /// the only broker. In a larger cluster, it waits for another broker to supply an intact replica of them. The new
 /// broker would have no such replica, so the wait would never end.
 fn check_single_replicas(store: &Store) -> Result<(), StoreError> {
-    for group in store.groups().filter(|group| !group.is_replicated()) {
+    for group in store.groups().iter().filter(|group| !group.is_replicated()) {
         let id = group.id();
         if let Some(corruption) = group.log().last_corruption() {
             let advice = match id {
@@ -415,14 +416,13 @@ async fn decommission(store: &Store, broker: BrokerId) -> Result<(), StoreError>
 }
 
 async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
-    let is_member = |id: GroupId| {
-        let status = store.failure_detector.group(id);
+    let is_member = |status: &GroupStatus| {
         status.leader == Some(broker.0)
             || status.voters.contains(&broker.0)
             || status.learners.contains(&broker.0)
     };
     let removed = async {
-        while store.group_ids().any(is_member) {
+        while store.failure_detector.groups().iter().any(is_member) {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -435,7 +435,11 @@ async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), Store
 
 /// Requests that the leader of a Raft group transfer its leadership to another broker.
 async fn request_transfer(store: &Store, id: GroupId, to: BrokerId) -> Result<(), String> {
-    let group = store.groups().find(|group| group.id() == id).ok_or("there is no such group")?;
+    let group = store
+        .groups()
+        .into_iter()
+        .find(|group| group.id() == id)
+        .ok_or("there is no such group")?;
     match group.role() {
         Role::Leader(_) => group.transfer_to(to).await.map_err(|error| error.to_string()),
         Role::Follower(leader) => {
@@ -468,11 +472,10 @@ fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
         None => (name == "metadata").then_some(GroupId::Metadata),
         Some(number) => number.parse().ok().map(|number| GroupId::Partition(PartitionId(number))),
     };
-    id.filter(|id| store.group_ids().any(|existing| existing == *id)).ok_or_else(|| {
+    id.filter(|id| store.groups().iter().any(|group| group.id() == *id)).ok_or_else(|| {
         StoreError::Invalid(format!(
-            "there is no group '{}': write metadata, or partition and a number from 0 to {}",
+            "there is no group '{}': write metadata, or partition and a number that `aklight cluster` shows",
             name.escape_debug(),
-            store.partitions.len().saturating_sub(1)
         ))
     })
 }

@@ -4,6 +4,7 @@
 //! - membership: what users request: add, remove or replace a broker, or transfer leadership
 //! - quorum: whether the cluster can continue without a broker, which is checked before a broker is removed
 //! - reconciler: moves replicas and leaders to the brokers that should have them
+//! - streams: changes the table of streams, and writes fences
 //! - consumers: rewinds the positions of a consumer, or deletes them on request or when the consumer has expired
 //! - client_state_expiry: releases the states of disconnected clients, stores their wills, and deletes expired states
 //! - audit: writes the audit log
@@ -28,15 +29,20 @@ mod membership;
 mod quorum;
 mod readiness;
 mod reconciler;
+mod streams;
 
 pub use audit::run_audit_writer;
 pub use built_in_keys::maintain_built_in_keys;
 pub use client_state_expiry::{expire_client_states, store_wills};
 pub use cluster_view::status;
-pub use consumer_positions::{expire_consumers, rewind_consumer};
+pub use consumer_positions::{expire_consumers, reset_consumer, rewind_consumer};
 pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
 pub use format_version::{enable_accounts, raise_format_version};
 pub use membership::{ClusterChange, apply_change};
 pub use readiness::{AlertingCheck, ReadinessFailure};
 pub use reconciler::run_reconciler;
+pub use streams::{
+    change_streams, create_built_in_streams, enable_streams, enable_streams_now, initial_members,
+    wait_until_closed, wait_until_writable, write_fences,
+};

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::reconciler::target_voters;
 use crate::cluster::{BrokerStatus, GroupStatus, latest_leader_status, request_status};
-use crate::replication::GroupId;
+use crate::replication::{GroupId, RaftGroup};
 use crate::store::Store;
 
 /// How long to wait for another broker's reply.
@@ -41,7 +41,7 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
         let statuses = fetch_statuses(store, &joined).await;
         let remaining: BTreeSet<_> = joined.iter().copied().filter(|id| *id != without).collect();
         let reachable: BTreeSet<_> = statuses.keys().copied().collect();
-        let result = store.group_ids().try_for_each(|id| {
+        let result = store.groups().iter().map(RaftGroup::id).try_for_each(|id| {
             let group = leader_view(store.broker, id, &statuses);
             check_group(id, &group, without, &remaining, &reachable)
         });
@@ -83,9 +83,7 @@ fn leader_view(
     id: GroupId,
     statuses: &BTreeMap<BrokerId, BrokerStatus>,
 ) -> GroupStatus {
-    let find_group = |status: &BrokerStatus| {
-        status.groups.iter().find(|group| group.group == id.number()).cloned()
-    };
+    let find_group = |status: &BrokerStatus| status.group(id.number()).cloned();
     let own = statuses.get(&me).and_then(find_group).unwrap_or_default();
     latest_leader_status(own, statuses.values().filter_map(find_group))
 }

@@ -85,12 +85,15 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
         let detail = "`aklight cluster` shows which brokers are unreachable".to_owned();
         add("writes are refused: no majority of the brokers is alive", detail);
     }
-    for partition in store.partitions.iter() {
+    for partition in store.partitions.all().iter() {
         let status = partition.status();
         // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
         let has_leader =
             status.leader.is_some_and(|leader| store.failure_detector.is_alive(leader));
-        if !has_leader && status.failed.is_none() {
+        // The election in a new partition does not make the whole broker unready.
+        let is_new = !store.partitions.is_default(partition.id)
+            && partition.group().applied() <= Some(aklight_common::RaftIndex(1));
+        if !has_leader && !is_new && status.failed.is_none() {
             let detail = format!("partition {}", partition.id);
             add("writes are refused: a partition has no leader", detail);
         }

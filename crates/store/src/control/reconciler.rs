@@ -42,6 +42,9 @@ const UPTIME_BEFORE_RESTART: Duration = Duration::from_secs(15);
 /// The interval between attempts to transfer the leadership of the same Raft group to another broker.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The maximum number of leadership transfers that a broker begins in one round. Each one is an election.
+const TRANSFERS_PER_ROUND: u32 = 32;
+
 /// A broker's replica of a log is considered caught up if it lags by at most this many entries. That many entries are
 /// written in a fraction of a second.
 const LAG_MAX: u64 = 64;
@@ -49,12 +52,15 @@ const LAG_MAX: u64 = 64;
 /// Moves the replicas and leaders of Raft groups to the brokers that should have them. `own_info` is the information
 /// that this broker publishes about itself in the metadata.
 pub async fn run_reconciler(store: Arc<Store>, data_dir: Arc<DataDir>, own_info: BrokerInfo) {
-    for group in store.groups() {
+    // The events of all other partitions would displace the rest from the buffer of recent events.
+    let default_groups = store.partitions.default.iter().map(|partition| partition.group());
+    for group in std::iter::once(store.metadata.group()).chain(default_groups) {
         store.spawn_until_stopped(report_leader_changes(store.clone(), group.clone()));
     }
     let started = Instant::now();
     let last_transfer = BTreeMap::new();
-    let mut reconciler = Reconciler { store, data_dir, own_info, started, last_transfer };
+    let mut reconciler =
+        Reconciler { store, data_dir, own_info, started, last_transfer, transfers_left: 0 };
     loop {
         reconciler.reconcile().await;
         sleep(RECONCILE_INTERVAL).await;
@@ -89,6 +95,8 @@ struct Reconciler {
     started: Instant,
     /// When this broker last tried to transfer the leadership of each group.
     last_transfer: BTreeMap<GroupId, Instant>,
+    /// How many more transfers may begin in this round.
+    transfers_left: u32,
 }
 
 impl Reconciler {
@@ -107,7 +115,9 @@ impl Reconciler {
             self.save_peers(&brokers);
             self.announce(&brokers, status).await;
         }
-        for group in store.groups() {
+        self.last_transfer.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
+        self.transfers_left = TRANSFERS_PER_ROUND;
+        for group in &store.groups() {
             self.restart_if_repair_needed(group);
             if matches!(group.role(), Role::Leader(_)) {
                 self.step(group, &brokers, is_removed).await;
@@ -121,7 +131,8 @@ impl Reconciler {
     /// not known to be on the disk.
     fn restart_if_repair_needed(&self, group: &RaftGroup) {
         let store = &self.store;
-        if store.shutdown_reason.borrow().is_some() {
+        let is_deleted = matches!(group.id(), GroupId::Partition(id) if store.partitions.streams().is_deleted(id));
+        if is_deleted || store.shutdown_reason.borrow().is_some() {
             return;
         }
         let reason = match group.status().failed {
@@ -242,13 +253,12 @@ impl Reconciler {
     /// Returns whether the leadership of a Raft group may be transferred to another broker now. After returning true
     /// for a group, this function returns false for that group until `TRANSFER_INTERVAL` has passed.
     fn may_transfer(&mut self, id: GroupId) -> bool {
-        let now = Instant::now();
-        let last = self.last_transfer.get(&id);
-        let is_recent = last.is_some_and(|at| now.duration_since(*at) < TRANSFER_INTERVAL);
-        if !is_recent {
-            self.last_transfer.insert(id, now);
+        let is_allowed = self.transfers_left > 0 && !self.last_transfer.contains_key(&id);
+        if is_allowed {
+            self.transfers_left -= 1;
+            self.last_transfer.insert(id, Instant::now());
         }
-        !is_recent
+        is_allowed
     }
 
     /// Transfers the leadership of a Raft group to the broker that should have it, once that broker is ready.

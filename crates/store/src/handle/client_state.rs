@@ -47,7 +47,7 @@ pub struct StateOwnerGuard {
     pub owner: StateOwner,
 }
 
-fn can_view(acl: &Acl, consumer: &str) -> bool {
+pub(super) fn can_view(acl: &Acl, consumer: &str) -> bool {
     acl.can_consume_as(consumer) || acl.has(Permission::Read, &Pattern::all())
 }
 
@@ -120,6 +120,43 @@ impl StoreHandle {
         }))
     }
 
+    /// Returns the states of one kind with their keys. The caller checks the permissions.
+    pub(super) fn states_of_kind(&self, kind: &str) -> Vec<(String, Arc<ClientState>)> {
+        let prefix = format!("{kind}/");
+        self.store.metadata.state().states(|table| {
+            table.with_prefix(&prefix).map(|(key, state)| (key.clone(), state.clone())).collect()
+        })
+    }
+
+    /// Returns a state of any account. `account` is empty for a consumer's state. The caller checks the permissions.
+    pub(super) fn saved_state(
+        &self,
+        kind: &str,
+        account: &str,
+        name: &str,
+    ) -> Option<Arc<ClientState>> {
+        let key = format!("{kind}/{account}/{name}");
+        self.store.metadata.state().states(|table| table.get(&key).cloned())
+    }
+
+    /// Replaces or deletes the state of another client, which keeps its account and the time of its last change. The
+    /// caller checks the permissions.
+    pub(super) async fn update_state(
+        &self,
+        key: &str,
+        old: &ClientState,
+        new: Option<ClientState>,
+    ) -> Result<(), StoreError> {
+        if (ClientStateHandle { handle: self.clone(), key: key.into() })
+            .write(Some(old), new)
+            .await?
+        {
+            return Ok(());
+        }
+        let text = "a client has used the consumer during the request: stop it, and try again";
+        Err(StoreError::Refused(text.to_owned()))
+    }
+
     /// Registers a client's connection, so that it can mark saved states as in use. The marks are released after the
     /// returned value is dropped.
     #[must_use]
@@ -182,6 +219,16 @@ impl ClientStateHandle {
         old: Option<&ClientState>,
         new: Option<ClientState>,
     ) -> Result<bool, StoreError> {
+        let since_ms = self.handle.now_us() / 1000;
+        let account = self.handle.principal.account_name().unwrap_or_default().to_owned();
+        self.write(old, new.map(|new| ClientState { since_ms, account, ..new })).await
+    }
+
+    async fn write(
+        &self,
+        old: Option<&ClientState>,
+        new: Option<ClientState>,
+    ) -> Result<bool, StoreError> {
         let state = new.map(|new| self.finalize(new)).transpose()?;
         let version = |state: Option<&ClientState>| state.map_or(0, |state| state.version);
         let (replaces, new_version) = (version(old), version(state.as_deref()));
@@ -201,15 +248,9 @@ impl ClientStateHandle {
         }
     }
 
-    /// Fills in the fields that the store maintains: time, version, account and size.
+    /// Fills in the version and the size.
     fn finalize(&self, state: ClientState) -> Result<Arc<ClientState>, StoreError> {
-        let mut state = ClientState {
-            since_ms: self.handle.now_us() / 1000,
-            version: u64::MAX,
-            account: self.handle.principal.account_name().unwrap_or_default().to_owned(),
-            bytes: STATE_BYTES_MAX,
-            ..state
-        };
+        let mut state = ClientState { version: u64::MAX, bytes: STATE_BYTES_MAX, ..state };
         let json = serde_json::to_vec(&(&self.key, &state));
         state.bytes = json.map_or(u64::MAX, |json| json.len() as u64);
         state.version = rand::random::<u64>().max(1);

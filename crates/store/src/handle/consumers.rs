@@ -1,17 +1,16 @@
-//! Registers consumers, processes their acknowledgements, lists them, and rewinds their positions.
+//! Registers the consumers of the line protocol, and processes their acknowledgements.
 
 use std::sync::Arc;
 
-use aklight_auth::{AuthError, Permission};
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_auth::AuthError;
+use aklight_common::{Offset, PartitionId, Positions};
 use tokio::time::timeout;
 
 use super::StoreHandle;
-use crate::control;
 use crate::error::StoreError;
-use crate::metadata::ConnectedConsumer;
+use crate::metadata::{CONSUMER_PATTERNS_MAX, ConnectedConsumer, ConsumerPatterns};
+use crate::read::barrier::{self, ReadScope};
 use crate::read::subscription::SubscriptionSet;
-use crate::read::{barrier, time_range};
 use crate::store::Store;
 use crate::writer::APPEND_TIMEOUT;
 
@@ -27,56 +26,7 @@ pub struct RegisteredConsumer {
     persistent: Option<ConnectedConsumer>,
 }
 
-/// A persistent consumer, as users see it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConsumerView {
-    /// The id.
-    pub id: String,
-    /// For each partition, the first offset that is not acknowledged.
-    pub positions: Vec<Offset>,
-    /// The number of records in the log from these positions on, including topics that the consumer does not read.
-    pub lag: u64,
-}
-
 impl StoreHandle {
-    /// Returns the persistent consumers whose ids the principal may use. A principal that may read all topics gets all
-    /// persistent consumers.
-    ///
-    /// # Errors
-    /// When the principal's credential was revoked.
-    pub async fn consumers(&self) -> Result<Vec<ConsumerView>, StoreError> {
-        let acl = self.principal.acl()?;
-        // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
-        drop(self.catch_up().await);
-        let can_read_all = acl.has(Permission::Read, &Pattern::all());
-        let consumers = self.store.metadata.state().all_positions().into_iter();
-        let visible = consumers.filter(|(id, _)| can_read_all || acl.can_consume_as(id));
-        Ok(visible.map(|(id, positions)| self.consumer_view(id, positions)).collect())
-    }
-
-    fn consumer_view(&self, id: String, positions: Vec<Offset>) -> ConsumerView {
-        let pairs = self.store.partitions.iter().zip(&positions);
-        let lag = pairs.map(|(it, next)| it.end().0.saturating_sub(next.0.max(it.start().0))).sum();
-        ConsumerView { id, positions, lag }
-    }
-
-    /// Rewinds a persistent consumer to the first records that were received at or after `time_us` (microseconds since
-    /// the Unix epoch). A position that is already earlier is not changed.
-    ///
-    /// # Errors
-    /// When the principal may not use the id, the consumer is unknown or connected, or the change cannot be stored.
-    pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
-        self.authorize_consumer(id)?;
-        self.catch_up().await?;
-        let Store { metadata, partitions, .. } = &*self.store;
-        let rewind_offsets = partitions.iter().map(|it| time_range::offset_for_time(it, time_us));
-        let rewind_offsets: Vec<_> = rewind_offsets.collect();
-        control::rewind_consumer(&self.store, id, &rewind_offsets).await?;
-        self.audit(&format!("set the consumer {id} back"));
-        Ok(self
-            .consumer_view(id.to_owned(), metadata.state().positions(id).unwrap_or(rewind_offsets)))
-    }
-
     /// Registers a consumer, and returns it with its position in each partition. A persistent consumer that was
     /// registered before continues at its stored position. Any other consumer starts at the end of the log.
     ///
@@ -87,7 +37,7 @@ impl StoreHandle {
         &self,
         id: &str,
         persistent: bool,
-    ) -> Result<(RegisteredConsumer, Vec<Offset>), StoreError> {
+    ) -> Result<(RegisteredConsumer, Positions), StoreError> {
         if persistent {
             self.authorize_consumer(id)?;
             self.check_consumer_quota(id)?;
@@ -97,7 +47,7 @@ impl StoreHandle {
             if persistent && let Some(positions) = metadata.resume_positions(id).await? {
                 return Ok::<_, StoreError>(positions);
             }
-            let caught_up = barrier::catch_up(partitions, APPEND_TIMEOUT).await;
+            let caught_up = barrier::catch_up(partitions, ReadScope::All, APPEND_TIMEOUT).await;
             caught_up.map_err(|error| {
                 StoreError::Unavailable(format!("the end of the log is not known: {error}"))
             })?;
@@ -142,13 +92,25 @@ impl RegisteredConsumer {
     /// Returns the next offset for the consumer in each partition, or `None` if the cluster stores no offsets for this
     /// consumer.
     #[must_use]
-    pub fn positions(&self) -> Option<Vec<Offset>> {
+    pub fn positions(&self) -> Option<Positions> {
         self.persistent.as_ref().and_then(|_| self.handle.store.metadata.positions(&self.id))
+    }
+
+    /// Stores the patterns of a persistent consumer in the background, so that its lag can be counted. Call it whenever
+    /// the `subscriptions` of its connection have changed.
+    pub fn save_patterns(&self, subscriptions: &mut SubscriptionSet) {
+        if self.persistent.is_none() || subscriptions.is_empty() {
+            return;
+        }
+        let fits = subscriptions.len() <= CONSUMER_PATTERNS_MAX;
+        let patterns = if fits { subscriptions.patterns() } else { Vec::new() };
+        let account = self.handle.principal.account_name().unwrap_or_default();
+        self.handle.store.metadata.set_patterns(&self.id, ConsumerPatterns::new(account, patterns));
     }
 
     /// Processes an acknowledgement. `subscriptions` are those of the consumer on this connection. Returns its serial
     /// number. Pass it to [`StoreHandle::wait_for_ack`] to wait until the new position is stored. Returns `None` if
-    /// this consumer is not persistent.
+    /// this consumer is not persistent, or the partition was deleted with its stream.
     ///
     /// # Errors
     /// When the offset is not written yet, or the consumer's registration was deleted.
@@ -159,6 +121,14 @@ impl RegisteredConsumer {
         offset: Offset,
     ) -> Result<Option<u64>, StoreError> {
         let Store { metadata, partitions, .. } = &*self.handle.store;
+        if partitions.get(partition).is_none() {
+            // The client may have read the record from a broker that already knows a new stream.
+            let scope = ReadScope::Partitions(&[partition]);
+            drop(Box::pin(barrier::catch_up(partitions, scope, barrier::SHORT_READ_TIMEOUT)).await);
+            if partitions.streams().is_deleted(partition) {
+                return Ok(None);
+            }
+        }
         let replica = partitions.find(partition)?;
         if offset >= replica.end()
             // Wait for this broker's log to catch up before refusing the offset. The client may have read the

@@ -7,7 +7,10 @@
 //!                                    ├─ client_state       sessions and groups of Kafka and MQTT clients
 //!                                    ├─ series             topics by name, for metrics with labels
 //!                                    ├─ consumers          registered consumers, and their positions
+//!                                    ├─ consumer_lag       the consumers of all protocols, and their lag
+//!                                    ├─ consumer_reset     new positions for these consumers
 //!                                    ├─ queue, queues      work queues
+//!                                    ├─ streams            partitions, retention and compaction of topics
 //!                                    ├─ topics             created and deleted topics
 //!                                    ├─ accounts           users, keys and sessions
 //!                                    └─ cluster            the brokers
@@ -19,14 +22,17 @@
 
 mod accounts;
 mod client_state;
+mod consumer_lag;
+mod consumer_reset;
 mod consumers;
 mod offsets;
 mod queues;
 mod read;
 mod series;
+mod streams;
 mod topics;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission, Principal};
@@ -34,12 +40,12 @@ use aklight_common::record::Record;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::ClusterView;
 pub use client_state::{ClientStateHandle, ClientStateWatch, StateOwnerGuard};
-pub use consumers::{ConsumerView, RegisteredConsumer};
-pub use offsets::OffsetRange;
+pub use consumers::RegisteredConsumer;
+pub use offsets::{CreateTimeRange, OffsetRange};
 pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;
 use tokio_util::sync::CancellationToken;
-pub use topics::StartPosition;
+pub use topics::{StartPosition, TopicLayout};
 
 use crate::control::{self, ClusterChange};
 use crate::error::StoreError;
@@ -47,6 +53,7 @@ use crate::metadata::FORMAT_HEADERS;
 use crate::partition::{AppendOutcome, Partition};
 use crate::read::{barrier, latest};
 use crate::store::Store;
+use crate::streams::Stream;
 use crate::writer::{self, BatchWriter};
 
 /// The handle through which one client's requests reach a store.
@@ -69,6 +76,19 @@ pub struct PartitionView {
     pub end: Offset,
     /// The size of the local replica of the partition, in bytes.
     pub bytes: u64,
+}
+
+impl PartitionView {
+    fn of(partition: &Partition) -> Self {
+        let leader = partition.group().role().leader(partition.peers.me());
+        Self {
+            id: partition.id,
+            leader,
+            start: partition.start(),
+            end: partition.end(),
+            bytes: partition.bytes(),
+        }
+    }
 }
 
 impl Store {
@@ -209,8 +229,8 @@ impl StoreHandle {
         partitions.into_iter().map(find).collect::<Option<_>>().ok_or_else(unknown)
     }
 
-    /// Stores a record in the partition that holds the newest record whose topic matches `earlier`. Readers therefore
-    /// get the new record after that one.
+    /// Stores a record in the partition that holds the newest record whose topic matches `earlier`, if that belongs to the
+    /// stream of `topic`. Readers then get the new record after that one.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::write`].
@@ -240,7 +260,17 @@ impl StoreHandle {
     /// Returns the cluster, as this broker sees it.
     #[must_use]
     pub fn cluster(&self) -> ClusterView {
-        control::status(&self.store)
+        let (mut cluster, streams) =
+            (control::status(&self.store), self.store.partitions.streams());
+        // The name of a stream is often that of a topic, which the principal may not be allowed to know.
+        let acl = self.principal.acl().ok();
+        let visible =
+            streams.iter().filter(|it| acl.as_ref().is_some_and(|acl| streams::can_view(acl, it)));
+        let visible: HashSet<_> = visible.map(|stream| &stream.name).collect();
+        for group in &mut cluster.groups {
+            group.stream.take_if(|name| !visible.contains(name));
+        }
+        cluster
     }
 
     /// Returns this broker's id, and the id of the broker that leads the metadata's Raft group, if it is known.
@@ -276,26 +306,50 @@ impl StoreHandle {
     /// Returns the partitions, as this broker sees them.
     #[must_use]
     pub fn partitions(&self) -> Vec<PartitionView> {
-        let view = |partition: &Partition| PartitionView {
-            id: partition.id,
-            leader: partition.status().leader,
-            start: partition.start(),
-            end: partition.end(),
-            bytes: partition.log.bounds().bytes,
-        };
-        self.store.partitions.iter().map(view).collect()
+        self.store.partitions.all().iter().map(|partition| PartitionView::of(partition)).collect()
     }
 
-    /// Returns the partitions, after checking that each one's leader still responds. If a leader does not respond, its
-    /// partition is returned without a leader, and with the end offset that this broker knows, which may be too low.
+    /// Returns one partition, or `None` if it does not exist or this broker has not opened it yet.
+    #[must_use]
+    pub fn partition(&self, id: PartitionId) -> Option<PartitionView> {
+        self.store.partitions.get(id).map(|partition| PartitionView::of(&partition))
+    }
+
+    /// Whether responses name a partition without being asked for it. That is so for the stream `default`, and for a
+    /// partition that has had records which the principal may be allowed to read.
+    #[must_use]
+    pub fn is_visible(&self, id: PartitionId) -> bool {
+        let partitions = &self.store.partitions;
+        let is_readable =
+            |stream: &Arc<Stream>| stream.topics.iter().any(|claim| self.may_read_any(claim));
+        partitions.is_default(id)
+            || partitions.get(id).is_some_and(|it| it.end().0 > 0)
+                && partitions.streams().for_partition(id).is_some_and(is_readable)
+    }
+
+    /// Returns the visible partitions ([`Self::is_visible`]), after checking that each one's leader still responds. If a
+    /// leader does not respond, its partition is returned without a leader, and with the end offset that this broker
+    /// knows, which may be too low.
     pub async fn partitions_with_live_leaders(&self) -> Vec<PartitionView> {
-        let caught_up =
-            barrier::caught_up(&self.store.partitions, barrier::SHORT_READ_TIMEOUT).await;
-        let mut partitions = self.partitions();
-        for (partition, is_caught_up) in partitions.iter_mut().zip(caught_up) {
-            partition.leader = partition.leader.filter(|_| is_caught_up);
-        }
+        // This also finds the streams that another broker has just created, whose records a reader would skip.
+        let wait = barrier::SHORT_READ_TIMEOUT;
+        let has_all =
+            barrier::catch_up(&self.store.partitions, barrier::ReadScope::All, wait).await.is_ok();
+        let partitions = self.store.partitions.all();
+        let caught_up = match has_all {
+            true => vec![true; partitions.len()],
+            false => barrier::caught_up(&partitions, wait).await,
+        };
+        let view = |(partition, is_caught_up): (&Arc<Partition>, bool)| {
+            let view = PartitionView::of(partition);
+            PartitionView { leader: view.leader.filter(|_| is_caught_up), ..view }
+        };
         partitions
+            .iter()
+            .zip(caught_up)
+            .filter(|(it, _)| self.is_visible(it.id))
+            .map(view)
+            .collect()
     }
 
     /// Returns a token that is cancelled when the broker shuts down.

@@ -1,20 +1,22 @@
 //! Reads records by their offsets, for protocols whose clients see a topic as a log of its own.
 //!
-//! Topics share the offsets of a partition, so the offsets of one topic have gaps. A topic therefore ends after its own
-//! last record, not at the end of the partition.
+//! The topics of a stream share the offsets of its partitions, so the offsets of one topic have gaps. Such a topic ends
+//! after its own last record, not at the end of the partition. A topic with a stream of its own has all offsets.
 
 use aklight_common::record::{RawRecord, Record};
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::StoreHandle;
 use crate::error::StoreError;
+use crate::partition::newest_retained;
 use crate::partition::retained::original;
 use crate::partition::topics::TopicStats;
 use crate::read::scan::TopicFilter;
 use crate::read::{RecordSink, reader, time_range};
 
-/// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has no such
-/// record.
+/// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has never had
+/// such a record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OffsetRange {
     /// No record lies before this offset.
@@ -23,6 +25,17 @@ pub struct OffsetRange {
     pub end: Offset,
     /// A reader that resumes before this offset has missed a record that retention has deleted.
     pub lost_before: Offset,
+}
+
+/// A summary of consecutive records, for a search by their producers' timestamps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CreateTimeRange {
+    /// The offset after the records.
+    pub end: Offset,
+    /// The size of the records in bytes.
+    pub bytes: usize,
+    /// No record has a higher [`RawRecord::create_time_ms`].
+    pub time_ms_max: i64,
 }
 
 impl StoreHandle {
@@ -38,6 +51,13 @@ impl StoreHandle {
     ) -> Result<OffsetRange, StoreError> {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
         let partition = self.store.partitions.find(id)?;
+        let streams = self.store.partitions.streams();
+        if pattern.as_literal().is_some()
+            && streams.for_partition(id).and_then(|it| it.single_topic()) == pattern.as_literal()
+        {
+            let start = partition.start();
+            return Ok(OffsetRange { start, end: partition.end(), lost_before: start });
+        }
         let mut range = OffsetRange::default();
         let mut extend_range = |stats: TopicStats| {
             range.end = range.end.max(Offset(stats.last + 1));
@@ -45,11 +65,7 @@ impl StoreHandle {
         };
         let mut deleted_before = Offset(0);
         if let Some(topic) = pattern.as_literal() {
-            partition
-                .topics
-                .lookup_many(&[topic])
-                .into_iter()
-                .for_each(|(_, stats)| extend_range(stats));
+            partition.topics.get_including_emptied(topic).into_iter().for_each(extend_range);
             deleted_before = self.deleted_before(topic, id);
         } else {
             for topics in partition.topics.search(pattern) {
@@ -62,6 +78,28 @@ impl StoreHandle {
         Ok(OffsetRange { start: start.min(range.end), ..range })
     }
 
+    /// Waits until one of these partitions has grown beyond its offset in `ends`, or is deleted. Unlike
+    /// [`Self::commits`], it is not woken by the records of other partitions.
+    pub async fn wait_for_records(&self, ends: &Positions) {
+        let mut waits = FuturesUnordered::new();
+        for (id, end) in ends.iter() {
+            let Some(partition) = self.store.partitions.get(id) else { return };
+            waits.push(async move { partition.wait_for_offset(end.next()).await });
+        }
+        let mut streams = self.store.partitions.watch_streams();
+        loop {
+            let table = streams.borrow_and_update().clone();
+            if ends.iter().any(|(id, _)| table.is_deleted(id)) {
+                return;
+            }
+            tokio::select! {
+                biased;
+                Some(()) = waits.next() => return,
+                changed = streams.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
     /// Returns the offset of a partition's first record that was received at or after `time_us` (microseconds since the
     /// Unix epoch). Returns the partition's end offset if there is no such record.
     ///
@@ -72,7 +110,38 @@ impl StoreHandle {
         partition: PartitionId,
         time_us: u64,
     ) -> Result<Offset, StoreError> {
-        Ok(time_range::offset_for_time(self.store.partitions.find(partition)?, time_us))
+        Ok(time_range::offset_for_time(&*self.store.partitions.find(partition)?, time_us))
+    }
+
+    /// Reads about `bytes_max` bytes of a partition's records, of all topics, starting at `from`. Returns the offset
+    /// after them, their size, and their highest [`RawRecord::create_time_ms`]. Deleted records are skipped.
+    ///
+    /// # Errors
+    /// When there is no such partition, or it cannot be read.
+    pub fn create_time_range(
+        &self,
+        (partition, from): (PartitionId, Offset),
+        bytes_max: usize,
+    ) -> Result<CreateTimeRange, StoreError> {
+        let partition = self.store.partitions.find(partition)?;
+        let end = partition.end().max(from);
+        let mut range = CreateTimeRange { end, bytes: 0, time_ms_max: i64::MIN };
+        let batches = match reader::read_with_byte_limit(&partition, from, end, bytes_max) {
+            Ok(batches) => batches,
+            Err(StoreError::Gap(gap)) => {
+                return Ok(CreateTimeRange { end: gap.resume.max(from.next()), ..range });
+            }
+            Err(error) => return Err(error),
+        };
+        for batch in &batches {
+            let mut records = batch.stored_records();
+            while let Some(record) = records.next(|_| Some(())) {
+                range.time_ms_max = range.time_ms_max.max(record?.create_time_ms());
+            }
+            range.end = batch.header.end_offset().min(end).max(from);
+            range.bytes += batch.body.len();
+        }
+        Ok(range)
     }
 
     /// Passes a partition's records that match `filter` to `visit`, starting at `from`, until `visit` returns false.
@@ -115,8 +184,8 @@ impl StoreHandle {
         }
     }
 
-    /// Passes the records at these positions to `sink`, in the order of the log. If a record is a copy that was made to
-    /// keep a retained message, `sink` gets it with the original topic. Records that were deleted, or that the
+    /// Passes the records at these positions to `sink`, in the order of the log. If a record is an older release's copy of
+    /// a retained message, `sink` gets it with the original topic. Records that were deleted, or that the
     /// principal may not read, are left out.
     ///
     /// # Errors
@@ -127,12 +196,13 @@ impl StoreHandle {
         sink: RecordSink<'_>,
     ) -> Result<(), StoreError> {
         let acl = self.principal.acl()?;
-        for partition in self.store.partitions.iter() {
-            let in_partition = positions.iter().filter(|(id, _)| *id == partition.id);
-            let mut offsets: Vec<_> = in_partition.map(|(_, offset)| *offset).collect();
-            offsets.sort_unstable();
+        let mut positions = positions.to_vec();
+        positions.sort_unstable();
+        for in_partition in positions.chunk_by(|one, next| one.0 == next.0) {
+            let Some(partition) = self.store.partitions.get(in_partition[0].0) else { continue };
+            let offsets: Vec<_> = in_partition.iter().map(|(_, offset)| *offset).collect();
             reader::read_at_offsets(
-                partition,
+                &partition,
                 &offsets,
                 &mut |id, offset, record: &Record<'_>| {
                     let record = original(record);
@@ -147,20 +217,26 @@ impl StoreHandle {
 
     /// Finds the retained record (as in MQTT) of each topic that matches `pattern`. Only records that were first stored
     /// before `ends` (an offset for each partition) count. Each item holds the record's partition, its original offset,
-    /// and its current offset. Pass the current offset to [`Self::read_at`].
+    /// and its current offset, which differ only if an older release has copied the record. Pass the current offset to [`Self::read_at`].
     #[must_use]
     pub fn retained(
         &self,
         pattern: &Pattern,
-        ends: &[Offset],
+        ends: &Positions,
     ) -> Vec<(PartitionId, Offset, Offset)> {
         let (partitions, mut found) = (&self.store.partitions, Vec::new());
-        for (partition, end) in partitions.iter().zip(ends) {
-            partition.retained().matching(pattern, *end, |topic, first, current| {
-                if partitions.partitioner.route_topic(topic) == partition.id {
-                    found.push((partition.id, first, current));
+        let streams = partitions.streams();
+        for partition in partitions.covering(std::slice::from_ref(pattern)) {
+            for (topic, entry) in partition.retained().matching(pattern) {
+                let is_newest = || {
+                    let newest =
+                        newest_retained(&partitions.related(streams.for_topic(&topic)), &topic);
+                    newest.is_some_and(|(id, _)| id == partition.id)
+                };
+                if !entry.is_cleared && entry.first < ends.get(partition.id).0 && is_newest() {
+                    found.push((partition.id, Offset(entry.first), Offset(entry.current)));
                 }
-            });
+            }
         }
         found
     }

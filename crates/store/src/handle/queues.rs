@@ -81,10 +81,10 @@ impl StoreHandle {
     pub async fn queues(&self) -> Result<Vec<QueueView>, StoreError> {
         let acl = self.principal.acl()?;
         if self.queues_enabled() {
-            barrier::caught_up(&self.store.partitions, SHORT_READ_TIMEOUT).await;
+            barrier::caught_up(&self.store.partitions.default, SHORT_READ_TIMEOUT).await;
         }
         let mut views = Vec::new();
-        for partition in self.store.partitions.iter() {
+        for partition in &self.store.partitions.default {
             let (table, _) = partition.queues.advanced_table();
             let visible = table.iter().filter(|queue| can_view(&acl, queue.name()));
             views.extend(visible.map(|queue| queue.view(partition.id)));
@@ -117,7 +117,7 @@ impl QueueHandle {
         &self.name
     }
 
-    fn partition(&self) -> Result<&Partition, StoreError> {
+    fn partition(&self) -> &Partition {
         self.handle.store.partitions.for_queue(self.name.as_str())
     }
 
@@ -141,12 +141,12 @@ impl QueueHandle {
         &self,
         f: impl FnOnce(&aklight_queue::Queue) -> T,
     ) -> Result<Option<T>, StoreError> {
-        Ok(self.partition()?.queues.table().get(self.name.as_str()).map(f))
+        Ok(self.partition().queues.table().get(self.name.as_str()).map(f))
     }
 
     /// Waits until the local replica of the partition has every record that the leader has committed.
     async fn catch_up(&self) -> Result<(), StoreError> {
-        let caught_up = self.partition()?.group().barrier(READ_TIMEOUT).await;
+        let caught_up = self.partition().group().barrier(READ_TIMEOUT).await;
         caught_up.map_err(|error| StoreError::Unavailable(format!("{error}: try again")))
     }
 
@@ -163,7 +163,7 @@ impl QueueHandle {
 
     async fn write(&self, event: QueueEvent) -> Result<QueueWriteResult, StoreError> {
         let request = QueueRequest::Write { queue: self.name.clone(), event };
-        Ok(queues::send_to_leader(self.partition()?, request, None).await?.written)
+        Ok(queues::send_to_leader(self.partition(), request, None).await?.written)
     }
 
     /// Writes an event about the whole queue. The principal's next request to this broker sees the change.
@@ -196,7 +196,7 @@ impl QueueHandle {
     pub async fn view(&self) -> Result<Option<QueueView>, StoreError> {
         self.authorize("see", can_view)?;
         self.catch_up().await?;
-        let partition = self.partition()?;
+        let partition = self.partition();
         let (table, _) = partition.queues.advanced_table();
         Ok(table.get(self.name.as_str()).map(|queue| queue.view(partition.id)))
     }
@@ -213,7 +213,7 @@ impl QueueHandle {
         if self.exists().await? {
             return Ok(false);
         }
-        self.partition()?.queues.remaining_bytes(self.name.as_str())?;
+        self.partition().queues.remaining_bytes(self.name.as_str())?;
         let event = QueueEvent::Settings { settings, expected_offset: None };
         let written = self.write_and_catch_up(event).await?;
         self.audit("create");
@@ -318,7 +318,7 @@ impl QueueHandle {
     /// Returns the id of the first message that had the deduplication id `dedup`. `offset` is the position of the
     /// record that was just stored with this deduplication id.
     async fn original_id(&self, dedup: &[u8], offset: Offset) -> Result<u64, StoreError> {
-        let partition = self.partition()?;
+        let partition = self.partition();
         // If the local replica does not catch up in time, the record's own offset may be returned as a fallback.
         let _ = timeout(SHORT_READ_TIMEOUT, partition.wait_for_offset(Offset(offset.0 + 1))).await;
         Ok(partition.queues.table().dedup_original_id(&self.name, dedup).unwrap_or(offset.0))
@@ -342,7 +342,7 @@ impl QueueHandle {
     /// When the principal lacks the permission, or a value is out of its range.
     pub fn expected_bytes(&self, params: &ReceiveRequest) -> Result<usize, StoreError> {
         self.validate_receive(params)?;
-        let partition = self.partition()?.id;
+        let partition = self.partition().id;
         let view = self.with_queue(|queue| queue.view(partition))?;
         let Some(QueueView { counts, bytes, .. }) = view else { return Ok(0) };
         let average = bytes / (counts.sent - counts.done).max(1);
@@ -369,7 +369,7 @@ impl QueueHandle {
         };
         let messages = tokio::select! {
             biased;
-            response = queues::send_to_leader(self.partition()?, request, Some(&store.remote_polls)) => response?.messages,
+            response = queues::send_to_leader(self.partition(), request, Some(&store.remote_polls)) => response?.messages,
             error = forbidden => return error,
             () = store.stopping.cancelled() => {
                 return Err(StoreError::Unavailable("the broker is shutting down".to_owned()));
@@ -485,7 +485,7 @@ impl QueueHandle {
         self.audit("redrive");
         // Only messages before the current end of the log are moved. So a message that fails again and returns to this
         // queue is not moved a second time.
-        let (partition, mut moved) = (self.partition()?, 0);
+        let (partition, mut moved) = (self.partition(), 0);
         let request =
             QueueRequest::Redrive { queue: self.name.clone(), to, below: partition.end().0 };
         loop {

@@ -5,15 +5,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use aklight_auth::Acl;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
 use tokio::sync::watch;
 
 use super::StoreHandle;
 use crate::error::StoreError;
 use crate::history::{self, HistoryQuery, SeriesSet, TimeGrid};
 use crate::partition::Partition;
+use crate::read::barrier::{READ_TIMEOUT, ReadScope};
 use crate::read::latest::{self, LatestRecord, LatestRecords};
 use crate::read::pattern_watch::PatternWatch;
 use crate::read::scan::{TopicFilter, TopicScan};
@@ -59,23 +61,59 @@ impl StoreHandle {
     /// Waits until this broker has caught up, so that it can return every record that any broker has already
     /// acknowledged or delivered to a client. If that cannot be confirmed within two seconds, the wait ends, and
     /// reads return the records that this broker has.
-    pub async fn read_barrier(&self, partition: Option<PartitionId>) {
-        let partitions = self.store.partitions.iter();
-        let selected =
-            |replica: &&Partition| partition.is_none_or(|selected| replica.id == selected);
-        barrier::read_barrier(partitions.filter(selected)).await;
+    pub async fn read_barrier(&self, scope: ReadScope<'_>) {
+        barrier::read_barrier(&self.store.partitions, scope).await;
+    }
+
+    /// Like [`Self::read_barrier`], but fails if that cannot be confirmed.
+    ///
+    /// # Errors
+    /// `Unavailable` after two seconds.
+    pub async fn strict_read_barrier(&self, scope: ReadScope<'_>) -> Result<(), StoreError> {
+        let caught_up = barrier::catch_up(&self.store.partitions, scope, READ_TIMEOUT).await;
+        caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
     /// Returns a channel that changes whenever there are new records.
     #[must_use]
     pub fn commits(&self) -> watch::Receiver<u64> {
-        self.store.partitions.commits.clone()
+        self.store.partitions.commits.subscribe()
     }
 
-    /// Returns the high watermark of each partition.
+    /// Returns the high watermark of each partition that may hold records for one of the patterns.
     #[must_use]
-    pub fn ends(&self) -> Vec<Offset> {
-        self.store.partitions.ends()
+    pub fn ends(&self, patterns: &[Pattern]) -> Positions {
+        self.store.partitions.positions(&self.store.partitions.covering(patterns), Partition::end)
+    }
+
+    /// Returns the partitions that may hold records for one of the patterns, in the order of their ids.
+    #[must_use]
+    pub fn covering_partitions(&self, patterns: &[Pattern]) -> Vec<PartitionId> {
+        self.store.partitions.streams().covering(patterns)
+    }
+
+    /// Whether a reader may begin a partition, because it has read the records that precede it in older partitions.
+    /// `position` returns the reader's position in an older partition, or `None` if it need not read that one.
+    #[must_use]
+    pub fn has_passed_fences(
+        &self,
+        partition: PartitionId,
+        position: impl Fn(PartitionId) -> Option<Offset>,
+    ) -> bool {
+        let streams = self.store.partitions.streams();
+        streams.range_of(partition).is_none_or(|range| range.is_reached(position))
+    }
+
+    /// Adds a pattern to the subscriptions of a connection. `start` holds the offset in each partition at which delivery
+    /// begins. The subscription also covers the streams that are created later, from their first record on. Does nothing
+    /// if the pattern is already subscribed to.
+    pub fn subscribe(
+        &self,
+        subscriptions: &mut SubscriptionSet,
+        pattern: &Pattern,
+        start: Positions,
+    ) {
+        subscriptions.subscribe(&self.store.partitions.streams(), pattern, start);
     }
 
     /// Passes the next new records for the subscriptions of a connection to `sink`. Makes at most one read in each
@@ -148,7 +186,7 @@ impl StoreHandle {
     pub async fn latest_yielding(&self, pattern: &Pattern) -> Result<LatestRecords, StoreError> {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
         let mut records = LatestRecords::default();
-        for partition in self.store.partitions.iter() {
+        for partition in &self.store.partitions.covering(std::slice::from_ref(pattern)) {
             for mut topics in partition.topics.search(pattern) {
                 topics.retain(|(topic, _)| acl.can_read(topic.as_bytes()));
                 records.add(partition, topics);
@@ -188,7 +226,7 @@ impl StoreHandle {
     pub async fn topics(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
         let mut counts = BTreeMap::new();
-        for partition in self.store.partitions.iter() {
+        for partition in &self.store.partitions.covering(std::slice::from_ref(pattern)) {
             for topics in partition.topics.search(pattern) {
                 for (topic, stats) in topics {
                     if acl.can_read(topic.as_bytes()) {
@@ -202,21 +240,26 @@ impl StoreHandle {
     }
 
     /// Returns the start positions for a scan that begins at a given offset. The scan covers either one
-    /// partition or all partitions.
+    /// partition or all visible partitions ([`Self::is_visible`]) that may hold records for `pattern`.
     ///
     /// # Errors
     /// When there is no such partition, or the offset was deleted.
     pub fn start_positions(
         &self,
+        pattern: &Pattern,
         partition: Option<PartitionId>,
         offset: Offset,
     ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
         let partitions = &self.store.partitions;
         let selected: Vec<_> = match partition {
-            None => partitions.iter().collect(),
+            None => {
+                let covering = self.covering_partitions(std::slice::from_ref(pattern));
+                partitions.select(covering.into_iter().filter(|id| self.is_visible(*id)))
+            }
             Some(id) => vec![partitions.find(id)?],
         };
-        let deleted = selected.iter().filter(|partition| offset < partition.start());
+        let deleted =
+            selected.iter().filter(|it| offset < it.start() && it.may_have_lost(pattern, offset));
         let deleted: Vec<_> = deleted
             .map(|partition| {
                 let (id, start) = (partition.id, partition.start());
@@ -226,7 +269,10 @@ impl StoreHandle {
         if !deleted.is_empty() {
             return Err(StoreError::OutOfRange(deleted.join("; ")));
         }
-        Ok(selected.into_iter().map(|partition| (partition.id, offset)).collect())
+        Ok(selected
+            .into_iter()
+            .map(|partition| (partition.id, offset.max(partition.start())))
+            .collect())
     }
 
     /// Returns a scan of a partition, from an offset to the current end.
@@ -253,12 +299,15 @@ impl StoreHandle {
         patterns: &[Pattern],
         since_us: u64,
         budget: usize,
-    ) -> Result<TimeRangeReader<'_>, StoreError> {
+    ) -> Result<TimeRangeReader, StoreError> {
         let patterns = &self.readable(patterns)?;
-        let prepare = |partition| {
-            (partition, TopicSet::from_patterns(partition, patterns, since_us, &|_| true), budget)
+        let prepare = |partition: Arc<Partition>| {
+            let topics = TopicSet::from_patterns(&partition, patterns, since_us, &|_| true);
+            (partition, topics, budget)
         };
-        Ok(TimeRangeReader(self.store.partitions.iter().map(prepare).collect()))
+        Ok(TimeRangeReader(
+            self.store.partitions.covering(patterns).into_iter().map(prepare).collect(),
+        ))
     }
 
     /// Returns the number of matching topics that had a record since `from_ms`. Only these topics get a line in
@@ -300,9 +349,9 @@ impl StoreHandle {
 
 /// A reader that selects records by time period. For each partition, the reader holds the topics to read and the number
 /// of bytes that may still be read.
-pub struct TimeRangeReader<'a>(pub(super) Vec<(&'a Partition, TopicSet, usize)>);
+pub struct TimeRangeReader(pub(super) Vec<(Arc<Partition>, TopicSet, usize)>);
 
-impl TimeRangeReader<'_> {
+impl TimeRangeReader {
     /// Passes the records that arrived within a period (microseconds since the Unix epoch) to `sink`, ordered by
     /// partition and offset. Returns whether all records of the period were read.
     ///

@@ -1,25 +1,19 @@
 //! Operations that the protocol servers for metrics use to write and query many topics by their exact names.
 
+use std::sync::Arc;
+
 use aklight_common::record::Record;
 use aklight_common::{Pattern, series};
 
 use super::{StoreHandle, TimeRangeReader};
 use crate::error::StoreError;
 use crate::history::{self, HourlyRollup};
-use crate::read::barrier::{self, READ_TIMEOUT};
+
+use crate::partition::Partition;
 use crate::read::latest::read_latest_by_name;
 use crate::read::time_range::TopicSet;
 
 impl StoreHandle {
-    /// Waits until this broker has every record that any broker has acknowledged.
-    ///
-    /// # Errors
-    /// When that cannot be confirmed within two seconds.
-    pub async fn strict_read_barrier(&self) -> Result<(), StoreError> {
-        let caught_up = barrier::catch_up(&self.store.partitions, READ_TIMEOUT).await;
-        caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))
-    }
-
     /// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. The server uses
     /// these records to detect duplicates before it writes. Only the permission to write is checked, so the records
     /// must not be shown to the client.
@@ -44,7 +38,7 @@ impl StoreHandle {
         &self,
         topics: &[&str],
         budget: usize,
-    ) -> Result<TimeRangeReader<'_>, StoreError> {
+    ) -> Result<TimeRangeReader, StoreError> {
         self.authorize_write_all(topics)?;
         Ok(self.time_range_reader_unchecked(topics, budget))
     }
@@ -60,8 +54,8 @@ impl StoreHandle {
     pub fn series_count(&self, source: Option<&str>) -> usize {
         let pattern = format!("{}{}/#", series::PREFIX, source.unwrap_or("+"));
         let Ok(pattern) = Pattern::new(&pattern) else { return 0 };
-        let partitions = self.store.partitions.iter();
-        partitions.flat_map(|it| it.topics.search(&pattern)).map(|topics| topics.len()).sum()
+        let partitions = self.store.partitions.covering(std::slice::from_ref(&pattern));
+        partitions.iter().flat_map(|it| it.topics.search(&pattern)).map(|topics| topics.len()).sum()
     }
 
     /// Like [`Self::time_range_reader`], for topics that are given by name. Those that the principal may not read are
@@ -73,13 +67,15 @@ impl StoreHandle {
         &self,
         topics: &[&str],
         budget: usize,
-    ) -> Result<TimeRangeReader<'_>, StoreError> {
+    ) -> Result<TimeRangeReader, StoreError> {
         Ok(self.time_range_reader_unchecked(&self.readable_topics(topics)?, budget))
     }
 
-    fn time_range_reader_unchecked(&self, topics: &[&str], budget: usize) -> TimeRangeReader<'_> {
-        let prepare = |partition| (partition, TopicSet::from_existing(partition, topics), budget);
-        TimeRangeReader(self.store.partitions.iter().map(prepare).collect())
+    fn time_range_reader_unchecked(&self, topics: &[&str], budget: usize) -> TimeRangeReader {
+        let partitions = self.store.partitions.for_topics(topics);
+        let prepare =
+            |it: &Arc<Partition>| (it.clone(), TopicSet::from_existing(it, topics), budget);
+        TimeRangeReader(partitions.iter().map(prepare).collect())
     }
 
     /// Passes hourly rollups to `sink`, for the hours since `from_ms` whose raw samples retention has already deleted.

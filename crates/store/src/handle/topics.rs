@@ -1,22 +1,24 @@
 //! Creates, lists and deletes topics, and finds the positions at which a reader starts.
 //!
-//! The log knows a topic only by its records. The registry in the metadata (`metadata/topics.rs`) also lists the topics
-//! that were created, and marks records as deleted. Only the methods of this file use the registry. All other reads
-//! show the log as it is.
+//! The log knows a topic only by its records. A topic that a user creates gets a stream of its own, and is deleted with
+//! it. The records of any other topic cannot be deleted, so the registry in the metadata (`metadata/topics.rs`) marks them
+//! as deleted. Only the methods of this file use the registry. All other reads show the log as it is.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use aklight_common::{Offset, PartitionId, Pattern, Positions, Topic};
+use aklight_protocol::api::{NewStream, StreamView};
 
 use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
 use crate::metadata::{
-    DeletedRange, FORMAT_QUEUES, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange, TopicRegistry,
+    DeletedRange, FORMAT_QUEUES, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange,
 };
 use crate::partition::Partition;
 use crate::partition::topics::TopicStats;
-use crate::read::barrier::{self, READ_TIMEOUT};
+use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use crate::read::time_range;
 
 /// Where a reader begins.
@@ -28,22 +30,42 @@ pub enum StartPosition {
     Time(u64),
     /// At this offset in every partition. If a partition does not have the offset, at its nearest offset.
     Offset(Offset),
-    /// Exactly at these offsets. A partition that is not named begins at its end.
+    /// Exactly at these offsets. A partition of the stream `default` that is not named begins at its end. Any other begins
+    /// at offset 0, because it may be newer than the positions. Partitions of deleted streams are ignored.
     Positions(Vec<(PartitionId, Offset)>),
 }
 
+/// The partitions of a topic or pattern, for clients that number them from 0.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TopicLayout {
+    /// The name of the topic's stream; `None` for a pattern.
+    pub stream: Option<String>,
+    /// Whether the topic is the only one of its stream, so that its offsets are consecutive.
+    pub is_exclusive: bool,
+    /// Whether the topic's stream is compacted.
+    pub is_compacted: bool,
+    /// Whether the topic's stream has Kafka's setting `message.timestamp.type=LogAppendTime`.
+    pub uses_log_append_time: bool,
+    /// The id of each partition. The list of a pattern can name deleted partitions, so that no number changes.
+    pub partitions: Vec<PartitionId>,
+}
+
 impl StoreHandle {
-    /// Returns the offset in each partition at which a reader begins.
+    /// Returns the offset at which a reader of these patterns begins, in each partition that may hold their records.
     ///
     /// # Errors
     /// When a position names a partition or an offset that the cluster does not have.
-    pub async fn positions(&self, start: StartPosition) -> Result<Vec<Offset>, StoreError> {
+    pub async fn positions(
+        &self,
+        patterns: &[Pattern],
+        start: StartPosition,
+    ) -> Result<Positions, StoreError> {
         let partitions = &self.store.partitions;
-        let is_current = self.catch_up().await.is_ok();
-        let mut positions = partitions.ends();
-        let resolve = |find: &dyn Fn(&Partition) -> Offset| partitions.iter().map(find).collect();
+        let is_current = self.catch_up(ReadScope::Patterns(patterns)).await.is_ok();
+        let covering = partitions.covering(patterns);
+        let resolve = |find: &dyn Fn(&Partition) -> Offset| partitions.positions(&covering, find);
         let explicit = match start {
-            StartPosition::End => return Ok(positions),
+            StartPosition::End => return Ok(resolve(&Partition::end)),
             StartPosition::Time(us) => {
                 return Ok(resolve(&|partition| time_range::offset_for_time(partition, us)));
             }
@@ -54,7 +76,14 @@ impl StoreHandle {
             }
             StartPosition::Positions(explicit) => explicit,
         };
-        for (id, offset) in explicit {
+        let mut positions = partitions.positions(&partitions.default, Partition::end);
+        for (id, offset) in
+            explicit.into_iter().filter(|(id, _)| !partitions.streams().is_deleted(*id))
+        {
+            if !is_current && id >= partitions.streams().next_partition() {
+                let text = format!("this broker does not know partition {id} yet: try again");
+                return Err(StoreError::Unavailable(text));
+            }
             let end = partitions.find(id)?.end();
             // Only an up-to-date broker refuses an offset beyond the end. A lagging one may just lack the record.
             if is_current && offset > end {
@@ -62,21 +91,83 @@ impl StoreHandle {
                     "partition {id} has no offset {offset} yet: the next to be written is {end}"
                 )));
             }
-            positions[id.0 as usize] = offset;
+            positions.set(id, offset);
         }
         Ok(positions)
     }
 
-    /// Waits until this broker has all records and all metadata that any broker has committed.
-    pub(super) async fn catch_up(&self) -> Result<(), StoreError> {
+    /// Waits until this broker has all metadata, and all records in `scope`, that any broker has committed.
+    pub(super) async fn catch_up(&self, scope: ReadScope<'_>) -> Result<(), StoreError> {
         let (records, metadata_barrier) = tokio::join!(
-            barrier::catch_up(&self.store.partitions, READ_TIMEOUT),
+            barrier::catch_up(&self.store.partitions, scope, READ_TIMEOUT),
             self.store.metadata.barrier(READ_TIMEOUT)
         );
         metadata_barrier?;
         records.map_err(|reason| {
             StoreError::Unavailable(format!("the end of the log is not known: {reason}"))
         })
+    }
+
+    /// Returns the partitions of a topic or pattern, by this broker's metadata. The topic need not exist.
+    #[must_use]
+    pub fn topic_layout(&self, pattern: &Pattern) -> TopicLayout {
+        let streams = self.store.partitions.streams();
+        let stream = pattern.as_literal().map(|topic| streams.for_topic(topic));
+        let timestamp_type =
+            stream.and_then(|stream| stream.settings.kafka_configs.get("message.timestamp.type"));
+        TopicLayout {
+            stream: stream.map(|stream| stream.name.clone()),
+            is_exclusive: stream.is_some_and(|stream| stream.single_topic().is_some()),
+            is_compacted: stream.is_some_and(|stream| stream.settings.cleanup.compacts()),
+            uses_log_append_time: timestamp_type.is_some_and(|it| it == "LogAppendTime"),
+            partitions: streams.numbered_partitions(pattern),
+        }
+    }
+
+    /// Whether a partition belonged to a stream that was deleted.
+    #[must_use]
+    pub fn is_deleted_partition(&self, id: PartitionId) -> bool {
+        self.store.partitions.streams().is_deleted(id)
+    }
+
+    /// Returns the stream of a topic, by this broker's metadata. The caller checks the permissions.
+    #[must_use]
+    pub fn stream_of(&self, topic: &str) -> StreamView {
+        self.stream_view(self.store.partitions.streams().for_topic(topic), self.replica_count())
+    }
+
+    /// Whether this broker knows a topic: a stream other than `default` claims it, it has or recently had records that
+    /// were not deleted with it, or a release without streams has created it.
+    #[must_use]
+    pub fn is_known_topic(&self, topic: &str) -> bool {
+        let partitions = &self.store.partitions;
+        let has_records = |partition: &Arc<Partition>| {
+            let stats = partition.topics.get_including_emptied(topic);
+            stats.is_some_and(|stats| stats.last >= self.deleted_before(topic, partition.id).0)
+        };
+        !partitions.streams().for_topic(topic).is_default()
+            || partitions.default.iter().any(has_records)
+            || self.store.metadata.state().topics(|registry| registry.is_created(topic))
+    }
+
+    /// Returns a topic that matches `pattern`, is accepted by `predicate`, and has records that were not deleted.
+    pub(super) async fn first_topic_with_records(
+        &self,
+        pattern: &Pattern,
+        predicate: impl Fn(&str) -> bool,
+    ) -> Option<String> {
+        for partition in &self.store.partitions.covering(std::slice::from_ref(pattern)) {
+            for topics in partition.topics.search(pattern) {
+                let is_live = |(topic, stats): &(String, _)| {
+                    predicate(topic) && self.live_record_count(partition, topic, *stats) > 0
+                };
+                if let Some((topic, _)) = topics.into_iter().find(is_live) {
+                    return Some(topic);
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        None
     }
 
     /// Returns the offset before which the records of a topic in a partition count as deleted.
@@ -95,12 +186,22 @@ impl StoreHandle {
     ) -> Result<BTreeMap<String, u64>, StoreError> {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own data.
-        drop(self.catch_up().await);
+        let patterns = std::slice::from_ref(pattern);
+        drop(self.catch_up(ReadScope::Patterns(patterns)).await);
         let mut counts: BTreeMap<_, _> = self.store.metadata.state().topics(|topics| {
             let created = topics.created().filter(|topic| pattern.matches(topic));
             created.map(|topic| (topic.to_owned(), 0)).collect()
         });
-        for partition in self.store.partitions.iter() {
+        let streams = self.store.partitions.streams();
+        let claimed = streams
+            .iter()
+            .filter(|it| !it.is_built_in())
+            .flat_map(|it| &it.topics)
+            .filter_map(Pattern::as_literal);
+        counts.extend(
+            claimed.filter(|topic| pattern.matches(topic)).map(|topic| (topic.to_owned(), 0)),
+        );
+        for partition in &self.store.partitions.covering(patterns) {
             for topics in partition.topics.search(pattern) {
                 for (topic, stats) in topics {
                     let records = self.live_record_count(partition, &topic, stats);
@@ -127,87 +228,87 @@ impl StoreHandle {
         }
     }
 
-    /// Returns the records that a deletion of a topic would hide, or `None` if the topic does not exist.
-    async fn find_topic(&self, topic: &Pattern) -> Result<Option<Vec<DeletedRange>>, StoreError> {
-        self.catch_up().await?;
-        let found = self.store.partitions.iter().filter_map(|partition| {
-            let (name, stats) = partition.topics.matching(topic).pop()?;
-            let (end, records) = (stats.last + 1, stats.records);
-            let deleted = DeletedRange { partition: partition.id.0, end, records };
-            (self.live_record_count(partition, &name, stats) > 0).then_some(deleted)
+    /// Returns the records of a topic that a marker would hide, or `None` if the topic has no records and no marker.
+    fn shared_records(&self, topic: &Pattern) -> Option<Vec<DeletedRange>> {
+        let partitions = self.store.partitions.covering(std::slice::from_ref(topic));
+        let found = partitions.iter().filter_map(|partition| {
+            let stats = partition.topics.get_including_emptied(topic.as_str())?;
+            let deleted = DeletedRange {
+                partition: partition.id.0,
+                end: stats.last + 1,
+                records: stats.records,
+            };
+            (deleted.end > self.deleted_before(topic.as_str(), partition.id).0).then_some(deleted)
         });
         let found: Vec<_> = found.collect();
         let is_created =
             self.store.metadata.state().topics(|registry| registry.is_created(topic.as_str()));
-        Ok((is_created || !found.is_empty()).then_some(found))
+        (is_created || !found.is_empty()).then_some(found)
     }
 
-    /// Creates a topic. Returns false if it exists.
+    /// Creates a topic, with a stream of its own that has the partitions and settings of `stream`. The name and the topics
+    /// in `stream` are not used. Returns false if the topic exists: it has such a stream, it has records,
+    /// or it belongs to the stream `state`.
     ///
     /// # Errors
-    /// When the principal may not write to the topic, or the change cannot be stored.
-    pub async fn create_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
+    /// Fails in the same cases as [`Self::create_stream`].
+    pub async fn create_topic(
+        &self,
+        topic: &Topic,
+        stream: NewStream,
+        validate_only: bool,
+    ) -> Result<bool, StoreError> {
         self.authorize_write(topic.as_str())?;
-        if self.find_topic(&literal_pattern(topic)?).await?.is_some() {
+        let pattern = literal_pattern(topic)?;
+        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern))).await?;
+        let is_claimed = || {
+            let stream = self.store.partitions.streams().for_topic(topic.as_str()).clone();
+            stream.topics.contains(&pattern) || stream.is_built_in() && !stream.is_default()
+        };
+        if is_claimed() || self.shared_records(&pattern).is_some() {
             return Ok(false);
         }
-        self.change_topic(topic.as_str(), true, Vec::new()).await?;
-        Ok(true)
-    }
-
-    /// Creates a topic that a client is about to use, so that it is listed before it has records. Does nothing if the
-    /// principal may not write to it, or if many topics were created already.
-    ///
-    /// # Errors
-    /// When the change cannot be stored.
-    pub async fn auto_create_topic(&self, topic: &Topic) -> Result<(), StoreError> {
-        let name = topic.as_str();
-        let has_records =
-            self.store.partitions.iter().any(|partition| partition.topics.contains(name));
-        let should_create = |registry: &TopicRegistry| {
-            !registry.is_created(name) && registry.len() < TOPIC_MARKERS_MAX / 10
-        };
-        if !has_records
-            && self.principal.acl()?.can_write(name.as_bytes())
-            && self.store.metadata.state().topics(should_create)
-        {
-            self.create_topic(topic).await?;
+        let (name, topics) = (
+            self.store.partitions.streams().name_for_topic(topic.as_str()),
+            vec![topic.to_string()],
+        );
+        match self.create_stream(NewStream { name, topics, ..stream }, validate_only).await {
+            // Another request has created it at the same time.
+            Err(StoreError::Refused(_)) if is_claimed() => Ok(false),
+            created => created.map(|()| true),
         }
-        Ok(())
     }
 
-    /// Deletes a topic, so that its current records count as deleted. Returns false if it does not exist.
+    /// Deletes a topic. If it has a stream of its own, deletes that stream. Otherwise its current records count as
+    /// deleted. Returns false if it does not exist.
     ///
     /// # Errors
-    /// When the principal may not both read and write the topic, or the change cannot be stored.
+    /// When the principal may not both read and write the topic, or the change cannot be stored. The owner of a topic's
+    /// stream need not be allowed to read it.
     pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
-        let pattern = literal_pattern(topic)?;
+        let (pattern, store) = (literal_pattern(topic)?, &self.store);
         self.authorize_write(topic.as_str())?;
+        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern))).await?;
+        let own = self.topic_layout(&pattern);
+        let own = own.stream.filter(|_| own.is_exclusive);
+        match &own {
+            Some(name) => self.delete_stream(name).await?,
+            None => drop(self.authorize_read(std::slice::from_ref(&pattern))?),
+        }
+        // A topic with a stream of its own can also have older records in other streams.
+        let Some(deleted) = self.shared_records(&pattern) else { return Ok(own.is_some()) };
         self.authorize_read(std::slice::from_ref(&pattern))?;
-        let Some(deleted) = self.find_topic(&pattern).await? else { return Ok(false) };
         self.audit(&format!("delete the topic {topic}"));
-        self.change_topic(topic.as_str(), false, deleted).await?;
-        Ok(true)
-    }
-
-    /// Stores in the metadata whether a topic exists, and which of its records count as deleted.
-    async fn change_topic(
-        &self,
-        name: &str,
-        exists: bool,
-        deleted: Vec<DeletedRange>,
-    ) -> Result<(), StoreError> {
-        let store = &self.store;
         control::raise_format_version(store, FORMAT_QUEUES).await?;
-        let starts = store.partitions.iter().map(|partition| partition.start().0).collect();
-        let change = TopicChange { name: name.to_owned(), exists, deleted, starts };
+        let starts = store.partitions.positions(&store.partitions.all(), Partition::start);
+        let change = TopicChange { name: topic.to_string(), exists: false, deleted, starts };
         store.metadata.write(&MetadataCommand::Topic(change.clone())).await?;
         store.metadata.request_checkpoint();
         if store.metadata.state().topics(|topics| topics.has_applied(&change)) {
-            return Ok(());
+            return Ok(true);
         }
         Err(StoreError::Refused(format!(
-            "another request has changed the topic at the same time, or the cluster has reached its limit of {TOPIC_MARKERS_MAX} created and deleted topics: a topic can be used without being created"
+            "the cluster has reached its limit of {TOPIC_MARKERS_MAX} deleted topics whose records it still has: wait until retention has removed some"
         )))
     }
 }

@@ -20,10 +20,10 @@ use super::monthly_rollup::MonthlyRollup;
 use super::series::{SeriesSet, TimeGrid};
 use super::{
     HOUR_MS, HistoryQuery, QueryExecution, ROLLUP_1M, ROLLUP_5M, ROLLUP_30D, SAMPLES,
-    deleted_until_ms, table_refresh,
+    deleted_until_ms,
 };
 use crate::error::StoreError;
-use crate::read::barrier::{self, READ_TIMEOUT};
+use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use crate::read::latest::{find_latest, read_latest};
 use crate::replication::Role;
 use crate::store::Store;
@@ -64,9 +64,7 @@ pub async fn run_downsampler(store: Arc<Store>) {
             if let Err(error) = write_due(&store, &mut read).await {
                 tracing::warn!(%error, "cannot write the history of 30 days: trying again in a minute");
             }
-            if let Err(error) = table_refresh::refresh_definitions(&store).await {
-                tracing::warn!(%error, "cannot renew the definitions of tables: trying again in a minute");
-            }
+
             sleep(CHECK_INTERVAL).await;
         }
     };
@@ -80,7 +78,9 @@ pub async fn run_downsampler(store: Arc<Store>) {
 async fn write_due(store: &Arc<Store>, read: &mut BTreeMap<String, u64>) -> Result<(), StoreError> {
     // Wait until the local replica has caught up. Otherwise the 30-day rollups would lack the records that only other
     // brokers have.
-    let caught_up = barrier::catch_up(&store.partitions, READ_TIMEOUT).await;
+    let patterns: Vec<_> = [TOPICS, "rollup/#"].into_iter().flat_map(Pattern::new).collect();
+    let caught_up =
+        barrier::catch_up(&store.partitions, ReadScope::Patterns(&patterns), READ_TIMEOUT).await;
     caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let now_ms = store.timestamps.now_us() / 1000;
     let of_samples = Pattern::new(TOPICS).into_iter().collect::<Vec<_>>();
@@ -194,8 +194,11 @@ fn read_hours(
 ) -> Result<Vec<SeriesSet>, StoreError> {
     let has_rollups = |topic: &&String| {
         let names = [ROLLUP_5M, ROLLUP_1M].map(|kind| format!("{}{topic}", kind.prefix));
-        let mut partitions = store.partitions.iter();
-        partitions.any(|partition| names.iter().any(|name| partition.topics.contains(name)))
+        store
+            .partitions
+            .all()
+            .iter()
+            .any(|partition| names.iter().any(|name| partition.topics.contains(name)))
     };
     let (with_rollups, without_rollups): (Vec<_>, Vec<_>) = topics.iter().partition(has_rollups);
     let read = |topics: &[&String], range: Range<u64>, ingest_cutoff_ms, resolutions| {

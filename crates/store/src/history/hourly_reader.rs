@@ -29,7 +29,7 @@ pub(crate) fn hourly_rollups(
     from_ms: u64,
     sink: &mut dyn FnMut(&str, HourlyRollup),
 ) -> Result<(), StoreError> {
-    for partition in store.partitions.iter().filter(|partition| partition.start().0 > 0) {
+    for partition in store.partitions.all().iter().filter(|partition| partition.start().0 > 0) {
         let deleted = from_ms..time_range::first_us(partition).unwrap_or_default() / 1000;
         if deleted.is_empty() {
             continue;

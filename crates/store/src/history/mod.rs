@@ -23,10 +23,10 @@ mod downsampler;
 mod hourly_reader;
 mod monthly_rollup;
 mod series;
-mod table_refresh;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use aklight_common::Pattern;
 use aklight_common::metrics::{charted_fields, is_unix_ms};
@@ -129,11 +129,12 @@ pub fn grid(store: &Store, patterns: &[Pattern], range: Range<u64>, points: u64)
 /// contain a matching topic are considered. Returns 0 if no records were deleted.
 fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
     let patterns = [patterns.to_vec(), ROLLUP_30D.patterns(patterns)].concat();
-    let has_topics = |partition: &&Partition| {
+    let has_topics = |partition: &&Arc<Partition>| {
         patterns.iter().any(|pattern| !partition.topics.matching(pattern).is_empty())
     };
-    let truncated = store.partitions.iter().filter(|partition| partition.start().0 > 0);
-    let first_us = truncated.filter(has_topics).filter_map(time_range::first_us).max();
+    let partitions = store.partitions.covering(&patterns);
+    let truncated = partitions.iter().filter(|partition| partition.start().0 > 0);
+    let first_us = truncated.filter(has_topics).filter_map(|it| time_range::first_us(it)).max();
     first_us.unwrap_or_default() / 1000
 }
 
@@ -289,7 +290,7 @@ impl QueryExecution<'_> {
     ) -> Result<bool, StoreError> {
         let range = range.start.saturating_mul(1000)..range.end.saturating_mul(1000);
         let mut complete = true;
-        for partition in self.store.partitions.iter() {
+        for partition in &self.store.partitions.covering(selector.patterns) {
             let TopicSelector { patterns, predicate } = selector;
             let names = TopicSet::from_patterns(partition, patterns, range.start, predicate);
             let mut visit = |_, _, record: &Record<'_>| {
@@ -437,8 +438,9 @@ impl QueryExecution<'_> {
     /// Returns, for each topic, when its newest record of this kind was stored, in Unix milliseconds.
     fn latest(&self, resolution: Resolution) -> HashMap<String, u64> {
         let patterns = resolution.patterns(&self.query.patterns);
-        let partitions = self.store.partitions.iter();
+        let partitions = self.store.partitions.covering(&patterns);
         let topics = partitions
+            .iter()
             .flat_map(|partition| patterns.iter().flat_map(|p| partition.topics.matching(p)));
         let mut latest: HashMap<String, u64> = HashMap::new();
         for (topic, stats) in topics {

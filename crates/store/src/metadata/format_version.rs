@@ -16,7 +16,12 @@ use crate::replication::unsupported_format_error;
 /// | 3 | queues |
 /// | 4 | `MetadataCommand::States`; retained records; producers that may not skip sequence numbers |
 /// | 5 | the permission `machine NAME` |
-pub const FORMAT_VERSION: u32 = 5;
+/// | 6 | streams; the base of a partition; producers' timestamps; `MetadataCommand::SetPatterns` and `SetPositions` |
+pub const FORMAT_VERSION: u32 = 6;
+
+/// The first format version with streams. Unlike the earlier ones, it is used as soon as every member supports it,
+/// because retention and the audit log depend on it.
+pub const FORMAT_STREAMS: u32 = 6;
 
 /// The first format version at which an account can have the permission `machine NAME`.
 pub const FORMAT_HOST_KEYS: u32 = 5;

@@ -5,11 +5,12 @@
 //! collects the acknowledgements that arrive. The next command carries the newest offset of each consumer and partition
 //! ([`MetadataStore::run`]).
 //!
-//! Invariant: the acknowledged offset of a consumer never decreases, unless a user rewinds it
-//! ([`MetadataStore::rewind`]).
+//! Invariant: the acknowledged offset of a consumer never decreases, unless a user resets it
+//! ([`MetadataStore::reset`]).
 
 mod client_state;
 mod consumer_expiry;
+mod consumer_patterns;
 mod format_version;
 mod state_machine;
 mod topics;
@@ -18,23 +19,25 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, Positions};
 pub use client_state::{ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will};
 pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
+pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
 pub use format_version::{
     FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_DELETE_CONSUMER, FORMAT_HEADERS,
-    FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_VERSION,
+    FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_STREAMS, FORMAT_VERSION,
 };
 use parking_lot::Mutex;
-pub use state_machine::offline_accounts::read_accounts;
+pub use state_machine::offline_accounts::{read_accounts, read_streams};
 pub use state_machine::{BrokerInfo, MemberStatus, MetadataCommand, MetadataStateMachine};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-pub use topics::{DeletedRange, TOPIC_MARKERS_MAX, TopicChange, TopicRegistry};
+pub use topics::{DeletedRange, TOPIC_MARKERS_MAX, TopicChange};
 
 use crate::error::StoreError;
 use crate::replication::{Proposal, ProposeError, RaftGroup};
+use crate::streams::StreamTable;
 use crate::timestamp::TimestampGenerator;
 
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
@@ -106,8 +109,8 @@ struct PendingOffsets {
     count: u64,
 }
 
-fn register_command(consumer: &str, positions: &[Offset]) -> MetadataCommand {
-    let positions = positions.iter().map(|offset| offset.0).collect();
+fn register_command(consumer: &str, positions: &Positions) -> MetadataCommand {
+    let positions = positions.clone();
     MetadataCommand::Register { consumer: consumer.to_owned(), positions, replaces: None }
 }
 
@@ -147,6 +150,9 @@ pub struct MetadataStore {
     /// The persistent consumers that are connected to this broker, and the number of connections of each.
     connected: Mutex<HashMap<Arc<str>, usize>>,
     pending_notify: Notify,
+    /// The patterns of persistent consumers that are not written yet.
+    pending_patterns: Mutex<BTreeMap<String, ConsumerPatterns>>,
+    patterns_notify: Notify,
     checkpoint_requested: Notify,
     durable: watch::Sender<CommitProgress>,
 }
@@ -166,6 +172,8 @@ impl MetadataStore {
             pending: Mutex::default(),
             connected: Mutex::default(),
             pending_notify: Notify::new(),
+            pending_patterns: Mutex::default(),
+            patterns_notify: Notify::new(),
             checkpoint_requested: Notify::new(),
             durable: watch::channel(CommitProgress::default()).0,
         }
@@ -181,7 +189,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// When the positions cannot be determined.
-    pub async fn resume_positions(&self, id: &str) -> Result<Option<Vec<Offset>>, MetadataError> {
+    pub async fn resume_positions(&self, id: &str) -> Result<Option<Positions>, MetadataError> {
         self.group.barrier(WRITE_TIMEOUT).await?;
         let positions = self.positions(&id.into());
         if let Some(positions) = &positions {
@@ -234,7 +242,7 @@ impl MetadataStore {
     }
 
     /// Records that a consumer is still in use, unless its last registration or acknowledgement is recent.
-    async fn touch(&self, id: &str, positions: &[Offset]) {
+    async fn touch(&self, id: &str, positions: &Positions) {
         let last_seen_us = self.state_machine.last_seen_us(id).unwrap_or_default();
         let idle_us = self.timestamps.now_us().saturating_sub(last_seen_us);
         if u128::from(idle_us) > self.expiry.touch_interval().as_micros()
@@ -249,11 +257,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// When there are too many consumers, or the registration cannot be stored.
-    pub async fn register(
-        &self,
-        id: &str,
-        ends: Vec<Offset>,
-    ) -> Result<Vec<Offset>, MetadataError> {
+    pub async fn register(&self, id: &str, ends: Positions) -> Result<Positions, MetadataError> {
         if self.state_machine.consumer_count() >= CONSUMERS_MAX {
             return Err(MetadataError::TooManyConsumers);
         }
@@ -265,29 +269,27 @@ impl MetadataStore {
     }
 
     /// Returns the positions of a persistent consumer. They include acknowledgements that are not durable yet.
-    pub fn positions(&self, id: &Arc<str>) -> Option<Vec<Offset>> {
+    pub fn positions(&self, id: &Arc<str>) -> Option<Positions> {
         let pending = self.pending.lock();
         let mut positions = self.state_machine.positions(id)?;
-        for (position, partition) in positions.iter_mut().zip((0..).map(PartitionId)) {
-            let key = (id.clone(), partition);
-            for offsets in [&pending.writing, &pending.offsets] {
-                *position = offsets.get(&key).map_or(*position, |next| (*position).max(*next));
+        for ((consumer, partition), next) in pending.writing.iter().chain(&pending.offsets) {
+            if consumer == id {
+                positions.raise(*partition, *next);
             }
         }
         Some(positions)
     }
 
-    /// Rewinds a persistent consumer. The consumer must not be connected.
+    /// Writes a command that sets the positions of a persistent consumer. The consumer must not be connected.
     ///
     /// # Errors
     /// When the command cannot be written in time.
-    pub async fn rewind(&self, id: &str, positions: &[Offset]) -> Result<(), MetadataError> {
+    pub async fn reset(&self, command: &MetadataCommand) -> Result<(), MetadataError> {
         // The consumer's last acknowledgements at this broker are stored first, so that they cannot undo the change.
         let count = self.pending.lock().count;
         let timed_out = |_| MetadataError::Unavailable("acknowledgements are waiting".to_owned());
         timeout(WRITE_TIMEOUT, self.wait_durable(count)).await.map_err(timed_out)??;
-        let positions = positions.iter().map(|offset| offset.0).collect();
-        self.write(&MetadataCommand::Rewind { consumer: id.to_owned(), positions }).await
+        self.write(command).await
     }
 
     /// Accepts an acknowledgement: the consumer continues at `next`. Returns its serial number. Pass it to
@@ -334,6 +336,7 @@ impl MetadataStore {
         tokio::join!(
             stop.run_until_cancelled(purging),
             stop.run_until_cancelled(self.run_checkpointer()),
+            stop.run_until_cancelled(self.run_pattern_writer()),
             self.run_commit_loop(&stop)
         );
     }
@@ -370,8 +373,9 @@ impl MetadataStore {
         &self,
         partitions: u32,
         brokers: BTreeMap<u64, BrokerInfo>,
+        streams: Option<Arc<StreamTable>>,
     ) -> Result<(), MetadataError> {
-        self.write(&MetadataCommand::Create { partitions, brokers }).await?;
+        self.write(&MetadataCommand::Create { partitions, brokers, streams }).await?;
         self.group.request_checkpoint();
         Ok(())
     }

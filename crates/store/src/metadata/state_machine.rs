@@ -11,30 +11,39 @@ use std::io::{self, Write as _};
 use std::sync::{Arc, OnceLock};
 
 use aklight_auth::{AccountDirectory, Authenticator, DirectoryChange};
-use aklight_common::{BrokerId, Offset};
+use aklight_common::{BrokerId, Offset, PartitionId, Positions};
 use aklight_log::BatchKind;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::client_state::{ClientStateChange, ClientStateTable, StateListeners};
-use super::format_version::check_format_version;
+use super::consumer_patterns::{self, ConsumerPatterns};
+use super::format_version::{FORMAT_STREAMS, check_format_version};
 use super::topics::{TopicChange, TopicRegistry};
 use crate::replication::{
     CommittedEntry, GroupId, ReplicatedStateMachine, unsupported_format_error,
 };
 
+use crate::streams::{StreamChange, StreamTable};
+
 /// A change of the metadata.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MetadataCommand {
     /// Creates the cluster.
     Create {
-        /// The number of partitions. It never changes.
+        /// The number of partitions of the stream `default`. It never changes.
         partitions: u32,
         /// The brokers that form the cluster.
         #[serde(default)]
         brokers: BTreeMap<u64, BrokerInfo>,
+        /// The streams whose logs the data directory has, if its metadata was lost.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        streams: Option<Arc<StreamTable>>,
     },
+    /// Changes the table of streams.
+    Stream(StreamChange),
     /// Registers a new broker. That broker becomes a member when it first starts with an empty disk.
     #[serde(rename = "expect")]
     ExpectBroker {
@@ -59,7 +68,7 @@ pub enum MetadataCommand {
     Register {
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
-        positions: Vec<u64>,
+        positions: Positions,
         /// Another consumer that is removed to make space for the new consumer. Only earlier releases wrote this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "instead_of")]
@@ -78,8 +87,12 @@ pub enum MetadataCommand {
     Rewind {
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
-        positions: Vec<u64>,
+        positions: Positions,
     },
+    /// Sets the positions of a persistent consumer in some partitions.
+    SetPositions { consumer: String, positions: Positions },
+    /// Records what persistent consumers subscribe to, by their ids.
+    SetPatterns(BTreeMap<String, ConsumerPatterns>),
     /// Creates or deletes a topic.
     Topic(TopicChange),
     /// Changes the saved states of clients.
@@ -148,7 +161,7 @@ struct Metadata {
     #[serde(default)]
     preferred: BTreeMap<u32, u64>,
     #[serde(default)]
-    consumers: BTreeMap<String, Vec<u64>>,
+    consumers: BTreeMap<String, Positions>,
     /// The time of each consumer's last registration or acknowledgement, in microseconds since the Unix epoch. The
     /// times may differ between brokers. That is harmless, because brokers do not each decide which consumers have
     /// expired. One broker decides, and writes a command that names the consumer to remove.
@@ -161,11 +174,17 @@ struct Metadata {
     topics: TopicRegistry,
     #[serde(default, skip_serializing_if = "ClientStateTable::is_empty")]
     states: ClientStateTable,
+    /// `None` until the first stream is created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    streams: Option<Arc<StreamTable>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    patterns: BTreeMap<String, ConsumerPatterns>,
 }
 
 /// The metadata that results from the committed commands.
-#[derive(Default)]
 pub struct MetadataStateMachine {
+    /// The newest table of streams that this broker knows. After a restart it can be newer than that in `state`.
+    streams: watch::Sender<Arc<StreamTable>>,
     /// Receives each change to the accounts. It is set by `connect`.
     authenticator: OnceLock<Arc<Authenticator>>,
     state: RwLock<Metadata>,
@@ -173,7 +192,35 @@ pub struct MetadataStateMachine {
     pub listeners: StateListeners,
 }
 
+impl Default for MetadataStateMachine {
+    fn default() -> Self {
+        let (authenticator, state, listeners) = Default::default();
+        Self {
+            streams: watch::channel(Arc::new(StreamTable::new(0))).0,
+            authenticator,
+            state,
+            listeners,
+        }
+    }
+}
+
 impl MetadataStateMachine {
+    /// Returns a receiver that follows the table of streams. Its version never decreases.
+    pub fn watch_streams(&self) -> watch::Receiver<Arc<StreamTable>> {
+        self.streams.subscribe()
+    }
+
+    /// Publishes a committed table of streams, unless a newer one is known.
+    pub fn publish_streams(&self, new: Arc<StreamTable>) {
+        self.streams.send_if_modified(|current| {
+            let order = |table: &StreamTable| (table.version(), table.next_partition());
+            let is_newer = order(&new) > order(current);
+            if is_newer {
+                *current = new;
+            }
+            is_newer
+        });
+    }
     /// Passes the accounts and sessions to the authenticator. From now on, it gets each change before
     /// the command counts as applied.
     pub fn connect(&self, authenticator: Arc<Authenticator>) {
@@ -204,14 +251,17 @@ impl MetadataStateMachine {
         f(&self.state.read().states)
     }
 
-    /// Returns all persistent consumers with their positions, ordered by id.
-    pub fn all_positions(&self) -> Vec<(String, Vec<Offset>)> {
-        let offsets = |positions: &[u64]| positions.iter().copied().map(Offset).collect();
-        let state = self.state.read();
-        state.consumers.iter().map(|(id, positions)| (id.clone(), offsets(positions))).collect()
+    /// Returns the ids of all persistent consumers.
+    pub fn consumer_ids(&self) -> Vec<String> {
+        self.state.read().consumers.keys().cloned().collect()
     }
 
-    /// Returns the number of partitions, or `None` if the cluster is not created yet.
+    /// Returns what a persistent consumer subscribes to, or `None` if that is not known.
+    pub fn patterns(&self, consumer: &str) -> Option<ConsumerPatterns> {
+        self.state.read().patterns.get(consumer).cloned()
+    }
+
+    /// Returns the number of partitions of the stream `default`, or `None` if the cluster is not created yet.
     pub fn partitions(&self) -> Option<u32> {
         self.state.read().partitions
     }
@@ -250,9 +300,8 @@ impl MetadataStateMachine {
     }
 
     /// Returns the positions of a persistent consumer, or `None` if it is not known.
-    pub fn positions(&self, consumer: &str) -> Option<Vec<Offset>> {
-        let state = self.state.read();
-        Some(state.consumers.get(consumer)?.iter().copied().map(Offset).collect())
+    pub fn positions(&self, consumer: &str) -> Option<Positions> {
+        self.state.read().consumers.get(consumer).cloned()
     }
 
     /// Returns the time of a persistent consumer's last registration or acknowledgement, in microseconds since the Unix
@@ -287,16 +336,36 @@ impl MetadataStateMachine {
 }
 
 impl Metadata {
+    fn streams(&self) -> Arc<StreamTable> {
+        self.streams
+            .clone()
+            .unwrap_or_else(|| Arc::new(StreamTable::new(self.partitions.unwrap_or_default())))
+    }
+
+    fn change_streams(&mut self, change: &StreamChange) {
+        let Ok(streams) = self.streams().apply(change) else { return };
+        if matches!(change, StreamChange::Delete { .. }) {
+            self.consumers.values_mut().for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
+            self.preferred.retain(|group, _| {
+                !matches!(GroupId::from_number(*group), GroupId::Partition(id) if streams.is_deleted(id))
+            });
+        }
+        self.streams = Some(Arc::new(streams));
+    }
     /// Applies the command of the log entry `index`, which was proposed at `time_us`.
     fn apply_command(&mut self, command: MetadataCommand, index: u64, time_us: u64) {
         match command {
             MetadataCommand::Accounts(change) => {
                 self.directory.apply(change, index, time_us / 1_000_000)
             }
-            MetadataCommand::Create { partitions, brokers } => {
+            MetadataCommand::Stream(change) => self.change_streams(&change),
+            MetadataCommand::Create { partitions, brokers, streams } => {
                 if self.partitions.is_none() {
                     self.partitions = Some(partitions);
                     self.brokers = brokers;
+                    if streams.is_some() {
+                        (self.streams, self.format_version) = (streams, FORMAT_STREAMS);
+                    }
                 }
             }
             MetadataCommand::ExpectBroker { broker, peer } => {
@@ -322,6 +391,20 @@ impl Metadata {
             }
             MetadataCommand::DeleteConsumer { consumer } => self.delete_consumer(&consumer),
             MetadataCommand::Rewind { consumer, positions } => self.rewind(&consumer, &positions),
+            MetadataCommand::SetPositions { consumer, positions } => {
+                let streams = self.streams();
+                if let Some(stored) = self.consumers.get_mut(&consumer) {
+                    positions.iter().for_each(|(id, offset)| stored.set(id, offset));
+                    // Position 0 needs an entry only in the stream `default`.
+                    stored.retain(|id, offset| {
+                        streams.for_partition(id).is_some_and(|it| offset.0 > 0 || it.is_default())
+                    });
+                }
+            }
+            MetadataCommand::SetPatterns(mut changes) => {
+                changes.retain(|id, _| self.consumers.contains_key(id));
+                consumer_patterns::apply(&mut self.patterns, changes);
+            }
             MetadataCommand::Topic(change) => self.topics.apply(change),
             MetadataCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
             MetadataCommand::Register { consumer, positions, replaces } => {
@@ -339,10 +422,11 @@ impl Metadata {
                 }
             }
             MetadataCommand::Acknowledge { acknowledged } => {
+                let streams = self.streams();
                 for (consumer, partition, next) in acknowledged {
-                    let positions = self.consumers.get_mut(&consumer);
-                    if let Some(position) = positions.and_then(|p| p.get_mut(partition as usize)) {
-                        *position = next.max(*position);
+                    let exists = streams.for_partition(PartitionId(partition)).is_some();
+                    if let Some(positions) = self.consumers.get_mut(&consumer).filter(|_| exists) {
+                        positions.raise(PartitionId(partition), Offset(next));
                         self.last_seen_us.insert(consumer, time_us);
                     }
                 }
@@ -353,11 +437,14 @@ impl Metadata {
     fn delete_consumer(&mut self, consumer: &str) {
         self.consumers.remove(consumer);
         self.last_seen_us.remove(consumer);
+        self.patterns.remove(consumer);
     }
 
-    fn rewind(&mut self, consumer: &str, positions: &[u64]) {
-        let stored = self.consumers.get_mut(consumer).into_iter().flatten();
-        stored.zip(positions).for_each(|(position, to)| *position = (*position).min(*to));
+    fn rewind(&mut self, consumer: &str, positions: &Positions) {
+        if let Some(stored) = self.consumers.get_mut(consumer) {
+            *stored =
+                stored.iter().map(|(id, position)| (id, position.min(positions.get(id)))).collect();
+        }
     }
 
     fn announce(&mut self, broker: u64, info: BrokerInfo) {
@@ -396,12 +483,17 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             check_format_version(format_version)?;
         }
         let changes_accounts = matches!(command, MetadataCommand::Accounts(_));
+        let changes_streams =
+            matches!(command, MetadataCommand::Stream(_) | MetadataCommand::Create { .. });
         let keys = match &command {
             MetadataCommand::States(changes) => changes.iter().map(|it| it.key.clone()).collect(),
             _ => Vec::new(),
         };
         self.state.write().apply_command(command, entry.index.0, entry.body.first_time_us);
         keys.iter().for_each(|key| self.listeners.wake(key));
+        if changes_streams {
+            self.publish_streams(self.state.read().streams());
+        }
         if changes_accounts {
             self.update_authenticator();
         }
@@ -428,6 +520,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         if !checkpoint.is_empty() {
             *self.state.write() = read_checkpoint(checkpoint)?;
             self.update_authenticator();
+            self.publish_streams(self.state.read().streams());
             self.listeners.wake_all();
         }
         Ok(())
@@ -477,9 +570,9 @@ mod tests {
 
     #[test]
     fn a_deleted_consumer_registers_as_new() {
-        let mut state = Metadata::default();
-        state.apply_command(register("deleted", vec![1], None), 0, 1);
-        state.apply_command(register("kept", vec![1], None), 0, 2);
+        let mut state = Metadata { partitions: Some(2), ..Metadata::default() };
+        state.apply_command(register("deleted", &[1], None), 0, 1);
+        state.apply_command(register("kept", &[1], None), 0, 2);
         state.apply_command(
             MetadataCommand::DeleteConsumer { consumer: "deleted".to_owned() },
             0,
@@ -489,11 +582,12 @@ mod tests {
         assert!(
             !state.consumers.contains_key("deleted") && !state.last_seen_us.contains_key("deleted")
         );
-        state.apply_command(register("deleted", vec![9], None), 0, 5);
-        assert_eq!((&state.consumers["deleted"], &state.consumers["kept"]), (&vec![9], &vec![1]));
+        state.apply_command(register("deleted", &[9], None), 0, 5);
+        assert_eq!(["deleted", "kept"].map(|id| state.consumers[id].to_string()), ["0:9", "0:1"]);
     }
 
-    fn register(consumer: &str, positions: Vec<u64>, replaces: Option<&str>) -> MetadataCommand {
+    fn register(consumer: &str, offsets: &[u64], replaces: Option<&str>) -> MetadataCommand {
+        let positions = (0..).map(PartitionId).zip(offsets.iter().copied().map(Offset)).collect();
         let (consumer, replaces) = (consumer.to_owned(), replaces.map(str::to_owned));
         MetadataCommand::Register { consumer, positions, replaces }
     }
@@ -506,27 +600,27 @@ mod tests {
 
     #[test]
     fn committed_offsets_never_decrease() {
-        let mut state = Metadata::default();
-        state.apply_command(register("c", vec![5, 6], None), 0, 1);
-        state.apply_command(register("c", vec![9, 9], None), 0, 2);
-        assert_eq!(state.consumers["c"], [5, 6], "the first registration counts");
+        let mut state = Metadata { partitions: Some(2), ..Metadata::default() };
+        state.apply_command(register("c", &[5, 6], None), 0, 1);
+        state.apply_command(register("c", &[9, 9], None), 0, 2);
+        assert_eq!(state.consumers["c"].to_string(), "0:5,1:6", "the first registration counts");
         for next in [8, 7] {
             state.apply_command(acknowledge(&[("c", 1, next), ("deleted", 0, 1)]), 0, 3);
         }
-        assert_eq!(state.consumers["c"], [5, 8]);
+        assert_eq!(state.consumers["c"].to_string(), "0:5,1:8");
     }
 
     #[test]
     fn the_time_of_the_last_activity_is_known_for_each_consumer() {
         // This state has the format of an older release, which did not store when each consumer was last active.
-        let state = serde_json::from_str(r#"{"consumers":{"old":[1],"older":[1]}}"#);
+        let state = serde_json::from_str(r#"{"partitions":1,"consumers":{"old":[1],"older":[1]}}"#);
         let mut state: Metadata = state.expect("a state");
         assert!(state.last_seen_us.is_empty());
-        state.apply_command(register("new", vec![1], None), 0, 5);
+        state.apply_command(register("new", &[1], None), 0, 5);
         state.apply_command(acknowledge(&[("old", 0, 2), ("deleted", 0, 2)]), 0, 6);
-        state.apply_command(register("new", vec![1], None), 0, 7);
+        state.apply_command(register("new", &[1], None), 0, 7);
         assert_eq!(["older", "old", "new"].map(|id| state.last_seen_us[id]), [5, 6, 7]);
-        state.apply_command(register("newest", vec![1], Some("older")), 0, 8);
+        state.apply_command(register("newest", &[1], Some("older")), 0, 8);
         assert!(!state.last_seen_us.contains_key("older"));
         assert!(state.consumers.len() == 3 && !state.consumers.contains_key("older"));
     }
@@ -542,7 +636,8 @@ mod tests {
             commands.into_iter().for_each(|command| state.apply_command(command, 0, 1));
             state
         };
-        let create = MetadataCommand::Create { partitions: 2, brokers: [(1, info("a"))].into() };
+        let brokers = [(1, info("a"))].into();
+        let create = MetadataCommand::Create { partitions: 2, brokers, streams: None };
         let expect = MetadataCommand::ExpectBroker { broker: 2, peer: "b:7090".to_owned() };
         let announce = |disk| MetadataCommand::Announce { broker: 2, info: info(disk) };
         let state =

@@ -1,14 +1,14 @@
 //! The topics that users have created or deleted. This registry is a part of the metadata.
 //!
 //! A topic exists only as a name that its records carry, and the log cannot erase single records. So the registry holds
-//! two kinds of markers: that a topic exists even without records, and that a topic's records up to an offset count as
-//! deleted.
+//! markers that a topic's records up to an offset count as deleted. Releases without streams also wrote markers that a
+//! topic exists even without records. A created topic is now a stream of its own, and needs no markers.
 //!
 //! Invariants: the registry holds at most [`TOPIC_MARKERS_MAX`] markers. Changes are idempotent.
 
 use std::collections::BTreeMap;
 
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, Positions};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of markers in the registry. The limit is needed because every checkpoint holds the registry. A
@@ -35,7 +35,7 @@ pub struct TopicChange {
     pub deleted: Vec<DeletedRange>,
     /// The first offset of each partition. A full registry drops the markers about deleted records before these
     /// offsets, because retention has removed those records.
-    pub starts: Vec<u64>,
+    pub starts: Positions,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -59,17 +59,12 @@ impl TopicRegistry {
         self.0.is_empty()
     }
 
-    /// Returns the number of topics that have markers.
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
-
     /// Returns the topics that were created, and not deleted since.
     pub fn created(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter(|(_, markers)| markers.is_created).map(|(name, _)| name.as_str())
     }
 
-    /// Whether a topic was created, and not deleted since.
+    /// Whether a release without streams has created a topic, and it was not deleted since.
     pub fn is_created(&self, topic: &str) -> bool {
         self.0.get(topic).is_some_and(|markers| markers.is_created)
     }
@@ -120,10 +115,9 @@ impl TopicRegistry {
             <= TOPIC_MARKERS_MAX
     }
 
-    fn prune_before(&mut self, starts: &[u64]) {
-        let is_needed = |deleted: &DeletedRange| {
-            starts.get(deleted.partition as usize).is_none_or(|start| *start < deleted.end)
-        };
+    fn prune_before(&mut self, starts: &Positions) {
+        let is_needed =
+            |deleted: &DeletedRange| starts.get(PartitionId(deleted.partition)).0 < deleted.end;
         self.0.retain(|_, markers| {
             markers.deleted.retain(is_needed);
             markers.count() > 0
@@ -138,7 +132,8 @@ mod tests {
     fn change(name: &str, end: Option<u64>, start: u64) -> TopicChange {
         let deleted =
             end.map(|end| DeletedRange { partition: 0, end, records: 1 }).into_iter().collect();
-        TopicChange { name: name.to_owned(), exists: end.is_none(), deleted, starts: vec![start] }
+        let starts = [(PartitionId(0), Offset(start))].into_iter().collect();
+        TopicChange { name: name.to_owned(), exists: end.is_none(), deleted, starts }
     }
 
     #[test]

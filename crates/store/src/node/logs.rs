@@ -13,7 +13,7 @@ use aklight_common::PartitionId;
 use aklight_log::{Log, OpenError, OpenReport};
 use futures_util::future::{try_join, try_join_all};
 
-use super::{NodeError, StartupContext};
+use super::{NodeContext, NodeError};
 use crate::config::PARTITIONS_DEFAULT;
 use crate::data_dir::DataDir;
 use crate::replication::{GroupId, spawn_blocking_io};
@@ -40,15 +40,18 @@ impl OpenedLogs {
     }
 }
 
-impl StartupContext<'_> {
-    /// Opens the metadata log and the partition logs found on disk. A new broker without peers creates its partition
+impl NodeContext {
+    /// Opens the metadata log and the logs of the stream `default` found on disk. A new broker without peers creates its partition
     /// logs here.
     pub(super) async fn open_logs(&self, has_peers: bool) -> Result<OpenedLogs, NodeError> {
         let dir = self.data_dir.metadata();
         let is_new = !has_peers && !self.data_dir.is_populated(&dir);
         let partitions = match self.data_dir.count_partition_dirs() {
             0 if is_new => self.config.partitions.unwrap_or(PARTITIONS_DEFAULT),
-            found => found,
+            found => self
+                .saved_streams
+                .as_ref()
+                .map_or(found, |it| it.default_stream().partition_count().min(found)),
         };
         let partitions = (0..partitions).map(PartitionId).map(|id| async move {
             self.open(GroupId::Partition(id), &self.data_dir.partition(id)).await
@@ -65,7 +68,9 @@ impl StartupContext<'_> {
     ) -> Result<(Log, OpenReport), NodeError> {
         let open_log = self.environment.open_log.clone();
         let (path, options) = (dir.to_owned(), self.config.log.clone());
+        let permit = self.open_permits.acquire().await;
         let opened = spawn_blocking_io(move || Ok(open_log(&path, options))).await;
+        drop(permit);
         let io_error = |source| OpenError::Io { operation: "open", path: dir.to_owned(), source };
         let (log, report) = opened
             .map_err(io_error)

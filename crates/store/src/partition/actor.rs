@@ -223,6 +223,8 @@ impl PartitionActor {
                     self.proposer.clone(),
                     self.applied_state.clone(),
                 )),
+                // Most partitions get no records at this broker, and so need no stream to their leader.
+                Role::Follower(_) if self.state.queue.is_empty() => AppendRoute::Unavailable,
                 Role::Follower(leader) => {
                     AppendRoute::Follower(FollowerState::new(&self.peers, self.group, leader, now))
                 }
@@ -289,6 +291,9 @@ impl PartitionActor {
             match &mut self.state.route {
                 AppendRoute::Unavailable => return,
                 AppendRoute::Leader(leader) => leader.send(batch).await,
+                AppendRoute::Follower(_) if batch.is_command => {
+                    batch.fail(&ProduceError::NotLeader)
+                }
                 AppendRoute::Follower(follower) => follower.send(batch, Instant::now()),
             }
         }
@@ -298,14 +303,14 @@ impl PartitionActor {
     fn next_merged_batch(&mut self) -> Option<PendingBatch> {
         let (mut batches, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.next_batch() {
-            let is_large = next.len() >= LARGE_BATCH_BYTES;
-            if !batches.is_empty() && (is_large || bytes + next.len() > MERGED_BYTES_MAX) {
+            let is_separate = next.len() >= LARGE_BATCH_BYTES || next.is_command;
+            if !batches.is_empty() && (is_separate || bytes + next.len() > MERGED_BYTES_MAX) {
                 self.state.queue.push_front(next);
                 break;
             }
             bytes += next.len();
             batches.push(next);
-            if is_large {
+            if is_separate {
                 break;
             }
         }

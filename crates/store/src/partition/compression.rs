@@ -31,14 +31,22 @@ pub async fn run(
 ) {
     loop {
         let mut pause = IDLE_INTERVAL;
-        for partition in partitions.iter() {
+        for id in partitions
+            .all()
+            .iter()
+            .filter(|it| has_sealed_segment(it))
+            .map(|it| it.id)
+            .collect::<Vec<_>>()
+        {
+            let Some(partition) = partitions.get(id) else { continue };
             let started_us = clock.monotonic_us();
-            match compress_next(partition).await {
+            match compress_next(&partition).await {
                 Ok(None) => continue,
                 Ok(Some(CompressionReport { bytes, compressed_bytes })) => {
                     tracing::debug!(%partition.id, bytes, compressed_bytes, "a segment is compressed");
                 }
                 Err(_) if stop.is_cancelled() => return,
+                Err(_) if partition.stop.is_cancelled() => continue,
                 // A segment that cannot be compressed is reported only once, because its compression is not tried
                 // again. The partition's other segments are compressed later.
                 Err(error) => {
@@ -61,6 +69,10 @@ pub async fn run(
             return;
         }
     }
+}
+
+fn has_sealed_segment(partition: &Partition) -> bool {
+    partition.log.open_segment_start() > partition.log.bounds().first
 }
 
 /// Compresses one segment, if there is one in which every entry is committed.

@@ -156,8 +156,9 @@ impl FollowerState {
 
     /// Sends a batch to the leader.
     pub(super) fn send(&mut self, batch: PendingBatch, now: Instant) {
+        let PendingBatch { sequenced, streams_version, .. } = batch;
         let message =
-            ForwardRequest::Batch { body: batch.body.clone(), sequenced: batch.sequenced };
+            ForwardRequest::Batch { body: batch.body.clone(), sequenced, streams_version };
         self.bytes += batch.len();
         if self.bodies.try_send(message.encode()).is_err() {
             // The channel `bodies` closes when the stream to the leader ends. So this batch was not sent.

@@ -43,7 +43,7 @@ pub(super) enum ForwardRequest {
     /// Checks that the broker leads. This is always the first message.
     Handshake,
     /// Records for the leader to store. `sequenced` of them have a sequence number (PRODUCE_ONCE).
-    Batch { body: RecordBatch, sequenced: u32 },
+    Batch { body: RecordBatch, sequenced: u32, streams_version: u64 },
 }
 
 /// The response of a partition's leader to another broker.
@@ -56,7 +56,7 @@ pub(super) enum ForwardResponse {
 }
 
 /// The size of a batch message without its body, in bytes.
-const HEADER_BYTES: usize = 33;
+const HEADER_BYTES: usize = 41;
 
 impl ForwardRequest {
     pub(super) fn encode(&self) -> Bytes {
@@ -67,11 +67,15 @@ impl ForwardRequest {
         let mut out = with_checksum(HEADER_BYTES + length);
         match self {
             Self::Handshake => out.put_u8(0),
-            Self::Batch { body, sequenced } => {
+            Self::Batch { body, sequenced, streams_version } => {
                 out.put_u8(1);
                 out.put_u32_le(body.records);
                 out.put_u32_le(*sequenced);
                 put_record_batch_tail(&mut out, body);
+                // Releases without streams send no version, which stands for 0.
+                if *streams_version > 0 {
+                    out.put_u64_le(*streams_version);
+                }
             }
         }
         seal(out)
@@ -86,7 +90,8 @@ impl ForwardRequest {
                 let (records, sequenced) = (get_u32(&mut message)?, get_u32(&mut message)?);
                 let body = get_record_batch_tail(&mut message, records)?;
                 validate_batch(&body, sequenced)?;
-                Ok(Self::Batch { body, sequenced })
+                let streams_version = get_u64(&mut message).unwrap_or_default();
+                Ok(Self::Batch { body, sequenced, streams_version })
             }
             _ => Err(decode_error("this release does not know its kind")),
         }
@@ -213,7 +218,7 @@ mod tests {
                 let record = Record::new("a/b", key.as_bytes(), payload);
                 builder.push(&Record { time_us, sequence, ..record });
             }
-            ForwardRequest::Batch { body: builder.finish(), sequenced: found }
+            ForwardRequest::Batch { body: builder.finish(), sequenced: found, streams_version: 0 }
         })
     }
 
@@ -250,7 +255,7 @@ mod tests {
             let slash = bytes.iter().position(|b| *b == b'/').expect("a slash in the topic");
             bytes[slash] = byte;
             let body = RecordBatch { bytes: bytes.into(), ..body.clone() };
-            let message = ForwardRequest::Batch { body, sequenced: 0 }.encode();
+            let message = ForwardRequest::Batch { body, sequenced: 0, streams_version: 0 }.encode();
             let decoded = ForwardRequest::decode(message);
             assert_eq!(decoded.is_ok(), is_accepted, "{}", byte.escape_ascii());
         }
@@ -290,7 +295,10 @@ mod tests {
         builder.push(&Record { time_us: 5, ..Record::new("a", b"", b"x") });
         let body = builder.finish();
         let decode = |body: RecordBatch, sequenced| {
-            ForwardRequest::decode(ForwardRequest::Batch { body, sequenced }.encode()).is_ok()
+            ForwardRequest::decode(
+                ForwardRequest::Batch { body, sequenced, streams_version: 0 }.encode(),
+            )
+            .is_ok()
         };
         assert!(decode(body.clone(), 0));
         assert!(!decode(body.clone(), 1));

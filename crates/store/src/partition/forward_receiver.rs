@@ -108,8 +108,8 @@ impl ForwardConnection {
     async fn handle_request(&mut self, body: Bytes) -> PendingResponse {
         match (ForwardRequest::decode(body), self.session) {
             (Ok(ForwardRequest::Handshake), None) => self.handshake(),
-            (Ok(ForwardRequest::Batch { body, sequenced }), Some(session)) => {
-                self.submit(body, sequenced, session).await
+            (Ok(ForwardRequest::Batch { body, sequenced, streams_version }), Some(session)) => {
+                self.submit(body, sequenced, streams_version, session).await
             }
             (Ok(_), _) => PendingResponse::Refused(PeerError::refused(
                 "a stream of records must begin with a single handshake",
@@ -131,6 +131,7 @@ impl ForwardConnection {
         &self,
         body: RecordBatch,
         sequenced: u32,
+        streams_version: u64,
         session: ForwardSessionId,
     ) -> PendingResponse {
         let bytes = u32::try_from(body.bytes.len()).unwrap_or(BYTES_MAX);
@@ -142,7 +143,10 @@ impl ForwardConnection {
         // enough, because a batch holds topic names in full. A false match in a payload only costs time.
         let has_messages = memchr::memmem::find(&body.bytes, TOPIC_PREFIX.as_bytes()).is_some();
         let (batch, result) = PendingBatch::new(body, sequenced, permit);
-        let batch = batch.with_messages(has_messages).with_session(session);
+        let batch = batch
+            .with_messages(has_messages)
+            .with_streams_version(streams_version)
+            .with_session(session);
         match self.receiver.mailbox.send(batch).await {
             Ok(()) => PendingResponse::Waiting(result),
             // Sending fails only if this broker is shutting down. Another broker will then lead the partition.

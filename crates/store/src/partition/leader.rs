@@ -31,7 +31,7 @@ use super::state_machine::AppliedState;
 use crate::replication::{AppliedEntry, Proposal, ProposeError, RaftGroup};
 
 /// The maximum number of proposals whose result is not known yet. Two proposals are enough to keep the disk
-/// busy, and a few more let openraft and the writer thread work in parallel. A higher limit would only make
+/// busy, and a few more let openraft and the log's writer work in parallel. A higher limit would only make
 /// the batches smaller.
 const PROPOSALS_MAX: usize = 4;
 
@@ -187,6 +187,8 @@ impl LeaderState {
 
     /// Removes duplicate records from a batch, and proposes the rest.
     pub(super) async fn send(&mut self, batch: PendingBatch) {
+        let AppliedState { admission, sequences, retained, .. } = &*self.applied_state;
+        let Some(batch) = admission.admit(batch, sequences, retained) else { return };
         let batch = match self.proposer.check_free_space(batch.len()) {
             Ok(()) => batch,
             Err(full) => match reject_for_full_disk(&full, batch) {
@@ -215,7 +217,10 @@ impl LeaderState {
             // those batches, so it is queued behind them with a dummy result.
             None => Box::pin(ready(Ok(AppliedEntry { base_offset: Offset(0) }))),
             Some(body) => {
-                let proposal = Proposal::records(self.adjust_timestamps(body));
+                let proposal = match batch.is_command {
+                    true => Proposal::command(body.bytes, 0),
+                    false => Proposal::records(self.adjust_timestamps(body)),
+                };
                 self.proposer.propose(proposal, self.term).await.unwrap_or_else(|error| {
                     self.is_stopped = true;
                     Box::pin(ready(Err(error)))

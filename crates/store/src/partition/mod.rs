@@ -14,6 +14,7 @@
 //! Invariant: start ≤ high watermark ≤ the log's end.
 
 mod actor;
+mod admission;
 mod append_result;
 pub mod compression;
 mod dedup;
@@ -28,18 +29,18 @@ pub mod queues;
 pub mod retained;
 pub mod scrub;
 pub mod sequences;
+mod set;
 mod state_machine;
 pub mod topics;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 pub use actor::PartitionActor;
-use aklight_common::partitioner::Partitioner;
-use aklight_common::queue::QueueName;
 use aklight_common::record::RecordBatch;
-use aklight_common::{BrokerId, Offset, PartitionId, Term};
-use aklight_log::Log;
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern, RaftIndex, Term};
+use aklight_log::{Log, TopicCounts};
 pub use append_result::{AppendOutcome, AppendResult, ProduceError};
 use bytes::Bytes;
 use forward_receiver::ForwardReceiver;
@@ -50,15 +51,18 @@ pub use pending_batch::PendingBatch;
 use pending_batch::ResponseReceiver;
 use queues::PartitionQueues;
 use retained::RetainedRecords;
-use state_machine::AppliedState;
-pub use state_machine::PartitionStateMachine;
-use tokio::sync::{Mutex, Notify, Semaphore, watch};
+pub use set::{Partitions, find_in, newest_retained};
+use state_machine::{AppliedState, PartitionCommand};
+pub use state_machine::{PartitionContext, PartitionStateMachine, base_manifest};
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use topics::TopicIndex;
 
+use crate::base::{Base, BaseDir};
 use crate::error::StoreError;
-use crate::replication::{GroupHealth, Peers, RaftGroup, ResponseStream, Role};
+use crate::replication::{GroupHealth, Peers, Proposal, RaftGroup, ResponseStream};
 use crate::stats::WritePathCounts;
+use crate::streams::Stream;
 
 /// The maximum number of batches in a partition's mailbox, and also in its actor's queue. The broker's memory budget
 /// counts only the bytes of the records, so this limit is needed to bound the overhead of many tiny batches.
@@ -81,8 +85,9 @@ pub struct Partition {
     pub(crate) queues: Arc<PartitionQueues>,
     /// Notified when messages must move to another queue.
     pub(crate) move_ready: Notify,
-    /// Held while the leader saves unacknowledged messages from retention, by copying them to the end of the log.
-    pub(crate) rewrite_lock: Mutex<()>,
+    /// The offset up to which records were matched against the watched patterns (`read/pattern_watch.rs`).
+    pub(crate) scanned: AtomicU64,
+    state_machine: Arc<PartitionStateMachine>,
     forward_sessions: Arc<ForwardSessions>,
     applied_state: Arc<AppliedState>,
     mailbox: Mailbox,
@@ -96,7 +101,7 @@ impl Partition {
     pub fn new(
         id: PartitionId,
         group: RaftGroup,
-        state_machine: &PartitionStateMachine,
+        state_machine: Arc<PartitionStateMachine>,
         peers: Arc<Peers>,
         stop: CancellationToken,
     ) -> (Self, PartitionActor) {
@@ -121,7 +126,7 @@ impl Partition {
             high_watermark: state_machine.high_watermark(),
             queues: state_machine.applied_state.queues.clone(),
             move_ready: Notify::new(),
-            rewrite_lock: Mutex::new(()),
+            scanned: AtomicU64::new(0),
             id,
             log: group.log().clone(),
             topics: state_machine.topics.clone(),
@@ -131,13 +136,68 @@ impl Partition {
             forward_sessions,
             applied_state,
             mailbox,
+            state_machine,
         };
         (partition, actor)
     }
 
     /// Returns the log start offset.
     pub fn start(&self) -> Offset {
-        self.log.bounds().start_offset.min(self.end())
+        // The log is read first, because the base is extended before the log is purged.
+        let (log_start, base) = (self.log.bounds().start_offset, self.base().bounds);
+        let start = if log_start.0 > base.end { log_start } else { Offset(base.start) };
+        start.max(self.deleted_before()).min(self.end())
+    }
+
+    /// Returns the offset before which a user has deleted the records.
+    pub fn deleted_before(&self) -> Offset {
+        self.applied_state.admission.streams.borrow().deleted_before(self.id)
+    }
+
+    /// Whether a reader of `pattern` misses a record if it skips from `from` to the log start offset. The result is exact
+    /// if the pattern is not written to this partition any more. Otherwise it is always true.
+    pub fn may_have_lost(&self, pattern: &Pattern, from: Offset) -> bool {
+        let streams = self.applied_state.admission.streams.borrow().clone();
+        let Some(stream) = streams.for_partition(self.id).filter(|it| it.overlaps(pattern)) else {
+            return false;
+        };
+        let has_claimed = |other: &Arc<Stream>| {
+            other.id != stream.id
+                && other.ranges[0].fences.contains_key(&self.id.0)
+                && other.topics.iter().any(|claim| claim.covers(pattern))
+        };
+        !streams.iter().any(has_claimed) || self.topics.has_lost(pattern, from)
+    }
+
+    /// Returns the records before the start of the Raft log.
+    pub fn base(&self) -> Arc<Base> {
+        self.state_machine.base.read().clone()
+    }
+
+    pub fn base_dir(&self) -> &BaseDir {
+        &self.state_machine.dir
+    }
+
+    /// Replaces the base, and subtracts the records that are gone from the topic counts. `purging` is the entry up to
+    /// which the new base replaces the log, if it reaches further than the old one.
+    pub fn replace_base(&self, base: Base, dropped: &TopicCounts, purging: Option<RaftIndex>) {
+        self.state_machine.replace_base(base, dropped, self.start(), purging);
+    }
+
+    /// Returns the disk space that the local replica takes, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.log.bounds().bytes + self.base().bytes()
+    }
+
+    /// Sets how many more bytes the partition accepts in any case while this broker leads it.
+    pub fn set_quota(&self, bytes: u64) {
+        self.applied_state.admission.set_quota(bytes);
+    }
+
+    /// Whether the indexes of the log cover all records from `from` on. Otherwise a search would silently skip records
+    /// that are deleted or in the base. Check this after the search, because a purge may overtake it.
+    pub fn is_indexed(&self, from: Offset) -> bool {
+        from >= self.start() && from >= self.base().end()
     }
 
     /// Returns the high watermark.
@@ -166,6 +226,11 @@ impl Partition {
     /// `None` if the partition may have evicted the producer.
     pub fn highest_sequence(&self, producer: &str) -> Option<u64> {
         self.applied_state.sequences.read(|table| table.highest(producer))
+    }
+
+    /// Returns whether the local replica has a producer's record with this sequence number.
+    pub fn sequence_status(&self, producer: &str, sequence: u64) -> sequences::SequenceStatus {
+        self.applied_state.sequences.read(|table| table.lookup(producer, sequence))
     }
 
     pub fn group(&self) -> &RaftGroup {
@@ -210,86 +275,44 @@ impl Partition {
     /// When it is not certain that the records are stored.
     pub async fn append_as_leader(&self, body: RecordBatch, term: Term) -> Result<(), StoreError> {
         let session = self.forward_sessions.open(self.peers.me(), term);
-        self.append(PendingBatch::from_leader(body, session)).await
+        self.append(PendingBatch::from_leader(body, session)).await.map(drop)
     }
 
-    /// Stores copies of retained records before retention deletes the originals. Any broker may call this. On the
-    /// leader, the copies may use a part of the disk's reserve.
+    /// Writes a fence for this version of the table of streams, after all records that were accepted before. Returns
+    /// the offset of the next record.
     ///
     /// # Errors
-    /// When it is not certain that the records are stored.
-    pub async fn append_retained_copies(&self, body: RecordBatch) -> Result<(), StoreError> {
-        // Retention stores one batch at a time, so it needs no share of the broker's memory budget.
-        match (self.group.role(), Arc::new(Semaphore::new(1)).try_acquire_owned()) {
-            (Role::Leader(term), _) => self.append_as_leader(body, term).await,
-            (_, Ok(permit)) => self.append(PendingBatch::new(body, 0, permit)).await,
-            (_, Err(_)) => unreachable!("a new semaphore has its permit"),
+    /// When this broker does not lead the partition, or it is not certain that the fence is stored.
+    pub async fn write_fence(&self, version: u64) -> Result<Offset, StoreError> {
+        match self
+            .append(PendingBatch::command(PartitionCommand::Fence { version }.encode()))
+            .await?
+        {
+            AppendResult::Contiguous(offset) => Ok(offset),
+            AppendResult::PerRecord(_) => {
+                Err(StoreError::Internal("a fence has no records".to_owned()))
+            }
         }
+    }
+
+    /// Removes retained records on all replicas. Each is given as its topic and the offset at which it was first stored.
+    ///
+    /// # Errors
+    /// When it is not certain that the command is stored.
+    pub async fn release_retained(&self, records: Vec<(String, u64)>) -> Result<(), StoreError> {
+        let command = Proposal::command(PartitionCommand::ReleaseRetained(records).encode(), 0);
+        let written = self.group.write(command, PRODUCE_TIMEOUT).await;
+        written.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
     async fn append(
         &self,
         (batch, receiver): (PendingBatch, ResponseReceiver),
-    ) -> Result<(), StoreError> {
+    ) -> Result<AppendResult, StoreError> {
         // At shutdown, the batch is returned. Dropping it ends the wait below.
         let _ = self.submit(batch).await;
         let stopping = |_| StoreError::Unknown("the broker is shutting down".to_owned());
-        receiver.await.map_err(stopping)?.map(drop).map_err(StoreError::from)
-    }
-}
-
-/// All partitions of the broker, and the partitioner that assigns records to them.
-pub struct Partitions {
-    partitions: Vec<Partition>,
-    pub partitioner: Partitioner,
-    /// Changes whenever a high watermark changes.
-    pub commits: watch::Receiver<u64>,
-}
-
-impl Partitions {
-    /// Creates the set from all partitions, in the order of their ids from 0 on.
-    pub fn new(partitions: Vec<Partition>, commits: watch::Receiver<u64>) -> Self {
-        let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX);
-        Self { partitions, partitioner: Partitioner::new(count), commits }
-    }
-
-    /// Returns the partitions in the order of their ids.
-    pub fn iter(&self) -> std::slice::Iter<'_, Partition> {
-        self.partitions.iter()
-    }
-
-    pub fn get(&self, id: PartitionId) -> Option<&Partition> {
-        self.partitions.get(id.0 as usize)
-    }
-
-    /// Returns the partition with this id.
-    ///
-    /// # Errors
-    /// When there is no partition with this id.
-    pub fn find(&self, id: PartitionId) -> Result<&Partition, StoreError> {
-        self.get(id).ok_or_else(|| {
-            let count = self.len();
-            let text =
-                format!("there is no partition {id}: this cluster has {count}, counted from 0");
-            StoreError::NoPartition(text)
-        })
-    }
-
-    /// Returns the partition that holds a queue.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`Self::find`].
-    pub fn for_queue(&self, name: &str) -> Result<&Partition, StoreError> {
-        self.find(QueueName::partition_of(name, self.partitioner.partitions()))
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.partitions.len()
-    }
-
-    /// Returns the high watermark of every partition.
-    pub fn ends(&self) -> Vec<Offset> {
-        self.partitions.iter().map(Partition::end).collect()
+        receiver.await.map_err(stopping)?.map_err(StoreError::from)
     }
 }
 

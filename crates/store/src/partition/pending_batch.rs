@@ -8,6 +8,7 @@
 //! only when the outcome of its records is known, which may be after the deadline.
 
 use aklight_common::record::{RawRecord, RecordBatch, RecordBatchBuilder};
+use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -45,6 +46,10 @@ pub struct PendingBatch {
     pub(super) sequenced: u32,
     /// Whether the batch may contain messages for a work queue.
     pub(super) has_messages: bool,
+    /// The oldest version of the table of streams by which one of the records was routed.
+    pub(super) streams_version: u64,
+    /// Whether `body` is a command for the partition's state machine. It is neither merged nor forwarded.
+    pub(super) is_command: bool,
     waiters: Vec<BatchWaiter>,
 }
 
@@ -72,6 +77,12 @@ impl PendingBatch {
         (batch.with_session(session), receiver)
     }
 
+    /// Returns a batch with a command, which is stored only if this broker leads the partition.
+    pub(super) fn command(command: Bytes) -> (Self, ResponseReceiver) {
+        let (batch, receiver) = Self::with_single_waiter(RecordBatch::opaque(command), 0, None);
+        (Self { is_command: true, ..batch }, receiver)
+    }
+
     fn with_single_waiter(
         body: RecordBatch,
         sequenced: u32,
@@ -86,7 +97,24 @@ impl PendingBatch {
             reply: Some(reply),
             permit,
         };
-        (Self { body, sequenced, has_messages: false, waiters: vec![waiter] }, receiver)
+        let (has_messages, streams_version, is_command) = (false, u64::MAX, false);
+        (
+            Self {
+                body,
+                sequenced,
+                has_messages,
+                streams_version,
+                is_command,
+                waiters: vec![waiter],
+            },
+            receiver,
+        )
+    }
+
+    /// Sets the version of the table of streams by which the records were routed.
+    #[must_use]
+    pub fn with_streams_version(self, streams_version: u64) -> Self {
+        Self { streams_version, ..self }
     }
 
     /// Sets whether any of the records is a message for a queue.
@@ -127,6 +155,7 @@ impl PendingBatch {
             return batches.pop();
         }
         let has_messages = batches.iter().any(|batch| batch.has_messages);
+        let streams_version = batches.iter().map(|batch| batch.streams_version).min()?;
         let mut builder = MergeBuilder::default();
         let (mut sequenced, mut waiters) = (0, Vec::with_capacity(batches.len()));
         let mut next_us = batches.first().map_or(0, |first| first.body.first_time_us);
@@ -142,7 +171,14 @@ impl PendingBatch {
             let shift = |entry: BatchWaiter| BatchWaiter { first: first + entry.first, ..entry };
             waiters.extend(batch.waiters.into_iter().map(shift));
         }
-        Some(Self { body: builder.body.finish(), sequenced, has_messages, waiters })
+        Some(Self {
+            body: builder.body.finish(),
+            sequenced,
+            has_messages,
+            streams_version,
+            is_command: false,
+            waiters,
+        })
     }
 
     /// Filters a batch that may hold the records of several callers. Each caller for which `predicate` returns false
@@ -170,8 +206,7 @@ impl PendingBatch {
             waiters.push(BatchWaiter { first, ..entry });
         }
         let (body, sequenced) = (builder.body.finish(), builder.sequenced);
-        let has_messages = self.has_messages;
-        (!waiters.is_empty()).then_some(Self { body, sequenced, has_messages, waiters })
+        (!waiters.is_empty()).then_some(Self { body, sequenced, waiters, ..self })
     }
 
     /// Sends every waiter the offsets of its records.

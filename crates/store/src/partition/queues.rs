@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use aklight_common::Offset;
 use aklight_common::queue::{QueueName, QueueSettings, Receipt};
-use aklight_common::record::{Record, RecordAttributesBuf, RecordBatch, RecordBatchBuilder};
+use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
 use aklight_queue::{
     ClockReading, EarlyAssigner, IdRange, MessageSlice, QueueEvent, QueueTable, QueueTopic,
 };
@@ -78,9 +78,6 @@ pub enum QueueOp {
         to: Option<QueueName>,
         below: u64,
     },
-    /// Copies messages to the end of the log, so that retention does not delete them. Each item is a key, a payload and
-    /// headers.
-    Rewrite(Vec<(Vec<u8>, Vec<u8>, RecordAttributesBuf)>),
 }
 
 /// The result of a [`QueueWrite`].
@@ -88,7 +85,7 @@ pub enum QueueOp {
 pub struct QueueWriteResult {
     /// For each receipt in the written event, whether the requested change took effect. See [`QueueTable::confirms`].
     pub confirmed: Vec<bool>,
-    /// The number of messages that were moved to another queue or copied to the end of the log.
+    /// The number of messages that were moved to another queue.
     pub messages: u64,
 }
 

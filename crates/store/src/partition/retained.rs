@@ -1,10 +1,10 @@
 //! The retained record of each topic: the newest one that has the header [`RETAIN_HEADER`]. An empty payload clears it.
 //!
-//! Retention must not delete a retained record, so a copy is appended to the topic [`RETAINED_COPIES_TOPIC`] first. The
-//! key of a copy holds the offset of the record that the copy replaces. A copy has no effect if the topic has a newer
-//! retained record by then, so any broker may write one at any time.
+//! Retention keeps the records that this table names (`retention/required.rs`). A topic can have entries in several
+//! partitions, for example after a stream has claimed it. The newest entry counts, so the table also remembers that a
+//! topic was cleared, until the older entries are released.
 //!
-//! A snapshot holds the current table of retained records. A restored table ignores the records that it already covers.
+//! A snapshot holds the current table. A restored table ignores the records that it already covers.
 
 use aklight_common::record::Record;
 use aklight_common::tree::TopicTree;
@@ -16,40 +16,71 @@ use serde::{Deserialize, Serialize};
 /// which the record is kept.
 pub const RETAIN_HEADER: &str = "aklight.retain";
 
-/// The topic that holds the copies of retained records. Only brokers write to it.
+/// The topic to which releases without streams copied retained records before retention deleted them. The key of a copy
+/// is `offset/time/topic` of the record that it replaces.
 pub const RETAINED_COPIES_TOPIC: &str = "$retained";
 
-/// Where a retained record is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct RetainedPosition {
+/// The memory that an entry takes, which counts against the quota in addition to its record.
+const ENTRY_BYTES: u64 = 256;
+
+/// The newest record of a topic that has the header `RETAIN_HEADER`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RetainedEntry {
     /// The offset of the record, or of its newest copy.
     #[serde(rename = "now")]
-    current: u64,
+    pub current: u64,
     /// The offset at which the record was first stored.
-    first: u64,
+    pub first: u64,
+    /// The time of the record, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    /// What the record counts against the quota, in bytes.
+    pub bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_us: Option<u64>,
+    /// Whether the record has cleared the topic.
+    #[serde(skip)]
+    pub is_cleared: bool,
 }
 
-/// The position of each topic's retained record (its newest record with the header `RETAIN_HEADER`) in one partition.
+impl RetainedEntry {
+    /// Whether the topic has a retained record that has not expired.
+    pub fn is_live(&self, now_us: u64) -> bool {
+        !self.is_cleared && self.expires_us.is_none_or(|expires_us| now_us < expires_us)
+    }
+}
+
+/// The retained records of one partition.
 #[derive(Debug, Default)]
 pub struct RetainedRecords(RwLock<RetainedTable>);
 
 #[derive(Debug, Default)]
 struct RetainedTable {
-    positions: TopicTree<RetainedPosition>,
+    entries: TopicTree<RetainedEntry>,
+    bytes: u64,
     /// The table already reflects all records before this offset. If one of them is applied again, it is ignored.
     next: u64,
 }
 
+impl RetainedTable {
+    fn insert(&mut self, topic: &str, entry: RetainedEntry) {
+        self.bytes += entry.bytes;
+        self.bytes -= self.entries.insert(topic, entry).map_or(0, |old| old.bytes);
+    }
+}
+
 /// The retained records in the form in which a checkpoint saves them.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RetainedCheckpoint {
-    positions: Vec<(String, RetainedPosition)>,
+    positions: Vec<(String, RetainedEntry)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    cleared: Vec<(String, RetainedEntry)>,
     next: u64,
 }
 
-/// Returns the key for the copy of a record. `offset` is where the record, or its previous copy, is stored.
-pub fn copy_key(offset: Offset, time_us: u64, topic: &str) -> String {
-    format!("{offset}/{time_us}/{topic}")
+/// Returns what a retained record counts against the quota, in bytes.
+pub fn retained_bytes(record: &Record<'_>) -> u64 {
+    if record.payload.is_empty() { 0 } else { u64::from(aklight_queue::size(record)) + ENTRY_BYTES }
 }
 
 fn parse_copy_key(key: &[u8]) -> Option<(u64, u64, &str)> {
@@ -69,74 +100,90 @@ pub fn original<'a>(record: &Record<'a>) -> Record<'a> {
 
 impl RetainedRecords {
     /// Applies a committed record.
-    pub(super) fn apply(&self, offset: Offset, record: &Record<'_>) {
-        if record.attributes.header(RETAIN_HEADER).is_none() {
-            return;
-        }
+    pub(super) fn apply(&self, offset: Offset, stored: &Record<'_>) {
+        let Some(header) = stored.attributes.header(RETAIN_HEADER) else { return };
         let mut table = self.0.write();
         if offset.0 < table.next {
             return;
         }
         table.next = offset.0 + 1;
-        let (topic, first) = if record.topic == RETAINED_COPIES_TOPIC {
-            let Some((replaced, _, topic)) = parse_copy_key(record.key) else { return };
-            let current =
-                table.positions.get(topic).filter(|position| position.current == replaced);
-            let Some(current) = current else { return };
-            (topic, current.first)
-        } else {
-            (record.topic, offset.0)
+        let mut first = offset.0;
+        if stored.topic == RETAINED_COPIES_TOPIC {
+            let Some((replaced, _, topic)) = parse_copy_key(stored.key) else { return };
+            let Some(entry) = table.entries.get(topic).filter(|it| it.current == replaced) else {
+                return;
+            };
+            first = entry.first;
+        }
+        let record = original(stored);
+        let seconds = std::str::from_utf8(header).ok().and_then(|text| text.parse::<u64>().ok());
+        let lifetime_us =
+            seconds.map(|seconds| seconds.saturating_add(1).saturating_mul(1_000_000));
+        let entry = RetainedEntry {
+            current: offset.0,
+            first,
+            time_us: record.time_us,
+            bytes: retained_bytes(&record),
+            expires_us: lifetime_us.map(|us| record.time_us.saturating_add(us)),
+            is_cleared: record.payload.is_empty(),
         };
-        if record.payload.is_empty() {
-            table.positions.remove(topic);
-        } else {
-            table.positions.insert(topic, RetainedPosition { current: offset.0, first });
+        table.insert(record.topic, entry);
+    }
+
+    /// Removes the entry of a topic, if its record was first stored at the offset `first`.
+    pub fn release(&self, topic: &str, first: u64) {
+        let mut table = self.0.write();
+        if table.entries.get(topic).is_some_and(|entry| entry.first == first) {
+            table.bytes -= table.entries.remove(topic).map_or(0, |old| old.bytes);
         }
     }
 
-    /// Calls `visit` for each retained record that matches a pattern and was first stored before `end`. `visit` gets
-    /// the topic, the offset at which the record was first stored, and its current offset.
-    pub fn matching(
-        &self,
-        pattern: &Pattern,
-        end: Offset,
-        mut visit: impl FnMut(&str, Offset, Offset),
-    ) {
-        self.0.read().positions.matching(pattern, &mut |topic, position| {
-            if position.first < end.0 {
-                visit(topic, Offset(position.first), Offset(position.current));
-            }
-        });
+    pub fn get(&self, topic: &str) -> Option<RetainedEntry> {
+        self.0.read().entries.get(topic).copied()
     }
 
-    /// Returns the retained records that lie before an offset, with their topics, in the order of the log.
-    pub fn before(&self, end: Offset) -> Vec<(Offset, String)> {
+    /// Returns what all entries count against the quota, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.0.read().bytes
+    }
+
+    /// Returns the entries whose topic matches a pattern.
+    pub fn matching(&self, pattern: &Pattern) -> Vec<(String, RetainedEntry)> {
         let mut found = Vec::new();
-        self.0.read().positions.for_each(&mut |topic, position| {
-            found.extend(
-                (position.current < end.0).then(|| (Offset(position.current), topic.to_owned())),
-            );
+        self.0
+            .read()
+            .entries
+            .matching(pattern, &mut |topic, entry| found.push((topic.to_owned(), *entry)));
+        found
+    }
+
+    /// Returns the entries whose record lies before an offset.
+    pub fn before(&self, end: Offset) -> Vec<(String, RetainedEntry)> {
+        let mut found = Vec::new();
+        self.0.read().entries.for_each(&mut |topic, entry| {
+            found.extend((entry.current < end.0).then(|| (topic.to_owned(), *entry)));
         });
-        found.sort_unstable();
         found
     }
 
     /// Returns the table for a checkpoint, or `None` if no record was ever retained.
     pub(super) fn save(&self) -> Option<RetainedCheckpoint> {
-        let (table, mut positions) = (self.0.read(), Vec::new());
-        table
-            .positions
-            .for_each(&mut |topic, position| positions.push((topic.to_owned(), *position)));
-        (table.next > 0).then_some(RetainedCheckpoint { positions, next: table.next })
+        let table = self.0.read();
+        let mut saved = RetainedCheckpoint { next: table.next, ..RetainedCheckpoint::default() };
+        table.entries.for_each(&mut |topic, entry| {
+            let list = if entry.is_cleared { &mut saved.cleared } else { &mut saved.positions };
+            list.push((topic.to_owned(), *entry));
+        });
+        (table.next > 0).then_some(saved)
     }
 
     /// Replaces the table by that of a checkpoint.
     pub(super) fn restore(&self, saved: Option<RetainedCheckpoint>) {
-        let mut table = RetainedTable::default();
-        if let Some(RetainedCheckpoint { positions, next }) = saved {
-            table.next = next;
-            for (topic, position) in positions {
-                table.positions.insert(&topic, position);
+        let RetainedCheckpoint { positions, cleared, next } = saved.unwrap_or_default();
+        let mut table = RetainedTable { next, ..RetainedTable::default() };
+        for (entries, is_cleared) in [(positions, false), (cleared, true)] {
+            for (topic, entry) in entries {
+                table.insert(&topic, RetainedEntry { is_cleared, ..entry });
             }
         }
         *self.0.write() = table;
@@ -157,20 +204,21 @@ mod tests {
     }
 
     fn offsets(table: &RetainedRecords) -> Vec<u64> {
-        table.before(Offset(u64::MAX)).into_iter().map(|(offset, _)| offset.0).collect()
+        let entries = table.before(Offset(u64::MAX)).into_iter().map(|(_, entry)| entry);
+        entries.filter(|entry| entry.is_live(0)).map(|entry| entry.current).collect()
     }
 
     #[test]
     fn a_late_copy_replaces_no_newer_record_and_revives_no_cleared_one() {
         let table = RetainedRecords::default();
         apply(&table, 1, "a", "", "old");
-        apply(&table, 2, RETAINED_COPIES_TOPIC, &copy_key(Offset(1), 0, "a"), "old");
+        apply(&table, 2, RETAINED_COPIES_TOPIC, "1/0/a", "old");
         assert_eq!(offsets(&table), [2]);
         apply(&table, 3, "a", "", "new");
-        apply(&table, 4, RETAINED_COPIES_TOPIC, &copy_key(Offset(2), 0, "a"), "old");
+        apply(&table, 4, RETAINED_COPIES_TOPIC, "2/0/a", "old");
         assert_eq!(offsets(&table), [3]);
         apply(&table, 5, "a", "", "");
-        apply(&table, 6, RETAINED_COPIES_TOPIC, &copy_key(Offset(3), 0, "a"), "new");
+        apply(&table, 6, RETAINED_COPIES_TOPIC, "3/0/a", "new");
         assert!(offsets(&table).is_empty());
     }
 

@@ -1,5 +1,5 @@
-//! Scrubs every sealed segment once a week, at a limited rate. The aim is to find corruption on the disk while other
-//! brokers still have an intact replica.
+//! Scrubs every sealed segment and every file of a base once a week, at a limited rate. The aim is to find corruption
+//! on the disk while other brokers still have an intact replica.
 //!
 //! The first pass begins soon after the start, because the progress of an earlier pass is not stored. If a pass finds
 //! corruption, the same happens as when a reader finds it: this broker restarts itself, and gets the lost records from
@@ -8,11 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::PartitionId;
 use aklight_common::clock::SharedClock;
-use aklight_log::Log;
 
+use super::Partitions;
 use crate::events::EventLog;
-use crate::replication::spawn_blocking_io;
+use crate::replication::{GroupId, RaftGroup, spawn_blocking_io};
 use crate::stats::Stats;
 
 /// How long a broker waits before its first scrub, because it has other work after its start.
@@ -28,8 +29,7 @@ const BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// Reads logs to find corruption.
 pub struct Scrubber {
-    /// The logs, each with the name of its Raft group.
-    pub logs: Vec<(String, Log)>,
+    pub partitions: Arc<Partitions>,
     pub clock: SharedClock,
     pub events: Arc<EventLog>,
     pub stats: Stats,
@@ -42,29 +42,61 @@ impl Scrubber {
         let mut next = tokio::time::interval(PASS_INTERVAL);
         loop {
             next.tick().await;
-            for (name, log) in &self.logs {
-                self.scrub_log(name, log).await;
+            self.scrub_log(GroupId::Metadata).await;
+            let ids: Vec<_> = self.partitions.streams().partitions().collect();
+            for id in ids {
+                self.scrub_log(GroupId::Partition(id)).await;
+                self.scrub_base(id).await;
             }
             let now = i64::try_from(self.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
             self.stats.scrub_finished.set(now);
         }
     }
 
+    /// Returns a group, unless its stream was deleted. It is not held during a pause, which would keep its disk space.
+    fn group(&self, id: GroupId) -> Option<RaftGroup> {
+        match id {
+            GroupId::Metadata => Some(self.partitions.metadata_group.clone()),
+            GroupId::Partition(id) => Some(self.partitions.get(id)?.group().clone()),
+        }
+    }
+
+    /// Reads all files of one base.
+    async fn scrub_base(&self, id: PartitionId) {
+        let files =
+            self.partitions.get(id).map(|it| it.base().manifest().files).unwrap_or_default();
+        for stored in files {
+            let Some(partition) = self.partitions.get(id) else { return };
+            let file = stored.to_snapshot_file();
+            let text = format!("{} is missing or has a wrong checksum", file.name);
+            let is_intact = spawn_blocking_io(move || partition.group().verify_file(&file));
+            // Compaction may have replaced the file in the meantime, or its stream may have been deleted.
+            let is_intact = is_intact.await.ok().filter(|_| self.partitions.get(id).is_some());
+            let Some(is_intact) = is_intact else { continue };
+            let corruption = (!is_intact).then_some(text);
+            self.report(GroupId::Partition(id), stored.bytes, corruption).await;
+        }
+    }
+
+    /// Reports the result for one file, and pauses to keep the rate.
+    async fn report(&self, id: GroupId, bytes: u64, corruption: Option<String>) {
+        self.stats.scrub_read.inc_by(bytes);
+        if let Some(corruption) = corruption {
+            self.stats.scrub_corrupt.inc();
+            self.events.error("scrub", format!("{id} is corrupt on this disk: {corruption}"));
+        }
+        tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)).await;
+    }
+
     /// Reads all sealed segments of one log.
-    async fn scrub_log(&self, name: &str, log: &Log) {
+    async fn scrub_log(&self, id: GroupId) {
         let mut after = None;
         loop {
-            let log = log.clone();
+            let Some(log) = self.group(id).map(|group| group.log().clone()) else { return };
             let report = spawn_blocking_io(move || Ok(log.scrub_next(after))).await;
             let Ok(Some(report)) = report else { return };
             after = Some(report.first);
-            self.stats.scrub_read.inc_by(report.bytes);
-            if let Some(corruption) = report.corruption {
-                self.stats.scrub_corrupt.inc();
-                self.events.error("scrub", format!("{name} is corrupt on this disk: {corruption}"));
-            }
-            let pause = Duration::from_secs_f64(report.bytes as f64 / BYTES_PER_SECOND as f64);
-            tokio::time::sleep(pause).await;
+            self.report(id, report.bytes, report.corruption.map(|it| it.to_string())).await;
         }
     }
 }
@@ -75,42 +107,83 @@ mod tests {
 
     use aklight_common::clock::ManualClock;
     use aklight_common::record::RecordBatch;
-    use aklight_common::{RaftIndex, Term};
-    use aklight_log::{Batch, BatchKind, LogOptions, MemoryDisk};
+    use aklight_common::{BrokerId, RaftIndex};
+    use aklight_log::{Batch, BatchKind, Log, LogOptions, MemoryDisk, Retention};
+    use tokio::sync::watch;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::metadata::MetadataStateMachine;
+    use crate::partition::{Partition, PartitionStateMachine};
+    use crate::replication::{
+        BootstrapMode, GroupConfig, NoPeers, Peer, Peers, ReplicatedStateMachine,
+    };
+    use crate::streams::{StreamDefaults, StreamTable};
+    use crate::timestamp::TimestampGenerator;
 
     const DIR: &str = "/partition_0.log";
 
-    fn filled_log(disk: &MemoryDisk) -> Log {
+    fn no_peers() -> Arc<Peers> {
+        Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)))
+    }
+
+    async fn start_group(
+        disk: &MemoryDisk,
+        (id, dir): (GroupId, &str),
+        state_machine: Arc<dyn ReplicatedStateMachine>,
+    ) -> RaftGroup {
         let options =
             LogOptions { segment_bytes: 4096, tail_cache_bytes: 0, ..LogOptions::default() };
-        let (log, _) = Log::open(disk.shared(), Path::new(DIR), options, ManualClock::at(1))
+        let (log, _) = Log::open(disk.shared(), Path::new(dir), options, ManualClock::at(1))
             .expect("it opens");
-        for index in (0..60).map(RaftIndex) {
+        let bootstrap =
+            BootstrapMode::Members(vec![Peer { id: BrokerId(1), address: String::new() }]);
+        let config = GroupConfig { id, log, state_machine, peers: no_peers(), bootstrap };
+        RaftGroup::start(config).await.expect("it starts")
+    }
+
+    fn fill(log: &Log) {
+        let (term, last) = log.bounds().last.expect("the first entries");
+        for index in (last.0 + 1..60).map(RaftIndex) {
             let batch =
-                Batch::new(index, Term(1), BatchKind::Command, RecordBatch::opaque(vec![7; 500]));
+                Batch::new(index, term, BatchKind::Command, RecordBatch::opaque(vec![7; 500]));
             log.append(vec![batch], Box::new(|_| {})).expect("appended");
         }
         assert!(log.wait_flushed(RaftIndex(59), Duration::from_secs(30)).expect("no failure"));
-        log
     }
 
-    /// Starts a scrub of this log. Returns the events and the statistics that report what was found.
-    fn start_scrub(log: &Log) -> (Arc<EventLog>, Stats) {
-        let clock = ManualClock::at(5_000_000);
+    /// Starts to scrub a partition with several sealed segments. Returns its log, and the events and the statistics
+    /// that report what was found.
+    async fn start_scrub(disk: &MemoryDisk) -> (Log, Arc<EventLog>, Stats) {
+        let (id, clock) = (PartitionId(0), ManualClock::at(5_000_000));
+        let commits = Arc::new(watch::channel(0).0);
+        let timestamps = Arc::new(TimestampGenerator::new(clock.clone()));
+        let state = Arc::new(PartitionStateMachine::in_memory(timestamps, commits.clone()));
+        let group = start_group(disk, (GroupId::Partition(id), DIR), state.clone()).await;
+        let log = group.log().clone();
+        fill(&log);
+        let (partition, _) = Partition::new(id, group, state, no_peers(), CancellationToken::new());
+        let metadata = Arc::new(MetadataStateMachine::default());
+        let metadata = start_group(disk, (GroupId::Metadata, "/metadata.log"), metadata).await;
+        let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
+        let defaults = StreamDefaults {
+            retention: Retention::default(),
+            segment_bytes: 4096,
+            disk_bytes: None,
+        };
+        let open = vec![Arc::new(partition)];
+        let partitions =
+            Arc::new(Partitions::new(open, streams, commits, metadata, defaults, Arc::default()));
         let (events, stats) = (Arc::new(EventLog::new(clock.clone())), Stats::default());
-        let logs = vec![("partition 0".to_owned(), log.clone())];
-        let scrub = Scrubber { logs, clock, events: events.clone(), stats: stats.clone() };
+        let scrub = Scrubber { partitions, clock, events: events.clone(), stats: stats.clone() };
         tokio::spawn(scrub.run());
-        (events, stats)
+        (log, events, stats)
     }
 
     #[tokio::test(start_paused = true)]
     async fn corruption_is_found_within_a_week_and_reported_once() {
         let disk = MemoryDisk::new();
-        let log = filled_log(&disk);
-        let (events, stats) = start_scrub(&log);
+        let (log, events, stats) = start_scrub(&disk).await;
         tokio::time::sleep(2 * INITIAL_DELAY).await;
         let read = stats.scrub_read.get();
         assert!(read > 20_000 && stats.scrub_finished.get() == 5, "{read}");
@@ -128,9 +201,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unreadable_segment_does_not_stop_the_pass() {
         let disk = MemoryDisk::new();
-        let log = filled_log(&disk);
+        let (_, events, stats) = start_scrub(&disk).await;
         disk.lose_sector(&Path::new(DIR).join("00000000000000000000.log"));
-        let (events, stats) = start_scrub(&log);
         tokio::time::sleep(2 * INITIAL_DELAY).await;
         assert_eq!((stats.scrub_corrupt.get(), stats.scrub_finished.get()), (1, 5));
         assert!(stats.scrub_read.get() > 20_000);

@@ -3,22 +3,55 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use aklight_common::Offset;
 use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::RawRecord;
-use aklight_log::BatchKind;
+use aklight_common::{Offset, PartitionId, RaftIndex};
+use aklight_log::{BatchKind, TopicCounts};
 use aklight_queue::QueueTable;
+use bytes::Bytes;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::admission::AdmissionControl;
 use super::queues::PartitionQueues;
 use super::retained::{RetainedCheckpoint, RetainedRecords};
 use super::sequences::{ProducerCheckpoint, ProducerSequences, SequenceCheckpointV1};
 use super::topics::{TopicIndex, TopicsCheckpoint};
-use crate::replication::{CommittedEntry, ReplicatedStateMachine};
+use crate::base::{Base, BaseBounds, BaseDir, BaseManifest};
+use crate::replication::{CommittedEntry, ReplicatedStateMachine, SnapshotFile};
+use crate::streams::StreamTable;
 use crate::timestamp::TimestampGenerator;
+
+/// What the state machine of a partition needs from the rest of the broker.
+pub struct PartitionContext {
+    pub id: PartitionId,
+    pub timestamps: Arc<TimestampGenerator>,
+    /// Signals each change of a high watermark. All partitions share it.
+    pub commits: Arc<watch::Sender<u64>>,
+    pub streams: watch::Receiver<Arc<StreamTable>>,
+    pub dir: BaseDir,
+    /// See [`super::Partitions::shared_quota_bytes`].
+    pub shared_quota_bytes: Arc<AtomicI64>,
+}
+
+/// An entry of a partition's log that holds no records. It is stored as JSON.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum PartitionCommand {
+    /// Later records were checked against at least this version of the table of streams.
+    Fence { version: u64 },
+    /// Removes retained records that have a newer one in another partition: topic, and offset.
+    ReleaseRetained(Vec<(String, u64)>),
+}
+
+impl PartitionCommand {
+    pub(super) fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).expect("numbers and strings can be encoded").into()
+    }
+}
 
 /// The state that is derived from a partition's committed records. The leader needs it to accept new records.
 pub struct AppliedState {
@@ -29,16 +62,11 @@ pub struct AppliedState {
     pub queues: Arc<PartitionQueues>,
     /// The position of each topic's retained record, which retention must not delete.
     pub retained: RetainedRecords,
+    pub(super) admission: AdmissionControl,
     latest_us: AtomicU64,
 }
 
 impl AppliedState {
-    fn new(timestamps: Arc<TimestampGenerator>) -> Self {
-        let queues = Arc::new(PartitionQueues::new(timestamps.clone()));
-        let (sequences, retained) = Default::default();
-        Self { sequences, timestamps, queues, retained, latest_us: AtomicU64::new(0) }
-    }
-
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
     pub fn latest_us(&self) -> u64 {
         self.latest_us.load(Ordering::Acquire)
@@ -49,6 +77,9 @@ impl AppliedState {
 pub struct PartitionStateMachine {
     pub(super) topics: Arc<TopicIndex>,
     pub(super) applied_state: Arc<AppliedState>,
+    /// A checkpoint holds this lock too, so that it has the topic counts that belong to the base.
+    pub(super) base: RwLock<Arc<Base>>,
+    pub(super) dir: BaseDir,
     high_watermark: watch::Sender<Offset>,
     commits: Arc<watch::Sender<u64>>,
 }
@@ -66,15 +97,97 @@ struct PartitionCheckpoint {
     sequences: Option<Vec<ProducerCheckpoint>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retained: Option<RetainedCheckpoint>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    base: Option<BaseManifest>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fence_version: Option<u64>,
+}
+
+/// Splits the state of a partition into its two parts, and decodes the first.
+fn decode_state(state: &[u8]) -> io::Result<(PartitionCheckpoint, &[u8])> {
+    let mut parts = state.splitn(2, |byte| *byte == 0);
+    let saved = match parts.next().unwrap_or_default() {
+        [] => PartitionCheckpoint::default(),
+        json => serde_json::from_slice(json)?,
+    };
+    Ok((saved, parts.next().unwrap_or_default()))
+}
+
+/// Returns the base that the state in a partition's checkpoint or snapshot names.
+///
+/// # Errors
+/// When the bytes are not such a state.
+pub fn base_manifest(state: &[u8]) -> io::Result<BaseManifest> {
+    Ok(decode_state(state)?.0.base.unwrap_or_default())
 }
 
 impl PartitionStateMachine {
-    /// Creates the state machine of one partition. All partitions share `timestamps` and `commits`, which signals each
-    /// change of a high watermark.
-    pub fn new(timestamps: Arc<TimestampGenerator>, commits: Arc<watch::Sender<u64>>) -> Self {
-        let (high_watermark, _) = watch::channel(Offset(0));
-        let (topics, applied_state) = (Arc::default(), Arc::new(AppliedState::new(timestamps)));
-        Self { topics, applied_state, high_watermark, commits }
+    pub fn new(context: PartitionContext) -> Self {
+        let PartitionContext { id, timestamps, commits, streams, dir, shared_quota_bytes } =
+            context;
+        let (topics, base, sequences, retained, latest_us) = Default::default();
+        let queues = Arc::new(PartitionQueues::new(timestamps.clone()));
+        let admission = AdmissionControl::new(id, streams, shared_quota_bytes);
+        let applied_state = Arc::new(AppliedState {
+            sequences,
+            timestamps,
+            queues,
+            retained,
+            admission,
+            latest_us,
+        });
+        Self {
+            topics,
+            applied_state,
+            base,
+            dir,
+            high_watermark: watch::channel(Offset(0)).0,
+            commits,
+        }
+    }
+
+    /// Creates the state machine of partition 0 in a cluster without streams.
+    #[cfg(test)]
+    pub(super) fn in_memory(
+        timestamps: Arc<TimestampGenerator>,
+        commits: Arc<watch::Sender<u64>>,
+    ) -> Self {
+        let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
+        let dir = BaseDir { disk: Arc::new(aklight_log::MemoryDisk::new()), path: "/".into() };
+        Self::new(PartitionContext {
+            id: PartitionId(0),
+            timestamps,
+            commits,
+            streams,
+            dir,
+            shared_quota_bytes: Arc::default(),
+        })
+    }
+
+    /// See [`super::Partition::replace_base`]. `start` is the log start offset before the change.
+    pub(super) fn replace_base(
+        &self,
+        new: Base,
+        dropped: &TopicCounts,
+        start: Offset,
+        purging: Option<RaftIndex>,
+    ) {
+        let mut base = self.base.write();
+        self.topics.subtract(dropped, start, purging, &new);
+        *base = Arc::new(new);
+    }
+
+    fn apply_command(&self, command: &[u8]) -> io::Result<()> {
+        let AppliedState { admission, retained, .. } = &*self.applied_state;
+        match serde_json::from_slice(command)? {
+            PartitionCommand::Fence { version } => {
+                admission.fence_version.fetch_max(version, Ordering::AcqRel);
+            }
+            PartitionCommand::ReleaseRetained(records) => {
+                records.iter().for_each(|(topic, first)| retained.release(topic, *first));
+            }
+        }
+        Ok(())
     }
 
     /// Returns a receiver that follows the high watermark.
@@ -86,14 +199,15 @@ impl PartitionStateMachine {
         let mut corruption = None;
         let mut latest_us = entry.body.first_time_us;
         let mut sequenced = Vec::new();
-        let (mut has_queues, mut has_attributes) = (false, false);
+        let (mut has_queues, mut has_headers) = (false, false);
         let records = decode_records(entry, &mut corruption, &mut has_queues);
         let records = records.map(|(offset, record)| {
             latest_us = latest_us.max(record.time_us);
             if let Some(sequence) = record.sequence {
                 sequenced.push((sequence.producer, sequence.sequence, offset));
             }
-            has_attributes |= !record.attributes.is_none();
+            has_headers |=
+                !record.attributes.is_none() && record.attributes.headers().next().is_some();
             (record.topic, offset, record.time_us)
         });
         self.topics.count(records);
@@ -104,7 +218,7 @@ impl PartitionStateMachine {
         if has_queues {
             self.applied_state.queues.apply(entry.base_offset, entry.body);
         }
-        if has_attributes {
+        if has_headers {
             self.apply_retained(entry);
         }
         match corruption {
@@ -121,7 +235,12 @@ impl PartitionStateMachine {
         }
     }
 
-    fn save(&self, topics: TopicsCheckpoint, below: Offset) -> io::Result<Vec<u8>> {
+    fn save(
+        &self,
+        topics: TopicsCheckpoint,
+        base: BaseManifest,
+        below: Offset,
+    ) -> io::Result<Vec<u8>> {
         let sequences = Some(self.applied_state.sequences.save(below));
         let retained = self.applied_state.retained.save();
         let checkpoint = PartitionCheckpoint {
@@ -129,6 +248,9 @@ impl PartitionStateMachine {
             producers: SequenceCheckpointV1::new(),
             sequences,
             retained,
+            base: Some(base).filter(|base| base.bounds != BaseBounds::default()),
+            fence_version: Some(self.applied_state.admission.fence_version.load(Ordering::Acquire))
+                .filter(|version| *version > 0),
         };
         let (mut bytes, queue_state) =
             (serde_json::to_vec(&checkpoint)?, self.applied_state.queues.table().save()?);
@@ -169,6 +291,9 @@ fn decode_records<'a>(
 
 impl ReplicatedStateMachine for PartitionStateMachine {
     fn apply(&self, entry: &CommittedEntry<'_>) -> io::Result<()> {
+        if entry.kind == BatchKind::Command {
+            return self.apply_command(&entry.body.bytes);
+        }
         if entry.kind != BatchKind::Records {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -189,21 +314,25 @@ impl ReplicatedStateMachine for PartitionStateMachine {
     }
 
     fn checkpoint(&self) -> io::Result<Vec<u8>> {
-        self.save(self.topics.save(), Offset(u64::MAX))
+        let (topics, base) = {
+            let base = self.base.read();
+            (self.topics.save(), base.manifest())
+        };
+        self.save(topics, base, Offset(u64::MAX))
     }
 
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
-        let mut parts = checkpoint.splitn(2, |byte| *byte == 0);
-        let (checkpoint, queue_state) =
-            (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let (saved, queue_state) = decode_state(checkpoint)?;
+        // The base comes first, so that no reader looks for its records in the old log.
+        let base = Arc::new(Base::open(&self.dir, saved.base.unwrap_or_default()));
+        *self.base.write() = base.clone();
+        self.applied_state
+            .admission
+            .fence_version
+            .store(saved.fence_version.unwrap_or_default(), Ordering::Release);
         let queues = &self.applied_state.queues;
         *queues.table() = QueueTable::restore(queue_state, queues.now())?;
-        let saved = if checkpoint.is_empty() {
-            PartitionCheckpoint::default()
-        } else {
-            serde_json::from_slice(checkpoint)?
-        };
-        self.topics.restore(saved.topics);
+        self.topics.restore(saved.topics, &base);
         self.applied_state.retained.restore(saved.retained);
         match saved.sequences {
             Some(sequences) => self.applied_state.sequences.restore(sequences),
@@ -216,10 +345,19 @@ impl ReplicatedStateMachine for PartitionStateMachine {
     }
 
     /// The snapshot holds no list of topics and their record counts. The broker that receives the snapshot builds this
-    /// list itself while it applies the records from `start` on. The snapshot holds the current state of the queues,
-    /// and the receiver's queues ignore the records that this state already covers.
+    /// list from the files of the base, and from the records that it applies from `start` on. The snapshot holds the
+    /// current state of the queues, and the receiver's queues ignore the records that this state already covers.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
-        Some(self.save(TopicsCheckpoint::default(), start))
+        let base = self.base.read().manifest_at(start);
+        Some(self.save(TopicsCheckpoint::default(), base, start))
+    }
+
+    fn files(&self) -> Vec<SnapshotFile> {
+        self.base.read().files.iter().map(|file| file.stored.to_snapshot_file()).collect()
+    }
+
+    fn files_of(&self, snapshot: &[u8]) -> io::Result<Vec<SnapshotFile>> {
+        Ok(base_manifest(snapshot)?.files.into_iter().map(|file| file.to_snapshot_file()).collect())
     }
 }
 
@@ -234,7 +372,10 @@ mod tests {
 
     fn new_state_machine() -> (PartitionStateMachine, Arc<TimestampGenerator>) {
         let timestamps = Arc::new(TimestampGenerator::new(ManualClock::at(500)));
-        (PartitionStateMachine::new(timestamps.clone(), Arc::new(watch::channel(0).0)), timestamps)
+        (
+            PartitionStateMachine::in_memory(timestamps.clone(), Arc::new(watch::channel(0).0)),
+            timestamps,
+        )
     }
 
     fn apply(state_machine: &PartitionStateMachine, offset: u64, topic: &str, sequences: &[u64]) {

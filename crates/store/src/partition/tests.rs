@@ -371,9 +371,9 @@ impl Simulation {
         let clocks = (0..BROKERS).map(|n| ManualClock::at(1_000_000_000 - n * 100_000_000));
         let generators: Vec<_> =
             clocks.map(|clock| Arc::new(TimestampGenerator::new(clock))).collect();
-        let state_machines = generators
-            .iter()
-            .map(|timestamps| PartitionStateMachine::new(timestamps.clone(), commits.clone()));
+        let state_machines = generators.iter().map(|timestamps| {
+            PartitionStateMachine::in_memory(timestamps.clone(), commits.clone())
+        });
         let state_machines: Vec<_> = state_machines.map(Arc::new).collect();
         let roles: Vec<_> = (0..BROKERS).map(|_| watch::channel(Role::NoLeader).0).collect();
         let raft = Arc::new(FakeRaft {

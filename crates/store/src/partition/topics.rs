@@ -6,7 +6,7 @@
 //! (`subtracted_upto`) is stored with the counts. So no record is subtracted twice after a crash between the two steps.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use aklight_common::tree::TopicTree;
 use aklight_common::{Offset, Pattern, RaftIndex};
@@ -14,12 +14,17 @@ use foldhash::fast::RandomState;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
+use crate::base::Base;
+
 /// The number of nodes of the topic tree that a search visits in one step. A step takes less than a millisecond.
 const NODES_PER_STEP: usize = 4096;
 
 /// The maximum number of topics in a partition. A limit is needed because clients can invent any number of
 /// topics, and each takes a few hundred bytes of memory.
 const TOPICS_MAX: usize = 1 << 20;
+
+/// The maximum number of topics without records whose end offset a partition remembers.
+const EMPTIED_TOPICS_MAX: usize = 4096;
 
 /// The statistics of one topic in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,10 +52,15 @@ struct CountedTopics {
     /// without a check for valid UTF-8.
     stats: HashMap<Box<[u8]>, TopicStats, RandomState>,
     subtracted_upto: Option<RaftIndex>,
+    /// The topics whose last record was deleted. A reader's position in such a topic must remain valid.
+    emptied: BTreeMap<String, TopicStats>,
 }
 
 impl CountedTopics {
-    fn insert(&mut self, topic: &str, stats: TopicStats) {
+    fn insert(&mut self, topic: &str, mut stats: TopicStats) {
+        if let Some(emptied) = self.emptied.remove(topic) {
+            stats.lost_before = emptied.lost_before;
+        }
         self.names.insert(topic, ());
         self.stats.insert(topic.as_bytes().into(), stats);
     }
@@ -61,6 +71,8 @@ impl CountedTopics {
 pub struct TopicsCheckpoint {
     subtracted_upto: Option<u64>,
     topics: Vec<(String, TopicStats)>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    emptied: BTreeMap<String, TopicStats>,
 }
 
 /// The topics of a partition.
@@ -68,6 +80,8 @@ pub struct TopicsCheckpoint {
 pub struct TopicIndex {
     state: RwLock<CountedTopics>,
     total: AtomicUsize,
+    /// Whether the newest records of the topics take all the space that they may, so that no topic can be added.
+    is_over_quota: AtomicBool,
 }
 
 impl TopicIndex {
@@ -96,7 +110,28 @@ impl TopicIndex {
 
     /// Whether the maximum number of topics is reached.
     pub fn is_full(&self) -> bool {
-        self.total() >= TOPICS_MAX
+        self.total() >= TOPICS_MAX || self.is_over_quota.load(Ordering::Relaxed)
+    }
+
+    pub fn set_over_quota(&self, is_over_quota: bool) {
+        self.is_over_quota.store(is_over_quota, Ordering::Relaxed);
+    }
+
+    /// Whether retention has deleted a record at or after `from` whose topic matches a pattern.
+    pub fn has_lost(&self, pattern: &Pattern, from: Offset) -> bool {
+        self.search(pattern).flatten().any(|(_, stats)| stats.lost_before > from.0)
+            || self
+                .state
+                .read()
+                .emptied
+                .iter()
+                .any(|(topic, stats)| stats.last >= from.0 && pattern.matches(topic))
+    }
+
+    /// Returns the statistics of a topic, even if retention has deleted all its records.
+    pub fn get_including_emptied(&self, topic: &str) -> Option<TopicStats> {
+        let state = self.state.read();
+        state.stats.get(topic.as_bytes()).or_else(|| state.emptied.get(topic)).copied()
     }
 
     pub fn contains(&self, topic: &str) -> bool {
@@ -150,22 +185,39 @@ impl TopicIndex {
         self.state.read().subtracted_upto
     }
 
-    /// Subtracts the records that retention is about to delete from each topic's record count. They lie between the
-    /// offset `start` and the end of the log entry `upto`.
-    pub fn subtract(&self, dropped: &BTreeMap<String, u64>, start: Offset, upto: RaftIndex) {
-        let mut state = self.state.write();
-        for (topic, records) in dropped {
+    /// Subtracts the records that are about to be deleted from each topic's record count. `start` is the log start
+    /// offset before the deletion, `upto` the last log entry that is deleted, and `base` the base afterwards.
+    pub(super) fn subtract(
+        &self,
+        dropped: &BTreeMap<String, u64>,
+        start: Offset,
+        upto: Option<RaftIndex>,
+        base: &Base,
+    ) {
+        let state = &mut *self.state.write();
+        for (topic, records) in dropped.iter().filter(|(_, records)| **records > 0) {
             let Some(stats) = state.stats.get_mut(topic.as_bytes()) else { continue };
             stats.records = stats.records.saturating_sub(*records);
-            if *records > 0 {
-                stats.lost_before = start.0 + records;
+            // Compaction does not move the start, and a reader misses nothing by it.
+            if base.bounds.start > start.0 {
+                stats.lost_before = base.bounds.start.min(start.0 + records);
             }
             if stats.records == 0 {
+                state.emptied.insert(topic.clone(), *stats);
                 state.stats.remove(topic.as_bytes());
                 state.names.remove(topic);
+            } else if stats.last < base.bounds.end
+                && let Some(latest) = base.latest(topic)
+            {
+                (stats.last, stats.last_time_us) = (latest.last, latest.last_time_us);
             }
         }
-        state.subtracted_upto = Some(upto);
+        if state.emptied.len() > EMPTIED_TOPICS_MAX {
+            let mut ends: Vec<_> = state.emptied.values().map(|stats| stats.last).collect();
+            let oldest_kept = *ends.select_nth_unstable(state.emptied.len() - EMPTIED_TOPICS_MAX).1;
+            state.emptied.retain(|_, stats| stats.last >= oldest_kept);
+        }
+        state.subtracted_upto = state.subtracted_upto.max(upto);
         self.total.store(state.stats.len(), Ordering::Relaxed);
     }
 
@@ -177,18 +229,35 @@ impl TopicIndex {
             topics
                 .extend(state.stats.get(topic.as_bytes()).map(|stats| (topic.to_owned(), *stats)));
         });
-        TopicsCheckpoint { subtracted_upto: state.subtracted_upto.map(|index| index.0), topics }
+        let subtracted_upto = state.subtracted_upto.map(|index| index.0);
+        TopicsCheckpoint { subtracted_upto, topics, emptied: state.emptied.clone() }
     }
 
-    /// Replaces all topics by those of a checkpoint.
-    pub fn restore(&self, saved: TopicsCheckpoint) {
+    /// Replaces all topics by those of a checkpoint. A snapshot lists no topics, and has those of its base.
+    pub fn restore(&self, saved: TopicsCheckpoint, base: &Base) {
         let mut state = CountedTopics {
             subtracted_upto: saved.subtracted_upto.map(RaftIndex),
             ..CountedTopics::default()
         };
+        for (topic, summary) in
+            base.files.iter().filter(|_| saved.topics.is_empty()).flat_map(|it| it.topics())
+        {
+            let earlier = state.stats.get(topic.as_bytes()).map_or(0, |stats| stats.records);
+            let (last, last_time_us) = (summary.last, summary.last_time_us);
+            state.insert(
+                topic,
+                TopicStats {
+                    records: earlier + summary.records,
+                    last,
+                    last_time_us,
+                    lost_before: 0,
+                },
+            );
+        }
         for (topic, stats) in saved.topics {
             state.insert(&topic, stats);
         }
+        state.emptied = saved.emptied;
         self.total.store(state.stats.len(), Ordering::Relaxed);
         *self.state.write() = state;
     }

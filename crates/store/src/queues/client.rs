@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use aklight_common::{BrokerId, Offset};
+use aklight_common::BrokerId;
 use aklight_queue::MessageSelector;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -139,16 +139,4 @@ async fn acquire_remote_poll<'a>(
         sleep(POLL_INTERVAL).await;
     }
     None
-}
-
-/// Makes the leader copy all unacknowledged messages before the offset `below` to the end of the log. Then waits until
-/// this broker has applied the copies.
-///
-/// # Errors
-/// When the leader does not confirm the copies, or this broker does not apply them in time.
-pub async fn rewrite_before(partition: &Partition, below: Offset) -> Result<(), StoreError> {
-    let request = QueueRequest::Rewrite { below: below.0 };
-    while send_to_leader(partition, request.clone(), None).await?.written.messages > 0 {}
-    let applied = partition.group().barrier(PRODUCE_TIMEOUT).await;
-    applied.map_err(|error| StoreError::Unavailable(error.to_string()))
 }

@@ -154,12 +154,6 @@ impl DispatchRound {
                         self.add(&write.queue, &event);
                     }
                 }
-                QueueOp::Rewrite(records) => {
-                    let topic = QueueTopic::Carried.name_for(&write.queue);
-                    for (key, payload, attributes) in records {
-                        self.push(&topic, key, payload, attributes.get());
-                    }
-                }
             }
             self.writes.push((write, messages));
         }

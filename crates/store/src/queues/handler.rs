@@ -5,7 +5,7 @@
 
 use aklight_common::queue::{QueueName, Receipt};
 use aklight_common::record::{Record, RecordBatchBuilder};
-use aklight_queue::{carried_headers, size};
+
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -13,14 +13,11 @@ use tokio::time::Instant;
 use super::read::read;
 use super::request::{DeliveredMessages, QueueRequest, QueueResponse, encode_response};
 use crate::error::StoreError;
+use crate::partition::Partition;
 use crate::partition::queues::{
     MessageAssignment, QueueOp, QueueWriteResult, ReceiveRequest, ReceiveWaiter,
 };
-use crate::partition::{PRODUCE_TIMEOUT, Partition};
 use crate::replication::{PeerError, Role};
-
-/// About this many bytes of messages are copied to the end of the log in one batch. Workers wait during the write.
-const REWRITE_BATCH_BYTES: u64 = 1 << 20;
 
 /// The delay before a message that could not be read is offered again. The broker repairs its log meanwhile. Without
 /// the delay, the message would use up its delivery attempts.
@@ -57,7 +54,6 @@ pub(super) async fn serve(
             QueueRequest::Redrive { queue, to, below } => {
                 write(partition, queue, QueueOp::Redrive { to, below }).await.map(written)
             }
-            QueueRequest::Rewrite { below } => rewrite_batch(partition, below).await.map(written),
         }
     };
     tokio::select! {
@@ -127,32 +123,4 @@ async fn read_messages(
     reading.await?;
     let visibility_timeout_ms = assignment.visibility_timeout_ms;
     Ok(DeliveredMessages { receipts, visibility_timeout_ms, body: body.finish() })
-}
-
-/// Copies some of the unacknowledged messages before the offset `below` to the end of the log. A count of 0 in the
-/// result means that no such message is left.
-async fn rewrite_batch(partition: &Partition, below: u64) -> Result<QueueWriteResult, StoreError> {
-    // All brokers send this request at about the same time. The lock keeps their requests from copying the same
-    // messages.
-    let guard = tokio::time::timeout(PRODUCE_TIMEOUT, partition.rewrite_lock.lock()).await;
-    let _guard = guard.map_err(|_| StoreError::Unavailable("the disk is busy".to_owned()))?;
-    let found = partition.queues.table().iter().find_map(|queue| {
-        let slices = queue.older_than(below, REWRITE_BATCH_BYTES);
-        (!slices.is_empty()).then(|| (queue.name().clone(), slices))
-    });
-    let Some((queue, slices)) = found else { return Ok(QueueWriteResult::default()) };
-    let (mut records, mut bytes) = (Vec::new(), 0);
-    let reading = read(partition, &queue, &slices, |_, id, record| {
-        // `slices` was chosen by estimated sizes, so the limit is checked again with the real sizes. Messages that do
-        // not fit follow in the next batch.
-        if bytes < REWRITE_BATCH_BYTES {
-            bytes += u64::from(size(record));
-            let headers = carried_headers(id, record);
-            records.push((record.key.to_vec(), record.payload.to_vec(), headers));
-        }
-    });
-    reading.await?;
-    write(partition, queue, QueueOp::Rewrite(records)).await?;
-    let messages = slices.iter().map(|slice| u64::from(slice.receipt.count)).sum();
-    Ok(QueueWriteResult { messages, ..QueueWriteResult::default() })
 }

@@ -15,7 +15,7 @@ mod handler;
 mod read;
 mod request;
 
-pub use client::{rewrite_before, send_to_leader};
+pub use client::send_to_leader;
 pub use dispatcher::dispatch;
 pub use handler::{serve_peer, write};
 pub use read::read;

@@ -13,9 +13,8 @@ use crate::read::reader;
 /// Passes the messages of `slices` to `sink` in order. `sink` gets each message's id, and its record as the client sent
 /// it.
 ///
-/// A message whose record is missing is left out. Usually retention has just copied the message to the end of the log.
-/// Otherwise the record is corrupt and has no other replica. The message is then removed, because it would block its
-/// group and retention forever.
+/// A message whose record is missing is left out. Usually it was finished in the meantime. Otherwise the record is
+/// corrupt and has no other replica. The message is then removed, because it would block its group forever.
 ///
 /// # Errors
 /// When the disk cannot be read, or corruption is being repaired.

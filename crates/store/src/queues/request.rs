@@ -38,10 +38,6 @@ pub enum QueueRequest {
     /// Moves messages to another queue, such as dead letters back to their origin. One request moves a limited number.
     /// Only messages with an id below `below` are moved, and only if they are not in flight.
     Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
-    /// Saves unacknowledged messages before the offset `below` from retention, by copying them to the end of the log.
-    /// One request copies at most one batch.
-    #[serde(rename = "carry")]
-    Rewrite { below: u64 },
 }
 
 /// The response of the leader. Only one of the two fields is filled, depending on the request.

@@ -63,7 +63,7 @@ impl IntoIterator for LatestRecords {
 /// Returns the topics that match one of the patterns, ordered by name, each with the position of its newest record.
 pub fn find_latest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<LatestRecord> {
     let mut latest = LatestRecords::default();
-    for partition in partitions.iter() {
+    for partition in &partitions.covering(patterns) {
         for pattern in patterns {
             partition.topics.search(pattern).for_each(|topics| latest.add(partition, topics));
         }
@@ -82,7 +82,7 @@ pub fn read_latest_by_name(
     sink: &mut dyn FnMut(usize, &Record<'_>),
 ) -> Result<(), StoreError> {
     let mut latest = vec![None; topics.len()];
-    for partition in partitions.iter() {
+    for partition in &partitions.for_topics(topics) {
         let times = IngestTimes::new(partition);
         for (index, stats) in partition.topics.lookup_many(topics) {
             let offset = Offset(stats.last);
@@ -98,8 +98,8 @@ pub fn read_latest_by_name(
     for candidate in positions.chunk_by(|one, next| one.0 == next.0) {
         let offsets: Vec<_> = candidate.iter().map(|(_, offset, _)| *offset).collect();
         let mut rest = candidate.iter();
-        let partition = partitions.find(candidate[0].0)?;
-        reader::read_at_offsets(partition, &offsets, &mut |_, offset, record| {
+        let Some(partition) = partitions.get(candidate[0].0) else { continue };
+        reader::read_at_offsets(&partition, &offsets, &mut |_, offset, record| {
             if let Some((.., index)) = rest.find(|(_, target, _)| *target == offset) {
                 sink(*index, record);
             }
@@ -128,14 +128,14 @@ pub fn read_latest(
     let mut count = 0;
     while let Some((id, first)) = positions.next() {
         let Some(partition) = partitions.get(id) else { continue };
-        // The read is not limited to the high watermark, because the topic statistics include a committed batch just
-        // before the high watermark advances past it.
-        let batches = match reader::read_with_byte_limit(partition, first, Offset(u64::MAX), 1) {
+        let batches = match reader::read_one(&partition, first) {
             Err(StoreError::Gap(_)) => continue,
             read => read?,
         };
         let mut target = first;
-        let Some(batch) = batches.first() else { continue };
+        let Some(batch) = batches.first().filter(|it| it.header.base_offset <= first) else {
+            continue;
+        };
         for record in reader::filtered_records(batch, first, |name| names.contains(name)) {
             let (offset, record) = record?;
             if offset != target {

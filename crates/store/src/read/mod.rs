@@ -1,13 +1,14 @@
 //! Reading: new records as they arrive ([`subscription`]), the latest record of each topic ([`latest`]), the records of
 //! a time range ([`time_range`]), and records one after another ([`scan`]). `reader` reads batches for all of them.
 //! `ingest_time` determines when a record was received. [`pattern_watch`] lets thousands of subscribers skip new
-//! records that do not match.
+//! records that do not match. [`lag`] counts the records that a consumer has not read.
 //!
 //! All of them read the same log, up to the high watermark and never beyond, and pass the records to their caller. A
 //! reader keeps only its position in the log, so a slow reader costs the broker no memory.
 
 pub mod barrier;
 mod ingest_time;
+pub mod lag;
 pub mod latest;
 pub mod pattern_watch;
 pub mod reader;

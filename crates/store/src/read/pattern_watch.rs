@@ -10,10 +10,10 @@
 //! ranges, however far its subscribers lag.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use aklight_common::tree::PatternTree;
 use aklight_common::{Offset, PartitionId, Pattern};
@@ -25,7 +25,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::reader;
 use super::subscription::{DeliverFn, MATCH_NODES_MAX, PushResult, SubscriptionSet};
 use crate::error::StoreError;
-use crate::partition::{Partition, Partitions};
+use crate::partition::{Partition, Partitions, find_in};
+use crate::streams::StreamTable;
 
 /// The maximum number of offset ranges that a pattern keeps for a partition. At the limit, the two oldest are merged,
 /// so a subscriber that lags that far also reads the records between them.
@@ -34,10 +35,8 @@ const RANGES_MAX: usize = 8;
 /// The patterns that are watched on this broker.
 pub struct WatchRegistry {
     partitions: Arc<Partitions>,
+    /// `Partition::scanned` changes only while this is locked.
     patterns: Mutex<WatchedPatterns>,
-    /// For each partition, the offset up to which records were matched against the patterns. It changes only while
-    /// `patterns` is locked.
-    scanned: Vec<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -48,10 +47,11 @@ struct WatchedPatterns {
 
 struct WatchedPattern {
     watches: Cell<usize>,
-    ranges: watch::Sender<Vec<MatchRanges>>,
+    ranges: watch::Sender<BTreeMap<PartitionId, MatchRanges>>,
 }
 
 /// The parts of one partition that may hold records for a pattern, oldest first.
+#[derive(Default)]
 struct MatchRanges(VecDeque<Range<Offset>>);
 
 impl MatchRanges {
@@ -80,21 +80,23 @@ impl MatchRanges {
 
 impl WatchedPattern {
     fn add_range(&self, partition: PartitionId, range: Range<Offset>) {
-        self.ranges.send_modify(|ranges| ranges[partition.0 as usize].add(range));
+        self.ranges.send_modify(|ranges| ranges.entry(partition).or_default().add(range));
     }
 }
 
 impl WatchRegistry {
     pub fn new(partitions: Arc<Partitions>) -> Arc<Self> {
-        let scanned = partitions.iter().map(|_| AtomicU64::new(0)).collect();
-        Arc::new(Self { partitions, patterns: Mutex::default(), scanned })
+        Arc::new(Self { partitions, patterns: Mutex::default() })
     }
 
     /// Begins to watch a pattern.
     pub fn watch(self: &Arc<Self>, pattern: Pattern) -> PatternWatch {
         let mut patterns = self.patterns.lock();
         if patterns.scanner.is_none() {
-            self.partitions.iter().for_each(|it| self.set_scanned(it.id, it.end()));
+            let (open, streams) = (self.partitions.all(), self.partitions.streams());
+            for partition in open.iter().filter(|it| has_scanned_fences(&open, &streams, it.id)) {
+                partition.scanned.store(partition.end().0, Ordering::Release);
+            }
             patterns.scanner = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().scan())));
         }
         let ranges = if let Some(entry) = patterns.tree.get(&pattern) {
@@ -102,32 +104,29 @@ impl WatchRegistry {
             entry.ranges.subscribe()
         } else {
             // All records scanned so far count as possible matches, because they were not checked for this pattern.
-            let past = |partition: &Partition| {
-                MatchRanges(VecDeque::from([Offset(0)..self.scanned(partition.id)]))
+            let past = |it: &Arc<Partition>| {
+                (it.id, MatchRanges(VecDeque::from([Offset(0)..scanned(it)])))
             };
-            let (ranges, receiver) = watch::channel(self.partitions.iter().map(past).collect());
+            let covering = self.partitions.covering(std::slice::from_ref(&pattern));
+            let (ranges, receiver) = watch::channel(covering.iter().map(past).collect());
             patterns.tree.insert(&pattern, WatchedPattern { watches: Cell::new(1), ranges });
             receiver
         };
         PatternWatch { watches: self.clone(), pattern, ranges }
     }
 
-    fn scanned(&self, partition: PartitionId) -> Offset {
-        Offset(self.scanned[partition.0 as usize].load(Ordering::Acquire))
-    }
-
-    fn set_scanned(&self, partition: PartitionId, end: Offset) {
-        self.scanned[partition.0 as usize].store(end.0, Ordering::Release);
-    }
-
     async fn scan(self: Arc<Self>) {
-        let mut commits = self.partitions.commits.clone();
+        let mut commits = self.partitions.commits.subscribe();
         loop {
             commits.mark_unchanged();
             let mut has_more = false;
-            for partition in self.partitions.iter() {
-                has_more |= self.scan_next(partition);
+            let (open, streams) = (self.partitions.all(), self.partitions.streams());
+            for partition in open.iter().filter(|it| scanned(it) < it.end()) {
+                has_more |=
+                    has_scanned_fences(&open, &streams, partition.id) && self.scan_next(partition);
             }
+            // A deleted partition frees its disk space only when the last reference is dropped.
+            drop(open);
             if has_more {
                 tokio::task::yield_now().await;
             } else if commits.changed().await.is_err() {
@@ -139,10 +138,10 @@ impl WatchRegistry {
     /// Scans the next batches of a partition. Returns whether there are more.
     fn scan_next(&self, partition: &Partition) -> bool {
         let (id, end) = (partition.id, partition.end());
-        let batches = reader::read(partition, self.scanned(id), end).unwrap_or_default();
+        let batches = reader::read(partition, scanned(partition), end).unwrap_or_default();
         let (tree, mut nodes_visited) = (&mut self.patterns.lock().tree, 0);
         // The position is read again under the lock, because a scanner that is being stopped can still change it.
-        let mut from = self.scanned(id);
+        let mut from = scanned(partition);
         let mut is_complete = !batches.is_empty();
         for batch in &batches {
             let upto = batch.header.end_offset();
@@ -159,9 +158,25 @@ impl WatchRegistry {
             tree.for_each_mut(&mut |watched| watched.add_range(id, from..end));
             from = end;
         }
-        self.set_scanned(id, from);
+        partition.scanned.store(from.0, Ordering::Release);
         from < end
     }
+}
+
+/// Returns the offset up to which a partition's records were matched against the patterns.
+fn scanned(partition: &Partition) -> Offset {
+    Offset(partition.scanned.load(Ordering::Acquire))
+}
+
+/// Whether the scanner has passed the fences of a partition. A subscriber that it woke earlier could not read the
+/// partition yet, and would not be woken again.
+fn has_scanned_fences(
+    open: &[Arc<Partition>],
+    streams: &StreamTable,
+    partition: PartitionId,
+) -> bool {
+    let position = |id| Some(find_in(open, id).map_or(Offset(0), |older| scanned(older)));
+    streams.range_of(partition).is_some_and(|range| range.is_reached(position))
 }
 
 /// Adds the offset range `range` to every pattern that matches a topic of the batch. Returns false if the batch does
@@ -188,7 +203,7 @@ fn match_batch(
 pub struct PatternWatch {
     watches: Arc<WatchRegistry>,
     pattern: Pattern,
-    ranges: watch::Receiver<Vec<MatchRanges>>,
+    ranges: watch::Receiver<BTreeMap<PartitionId, MatchRanges>>,
 }
 
 impl PatternWatch {
@@ -207,32 +222,31 @@ pub(crate) fn push(
     deliver: DeliverFn<'_>,
 ) -> Result<PushResult, StoreError> {
     watches.iter_mut().for_each(|watch| watch.ranges.mark_unchanged());
-    let (mut pushed, nodes_visited) = (PushResult::default(), Cell::new(0));
-    let Some(PatternWatch { watches: registry, .. }) = watches.first() else { return Ok(pushed) };
-    for partition in registry.partitions.iter() {
-        let next = skip_to_match(registry, watches, subscriptions, partition.id);
-        subscriptions.push_range(partition, next, deliver, &nodes_visited, &mut pushed)?;
-        pushed.has_more |=
-            !skip_to_match(registry, watches, subscriptions, partition.id).is_empty();
-    }
-    Ok(pushed)
+    let watches = &*watches;
+    let Some(first) = watches.first() else { return Ok(PushResult::default()) };
+    subscriptions.push_ranges(&first.watches.partitions, deliver, |subscriptions, partition| {
+        skip_to_match(watches, subscriptions, partition)
+    })
 }
 
 /// Moves a subscriber to the next offsets that it must read, and returns them.
 fn skip_to_match(
-    registry: &WatchRegistry,
     watches: &[PatternWatch],
     subscriptions: &mut SubscriptionSet,
-    partition: PartitionId,
+    partition: &Partition,
 ) -> Range<Offset> {
     // `scanned` must be read before the match ranges. The scanner adds a range before it advances `scanned`, so in this
     // order no match is missed.
-    let (scanned, position) = (registry.scanned(partition), subscriptions.next(partition));
+    let (scanned, partition) = (scanned(partition), partition.id);
+    let position = subscriptions.next(partition);
     let after = |watch: &PatternWatch| {
-        watch.ranges.borrow()[partition.0 as usize].next_range(position, scanned)
+        Some(watch.ranges.borrow().get(&partition)?.next_range(position, scanned))
     };
-    let first =
-        watches.iter().map(after).filter(|next| !next.is_empty()).min_by_key(|next| next.start);
+    let first = watches
+        .iter()
+        .filter_map(after)
+        .filter(|next| !next.is_empty())
+        .min_by_key(|next| next.start);
     // The subscriber must not skip past `scanned`, because its other patterns may have matches there that are not
     // recorded yet.
     let limit = scanned.max(position);

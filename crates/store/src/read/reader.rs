@@ -1,9 +1,12 @@
 //! Reads the records of one partition, from an offset on.
 
+use std::ops::Range;
+
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
 use aklight_log::{Batch, ReadError};
 
+use crate::base::{Base, BaseReadError};
 use crate::error::{LogGap, StoreError};
 use crate::partition::Partition;
 
@@ -57,12 +60,16 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch
     read_with_byte_limit(partition, from, to, READ_BYTES)
 }
 
-/// Reads the one batch that holds an offset.
+/// Reads batches from a committed offset on, at least the one that holds it. Unlike [`read`], it also finds a record
+/// before the log start offset that outlives retention. The first batch begins after `offset` if that record is gone.
+///
+/// The read is not limited to the high watermark, because the caller may learn of a committed batch just before the high
+/// watermark advances past it.
 ///
 /// # Errors
 /// Fails in the same cases as [`read`].
 pub fn read_one(partition: &Partition, offset: Offset) -> Result<Vec<Batch>, StoreError> {
-    read_with_byte_limit(partition, offset, partition.end(), 1)
+    read_base_or_log(partition, offset..Offset(u64::MAX), 1, |_| Offset(0))
 }
 
 /// Reads like [`read`], but stops after about `bytes_max` bytes.
@@ -75,16 +82,45 @@ pub fn read_with_byte_limit(
     to: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, StoreError> {
+    read_base_or_log(partition, from..to, bytes_max, |base| Offset(base.bounds.start))
+}
+
+/// Reads from the base or from the log. `start` returns the first offset that may be read from the base.
+fn read_base_or_log(
+    partition: &Partition,
+    Range { start: from, end: to }: Range<Offset>,
+    bytes_max: usize,
+    start: fn(&Base) -> Offset,
+) -> Result<Vec<Batch>, StoreError> {
     if from >= to {
         return Ok(Vec::new());
     }
-    let id = partition.id;
-    match partition.log.read_offsets(from, to, bytes_max) {
+    let (id, base) = (partition.id, partition.base());
+    let deleted = |first: Offset| {
+        let resume = first.max(partition.start());
+        StoreError::Gap(LogGap {
+            resume,
+            text: format!("the start offset of partition {id} is {resume}"),
+        })
+    };
+    let first = start(&base).max(partition.deleted_before());
+    if from < first {
+        return Err(deleted(first));
+    }
+    if from < base.end() {
+        let batches =
+            base.read(from, to, bytes_max).map_err(|error| base_error(partition, &error))?;
+        if !batches.is_empty() || to <= base.end() {
+            return Ok(batches);
+        }
+    }
+    match partition.log.read_offsets(from.max(base.end()), to, bytes_max) {
         Ok(batches) => Ok(batches),
-        Err(ReadError::Purged { first, .. }) => Err(StoreError::Gap(LogGap {
-            resume: first,
-            text: format!("the start offset of partition {id} is {first}"),
-        })),
+        // The records were moved to the base during this call.
+        Err(ReadError::Purged { .. }) if partition.base().end() > base.end() => {
+            read_base_or_log(partition, from..to, bytes_max, start)
+        }
+        Err(ReadError::Purged { first, .. }) => Err(deleted(first)),
         Err(ReadError::Corrupt { from, file, .. }) if partition.group().is_replicated() => {
             Err(StoreError::Unavailable(format!(
                 "the records from offset {from} on in partition {id} are corrupt on this broker's disk (quarantined in {}) and are being fetched from another broker: try again, or use another broker",
@@ -105,6 +141,22 @@ pub fn read_with_byte_limit(
     }
 }
 
+/// Reports records of the base that cannot be read. A corrupt file is repaired if there are other replicas.
+pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
+    let (id, resume) = (partition.id, error.resume);
+    if !error.is_corruption() {
+        return StoreError::Internal(format!("partition {id}: {error}"));
+    }
+    partition.group().quarantine(&error.file);
+    if partition.group().is_replicated() {
+        return StoreError::Unavailable(format!(
+            "partition {id}: {error}; its records are being fetched from another broker: try again, or use another broker"
+        ));
+    }
+    let text = format!("partition {id}: {error}; the next offset that can be read is {resume}");
+    StoreError::Gap(LogGap { resume, text })
+}
+
 /// Passes the committed records at these offsets to `sink`. The offsets must be in ascending order. Records that were
 /// deleted or are corrupt beyond repair are left out.
 ///
@@ -116,15 +168,13 @@ pub fn read_at_offsets(
     sink: RecordSink<'_>,
 ) -> Result<(), StoreError> {
     while let Some(&first) = offsets.first() {
-        // The read is not limited to the high watermark, because the caller may learn of a committed batch just before
-        // the high watermark advances past it.
-        let batch = match read_with_byte_limit(partition, first, Offset(u64::MAX), 1) {
-            Err(StoreError::Gap(_)) => None,
-            read => read?.into_iter().next(),
+        let batches = match read_one(partition, first) {
+            Err(StoreError::Gap(_)) => Vec::new(),
+            read => read?,
         };
-        let end = batch.as_ref().map_or(first, |batch| batch.header.end_offset()).max(first.next());
+        let end = batches.last().map_or(first, |batch| batch.header.end_offset()).max(first.next());
         let (in_batch, later) = offsets.split_at(offsets.partition_point(|offset| *offset < end));
-        for record in batch.iter().flat_map(|batch| records(batch, first)) {
+        for record in batches.iter().flat_map(|batch| records(batch, first)) {
             let (offset, record) = record?;
             match in_batch.binary_search(&offset) {
                 Ok(_) => sink(partition.id, offset, &record),

@@ -4,6 +4,8 @@
 //! skipped part. They grow as long as each begins where the previous one ended. A scan may also return records that do
 //! not match, so its caller must check each record.
 
+use std::sync::Arc;
+
 use aklight_auth::{Acl, Permission};
 use aklight_common::matcher::TopicMatcher;
 use aklight_common::record::RawRecords;
@@ -108,7 +110,7 @@ impl ScanChunk {
 
 /// Reads a partition's records on some topics, one after another.
 pub struct TopicScan<'a> {
-    partition: &'a Partition,
+    partition: Arc<Partition>,
     filter: &'a TopicFilter,
     executor: &'a BlockingExecutor,
     search: TopicSearch<'a>,
@@ -124,13 +126,14 @@ pub struct TopicScan<'a> {
 
 impl<'a> TopicScan<'a> {
     pub(crate) fn new(
-        partition: &'a Partition,
+        partition: Arc<Partition>,
         from: Offset,
         filter: &'a TopicFilter,
         executor: &'a BlockingExecutor,
     ) -> Self {
         let search = partition.log.topic_search(&*filter.predicate);
         Self {
+            end: partition.end(),
             partition,
             filter,
             executor,
@@ -141,7 +144,6 @@ impl<'a> TopicScan<'a> {
             read_ahead: ReadAheadSize::default(),
             from,
             next: from,
-            end: partition.end(),
             batches: Vec::new().into_iter(),
             bytes_since_yield: 0,
         }
@@ -185,18 +187,19 @@ impl<'a> TopicScan<'a> {
     /// matching record.
     async fn read(&mut self) -> Result<Option<BatchChunk>, StoreError> {
         let Self { partition, search, next, end, .. } = self;
-        // The index is not used if retention has deleted the records at `next`, because it would skip them silently.
-        // The read below reports them as a gap instead.
-        self.from = if reader::is_short_range(*next, *end) || *next < partition.start() {
+        let found = if reader::is_short_range(*next, *end) {
             *next
         } else if partition.topics.total() > SLOW_SEARCH_TOPICS {
             self.executor.run(|| search.next(*next, *end)).await
         } else {
             search.next(*next, *end)
         };
+        let is_indexed = partition.is_indexed(*next);
+        self.from = if is_indexed { found } else { *next };
         let bytes = self.read_ahead.next(*next, self.from);
         *next = self.from;
-        if self.read_ahead.is_first()
+        if is_indexed
+            && self.read_ahead.is_first()
             && let Some(part) = partition.log.read_chunk(self.from, *end)
         {
             *next = part.end_offset.max(*next);

@@ -9,6 +9,9 @@
 //! A record is sent for subscription A if it matches A and is at or after A's `next`. But the record is skipped if it
 //! also matches a subscription B and lies between B's `start` and B's `next`, because it was already sent for B.
 //!
+//! The scan covers the partitions of all streams that a pattern overlaps, including streams that are created later. It
+//! begins a partition only when it has passed that partition's fences (see `crate::streams`).
+//!
 //! Subscribers choose their patterns, so a topic may have to be compared with thousands of patterns. A push
 //! therefore stops after a limited number of comparisons, if necessary in the middle of a batch. The next
 //! push continues there.
@@ -18,12 +21,13 @@ use std::ops::{ControlFlow, Range};
 
 use aklight_auth::Acl;
 use aklight_common::tree::PatternTree;
-use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
 use aklight_log::Batch;
 
 use super::reader::{self, RecordSink};
 use crate::error::{LogGap, StoreError};
-use crate::partition::{Partition, Partitions};
+use crate::partition::{Partition, Partitions, find_in};
+use crate::streams::StreamTable;
 
 /// The maximum number of patterns that one connection can subscribe to. Each pattern needs memory: a few
 /// bytes per partition, and a branch in the tree of patterns.
@@ -37,14 +41,19 @@ pub const MATCH_NODES_MAX: usize = 1 << 16;
 /// as expensive, because it delays other work noticeably.
 const MATCH_NODES_EXPENSIVE: usize = 1 << 12;
 
+/// The maximum number of partitions that one push reads. It limits the memory for the records of a subscriber that lags
+/// in many partitions. The next push continues with the next partition.
+const PUSH_READS_MAX: usize = 16;
+
 #[derive(Debug, Clone)]
 struct SubscriptionPosition {
-    start: Vec<Offset>,
+    pattern: Pattern,
+    start: Positions,
     /// A lower bound for this subscription's position in each partition. The actual position is the higher of `next`
     /// and [`SubscriptionSet::cursor`], the read position that all subscriptions of the connection share. `next`
     /// initially equals `start`. When a new subscription starts at older records, this subscription's actual position
     /// is first saved in `next`, and then `cursor` is moved back.
-    next: Vec<Offset>,
+    next: Positions,
 }
 
 /// The subscriptions of one connection.
@@ -52,12 +61,17 @@ struct SubscriptionPosition {
 pub struct SubscriptionSet {
     patterns: PatternTree<SubscriptionPosition>,
     // The offset at which the next call of `push` continues to read, by partition. It is the lowest position of any
-    // subscription.
-    cursor: Vec<Offset>,
+    // subscription. Exactly the partitions that are read have an entry.
+    cursor: Positions,
+    // The index in `cursor` of the partition that is pushed next.
+    next_index: usize,
+    // The version of the table of streams that `cursor` reflects, and the id of the first partition that it lacked.
+    streams_version: u64,
+    next_partition: PartitionId,
     // For each partition, the highest offset that reading for this connection has ever reached.
-    max_cursor: Vec<Offset>,
+    max_cursor: Positions,
     // An upper bound for the positions of all subscriptions, by partition.
-    max_position: Vec<Offset>,
+    max_position: Positions,
     // The permissions of the subscriber, as of the last push. Records on topics that it may not read are not sent.
     acl: Acl,
     // The number of times that a pattern was added or removed, or the permissions changed.
@@ -74,6 +88,8 @@ pub struct PushResult {
     pub has_more: bool,
     /// The parts of the log that could not be read and were skipped.
     pub gaps: Vec<LogGap>,
+    /// The number of partitions that were read.
+    reads: usize,
 }
 
 impl SubscriptionSet {
@@ -89,6 +105,13 @@ impl SubscriptionSet {
         self.patterns.len()
     }
 
+    /// Returns the subscribed patterns, in no particular order.
+    pub(crate) fn patterns(&mut self) -> Vec<Pattern> {
+        let mut patterns = Vec::new();
+        self.patterns.for_each_mut(&mut |position| patterns.push(position.pattern.clone()));
+        patterns
+    }
+
     /// Whether the last push of records to this connection was expensive. If so, the caller should run the next push in
     /// a way that does not block other tasks.
     #[must_use]
@@ -100,7 +123,13 @@ impl SubscriptionSet {
     /// subscriptions.
     #[must_use]
     pub fn next(&self, partition: PartitionId) -> Offset {
-        self.cursor[partition.0 as usize]
+        self.cursor.get(partition)
+    }
+
+    /// Returns the result of [`Self::next`] for each partition that is read.
+    #[must_use]
+    pub const fn positions(&self) -> &Positions {
+        &self.cursor
     }
 
     /// Returns the position to store for an ACK. This is the offset after the acknowledged record, but never past a
@@ -110,37 +139,104 @@ impl SubscriptionSet {
     /// only one pattern, it must already have all earlier records too, so delivery continues after the acknowledged
     /// record.
     pub fn acknowledge(&mut self, partition: PartitionId, offset: Offset) -> Offset {
-        let (index, next) = (partition.0 as usize, offset.next());
-        if self.is_empty() {
+        let next = offset.next();
+        if self.is_empty() || !self.cursor.contains(partition) {
             return next;
         }
-        if self.len() == 1 && next > self.max_cursor[index] {
+        if self.len() == 1 && next > self.max_cursor.get(partition) {
             self.advance_to(partition, next);
         }
-        next.min(self.cursor[index])
+        next.min(self.cursor.get(partition))
     }
 
     /// Subscribes to a pattern. `start` holds the offset in each partition at which delivery begins. Does nothing if
     /// the pattern is already subscribed to.
-    pub fn subscribe(&mut self, pattern: &Pattern, start: Vec<Offset>) {
+    pub(crate) fn subscribe(
+        &mut self,
+        streams: &StreamTable,
+        pattern: &Pattern,
+        mut start: Positions,
+    ) {
         if self.patterns.get(pattern).is_some() {
             return;
         }
         if self.is_empty() {
-            self.cursor.clone_from(&start);
-            self.max_cursor.resize(start.len(), Offset(0));
-            self.max_position = vec![Offset(0); start.len()];
+            (self.cursor, self.max_position) = Default::default();
+            (self.streams_version, self.next_partition) =
+                (streams.version(), streams.next_partition());
         }
+        self.follow_streams(streams);
         self.generation += 1;
-        if self.cursor.iter().zip(&start).any(|(cursor, start)| start < cursor) {
-            let cursor = &self.cursor;
-            self.patterns.for_each_mut(&mut |position| raise_to(&mut position.next, cursor));
+        let covered = streams.covering(std::slice::from_ref(pattern));
+        // A position may come from a broker that already knows a newer partition.
+        start.retain(|id, _| id >= streams.next_partition() || covered.binary_search(&id).is_ok());
+        for id in covered {
+            let (first, cursor) =
+                (start.get(id), self.cursor.contains(id).then(|| self.cursor.get(id)));
+            if let Some(cursor) = cursor.filter(|cursor| first < *cursor) {
+                self.patterns.for_each_mut(&mut |position| position.next.raise(id, cursor));
+            }
+            self.cursor.set(id, cursor.map_or(first, |cursor| cursor.min(first)));
         }
-        for (cursor, start) in self.cursor.iter_mut().zip(&start) {
-            *cursor = (*cursor).min(*start);
+        start.iter().for_each(|(id, first)| self.max_position.raise(id, first));
+        let position =
+            SubscriptionPosition { pattern: pattern.clone(), next: start.clone(), start };
+        self.patterns.insert(pattern, position);
+    }
+
+    /// Subscribes to a pattern as if the cluster had only the stream `default`, with the partitions of `start`. With
+    /// this, a protocol server can test its encoding of records without a store.
+    pub fn subscribe_without_streams(&mut self, pattern: &Pattern, start: Positions) {
+        self.subscribe(&StreamTable::new(start.len() as u32), pattern, start);
+    }
+
+    /// Begins to read the new partitions that a pattern overlaps, and stops reading the deleted ones.
+    #[inline]
+    fn follow_streams(&mut self, streams: &StreamTable) {
+        if streams.version() > self.streams_version {
+            self.update_partitions(streams);
         }
-        raise_to(&mut self.max_position, &start);
-        self.patterns.insert(pattern, SubscriptionPosition { next: start.clone(), start });
+    }
+
+    #[cold]
+    fn update_partitions(&mut self, streams: &StreamTable) {
+        for positions in [&mut self.cursor, &mut self.max_cursor, &mut self.max_position] {
+            positions.retain(|id, _| !streams.is_deleted(id));
+        }
+        let (cursor, first_new) = (&mut self.cursor, self.next_partition);
+        for stream in
+            streams.iter().filter(|it| it.ranges.iter().any(|range| range.first >= first_new.0))
+        {
+            self.patterns.for_each_mut(&mut |position| {
+                for id in stream
+                    .partitions()
+                    .filter(|id| *id >= first_new && stream.overlaps(&position.pattern))
+                {
+                    let first = position.start.get(id);
+                    cursor.set(
+                        id,
+                        if cursor.contains(id) { cursor.get(id).min(first) } else { first },
+                    );
+                }
+            });
+        }
+        (self.streams_version, self.next_partition) = (streams.version(), streams.next_partition());
+        self.next_index = 0;
+    }
+
+    /// Whether the records that precede a partition in older partitions were read.
+    fn has_passed_fences(&self, streams: &StreamTable, partition: PartitionId) -> bool {
+        let position = |id| self.cursor.contains(id).then(|| self.cursor.get(id));
+        streams.range_of(partition).is_some_and(|range| range.is_reached(position))
+    }
+
+    /// Whether the subscriber may read some topic of a partition's stream.
+    fn may_read(&self, streams: &StreamTable, partition: PartitionId) -> bool {
+        self.acl.is_unlimited()
+            || streams.for_partition(partition).is_some_and(|stream| {
+                stream.is_default()
+                    || stream.topics.iter().any(|claim| !self.acl.readable(claim).is_empty())
+            })
     }
 
     /// Removes a pattern.
@@ -161,8 +257,10 @@ impl SubscriptionSet {
     /// subscriptions yet.
     #[must_use]
     pub fn lag(&self, partitions: &Partitions) -> u64 {
-        let ends = partitions.iter().map(Partition::end);
-        ends.zip(&self.cursor).map(|(end, cursor)| end.0.saturating_sub(cursor.0)).sum()
+        let open = partitions.all();
+        let lag =
+            |(id, cursor): (_, Offset)| Some(find_in(&open, id)?.end().0.saturating_sub(cursor.0));
+        self.cursor.iter().filter_map(lag).sum()
     }
 
     /// Calls `sink` with the next records that are to be sent to the subscriptions. Makes at most one read in each
@@ -190,33 +288,69 @@ impl SubscriptionSet {
         partitions: &Partitions,
         deliver: DeliverFn<'_>,
     ) -> Result<PushResult, StoreError> {
-        let mut pushed = PushResult::default();
+        self.push_ranges(partitions, deliver, |this, partition| {
+            this.next(partition.id)..partition.end()
+        })
+    }
+
+    /// Like [`Self::push_batches`]. `next_range` returns the next offsets that must be read in a partition. They must
+    /// begin at this connection's position.
+    pub(super) fn push_ranges(
+        &mut self,
+        partitions: &Partitions,
+        deliver: DeliverFn<'_>,
+        next_range: impl Fn(&mut Self, &Partition) -> Range<Offset>,
+    ) -> Result<PushResult, StoreError> {
+        let (open, streams) = (partitions.all(), partitions.streams());
+        self.follow_streams(&streams);
+        // If this push continues an earlier one, the partitions that it leaves out may have new records.
+        let mut pushed = PushResult { has_more: self.next_index > 0, ..PushResult::default() };
         let nodes_visited = Cell::new(0);
-        for partition in partitions.iter() {
-            let range = self.next(partition.id)..partition.end();
-            self.push_range(partition, range, deliver, &nodes_visited, &mut pushed)?;
+        while let Some(id) = self.cursor.partition_at(self.next_index)
+            && pushed.reads < PUSH_READS_MAX
+        {
+            self.next_index += 1;
+            let Some(partition) = find_in(&open, id) else { continue };
+            let range = next_range(self, partition);
+            if range.is_empty() || !self.has_passed_fences(&streams, id) {
+                continue;
+            }
+            // A partition that the subscriber may not read is skipped, so its gaps are not reported either.
+            let reached = if self.may_read(&streams, id) {
+                pushed.reads += 1;
+                let pending = self.pending_records(id, range.start, range.end, &nodes_visited);
+                let gaps = pushed.gaps.len();
+                let reached = pending.deliver_batches(partition, deliver, &mut pushed)?;
+                if pushed.gaps.len() > gaps
+                    && reached <= partition.start()
+                    && !self.may_have_lost(partition, range.start)
+                {
+                    pushed.gaps.truncate(gaps);
+                }
+                reached
+            } else {
+                range.end
+            };
+            self.advance_to(id, reached);
+            pushed.has_more |= !next_range(self, partition).is_empty();
+        }
+        if self.next_index < self.cursor.len() {
+            pushed.has_more = true;
+        } else {
+            self.next_index = 0;
         }
         self.is_expensive = nodes_visited.get() > MATCH_NODES_EXPENSIVE;
         Ok(pushed)
     }
 
-    /// Reads the next batches within `range` from a partition, and passes them to `deliver`. `range` must begin at this
-    /// connection's position.
-    pub(super) fn push_range(
-        &mut self,
-        partition: &Partition,
-        range: Range<Offset>,
-        deliver: DeliverFn<'_>,
-        nodes_visited: &Cell<usize>,
-        pushed: &mut PushResult,
-    ) -> Result<(), StoreError> {
-        if !range.is_empty() {
-            let pending = self.pending_records(partition.id, range.start, range.end, nodes_visited);
-            let reached = pending.deliver_batches(partition, deliver, pushed)?;
-            self.advance_to(partition.id, reached);
-            pushed.has_more |= reached < range.end;
-        }
-        Ok(())
+    /// Whether retention may have deleted a record at or after `from` that a subscription has missed.
+    #[cold]
+    fn may_have_lost(&mut self, partition: &Partition, from: Offset) -> bool {
+        let mut has_lost = false;
+        self.patterns.for_each_mut(&mut |it| {
+            has_lost = has_lost || partition.may_have_lost(&it.pattern, from)
+        });
+        has_lost
     }
 
     /// Returns a filter that selects the records to send to this connection, from the offset `from` up to the high
@@ -235,10 +369,9 @@ impl SubscriptionSet {
 
     /// Records that all records before `reached` were checked against this connection's subscriptions.
     pub fn advance_to(&mut self, partition: PartitionId, reached: Offset) {
-        let index = partition.0 as usize;
-        self.cursor[index] = reached;
-        self.max_cursor[index] = self.max_cursor[index].max(reached);
-        self.max_position[index] = self.max_position[index].max(reached);
+        self.cursor.set(partition, reached);
+        self.max_cursor.raise(partition, reached);
+        self.max_position.raise(partition, reached);
     }
 }
 
@@ -268,13 +401,14 @@ impl PendingRecords<'_> {
         pushed: &mut PushResult,
     ) -> Result<Offset, StoreError> {
         let end = self.end;
-        // The index is not used if retention has deleted the records at `from`, because it would skip them silently.
-        // The read below reports them as a gap instead.
-        if !reader::is_short_range(self.from, end) && self.from >= partition.start() {
+        if !reader::is_short_range(self.from, end) {
             // The search for the next matching record locks the log's index, so it must be short. If it takes too long,
             // `predicate` accepts any topic, which ends the search. Non-matching records are filtered out later.
             let predicate = |topic: &str| self.is_over_budget() || self.is_subscribed(topic);
-            self.from = partition.log.next_with_topics(self.from, end, &predicate);
+            let found = partition.log.next_with_topics(self.from, end, &predicate);
+            if partition.is_indexed(self.from) {
+                self.from = found;
+            }
         }
         let batches = match reader::read(partition, self.from, end) {
             Err(StoreError::Gap(gap)) => {
@@ -324,7 +458,7 @@ impl PendingRecords<'_> {
     /// none has seen these records yet, and the topic alone decides whether a record is sent.
     #[must_use]
     pub fn is_aligned(&self) -> bool {
-        self.subscriptions.max_position[self.partition.0 as usize] <= self.from
+        self.subscriptions.max_position.get(self.partition) <= self.from
     }
 
     /// Whether the current call of `push` has done too much work and must stop. The work is the number of nodes visited
@@ -349,11 +483,11 @@ impl PendingRecords<'_> {
     /// The record is sent if one of them still needs it and none of them has delivered it already.
     #[must_use]
     pub fn should_deliver(&self, offset: Offset, topic: &str) -> bool {
-        let index = self.partition.0 as usize;
         let (mut pending, mut sent) = (false, false);
         self.matches(topic, &mut |position| {
-            pending |= position.next[index] <= offset;
-            sent |= position.start[index] <= offset && offset < position.next[index];
+            let next = position.next.get(self.partition);
+            pending |= next <= offset;
+            sent |= position.start.get(self.partition) <= offset && offset < next;
             if sent { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         pending && !sent
@@ -370,12 +504,5 @@ impl PendingRecords<'_> {
         let mut count = self.nodes_visited.get();
         self.subscriptions.patterns.matches(topic, &mut count, visit);
         self.nodes_visited.set(count);
-    }
-}
-
-/// Sets each element of `offsets` to the maximum of itself and the corresponding element of `to`.
-fn raise_to(offsets: &mut [Offset], to: &[Offset]) {
-    for (offset, to) in offsets.iter_mut().zip(to) {
-        *offset = (*offset).max(*to);
     }
 }

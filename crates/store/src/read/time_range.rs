@@ -85,7 +85,7 @@ fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
 /// Returns the time at which the partition's oldest record was received, in microseconds since the Unix epoch.
 pub fn first_us(partition: &Partition) -> Option<u64> {
     let start = partition.start();
-    let batches = reader::read_one(partition, start).ok()?;
+    let batches = reader::read_with_byte_limit(partition, start, partition.end(), 1).ok()?;
     Some(IngestTimes::new(partition).ingest_time_us(start, batches.first()?.header.first_time_us))
 }
 
@@ -93,10 +93,18 @@ pub fn first_us(partition: &Partition) -> Option<u64> {
 pub fn offset_for_time(partition: &Partition, time_us: u64) -> Offset {
     let (times, end) = (IngestTimes::new(partition), partition.end());
     let first = times.ranges().iter().find_map(|range| {
-        let offset = partition.log.offset_at_time(range.from, time_us);
+        let offset = offset_at_time(partition, range.from, time_us);
         (offset < range.end && range.ingest_max_us >= time_us).then_some(offset)
     });
     first.map_or(end, |offset| offset.max(partition.start()).min(end))
+}
+
+/// Like [`aklight_log::Log::offset_at_time`], but searches the base too.
+pub fn offset_at_time(partition: &Partition, from: Offset, time_us: u64) -> Offset {
+    // The log is searched first, because the base is extended before the log is purged.
+    let (in_log, base) = (partition.log.offset_at_time(from, time_us), partition.base());
+    let in_base = base.offset_at_time(from, time_us);
+    if in_base < base.end() { in_base } else { in_log.max(base.end()) }
 }
 
 /// Calls `sink`, in order, with each record that has a topic in `names` and was received within `time_range`
@@ -181,15 +189,18 @@ fn scan_monotonic_range<'a>(
     let end = partition.end().min(range.end);
     let mut search = partition.log.topic_search(&selected);
     let start = match scan.first_samples {
-        Some(_) => search.start_short_scan(range.from, scan.time_range.start),
+        Some(_) if range.from >= partition.base().end() => {
+            search.start_short_scan(range.from, scan.time_range.start)
+        }
         // `start_short_scan` is not used here. It may read blocks without a matching topic, which could use up
         // `budget`.
-        None => partition.log.offset_at_time(range.from, scan.time_range.start),
+        _ => offset_at_time(partition, range.from, scan.time_range.start),
     };
     let mut next = start.max(partition.start());
     let mut read_ahead = ReadAheadSize::default();
     while next < end {
-        let from = search.next(next, end);
+        let from =
+            Some(search.next(next, end)).filter(|_| partition.is_indexed(next)).unwrap_or(next);
         if scan.first_samples.is_some() {
             // `read_first_samples` needs only a few records, so its reads stay small. A larger read would mostly
             // decompress non-matching records.

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex, Term};
@@ -19,6 +20,7 @@ use openraft::raft::ClientWriteResult;
 use openraft::storage::{RaftLogStorage as _, RaftSnapshotBuilder as _};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::consensus::{Consensus, elect, start_raft};
@@ -26,8 +28,10 @@ use super::error::GroupError;
 use super::leader_rpc::SingleFlight;
 use super::log_store::LogStore;
 use super::peers::Peers;
+use super::quiescence::QuiescenceState;
 use super::role::{self, Role};
 use super::single_replica::SingleReplica;
+use super::snapshot_files::SnapshotFileState;
 use super::state_machine::{ReplicatedStateMachine, StateMachineAdapter, spawn_blocking_io};
 use super::term_validator::TermValidator;
 use super::transport::{GroupId, Peer};
@@ -95,6 +99,8 @@ pub struct RaftGroup {
     pub(super) log: Log,
     pub(super) terms: Arc<TermValidator>,
     pub(super) read_index_requests: Arc<SingleFlight>,
+    pub(super) files: Arc<SnapshotFileState>,
+    pub(super) quiescence: Arc<parking_lot::Mutex<QuiescenceState>>,
     roles: Arc<watch::Sender<Role>>,
 }
 
@@ -157,6 +163,8 @@ impl RaftGroup {
             log,
             terms,
             read_index_requests,
+            files: Arc::default(),
+            quiescence: Arc::new(QuiescenceState::Active(None, Instant::now()).into()),
             roles,
         };
         group.follow_roles();
@@ -191,6 +199,7 @@ impl RaftGroup {
     /// Allows other brokers to have replicas of the log. [`SingleReplica`] cannot do that, so this function replaces it
     /// with openraft. Until openraft has elected a leader, no entry is proposed, and callers have to try again.
     pub(super) async fn ensure_raft(&self) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
+        self.activate_leader().await;
         let group = self.clone();
         // The switch to openraft (`switch_to_raft`) runs in a separate task, so that it completes even if the caller is
         // cancelled. A half-done switch could leave the group with no consensus running at all.
@@ -315,7 +324,9 @@ impl RaftGroup {
 
     /// Whether a read of the local replica has found corruption that can be repaired from another replica.
     pub fn needs_repair(&self) -> bool {
-        self.is_replicated() && self.log.has_found_corruption()
+        self.is_replicated()
+            && (self.log.has_found_corruption()
+                || self.files.has_corruption.load(Ordering::Acquire))
     }
 
     pub const fn log(&self) -> &Log {
@@ -369,6 +380,7 @@ impl RaftGroup {
             Consensus::Single(_) => return Err(ProposeError::NoLeader),
             Consensus::Raft(raft) => raft,
         };
+        self.activate_leader().await;
         let (responder, response) = ProgressResponder::complete_only();
         raft.write(proposal)
             .with_leader(openraft::vote::leader_id_std::CommittedLeaderId::new(term.0))

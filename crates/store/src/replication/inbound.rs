@@ -3,7 +3,7 @@
 //! The caller has already checked that the message is for this broker, this cluster and this group. A message is
 //! refused if it does not decode or if its term is impossibly high (see `term_validator`).
 
-use aklight_common::RaftIndex;
+use aklight_common::{BrokerId, RaftIndex};
 use aklight_log::Log;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::ready;
@@ -14,6 +14,7 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::RaftStateMachine as _;
 
 use super::group::RaftGroup;
+use super::snapshot_files::fetch_snapshot_files;
 use super::transport::{MESSAGE_BYTES_MAX, PeerError, ResponseStream, RpcKind};
 use super::types::{RaftTypes, Snapshot, Vote};
 use super::wire;
@@ -27,6 +28,11 @@ impl RaftGroup {
         match kind {
             RpcKind::Command => return self.handle_command(body).await,
             RpcKind::Barrier => return self.handle_barrier().await,
+            RpcKind::FetchFile => return self.handle_fetch_file(body).await,
+            RpcKind::PreVote if self.refuses_pre_vote() => {
+                return Err(PeerError::refused("the leader of this idle group is alive"));
+            }
+            RpcKind::TransferLeader => drop(self.activate()),
             _ => {}
         }
         let raft = self.raft().ok_or_else(single_replica_error)?;
@@ -141,12 +147,7 @@ impl RaftGroup {
                         if let Err(error) = group.terms.check(&vote) {
                             return Some((Err(PeerError::refused(error)), None));
                         }
-                        let Some(raft) = group.raft() else {
-                            return Some((Err(single_replica_error()), None));
-                        };
-                        let installed = raft.install_full_snapshot(vote, snapshot).await;
-                        let response = installed.map(|response| wire::encode_vote(&response.vote));
-                        return Some((response.map_err(PeerError::refused), None));
+                        return Some((group.install_snapshot(vote, snapshot).await, None));
                     }
                     received => received,
                 };
@@ -157,6 +158,25 @@ impl RaftGroup {
             }
         })
         .boxed()
+    }
+
+    /// Fetches the files that a snapshot names from the leader, and installs it. Returns this broker's vote.
+    async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Bytes, PeerError> {
+        let raft = self.raft().ok_or_else(single_replica_error)?;
+        let files = self.state.files_of(&snapshot.snapshot).map_err(PeerError::refused)?;
+        let guard = self.files.lock.clone().lock_owned().await;
+        let sender = (BrokerId(vote.leader_id.voted_for), self.id);
+        fetch_snapshot_files(&self.peers, sender, &self.log, &files).await.map_err(|error| {
+            tracing::warn!(group = %self.id, %error, "the files of a snapshot are not complete yet");
+            PeerError::refused(error)
+        })?;
+        // The installation continues if the leader cancels its request, so the lock must be held until it ends.
+        let installed = tokio::spawn(async move {
+            let _guard = guard;
+            raft.install_full_snapshot(vote, snapshot).await
+        });
+        let response = installed.await.map_err(PeerError::refused)?.map_err(PeerError::refused)?;
+        Ok(wire::encode_vote(&response.vote))
     }
 
     /// Returns the committed entries from index `from` up to `to` (exclusive), as many as fit into one message. Another

@@ -164,9 +164,14 @@ impl RaftGroup {
         command: &Proposal,
         term: Term,
     ) -> Result<PendingProposal, ProposeError> {
-        let space = self.log.check_space(command.body.bytes.len() as u64);
-        space.map_err(|full| ProposeError::DiskFull(full.to_string()))?;
-        self.propose(command.clone(), term).await
+        // Commands may use half of the disk's reserve, as entries on a follower do. Deleting a stream is a command.
+        let bytes = command.body.bytes.len() as u64;
+        match self.log.check_space(bytes) {
+            Err(full) if !full.leaves_reserve(50, bytes) => {
+                Err(ProposeError::DiskFull(full.to_string()))
+            }
+            _ => self.propose(command.clone(), term).await,
+        }
     }
 
     /// Returns the commit index of the Raft group, after a majority has confirmed that this broker still leads.

@@ -1,6 +1,6 @@
 //! Implements openraft's log storage on the segmented log (crate `aklight-log`).
 //!
-//! openraft appends, truncates, purges and saves votes through this file. The log's single writer thread executes all
+//! openraft appends, truncates, purges and saves votes through this file. The log's writer executes all
 //! four in the order in which they were requested, because Raft's safety depends on that order. An append returns at
 //! once and its entries can be read from memory; its callback runs after the fsync.
 
@@ -258,7 +258,7 @@ pub fn committed_hint(log: &Log) -> u64 {
     stored.map_or(0, |index| (index.0 + 1).min(end))
 }
 
-/// Returns a callback for the log's writer thread, and a future for the result that the thread passes to it.
+/// Returns a callback for the log's writer, and a future for the result that the writer passes to it.
 fn completion() -> (aklight_log::DoneCallback, impl Future<Output = io::Result<()>>) {
     let (sender, receiver) = oneshot::channel::<io::Result<()>>();
     // Sending fails only if the waiting task was cancelled. Then no task needs the result.

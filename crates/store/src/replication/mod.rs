@@ -17,6 +17,7 @@
 //! Other brokers are reached through [`Peers`] over a [`PeerTransport`] that carries opaque bytes (`transport`,
 //! `wire`). `network` sends openraft's messages and `inbound` receives them. `leader_rpc` handles the requests that any
 //! broker sends to the leader. `members` manages which brokers have replicas, and `role` tracks which broker leads.
+//! `snapshot_files` transfers the files that a snapshot names, and `quiescence` stops the heartbeats of idle groups.
 //! Values from another broker are checked in two places: `wire` refuses those that are invalid by themselves, and
 //! `term_validator` refuses terms that cannot have been reached yet.
 
@@ -30,8 +31,10 @@ mod log_store;
 mod members;
 mod network;
 mod peers;
+mod quiescence;
 mod role;
 mod single_replica;
+mod snapshot_files;
 mod state_machine;
 mod term_validator;
 mod transport;
@@ -46,7 +49,11 @@ pub use log_store::{committed_hint, committed_index};
 pub use members::GroupMembers;
 pub use members::RaftGroupState;
 pub use peers::Peers;
+pub use quiescence::{IdlePosition, confirm_current};
 pub use role::Role;
+pub use snapshot_files::{
+    PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SNAPSHOT_FILE_SUFFIX, SnapshotFile, fetch_snapshot_files,
+};
 pub use state_machine::{CommittedEntry, ReplicatedStateMachine};
 pub(crate) use state_machine::{end_of_snapshot, spawn_blocking_io, state_of_checkpoint};
 pub use transport::{

@@ -12,7 +12,8 @@ use aklight_common::BrokerId;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 
 use super::transport::{
     Envelope, GroupId, Peer, PeerError, PeerTransport, ResponseStream, RpcKind, WIRE_VERSION,
@@ -23,6 +24,8 @@ pub struct Peers {
     me: BrokerId,
     transport: Arc<dyn PeerTransport>,
     directory: RwLock<PeerDirectory>,
+    /// The time until which the permitted rate of file transfers is used up.
+    transfers_until: Mutex<Instant>,
 }
 
 #[derive(Default)]
@@ -33,7 +36,20 @@ struct PeerDirectory {
 
 impl Peers {
     pub fn new(me: BrokerId, transport: Arc<dyn PeerTransport>) -> Self {
-        Self { me, transport, directory: RwLock::default() }
+        Self {
+            me,
+            transport,
+            directory: RwLock::default(),
+            transfers_until: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Reserves the next `duration` for the transfer of a file, and returns when it begins.
+    pub(super) fn reserve_transfer(&self, duration: Duration) -> Instant {
+        let mut until = self.transfers_until.lock();
+        let start = Instant::now().max(*until);
+        *until = start + duration;
+        start
     }
 
     pub const fn me(&self) -> BrokerId {

@@ -33,6 +33,7 @@ use tokio::runtime::RuntimeFlavor;
 use tokio::sync::watch;
 
 use super::codec;
+use super::snapshot_files::SnapshotFile;
 use super::types::{
     AppliedEntry, Entry, LogId, RaftTypes, Snapshot, SnapshotMeta, StoredMembership, log_id,
 };
@@ -82,6 +83,20 @@ pub trait ReplicatedStateMachine: Send + Sync + 'static {
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         let _ = start;
         None
+    }
+
+    /// Returns the files that the current state consists of, besides its checkpoint.
+    fn files(&self) -> Vec<SnapshotFile> {
+        Vec::new()
+    }
+
+    /// Returns the files that must exist before [`ReplicatedStateMachine::restore`] gets this snapshot.
+    ///
+    /// # Errors
+    /// When the bytes are not a snapshot of this state machine.
+    fn files_of(&self, snapshot: &[u8]) -> io::Result<Vec<SnapshotFile>> {
+        let _ = snapshot;
+        Ok(Vec::new())
     }
 }
 
@@ -216,6 +231,19 @@ impl StateMachineAdapter {
 
     pub(super) fn applied(&self) -> Option<LogId> {
         self.progress.lock().applied
+    }
+
+    /// Returns the term and the index of the last applied entry. Does not wait while a checkpoint is encoded.
+    pub(super) fn applied_position(&self) -> Option<(u64, u64)> {
+        self.applied.borrow().map(|id| (id.leader_id.term, id.index))
+    }
+
+    pub(super) fn files(&self) -> Vec<SnapshotFile> {
+        self.state_machine.files()
+    }
+
+    pub(super) fn files_of(&self, snapshot: &[u8]) -> io::Result<Vec<SnapshotFile>> {
+        self.state_machine.files_of(state_of_checkpoint(snapshot)?)
     }
 
     /// Returns a receiver for the id of the last applied entry.
@@ -424,7 +452,11 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        self.log.hide_before(end_of_snapshot(&snapshot)?.end_offset);
+        // If the snapshot has files, readers get the records before its end from them. Hiding these offsets would show
+        // them as deleted until the files are open.
+        if self.files_of(&snapshot)?.is_empty() {
+            self.log.hide_before(end_of_snapshot(&snapshot)?.end_offset);
+        }
         self.restore(&snapshot)?;
         {
             let mut progress = self.progress.lock();
@@ -457,7 +489,8 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
         let mut progress = self.progress.lock();
         let current =
             progress.applied.map(|log_id| AppliedPosition { log_id, end: progress.next_offset });
-        let Some(upto) = progress.purge_allowed.take().or(current) else {
+        // `purge_allowed` stays set, because a request that timed out may build its snapshot after a later one.
+        let Some(upto) = progress.purge_allowed.or(current) else {
             // No entry is applied yet, so the snapshot covers no entries. Such a snapshot does not allow openraft to
             // purge anything.
             let snapshot = self.encode(&progress)?.into();

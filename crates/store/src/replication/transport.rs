@@ -69,6 +69,14 @@ pub enum RpcKind {
     /// Fetches a snapshot, to repair a corrupt replica of a log. It is needed if the receiver has purged the lost
     /// entries.
     FetchSnapshot = 18,
+    /// Fetches a chunk of a file that a snapshot names.
+    FetchFile = 19,
+    /// Fetches the list of idle groups that a broker leads.
+    IdleGroups = 20,
+    /// Like `Status`, but without the groups that are quiescent.
+    ActiveStatus = 21,
+    /// Fetches the index of the last entry of several groups.
+    LastIndexes = 22,
 }
 
 /// The connections to a broker. They are separate so that small, urgent messages never wait for large ones.
@@ -87,7 +95,7 @@ pub enum RpcLane {
 }
 
 impl RpcKind {
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 22] = [
         Self::Append,
         Self::Vote,
         Self::PreVote,
@@ -106,6 +114,10 @@ impl RpcKind {
         Self::Queue,
         Self::Receive,
         Self::FetchSnapshot,
+        Self::FetchFile,
+        Self::IdleGroups,
+        Self::ActiveStatus,
+        Self::LastIndexes,
     ];
 
     /// Returns the message kind that is encoded as `number`, or `None` if this release does not know it.
@@ -119,7 +131,9 @@ impl RpcKind {
     pub const fn lane(self) -> RpcLane {
         match self {
             Self::Append => RpcLane::Append,
-            Self::Snapshot | Self::FetchEntries | Self::FetchSnapshot => RpcLane::Bulk,
+            Self::Snapshot | Self::FetchEntries | Self::FetchSnapshot | Self::FetchFile => {
+                RpcLane::Bulk
+            }
             Self::Produce | Self::Command | Self::Queue => RpcLane::Forward,
             Self::Receive => RpcLane::LongPoll,
             _ => RpcLane::Control,

@@ -51,7 +51,7 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
     set_status(&status, String::new());
 }
 
-fn set_status(status: &AuditStatus, text: String) {
+pub(super) fn set_status(status: &AuditStatus, text: String) {
     *status.lock() = text;
 }
 

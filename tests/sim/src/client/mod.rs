@@ -14,6 +14,7 @@ mod producer;
 mod queues;
 mod reader;
 mod sender;
+pub mod streams;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -74,6 +75,8 @@ pub struct ClientProgress {
     pub delivered: Mutex<BTreeMap<u32, ConsumerProgress>>,
     /// The violations of Kafka and MQTT guarantees that clients have found. The oracle does not know these protocols.
     pub violations: Mutex<Vec<String>>,
+    /// The number of requests to change a stream that have succeeded.
+    pub stream_changes: AtomicU64,
 }
 
 /// The progress of a persistent consumer.

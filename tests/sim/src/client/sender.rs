@@ -15,7 +15,7 @@ use super::{ClientContext, QueueSpec, key_name};
 /// its group.
 const GROUPS: u64 = 6;
 
-/// The longest delay of a message. It is long enough that retention deletes the message's original record meanwhile.
+/// The longest delay of a message. It is long enough that retention moves the message to the base meanwhile.
 const DELAY_MS_MAX: u64 = 12_000;
 
 /// A message that is not acknowledged yet.

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::pipe::{Pipe, PipeItem};
 use super::{InboundRpc, NetworkState, SimNetwork, trace_message};
-use crate::injected_bugs::{InjectedBug, with_changed_producer};
+use crate::injected_bugs::{InjectedBug, ack_for_moved_topic, with_changed_producer};
 use crate::trace::Trace;
 
 /// The maximum number of unread messages in each direction of a stream, including the messages in transit.
@@ -231,9 +231,16 @@ impl NetworkState {
     fn send_backward(
         &mut self,
         id: u64,
-        item: PipeItem<Result<Bytes, PeerError>>,
+        mut item: PipeItem<Result<Bytes, PeerError>>,
         now_us: u64,
     ) -> bool {
+        // The time serves as an offset that no record has.
+        if self.bug == Some(InjectedBug::AckAfterFence)
+            && let PipeItem::Data(Ok(response), _) = &mut item
+            && let Some(ack) = ack_for_moved_topic(&response[..], now_us)
+        {
+            *response = ack;
+        }
         let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };

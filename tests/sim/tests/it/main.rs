@@ -35,6 +35,20 @@ fn one_seed_has_one_trace() {
 }
 
 #[test]
+fn a_run_with_streams_has_one_trace() {
+    // A single replica keeps the run short.
+    let flags = ["--streams", "--single-replica"];
+    let (first, second) = std::thread::scope(|scope| {
+        let other = scope.spawn(|| run(3, &flags));
+        (run(3, &flags), other.join().expect("ran"))
+    });
+    assert_eq!(first, second);
+    for counter in ["stream_acked", "stream_delivered", "stream_read", "stream_changes"] {
+        assert_ne!(first[counter], "0", "{counter}: {first:?}");
+    }
+}
+
+#[test]
 fn a_single_replica_takes_every_write_path() {
     for mode in [&["--single-replica"][..], &["--single-replica", "--fsync-interval"]] {
         let counts = run(1, mode);

@@ -6,10 +6,12 @@ use std::net::{Shutdown, TcpStream};
 
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::partitioner::Partitioner;
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Positions};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 
-use super::{BrokerState, Fault, FaultPlan, LEASE_PARTITION, SharedState, StoredRecord};
+use super::{
+    BrokerState, DEFAULT_PARTITIONS, Fault, FaultPlan, LEASE_PARTITION, SharedState, StoredRecord,
+};
 
 /// An open connection.
 pub(super) struct Session {
@@ -23,15 +25,15 @@ pub(super) struct Session {
     consumer: Option<String>,
     patterns: Vec<Pattern>,
     /// For each partition, the offset of the next record to push.
-    next: [usize; 2],
+    next: Positions,
     is_pushing: bool,
 }
 
 impl Session {
-    pub(super) fn push(&mut self, partitions: &[Vec<StoredRecord>; 2]) {
+    pub(super) fn push(&mut self, partitions: &[Vec<StoredRecord>]) {
         if self.is_pushing {
-            self.write(&messages(partitions, self.next, &self.patterns));
-            self.next = partitions.each_ref().map(Vec::len);
+            self.write(&messages(partitions, &self.next, &self.patterns));
+            self.next = end_offsets(partitions);
         }
     }
 
@@ -80,7 +82,7 @@ impl BrokerState {
             is_cumulative: false,
             consumer: None,
             patterns: Vec::new(),
-            next: self.end_offsets(),
+            next: end_offsets(&self.partitions),
             is_pushing: false,
         };
         self.connections += 1;
@@ -88,8 +90,9 @@ impl BrokerState {
         self.connections
     }
 
-    fn end_offsets(&self) -> [usize; 2] {
-        self.partitions.each_ref().map(Vec::len)
+    /// Returns the stored positions of a persistent consumer.
+    fn positions_of(&self, id: &str) -> Positions {
+        self.positions[id].iter().map(|(id, next)| (PartitionId(*id), Offset(*next))).collect()
     }
 
     /// Appends the reply to a command to `out`. Returns whether the connection stays open.
@@ -148,15 +151,14 @@ impl BrokerState {
             }
             Command::RegisterConsumer { id, persistent } => {
                 self.registrations += 1;
-                session.next = self.end_offsets();
+                session.next = end_offsets(&self.partitions);
                 if *persistent {
-                    let end_offsets = (0..).zip(session.next.map(|end| end as u64)).collect();
-                    let positions = self.positions.entry((*id).to_owned()).or_insert(end_offsets);
-                    session.next = [0, 1].map(|partition| positions[&partition] as usize);
+                    let ends = session.next.iter().map(|(id, end)| (id.0, end.0)).collect();
+                    self.positions.entry((*id).to_owned()).or_insert(ends);
+                    session.next = self.positions_of(id);
                     session.consumer = Some((*id).to_owned());
                 }
-                let offsets = session.next.map(|next| Offset(next as u64));
-                Reply::OkPositions((0..).map(PartitionId).zip(offsets).collect())
+                Reply::OkPositions(session.next.iter().collect())
             }
             Command::Subscribe { pattern } => {
                 Reply::Ok.encode(out);
@@ -164,7 +166,9 @@ impl BrokerState {
                 return true;
             }
             Command::Ack { .. } if session.plan.lose_ack => return false,
-            Command::Ack { partition: PartitionId(2..), .. } => {
+            Command::Ack { partition, .. } | Command::Fetch { partition: Some(partition), .. }
+                if !end_offsets(&self.partitions).contains(*partition) =>
+            {
                 error(ErrorCode::BadNumber, "there is no such partition")
             }
             Command::Ack { offset, partition, .. } => {
@@ -236,7 +240,7 @@ impl BrokerState {
         self.duplicates += usize::from(existing.is_some());
         let (partition, offset) = existing.unwrap_or_else(|| {
             let partition = match self.is_ordered {
-                true if is_lease(&record) => LEASE_PARTITION,
+                true if is_lease(&record) => self.lease_partition,
                 true => 0,
                 false => (record.sequence % 2) as u32,
             };
@@ -263,10 +267,10 @@ impl BrokerState {
     fn subscribe(&self, pattern: Pattern, session: &mut Session, out: &mut Vec<u8>) {
         if !self.is_ordered {
             if let Some(id) = &session.consumer {
-                let from = [0, 1].map(|partition| self.positions[id][&partition] as usize);
-                out.extend(messages(&self.partitions, from, std::slice::from_ref(&pattern)));
+                let from = self.positions_of(id);
+                out.extend(messages(&self.partitions, &from, std::slice::from_ref(&pattern)));
             }
-            (session.next, session.is_pushing) = (self.end_offsets(), true);
+            (session.next, session.is_pushing) = (end_offsets(&self.partitions), true);
         }
         session.patterns.push(pattern);
     }
@@ -281,7 +285,7 @@ impl BrokerState {
         out: &mut Vec<u8>,
     ) -> Reply<'static> {
         let (mut count, mut next) = (0, Vec::new());
-        let partitions = (0..).map(PartitionId).zip(&self.partitions);
+        let partitions = visible(&self.partitions);
         for (partition, records) in
             partitions.filter(|(id, _)| only_partition.is_none_or(|it| it == *id))
         {
@@ -301,7 +305,7 @@ impl BrokerState {
     }
 
     fn last(&self, pattern: &Pattern, out: &mut Vec<u8>) -> Reply<'static> {
-        let newest: BTreeMap<_, _> = records_from(&self.partitions, [0, 0])
+        let newest: BTreeMap<_, _> = records_from(&self.partitions, Positions::default())
             .filter(|(record, ..)| pattern.matches(&record.topic))
             .map(|(record, partition, offset)| (&record.topic, message(record, partition, offset)))
             .collect();
@@ -316,11 +320,11 @@ impl BrokerState {
             Reply::Broker { id, address: "127.0.0.1:9", state }.encode(out);
         }
         let leader = (!is_isolated && !self.leaderless).then_some(BrokerId(1));
-        for (id, start) in [(0, self.start), (1, 0)] {
-            let end = Offset(start.max(self.partitions[id as usize].len() as u64));
-            Reply::Partition { id: PartitionId(id), leader, start: Offset(start), end }.encode(out);
+        let ends = end_offsets(&self.partitions);
+        for (id, end) in ends.iter() {
+            Reply::Partition { id, leader, start: Offset(0), end }.encode(out);
         }
-        Reply::End { count: 3 + self.peers.len() as u64, next: None }
+        Reply::End { count: (1 + self.peers.len() + ends.len()) as u64, next: None }
     }
 }
 
@@ -332,25 +336,33 @@ fn error(code: ErrorCode, text: &str) -> Reply<'static> {
     Reply::Err(code.with_message(text))
 }
 
-/// Returns the records of both partitions, beginning at these offsets.
+/// Returns the partitions that replies name, with their records.
+fn visible(
+    partitions: &[Vec<StoredRecord>],
+) -> impl Iterator<Item = (PartitionId, &Vec<StoredRecord>)> {
+    let partitions = (0..).map(PartitionId).zip(partitions);
+    partitions.filter(|(id, records)| (id.0 as usize) < DEFAULT_PARTITIONS || !records.is_empty())
+}
+
+fn end_offsets(partitions: &[Vec<StoredRecord>]) -> Positions {
+    visible(partitions).map(|(id, records)| (id, Offset(records.len() as u64))).collect()
+}
+
+/// Returns the records of all partitions, beginning at these offsets.
 fn records_from(
-    partitions: &[Vec<StoredRecord>; 2],
-    from: [usize; 2],
+    partitions: &[Vec<StoredRecord>],
+    from: Positions,
 ) -> impl Iterator<Item = (&StoredRecord, PartitionId, Offset)> {
-    (0..2).flat_map(move |id| {
-        let records = partitions[id].iter().enumerate().skip(from[id]);
-        records.map(move |(offset, record)| (record, PartitionId(id as u32), Offset(offset as u64)))
+    visible(partitions).flat_map(move |(id, records)| {
+        let records = records.iter().enumerate().skip(from.get(id).0 as usize);
+        records.map(move |(offset, record)| (record, id, Offset(offset as u64)))
     })
 }
 
 /// Returns the MESSAGE lines of the records that match one of the patterns, beginning at these offsets.
-fn messages(
-    partitions: &[Vec<StoredRecord>; 2],
-    from: [usize; 2],
-    patterns: &[Pattern],
-) -> Vec<u8> {
+fn messages(partitions: &[Vec<StoredRecord>], from: &Positions, patterns: &[Pattern]) -> Vec<u8> {
     let mut out = Vec::new();
-    records_from(partitions, from)
+    records_from(partitions, from.clone())
         .filter(|(record, ..)| patterns.iter().any(|pattern| pattern.matches(&record.topic)))
         .for_each(|(record, partition, offset)| {
             message(record, partition, offset).encode(&mut out)

@@ -43,7 +43,7 @@ fn publish(port: u16, topic: &str, payload: &str) {
     }
 }
 
-/// Sends one record in a Kafka Produce request of version 3, and waits for the response.
+/// Creates a topic with Kafka's Metadata request, sends one record to it, and waits for the response.
 fn produce(port: u16, topic: &str, value: &str) {
     let with_size = |bytes: Vec<u8>| {
         [u32::try_from(bytes.len()).expect("short").to_be_bytes().to_vec(), bytes].concat()
@@ -64,6 +64,11 @@ fn produce(port: u16, topic: &str, value: &str) {
         with_size(batch),
     ];
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+    let metadata = [vec![0, 3, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1], length_prefixed(topic)];
+    stream.write_all(&with_size(metadata.concat())).expect("sent");
+    let mut length = [0; 4];
+    stream.read_exact(&mut length).expect("a response");
+    stream.read_exact(&mut vec![0; u32::from_be_bytes(length) as usize]).expect("a response");
     stream.write_all(&with_size(request.concat())).expect("sent");
     let mut response = vec![0; 24 + topic.len()];
     stream.read_exact(&mut response).expect("a response");

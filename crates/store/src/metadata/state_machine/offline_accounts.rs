@@ -1,7 +1,8 @@
-//! Reads the accounts from the metadata's log while no broker runs.
+//! Reads the accounts and the streams from the metadata's log, without a broker.
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use aklight_auth::AccountDirectory;
 use aklight_common::clock::SharedClock;
@@ -11,6 +12,7 @@ use aklight_log::{BatchKind, Disk, Log, LogOptions, MemoryDisk};
 use super::{Metadata, read_checkpoint};
 use crate::data_dir;
 use crate::replication::state_of_checkpoint;
+use crate::streams::StreamTable;
 
 /// The number of bytes that are read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -24,10 +26,26 @@ pub fn read_accounts(
     dir: &Path,
     clock: SharedClock,
 ) -> io::Result<AccountDirectory> {
+    Ok(read_metadata(disk, dir, clock)?.directory)
+}
+
+/// Like [`read_accounts`], for the table of streams. The broker may be running.
+pub fn read_streams(
+    disk: &dyn Disk,
+    dir: &Path,
+    clock: SharedClock,
+) -> io::Result<Arc<StreamTable>> {
+    Ok(read_metadata(disk, dir, clock)?.streams())
+}
+
+fn read_metadata(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> io::Result<Metadata> {
     // Opening a log repairs its files, so a copy is opened. The log is purged at 64 MiB, so it fits into memory.
     let copy = MemoryDisk::new();
     copy.create_dir_all(dir)?;
-    for name in disk.list(dir)?.iter().filter(|name| *name != "lock") {
+    let mut names = disk.list(dir)?;
+    // The segments, whose names begin with a digit, are read last, because the other files refer to their entries.
+    names.sort_unstable_by(|one, other| other.cmp(one));
+    for name in names.iter().filter(|name| *name != "lock" && !name.ends_with(".new")) {
         replace_file(&copy, dir, name, &[&data_dir::read(disk, &dir.join(name))?])?;
     }
     let (log, _) =
@@ -49,5 +67,5 @@ pub fn read_accounts(
             metadata.apply_command(command, batch.header.index.0, batch.header.first_time_us);
         }
     }
-    Ok(metadata.directory)
+    Ok(metadata)
 }

@@ -1,7 +1,7 @@
-//! Runs a log's writer. The writer either has its own thread, or is run step by step by the log's owner.
+//! Runs a log's writer. The writer is run either by a pool of threads, or step by step by the log's owner.
 //!
-//! In a broker, each log has a thread that runs the writer. Callers block when they must wait for the
-//! writer. A *driven* log has no thread, so that a whole cluster can run in one thread, on simulated
+//! In a broker, all logs share the pool (see `pooled`). Callers block when they must wait for the
+//! writer. A *driven* log uses no thread, so that a whole cluster can run in one thread, on simulated
 //! time. Its queued operations wait until the owner calls [`WriterDriver::run_once`]. A caller that would have to
 //! wait (for a truncation, a checkpoint, space in the queue, or the closing of the log) runs the writer
 //! itself. Both kinds of log run the same [`LogWriter`].
@@ -11,12 +11,12 @@
 //!      └─ quick operation, inline ────▲
 //! ```
 //!
-//! If the writer thread is idle, a caller may do a quick operation itself (see `writer::inline`).
+//! If the writer is idle, a caller may do a quick operation itself (see `writer::inline`).
 //! Operations are taken from the queue only while the lock around the writer (in `WriterCell`) is held. So a
 //! caller that finds this lock free and the queue empty knows that all earlier operations are done.
 //!
-//! If acknowledgements do not wait for a sync, a second thread makes the syncs (see `writer::sync`). A driven log
-//! has no such thread: its writer makes the syncs itself.
+//! If acknowledgements do not wait for a sync, a second pool makes the syncs (see `writer::sync`). A driven log
+//! does not use it: its writer makes the syncs itself.
 //!
 //! The callbacks of a driven log are called in order, and while no lock of the log is held.
 //!
@@ -24,44 +24,33 @@
 //! dropped, nothing more is written, and the callbacks of queued operations are not called. The same happens when the
 //! last handle is dropped without [`close`](crate::Log::close), unless the owner runs the writer once more.
 
+mod pooled;
+
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{JoinHandle, ThreadId};
-use std::time::Duration;
 use std::{fmt, io};
 
-use crossbeam_channel::{Receiver, Select};
-use parking_lot::Mutex;
+use crossbeam_channel::Receiver;
+use parking_lot::{Mutex, MutexGuard};
+use pooled::PooledWriter;
 
 use crate::disk::DiskLock;
-use crate::options::Fsync;
-use crate::writer::{LogWriter, PendingCallback, SyncResultReceiver, SyncThread, WriterOp};
+use crate::writer::{LogWriter, PendingCallback, WriterOp};
 
 /// A callback that signals that a [`WriterDriver`] has work to do. It runs in the thread that caused the work.
 /// It may wake a task, but must not call the log.
 pub type WakeFn = Arc<dyn Fn() + Send + Sync>;
 
-/// How the log's writer is run: by its own thread, or step by step by the code that opened the log (the owner).
+/// How the log's writer is run: by the pool, or step by step by the code that opened the log (the owner).
 pub(crate) enum WriterHandle {
-    Thread {
-        cell: Arc<WriterCell>,
-        running: Mutex<Option<WriterThread>>,
-        id: ThreadId,
-    },
+    Pooled(Arc<PooledWriter>),
     Driven {
         cell: Arc<WriterCell>,
         wake: WakeFn,
         queue_ops_max: usize,
         allows_inline: Arc<AtomicBool>,
     },
-}
-
-/// The handle of the running writer thread, and the log's directory for error messages.
-pub(crate) struct WriterThread {
-    thread: JoinHandle<()>,
-    dir: PathBuf,
 }
 
 /// Holds the log's writer behind a lock, so that only one thread at a time can run the writer.
@@ -76,30 +65,16 @@ pub(crate) struct WriterCell {
 
 struct ActiveWriter {
     writer: LogWriter,
-    _lock: Box<dyn DiskLock>,
+    lock: Box<dyn DiskLock>,
 }
 
 impl WriterHandle {
-    /// Starts a thread that runs the writer.
-    pub(crate) fn spawn(mut writer: LogWriter, lock: Box<dyn DiskLock>) -> io::Result<Self> {
-        if writer.shared.options.fsync != Fsync::Always {
-            writer.syncer = Some(SyncThread::spawn()?);
-        }
-        let dir = writer.shared.dir.clone();
-        let queue = writer.queue.clone();
-        let cell = Arc::new(WriterCell::new(writer, lock));
-        let thread_cell = cell.clone();
-        let thread = std::thread::Builder::new()
-            // The name is short because Linux shows only the first 15 bytes of a thread's name.
-            .name("log writer".to_owned())
-            .spawn(move || thread_cell.run(&queue))?;
-        let id = thread.thread().id();
-        let running = Mutex::new(Some(WriterThread { thread, dir }));
-        Ok(Self::Thread { cell, running, id })
+    /// Creates the writer handle of a log that the pool runs. Fails if the pool has no thread and cannot start one.
+    pub(crate) fn pooled(writer: LogWriter, lock: Box<dyn DiskLock>) -> io::Result<Self> {
+        PooledWriter::new(writer, lock).map(Self::Pooled)
     }
 
-    /// Creates the writer handle of a log that has no thread of its own. The log's owner runs the writer through the
-    /// [`WriterDriver`].
+    /// Creates the writer handle of a driven log. The log's owner runs the writer through the [`WriterDriver`].
     pub(crate) fn driven(
         mut writer: LogWriter,
         lock: Box<dyn DiskLock>,
@@ -124,7 +99,16 @@ impl WriterHandle {
             Self::Driven { allows_inline, .. } if !allows_inline.load(Ordering::Relaxed) => {
                 Some(op)
             }
-            Self::Thread { cell, .. } | Self::Driven { cell, .. } => cell.try_run_inline(op),
+            Self::Driven { cell, .. } => cell.try_run_inline(op),
+            Self::Pooled(pooled) => pooled.cell.try_run_inline(op),
+        }
+    }
+
+    /// Makes the pool run the operations that were queued. The caller may hold a lock. Does nothing for a driven log,
+    /// whose owner is woken by [`Self::drain_excess`].
+    pub(crate) fn schedule(&self) {
+        if let Self::Pooled(pooled) = self {
+            pooled.schedule();
         }
     }
 
@@ -132,15 +116,14 @@ impl WriterHandle {
     /// sender of the channel `applied_rx`. The caller may hold a lock, because no callback is called here.
     pub(crate) fn wait_until_applied(&self, applied_rx: &Receiver<()>) {
         match self {
-            // No value is ever sent on this channel. `recv` returns when the writer thread drops the sender.
-            Self::Thread { .. } => drop(applied_rx.recv()),
+            // No value is ever sent on this channel. `recv` returns when the writer drops the sender.
+            Self::Pooled(_) => drop(applied_rx.recv()),
             Self::Driven { cell, .. } => cell.drain(0),
         }
     }
 
     /// Runs queued operations in the calling thread until at most `queue_ops_max` are left, and calls their callbacks.
-    /// Then wakes the log's owner to run the rest. Does nothing if the log has its own thread. The caller must hold no
-    /// lock.
+    /// Then wakes the log's owner to run the rest. Does nothing unless the log is driven. The caller must hold no lock.
     pub(crate) fn drain_excess(&self) {
         let Self::Driven { cell, wake, queue_ops_max, .. } = self else { return };
         cell.drain(*queue_ops_max);
@@ -150,8 +133,8 @@ impl WriterHandle {
         }
     }
 
-    /// Runs all queued operations in the calling thread, for a caller that must wait for them. Does nothing if the log
-    /// has a writer thread. The caller must hold no lock.
+    /// Runs all queued operations in the calling thread, for a caller that must wait for them. Does nothing unless the
+    /// log is driven. The caller must hold no lock.
     pub(crate) fn drain(&self) {
         if let Self::Driven { cell, .. } = self {
             cell.drain(0);
@@ -159,29 +142,19 @@ impl WriterHandle {
         }
     }
 
-    /// Waits until the writer has stopped, after it was signalled to stop. The caller must hold no lock.
+    /// Runs the writer until it has stopped, after `WriterOp::Close` was queued. The caller must hold no lock.
     pub(crate) fn join(&self) {
         match self {
             Self::Driven { .. } => self.drain(),
-            // This code runs on the writer thread if a callback drops the last handle of the log. The thread cannot
-            // wait for itself, but it stops right after the callback.
-            Self::Thread { id, .. } if std::thread::current().id() == *id => {}
-            Self::Thread { running, .. } => {
-                if let Some(running) = running.lock().take()
-                    && running.thread.join().is_err()
-                {
-                    let dir = running.dir.display();
-                    tracing::error!(%dir, "the log's writer thread panicked");
-                }
-            }
+            Self::Pooled(pooled) => pooled.join(),
         }
     }
 
-    /// Returns whether dropping the last handle closes the log. The result is `false` if the log has no thread of its
-    /// own. Such a log closes only when its owner runs the writer once more, so this method also wakes the owner.
+    /// Returns whether dropping the last handle closes the log. The result is `false` for a driven log. Such a log
+    /// closes only when its owner runs the writer once more, so this method also wakes the owner.
     pub(crate) fn closes_on_drop(&self) -> bool {
         match self {
-            Self::Thread { .. } => true,
+            Self::Pooled(_) => true,
             Self::Driven { wake, .. } => {
                 wake();
                 false
@@ -192,39 +165,8 @@ impl WriterHandle {
 
 impl WriterCell {
     fn new(writer: LogWriter, lock: Box<dyn DiskLock>) -> Self {
-        let active = Mutex::new(Some(ActiveWriter { writer, _lock: lock }));
+        let active = Mutex::new(Some(ActiveWriter { writer, lock }));
         Self { active, completions: Mutex::default() }
-    }
-
-    /// Runs the writer until the log is closed.
-    fn run(&self, queue: &Receiver<WriterOp>) {
-        let _on_panic = StopOnPanic(self);
-        loop {
-            let (timeout, in_flight) = self.sync_state();
-            let mut select = Select::new();
-            select.recv(queue);
-            if let Some(result) = &in_flight {
-                select.recv(result);
-            }
-            // `ready` waits until a channel has a message, but does not receive it. The queued operations are received
-            // below, by `run_once`, which holds the writer's lock.
-            match timeout {
-                None => drop(select.ready()),
-                Some(wait) => drop(select.ready_timeout(wait)),
-            }
-            if !self.run_once() {
-                return;
-            }
-        }
-    }
-
-    /// Returns the time until the next sync, and the channel for the result of the sync that is in progress, if there
-    /// is one.
-    fn sync_state(&self) -> (Option<Duration>, Option<SyncResultReceiver>) {
-        let active = self.active.lock();
-        let Some(ActiveWriter { writer, .. }) = &*active else { return (None, None) };
-        let result = writer.sync_in_flight.as_ref().map(|in_flight| in_flight.result.clone());
-        (writer.time_until_sync(), result)
     }
 
     fn try_run_inline(&self, op: WriterOp) -> Option<WriterOp> {
@@ -243,12 +185,20 @@ impl WriterCell {
         let Some(ActiveWriter { writer, .. }) = &mut *active else { return false };
         let is_running = writer.run_once();
         self.completions.lock().extend(writer.take_callbacks());
-        let stopped = if is_running { None } else { active.take() };
-        // Release the lock before dropping a writer that has ended (`stopped`). Dropping it may run callers'
-        // destructors, which must not run under the lock.
-        drop(active);
-        drop(stopped);
+        if !is_running {
+            Self::stop(active);
+        }
         is_running
+    }
+
+    /// Drops the writer and unlocks the directory.
+    fn stop(mut active: MutexGuard<'_, Option<ActiveWriter>>) {
+        let Some(ActiveWriter { writer, lock }) = active.take() else { return };
+        // The directory is unlocked first, because a caller that finds the writer gone may open the log again.
+        drop(lock);
+        // Dropping the writer may run callers' destructors, which must not run under the lock.
+        drop(active);
+        drop(writer);
     }
 
     fn queue_len(&self) -> usize {
@@ -269,18 +219,6 @@ impl WriterCell {
     }
 }
 
-/// Drops the writer when its thread panics, so that no caller waits forever and the directory is unlocked.
-struct StopOnPanic<'a>(&'a WriterCell);
-
-impl Drop for StopOnPanic<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let stopped = self.0.active.lock().take();
-            drop(stopped);
-        }
-    }
-}
-
 /// Runs the writer of a log that was opened with [`Log::open_driven`](crate::Log::open_driven). Dropping the driver
 /// stops the writer as a crash would. Queued operations are then dropped without calling their callbacks.
 pub struct WriterDriver {
@@ -290,13 +228,13 @@ pub struct WriterDriver {
 }
 
 impl WriterDriver {
-    /// Sets whether callers may run quick operations themselves, as they do with a writer thread. At first they may
+    /// Sets whether callers may run quick operations themselves, as they do with the pool. At first they may
     /// not. The owner decides, because the log cannot measure the speed of a simulated disk.
     pub fn set_inline_allowed(&self, is_allowed: bool) {
         self.allows_inline.store(is_allowed, Ordering::Relaxed);
     }
 
-    /// Runs the writer once, as the writer thread would. The writer performs a limited amount of the queued operations,
+    /// Runs the writer once, as the pool would. The writer performs a limited amount of the queued operations,
     /// syncs as the log's options require, and calls the operations' callbacks. If operations remain in the queue, the
     /// `wake` callback is called to request another run. Returns `false` once the log is closed.
     pub fn run_once(&mut self) -> bool {
@@ -311,8 +249,7 @@ impl WriterDriver {
 
 impl Drop for WriterDriver {
     fn drop(&mut self) {
-        let stopped = self.cell.active.lock().take();
-        drop(stopped);
+        WriterCell::stop(self.cell.active.lock());
         let pending = std::mem::take(&mut *self.cell.completions.lock());
         drop(pending);
     }

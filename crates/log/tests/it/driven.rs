@@ -1,4 +1,4 @@
-//! Tests a log that has no writer thread. Nothing is written before its owner runs the writer, and no caller waits
+//! Tests a log that uses no thread. Nothing is written before its owner runs the writer, and no caller waits
 //! forever.
 
 use std::io;

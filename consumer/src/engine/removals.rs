@@ -1,0 +1,42 @@
+//! Recognizes the samples that were measured before their container or host was removed, but arrive after the record
+//! that announces the removal.
+//!
+//! Both records have the same key, so they keep their order unless their topics belong to different streams. Such a
+//! sample could otherwise fire an alert that nothing ends.
+
+use std::collections::HashMap;
+
+use aklight_client::Message;
+use aklight_common::PartitionId;
+
+use crate::rules::container::{INFO_PREFIX, SAMPLES_PREFIX, source_prefix};
+use crate::rules::evaluator::CONTAINERS_MAX;
+use crate::sample::Sample;
+
+/// The partition and the time of each removal, by `{producer}/{container}` or `{producer}`.
+#[derive(Debug, Default)]
+pub(super) struct RecentRemovals(HashMap<String, (PartitionId, u64)>);
+
+impl RecentRemovals {
+    /// Processes a record under `info/docker/`.
+    pub(super) fn on_info(&mut self, message: &Message, info: &Sample) {
+        let Some(name) = message.topic.as_str().strip_prefix(INFO_PREFIX) else { return };
+        let Some(at_ms) = info.at_ms.filter(|_| info.value == 0.0) else {
+            self.0.remove(name);
+            return;
+        };
+        if self.0.len() >= CONTAINERS_MAX {
+            // Samples follow a removal within moments, so nearly all entries are obsolete.
+            self.0.clear();
+        }
+        self.0.insert(name.to_owned(), (message.partition, at_ms));
+    }
+
+    /// Whether a sample was measured before a removal in another partition.
+    pub(super) fn precedes_removal(&self, message: &Message, sample: &Sample) -> bool {
+        let name = source_prefix(&message.topic).strip_prefix(SAMPLES_PREFIX);
+        name.and_then(|name| self.0.get(name)).is_some_and(|(partition, removed_ms)| {
+            *partition != message.partition && sample.at_ms.is_some_and(|ms| ms <= *removed_ms)
+        })
+    }
+}

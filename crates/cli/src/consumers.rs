@@ -1,0 +1,170 @@
+//! `aklight consumers`: shows the consumers of all protocols with their lag, and resets and removes them, over HTTP.
+
+use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::output::{Format, Output, OutputArgs, OutputError, printable};
+use aklight_common::Pattern;
+use aklight_protocol::api::{ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView};
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::json;
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight consumers list
+  aklight consumers show billing
+  aklight consumers reset billing --to 2h
+  aklight consumers reset billing --pattern shop/orders --offsets 4:1200,5:980";
+
+/// The number of patterns that a row of the list shows.
+const LISTED_PATTERNS_MAX: usize = 3;
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ConsumersArgs {
+    #[command(subcommand)]
+    command: ConsumersCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ConsumersCommand {
+    /// List native consumers, Kafka groups and MQTT sessions, with their lag
+    List(ListArgs),
+    /// Show the offset and the lag of a consumer in each topic and partition
+    Show(NameArgs),
+    /// Move the offsets of a stopped consumer backwards or forwards
+    Reset(ResetArgs),
+    /// Delete a stopped consumer with its offsets
+    Remove(NameArgs),
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+struct NameArgs {
+    /// The id of the consumer, group or MQTT client, or the filter of a shared subscription
+    consumer: String,
+    /// native, kafka, mqtt or mqtt-shared; needed only if several consumers have the id
+    #[arg(long)]
+    kind: Option<ConsumerKind>,
+    /// The account; needed only if several MQTT consumers have the id
+    #[arg(long, value_name = "NAME")]
+    account: Option<String>,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("target").required(true).args(["to", "offsets"])))]
+struct ResetArgs {
+    #[command(flatten)]
+    name: NameArgs,
+    /// earliest, latest, a duration before now such as 2h, or a time such as 2026-12-24T18:00:00Z
+    #[arg(long, value_name = "WHERE")]
+    to: Option<String>,
+    /// The next offset in some partitions, with the partition ids that `show` prints
+    #[arg(long, value_name = "PARTITION:OFFSET,…", value_delimiter = ',', value_parser = parse_position)]
+    offsets: Vec<(u32, u64)>,
+    /// Reset only this topic or pattern of a Kafka group
+    #[arg(long)]
+    pattern: Option<Pattern>,
+}
+
+fn parse_position(text: &str) -> Result<(u32, u64), &'static str> {
+    let parse = |(id, offset): (&str, &str)| id.parse::<u32>().ok().zip(offset.parse::<u64>().ok());
+    text.split_once(':').and_then(parse).ok_or("write a partition and an offset, as in 0:1200")
+}
+
+impl NameArgs {
+    fn selector(&self) -> ConsumerSelector {
+        let (id, account) = (self.consumer.clone(), self.account.clone());
+        ConsumerSelector { id, kind: self.kind, account }
+    }
+}
+
+pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
+    match &args.command {
+        ConsumersCommand::List(ListArgs { http, output }) => {
+            let consumers = http.any_broker().call(|admin| admin.consumers()).await?;
+            Ok(print_list(&mut Output::new(output), &consumers)?)
+        }
+        ConsumersCommand::Show(name) => {
+            let (session, selector) = (name.http.any_broker(), name.selector());
+            print_consumer(&name.output, &session.call(|admin| admin.consumer(&selector)).await?)
+        }
+        ConsumersCommand::Reset(ResetArgs { name, to, offsets, pattern }) => {
+            let reset = ConsumerReset {
+                to: to.clone(),
+                offsets: offsets.iter().copied().collect(),
+                pattern: pattern.as_ref().map(ToString::to_string),
+            };
+            let (session, selector) = (name.http.any_broker(), name.selector());
+            let consumer = session.call(|admin| admin.reset_consumer(&selector, &reset)).await?;
+            print_consumer(&name.output, &consumer)
+        }
+        ConsumersCommand::Remove(name) => {
+            let (session, selector) = (name.http.any_broker(), name.selector());
+            session.call(|admin| admin.delete_consumer(&selector)).await?;
+            let text = format!("The consumer {} is removed.", printable(selector.id.as_bytes()));
+            name.output.print(&json!({ "done": text }), &text)
+        }
+    }
+}
+
+fn print_list(output: &mut Output, consumers: &[ConsumerView]) -> Result<(), OutputError> {
+    let row = |consumer: &ConsumerView| {
+        let all = &consumer.subscriptions;
+        let shown: Vec<_> = all.iter().take(LISTED_PATTERNS_MAX).map(|it| &*it.pattern).collect();
+        let patterns = match (&consumer.lag_unknown_reason, all.len() - shown.len()) {
+            (Some(reason), _) => format!("({reason})"),
+            (None, 0) => shown.join(", "),
+            (None, more) => format!("{} and {more} more", shown.join(", ")),
+        };
+        vec![
+            consumer.kind.to_string(),
+            printable(consumer.id.as_bytes()),
+            if consumer.account.is_empty() {
+                "-".to_owned()
+            } else {
+                printable(consumer.account.as_bytes())
+            },
+            consumer.connected.map_or("unknown", |it| if it { "yes" } else { "no" }).to_owned(),
+            consumer.lag.map_or_else(|| "unknown".to_owned(), |lag| lag.to_string()),
+            printable(patterns.as_bytes()),
+        ]
+    };
+    let rows: Vec<_> = consumers.iter().map(row).collect();
+    let header = ["KIND", "CONSUMER", "ACCOUNT", "CONNECTED", "LAG", "PATTERNS"];
+    output.table(&header, &rows, &json!(consumers))
+}
+
+fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<()> {
+    let mut output = Output::new(args);
+    if output.format() == Format::Table {
+        print_list(&mut output, std::slice::from_ref(consumer))?;
+        if consumer.in_flight > 0 {
+            output.line(&format!("In flight, and included in the lag: {}", consumer.in_flight))?;
+        }
+        output.line("")?;
+    }
+    let mut rows = Vec::new();
+    for subscription in &consumer.subscriptions {
+        rows.extend(subscription.partitions.iter().map(|it| {
+            let pattern = printable(subscription.pattern.as_bytes());
+            vec![pattern, it.id.to_string(), it.offset.to_string(), it.lag.to_string()]
+        }));
+    }
+    // A native consumer has offsets even if its patterns are not known.
+    if rows.is_empty() {
+        rows.extend(consumer.offsets.iter().enumerate().map(|(id, offset)| {
+            vec!["-".to_owned(), id.to_string(), offset.to_string(), "-".to_owned()]
+        }));
+    }
+    Ok(output.table(&["PATTERN", "PARTITION", "OFFSET", "LAG"], &rows, &json!(consumer))?)
+}

@@ -1,0 +1,366 @@
+//! `aklight stream`: manages streams, over HTTP.
+//!
+//! Each subcommand is one request. The broker checks all limits and permissions, so nothing here repeats them.
+
+use std::time::Duration;
+
+use aklight_app::format::format_duration_in_words;
+use aklight_app::settings::parse_size_limit;
+use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::api::{CleanupPolicy, NewStream, StreamPartitionView, StreamView};
+use bytesize::ByteSize;
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::{Map, Value, json};
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight stream add logs 'logs/#' --retention 1d --retention-size 2GiB
+  aklight stream add prices shop/prices --cleanup compact --partitions 4
+  aklight stream set logs --retention default
+  aklight stream show logs";
+
+/// The value of a flag that restores the default of its setting.
+const DEFAULT: &str = "default";
+
+/// The fields of [`SettingsArgs`].
+const SETTINGS: [&str; 7] = [
+    "retention",
+    "retention_size",
+    "cleanup",
+    "segment_size",
+    "tombstone_retention",
+    "min_compaction_lag",
+    "max_compaction_lag",
+];
+
+/// The arguments of `aklight stream`. Without a subcommand, it lists the streams.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
+pub struct StreamArgs {
+    #[command(subcommand)]
+    command: Option<StreamCommand>,
+    #[command(flatten)]
+    list: CommonArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum StreamCommand {
+    /// List the streams
+    List(CommonArgs),
+    /// Create a stream, which stores the new records of some topics
+    Add(AddArgs),
+    /// Show the settings and the partitions of a stream
+    Show(NameArgs),
+    /// Change the settings of a stream, or add partitions
+    Set(SetArgs),
+    /// Delete all records of a stream, or the oldest ones of a partition
+    #[command(visible_alias = "purge")]
+    DeleteRecords(DeleteRecordsArgs),
+    /// Delete a stream with its records
+    #[command(visible_alias = "delete")]
+    Remove(NameArgs),
+}
+
+/// The flags of every subcommand.
+#[derive(Debug, Args)]
+struct CommonArgs {
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// The arguments of a subcommand that needs only the name of a stream.
+#[derive(Debug, Args)]
+struct NameArgs {
+    /// The name of the stream
+    name: String,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(Debug, Args)]
+struct AddArgs {
+    #[command(flatten)]
+    stream: NameArgs,
+    /// The topics that the stream claims: + stands for one level, # for all below. They cannot be changed
+    #[arg(value_name = "PATTERN", required = true, value_parser = Pattern::new)]
+    patterns: Vec<Pattern>,
+    /// The number of partitions; 1 by default
+    #[arg(long, value_name = "N")]
+    partitions: Option<u32>,
+    /// The minimum number of replicas. Every broker has a replica, so more than the number of brokers are refused
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
+    /// Partition MQTT messages by this many leading levels of their topic; with 0 they all go to the first partition
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    mqtt_partition_levels: u8,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args(SETTINGS).arg("partitions"))]
+struct SetArgs {
+    #[command(flatten)]
+    stream: NameArgs,
+    /// Raise the number of partitions to N. New records of a key may then go to another partition
+    // With other settings this would take two requests, of which only the first might succeed.
+    #[arg(long, value_name = "N", conflicts_with_all = SETTINGS)]
+    partitions: Option<u32>,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+#[derive(Debug, Args)]
+struct DeleteRecordsArgs {
+    #[command(flatten)]
+    stream: NameArgs,
+    /// Delete only the records of the partition with this id, as `aklight stream show` lists it
+    #[arg(long, value_name = "ID")]
+    partition: Option<u32>,
+    /// Delete only the records before this offset
+    #[arg(long, value_name = "OFFSET", requires = "partition")]
+    before: Option<u64>,
+}
+
+/// The flags of the settings. Each is parsed into its value in a JSON merge patch.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Settings (the value 'default' restores the default)")]
+struct SettingsArgs {
+    /// How long records are kept, as in 1d; 0 for no limit. By default the broker's --retention
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    retention: Option<Value>,
+    /// How much each partition keeps, as in 2GiB; 0 for no limit. By default the broker's --retention-size, or no limit
+    /// if the stream has its own --retention
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    retention_size: Option<Value>,
+    /// Which records are removed: delete (those beyond the retention; the default), compact (all but the newest of each
+    /// topic and key), or compact,delete
+    #[arg(long, value_name = "POLICY", value_parser = parse_cleanup)]
+    cleanup: Option<Value>,
+    /// The maximum size of a segment. The broker's --segment-size is the default and an upper bound
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    segment_size: Option<Value>,
+    /// How long compaction keeps a record with a null value, which deletes its key; 1d by default
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    tombstone_retention: Option<Value>,
+    /// The age before which a record is not compacted; 0 by default
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    min_compaction_lag: Option<Value>,
+    /// The age at which a record is compacted, however few new records there are; 1h by default
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    max_compaction_lag: Option<Value>,
+}
+
+fn parse_duration(text: &str) -> Result<Value, String> {
+    if text == DEFAULT {
+        return Ok(Value::Null);
+    }
+    let time =
+        humantime::parse_duration(text).map_err(|error| format!("{error}: write 12h or 7d"))?;
+    // Rounding could turn a short retention into 0, which stands for no limit.
+    let ms = u64::try_from(time.as_millis()).ok().filter(|ms| Duration::from_millis(*ms) == time);
+    ms.map(Value::from).ok_or_else(|| "write a whole number of milliseconds, below 2^64".to_owned())
+}
+
+fn parse_size(text: &str) -> Result<Value, String> {
+    if text == DEFAULT { Ok(Value::Null) } else { Ok(parse_size_limit(text)?.0.into()) }
+}
+
+fn parse_cleanup(text: &str) -> Result<Value, String> {
+    if text == DEFAULT {
+        Ok(Value::Null)
+    } else {
+        Ok(text.parse::<CleanupPolicy>()?.as_str().into())
+    }
+}
+
+impl SettingsArgs {
+    fn to_patch(&self) -> Map<String, Value> {
+        let fields = [
+            ("retention_ms", &self.retention),
+            ("retention_bytes", &self.retention_size),
+            ("cleanup", &self.cleanup),
+            ("segment_bytes", &self.segment_size),
+            ("tombstone_retention_ms", &self.tombstone_retention),
+            ("compaction_lag_ms_min", &self.min_compaction_lag),
+            ("compaction_lag_ms_max", &self.max_compaction_lag),
+        ];
+        fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), value.clone()?)))
+            .collect()
+    }
+}
+
+pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
+    match &args.command {
+        None => list(&args.list).await,
+        Some(StreamCommand::List(args)) => list(args).await,
+        Some(StreamCommand::Add(args)) => add(args).await,
+        Some(StreamCommand::Show(NameArgs { name, common })) => {
+            show(&common.http.any_broker().call(|admin| admin.stream(name)).await?, &common.output)
+        }
+        Some(StreamCommand::Set(args)) => set(args).await,
+        Some(StreamCommand::DeleteRecords(args)) => delete_records(args).await,
+        Some(StreamCommand::Remove(NameArgs { name, common })) => {
+            common.http.any_broker().call(|admin| admin.delete_stream(name)).await?;
+            let text = format!("The stream {name} is deleted.");
+            common.output.print(&json!({ "done": text }), &text)
+        }
+    }
+}
+
+async fn add(args: &AddArgs) -> anyhow::Result<()> {
+    let NameArgs { name, common } = &args.stream;
+    let mut settings = args.settings.to_patch();
+    settings.retain(|_, value| !value.is_null());
+    let new = NewStream {
+        name: name.clone(),
+        topics: args.patterns.iter().map(ToString::to_string).collect(),
+        partitions: args.partitions,
+        replicas: args.replicas,
+        mqtt_partition_levels: args.mqtt_partition_levels,
+        settings: serde_json::from_value(Value::Object(settings))?,
+    };
+    let view = common.http.any_broker().call(|admin| admin.create_stream(&new)).await?;
+    common.output.print(&json!(view), &format!("The stream {name} is created."))
+}
+
+async fn set(args: &SetArgs) -> anyhow::Result<()> {
+    let NameArgs { name, common } = &args.stream;
+    let (http, patch) = (common.http.any_broker(), Value::Object(args.settings.to_patch()));
+    let view = match args.partitions {
+        Some(count) => http.call(|admin| admin.set_partition_count(name, count)).await?,
+        None => http.call(|admin| admin.alter_stream(name, &patch)).await?,
+    };
+    common.output.print(&json!(view), &format!("The stream {name} is changed."))
+}
+
+async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
+    let NameArgs { name, common } = &args.stream;
+    let (partition, before) = (args.partition.map(PartitionId), args.before.map(Offset));
+    let view = common
+        .http
+        .any_broker()
+        .call(|admin| admin.delete_records(name, partition, before))
+        .await?;
+    let text = match (partition, before) {
+        (Some(id), Some(offset)) => {
+            format!("The records of partition {id} before offset {offset} are deleted.")
+        }
+        (Some(id), None) => format!("The records of partition {id} are deleted."),
+        (None, _) => format!("The records of {name} are deleted."),
+    };
+    common.output.print(&json!(view), &text)
+}
+
+async fn list(args: &CommonArgs) -> anyhow::Result<()> {
+    let views = args.http.any_broker().call(|admin| admin.streams()).await?;
+    let row = |view: &StreamView| {
+        let [retention, retention_size] = format_limits(view);
+        vec![
+            printable(view.name.as_bytes()),
+            printable(view.topics.join(" ").as_bytes()),
+            format_partition_ids(&view.partitions),
+            view.effective.cleanup.as_str().to_owned(),
+            retention,
+            retention_size,
+            ByteSize(view.partitions.iter().map(|partition| partition.bytes).sum()).to_string(),
+        ]
+    };
+    let rows: Vec<_> = views.iter().map(row).collect();
+    let header =
+        ["STREAM", "TOPICS", "PARTITION IDS", "CLEANUP", "RETENTION", "RETENTION SIZE", "ON DISK"];
+    Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
+}
+
+fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
+    if args.output == Format::Json {
+        return args.print(&json!(view), "");
+    }
+    let row = |(name, value): (&str, String)| vec![name.to_owned(), printable(value.as_bytes())];
+    let settings: Vec<_> = describe(view).into_iter().map(row).collect();
+    let row = |partition: &StreamPartitionView| {
+        let StreamPartitionView { id, leader, start, end, bytes } = *partition;
+        let leader = leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
+        vec![
+            id.to_string(),
+            leader,
+            start.to_string(),
+            end.to_string(),
+            ByteSize(bytes).to_string(),
+        ]
+    };
+    let partitions: Vec<_> = view.partitions.iter().map(row).collect();
+    let mut output = Output::new(args);
+    output.table(&["SETTING", "VALUE"], &settings, &Value::Null)?;
+    output.line("")?;
+    let header = ["PARTITION", "LEADER", "START OFFSET", "END OFFSET", "ON DISK"];
+    Ok(output.table(&header, &partitions, &Value::Null)?)
+}
+
+/// Returns the name and the value of each setting that has an effect on the stream.
+fn describe(view: &StreamView) -> Vec<(&str, String)> {
+    let StreamView { settings, effective, .. } = view;
+    let marked = |value: String, given: Option<u64>| {
+        if given.is_some() { value } else { format!("{value} (default)") }
+    };
+    let mut rows = vec![
+        ("topics", view.topics.join(" ")),
+        ("replicas", view.replicas.to_string()),
+        ("mqtt-partition-levels", view.mqtt_partition_levels.to_string()),
+        ("cleanup", effective.cleanup.as_str().to_owned()),
+    ];
+    if effective.cleanup.deletes() {
+        let [retention, retention_size] = format_limits(view);
+        rows.push(("retention", marked(retention, settings.retention_ms)));
+        rows.push(("retention-size", marked(retention_size, settings.retention_bytes)));
+    }
+    if effective.cleanup.compacts() {
+        let durations = [
+            (
+                "tombstone-retention",
+                effective.tombstone_retention_ms,
+                settings.tombstone_retention_ms,
+            ),
+            ("min-compaction-lag", effective.compaction_lag_ms_min, settings.compaction_lag_ms_min),
+            ("max-compaction-lag", effective.compaction_lag_ms_max, settings.compaction_lag_ms_max),
+        ];
+        for (name, ms, given) in durations {
+            rows.push((name, marked(format_ms(ms.unwrap_or_default()), given)));
+        }
+    }
+    let segment_size = ByteSize(effective.segment_bytes.unwrap_or_default()).to_string();
+    rows.push(("segment-size", marked(segment_size, settings.segment_bytes)));
+    rows.extend(
+        settings.kafka_configs.iter().map(|(name, value)| ("kafka", format!("{name}={value}"))),
+    );
+    rows.extend((!view.owner.is_empty()).then(|| ("owner", view.owner.clone())));
+    rows
+}
+
+fn format_ms(ms: u64) -> String {
+    if ms == 0 { "0".to_owned() } else { format_duration_in_words(Duration::from_millis(ms)) }
+}
+
+/// Formats the limits on age and on size that are in force.
+fn format_limits(StreamView { effective, .. }: &StreamView) -> [String; 2] {
+    let limit =
+        |value: Option<u64>| value.filter(|value| *value > 0 && effective.cleanup.deletes());
+    let size = limit(effective.retention_bytes).map(|bytes| ByteSize(bytes).to_string());
+    [limit(effective.retention_ms).map(format_ms), size]
+        .map(|text| text.unwrap_or_else(|| "unlimited".to_owned()))
+}
+
+/// Formats the ids as ranges, as in `4-7,12`.
+fn format_partition_ids(partitions: &[StreamPartitionView]) -> String {
+    let ranges = partitions.chunk_by(|one, next| one.id + 1 == next.id).map(|range| match range {
+        [first, .., last] => format!("{}-{}", first.id, last.id),
+        _ => range[0].id.to_string(),
+    });
+    ranges.collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,52 @@
+//! Tests of the alerts, added rules and mutes whose records are older than the retention.
+
+use serde_json::json;
+
+use super::*;
+use crate::support::{BrokerProcess, free_port, temp_dir};
+
+#[test]
+fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
+    let (dir, port) = (temp_dir(), free_port());
+    let process = BrokerProcess::start_on(port, &dir.path().join("data"), &["--retention=5s"]);
+    let broker = TestBroker { process, port, brokers: format!("--brokers=127.0.0.1:{port}"), dir };
+    std::fs::write(broker.path("rules.toml"), RULES).expect("written");
+    let status = || {
+        let lines = broker.process.connect().listing("LAST|consumers/c1");
+        let payload = lines[0].splitn(6, '|').nth(5).expect("a status");
+        serde_json::from_str::<Value>(payload).expect("JSON")
+    };
+    let has_settings = |status: &Value| {
+        status["added"][0]["rule"] == "orders" && status["mutes"][0]["by"] == "anna"
+    };
+    let mut consumer = RunningProcess::start(broker.consumer());
+    broker.wait_until_registered(&mut consumer);
+    broker.produce_sample("web", now_ms(), 90.0);
+    let rule = json!({ "action": "add_rule", "rule": "orders", "match": "metrics/docker/p/orders", "fire": "> 2" });
+    let mute = json!({ "action": "mute", "rule": "+", "match": "a/#", "by": "anna", "until": now_ms() + 3_600_000 });
+    for action in [rule, mute] {
+        broker.cli(&["produce", "actions/alerts", "alerts", &action.to_string()]);
+    }
+    wait_until("all is recorded", || has_settings(&status()) && broker.list().len() == 1);
+    consumer.signal(Signal::SIGTERM);
+    consumer.wait();
+    std::fs::remove_dir_all(broker.path("offsets")).expect("removed");
+    wait_until("retention has deleted the records", || {
+        ["actions/#", "alerts/#", "metrics/#"]
+            .iter()
+            .all(|it| broker.cli(&["fetch", it, "--output=json"]).is_empty())
+    });
+    assert_eq!(broker.list().len(), 1);
+
+    let _consumer = RunningProcess::start(broker.consumer());
+    let restored = wait_until("the consumer has taken over", || {
+        Some(status()).filter(|it| it["state"] == "working" && it["restoring"].is_null())
+    });
+    assert!(has_settings(&restored), "{restored}");
+    broker.cli(&["alerts", "ack", "hot", "--container=web", "--by=ben"]);
+    wait_until("it is acknowledged", || broker.list()[0]["acknowledged_by"] == "ben");
+    broker.cli(&["forget", "p"]);
+    wait_until("the alert has ended", || {
+        broker.process.connect().listing("LAST|alerts/hot/#")[0].contains(r#""state":"ok""#)
+    });
+}

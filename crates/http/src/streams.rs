@@ -1,0 +1,198 @@
+//! `/streams`: lists, creates, changes and deletes streams, and deletes their records.
+//!
+//! The handlers only translate. The store checks the permissions, the claims and the quotas. A request that is refused
+//! changes nothing.
+
+use aklight_common::{Offset, PartitionId};
+use aklight_protocol::api::{NewStream, StreamSettings, StreamView};
+use axum::Json;
+use axum::extract::{Path, Query};
+use axum::http::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::AuthenticatedStore;
+use crate::body::JsonBody;
+use crate::messages::queue_messages::NoQuery;
+use crate::problem::Problem;
+
+/// The fields of [`StreamSettings`] that a request may set. The type itself ignores unknown fields, so that clients
+/// can read the responses of later releases.
+const SETTING_NAMES: [&str; 7] = [
+    "cleanup",
+    "retention_ms",
+    "retention_bytes",
+    "segment_bytes",
+    "tombstone_retention_ms",
+    "compaction_lag_ms_min",
+    "compaction_lag_ms_max",
+];
+
+type JsonObject = Map<String, Value>;
+
+fn parse<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
+    serde_json::from_value(value).map_err(Problem::bad_request)
+}
+
+/// Applies a JSON merge patch (RFC 7396).
+fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), Problem> {
+    for (name, value) in patch {
+        if !SETTING_NAMES.contains(&name.as_str()) {
+            let names = SETTING_NAMES.join(", ");
+            return Err(Problem::bad_request(format!("'{name}' cannot be set: use {names}")));
+        }
+        let mut fields: JsonObject = parse(json!(settings))?;
+        match value {
+            Value::Null => fields.remove(&name),
+            value => fields.insert(name.clone(), value),
+        };
+        *settings = serde_json::from_value(Value::Object(fields))
+            .map_err(|error| Problem::bad_request(format!("{name}: {error}")))?;
+    }
+    Ok(())
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct StreamPath {
+    /// The name of the stream.
+    #[param(example = "logs")]
+    name: String,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct StreamList {
+    streams: Vec<StreamView>,
+}
+
+/// Lists the streams in which the account may read, write or administer a topic.
+#[utoipa::path(get, path = "/streams",
+    responses((status = 200, description = "The streams, in the order of their creation", body = StreamList)))]
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<StreamList>, Problem> {
+    Ok(Json(StreamList { streams: store.streams().await? }))
+}
+
+/// Creates a stream.
+///
+/// Requires the permission `write` or `admin` for all topics that it claims, and `admin` if some of them have records.
+/// These records stay where they are.
+#[utoipa::path(post, path = "/streams", request_body = NewStream,
+    responses((status = 201, description = "The new stream, which accepts records", body = StreamView),
+        (status = 409, description = "The name exists, a claim conflicts, a quota is used up, or a broker is too old")))]
+pub(crate) async fn create(
+    AuthenticatedStore(store): AuthenticatedStore,
+    _: Query<NoQuery>,
+    JsonBody(mut fields): JsonBody<JsonObject>,
+) -> Result<(StatusCode, Json<StreamView>), Problem> {
+    let settings = fields.remove("settings").unwrap_or_else(|| json!({}));
+    let mut new: NewStream = parse(Value::Object(fields))?;
+    apply_patch(&mut new.settings, parse(settings)?)?;
+    let name = new.name.clone();
+    store.create_stream(new, false).await?;
+    Ok((StatusCode::CREATED, Json(store.stream(&name).await?)))
+}
+
+/// Shows a stream, with its settings and the offsets of its partitions.
+#[utoipa::path(get, path = "/streams/{name}", params(StreamPath),
+    responses((status = 200, description = "The stream", body = StreamView)))]
+pub(crate) async fn get(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(StreamPath { name }): Path<StreamPath>,
+) -> Result<Json<StreamView>, Problem> {
+    Ok(Json(store.stream(&name).await?))
+}
+
+/// Changes the settings of a stream.
+///
+/// The body is a JSON merge patch: a missing setting keeps its value, and null restores the default.
+#[utoipa::path(patch, path = "/streams/{name}", params(StreamPath), request_body = StreamSettings,
+    responses((status = 200, description = "The changed stream", body = StreamView),
+        (status = 409, description = "A built-in stream does not allow this, or another request has changed the stream")))]
+pub(crate) async fn update(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(StreamPath { name }): Path<StreamPath>,
+    _: Query<NoQuery>,
+    JsonBody(patch): JsonBody<JsonObject>,
+) -> Result<Json<StreamView>, Problem> {
+    let apply = move |settings: &mut StreamSettings| apply_patch(settings, patch);
+    store.alter_stream(&name, apply, false).await?;
+    Ok(Json(store.stream(&name).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PartitionCount {
+    /// The new number of partitions. It must be higher than the current one.
+    count: u32,
+}
+
+/// Adds partitions to a stream.
+#[utoipa::path(put, path = "/streams/{name}/partitions", params(StreamPath),
+    request_body = PartitionCount,
+    responses((status = 200, description = "The stream, whose new partitions accept records", body = StreamView),
+        (status = 409, description = "The stream is built in, or a quota is used up")))]
+pub(crate) async fn add_partitions(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(StreamPath { name }): Path<StreamPath>,
+    _: Query<NoQuery>,
+    JsonBody(PartitionCount { count }): JsonBody<PartitionCount>,
+) -> Result<Json<StreamView>, Problem> {
+    store.add_partitions(&name, count, false).await?;
+    Ok(Json(store.stream(&name).await?))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct DeleteRecordsQuery {
+    /// The id of a partition of the stream. The default is all of them.
+    partition: Option<u32>,
+    /// Only the records before this offset are deleted. It must not exceed the high watermark, which is the default.
+    before: Option<u64>,
+}
+
+/// Deletes the oldest records of a stream, or all of them.
+///
+/// After status 503, the records of some partitions may be deleted.
+#[utoipa::path(delete, path = "/streams/{name}/records", params(StreamPath, DeleteRecordsQuery),
+    responses((status = 200, description = "The stream with its new log start offsets", body = StreamView),
+        (status = 409, description = "The stream is built in, or its cleanup policy is `compact`")))]
+pub(crate) async fn delete_records(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(StreamPath { name }): Path<StreamPath>,
+    Query(DeleteRecordsQuery { partition, before }): Query<DeleteRecordsQuery>,
+) -> Result<Json<StreamView>, Problem> {
+    let ids = match partition {
+        Some(id) => vec![id],
+        None => {
+            let mut partitions = store.stream(&name).await?.partitions;
+            // The partition with the lowest high watermark comes first. If it has the offset `before`, all have. So an
+            // invalid request is refused before any record is deleted.
+            partitions.sort_by_key(|partition| partition.end);
+            partitions.iter().map(|partition| partition.id).collect()
+        }
+    };
+    for id in ids {
+        store.delete_records(&name, PartitionId(id), before.map(Offset)).await?;
+    }
+    Ok(Json(store.stream(&name).await?))
+}
+
+/// Deletes a stream with its records.
+///
+/// Its topics then belong to the stream with the next most specific claim.
+#[utoipa::path(delete, path = "/streams/{name}", params(StreamPath),
+    responses((status = 204, description = "The stream is deleted"),
+        (status = 409, description = "The stream is built in")))]
+pub(crate) async fn delete(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(StreamPath { name }): Path<StreamPath>,
+    _: Query<NoQuery>,
+) -> Result<StatusCode, Problem> {
+    store.delete_stream(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

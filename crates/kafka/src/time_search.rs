@@ -1,0 +1,207 @@
+//! Finds the offset for a timestamp (ListOffsets).
+//!
+//! Producers' timestamps can come in any order, so the log's index of the broker's timestamps does not help. Instead,
+//! each partition that is searched gets an index in memory: the highest timestamp in each range of offsets. A search
+//! reads only the ranges that can hold its result, and extends the index as far as it needs.
+//!
+//! The index covers all topics of the partition, so that all clients can share it. Committed records never change, and
+//! deleting some only leaves a maximum too high. So the index never has to be rebuilt.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_store::{CreateTimeRange, StoreHandle, TopicLayout};
+use parking_lot::Mutex;
+
+use super::codec::batch::NO_TIMESTAMP;
+use super::error::KafkaError;
+use super::server::KafkaClient;
+
+/// The sentinel timestamps of ListOffsets.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+
+/// The number of bytes that are indexed before other tasks may run. It is also the initial size of a range.
+const READ_BYTES: usize = 256 << 10;
+
+/// The maximum number of ranges of a partition, which take 96 KiB. At this limit, the size of a range is doubled.
+const RANGES_MAX: usize = 4096;
+
+/// Whether clients get the broker's timestamps for a topic (`LogAppendTime`) instead of the producers' (`CreateTime`).
+/// That is so for all topics while a broker runs a release that cannot read producers' timestamps.
+pub(super) fn uses_log_append_time(handle: &StoreHandle, layout: &TopicLayout) -> bool {
+    layout.uses_log_append_time || !handle.supports_streams()
+}
+
+/// Consecutive ranges of one partition's offsets. No record before the first one can be read.
+#[derive(Default)]
+struct TimeIndex {
+    ranges: Vec<CreateTimeRange>,
+    /// How often the size of a range was doubled.
+    doublings: u32,
+}
+
+fn merge(first: CreateTimeRange, second: CreateTimeRange) -> CreateTimeRange {
+    let time_ms_max = first.time_ms_max.max(second.time_ms_max);
+    CreateTimeRange { end: second.end, bytes: first.bytes + second.bytes, time_ms_max }
+}
+
+impl TimeIndex {
+    fn end(&self) -> Offset {
+        self.ranges.last().map_or(Offset(0), |last| last.end)
+    }
+
+    /// Adds the range that follows the last one, and forgets those before the log start offset.
+    fn push(&mut self, range: CreateTimeRange, start: Offset) {
+        let deleted = self.ranges.partition_point(|it| it.end <= start);
+        self.ranges.drain(..deleted);
+        match self.ranges.last_mut() {
+            Some(last) if last.bytes < READ_BYTES << self.doublings => *last = merge(*last, range),
+            _ => self.ranges.push(range),
+        }
+        if self.ranges.len() >= RANGES_MAX {
+            let pairs = self.ranges.chunks(2);
+            self.ranges = pairs.filter_map(|pair| pair.iter().copied().reduce(merge)).collect();
+            self.doublings += 1;
+        }
+    }
+
+    /// Returns the first offsets from `from` on that may have a timestamp at or after `time_ms`.
+    fn find(&self, mut from: Offset, time_ms: i64) -> Option<Range<Offset>> {
+        for range in &self.ranges[self.ranges.partition_point(|it| it.end <= from)..] {
+            if range.time_ms_max >= time_ms {
+                return Some(from..range.end);
+            }
+            from = range.end;
+        }
+        None
+    }
+}
+
+/// The indexes of the partitions that were searched, and the version of the streams when they were last checked.
+#[derive(Default)]
+pub(super) struct TimeIndexes(Mutex<(HashMap<PartitionId, TimeIndex>, u64)>);
+
+impl TimeIndexes {
+    fn with_index<T>(&self, id: PartitionId, access: impl FnOnce(&mut TimeIndex) -> T) -> T {
+        access(self.0.lock().0.entry(id).or_default())
+    }
+
+    fn remove_deleted(&self, handle: &StoreHandle) {
+        let (version, mut state) = (handle.streams_version(), self.0.lock());
+        if std::mem::replace(&mut state.1, version) != version {
+            state.0.retain(|id, _| handle.partition(*id).is_some());
+        }
+    }
+
+    /// Returns the first offsets in `offsets` that may have a timestamp at or after `time_ms`. The returned range may
+    /// end after `offsets`.
+    async fn find(
+        &self,
+        handle: &StoreHandle,
+        id: PartitionId,
+        mut offsets: Range<Offset>,
+        time_ms: i64,
+    ) -> Result<Option<Range<Offset>>, KafkaError> {
+        let start = handle.partition(id).map_or(Offset(0), |partition| partition.start);
+        while !offsets.is_empty() {
+            let (found, end) =
+                self.with_index(id, |index| (index.find(offsets.start, time_ms), index.end()));
+            if let Some(found) = found {
+                return Ok(Some(found).filter(|found| found.start < offsets.end));
+            }
+            offsets.start = offsets.start.max(end);
+            if offsets.is_empty() {
+                break;
+            }
+            let from = end.max(start);
+            let range = handle.create_time_range((id, from), READ_BYTES)?;
+            if range.end == from {
+                // The high watermark has not reached these records yet.
+                break;
+            }
+            self.with_index(id, |index| {
+                // Another search may have extended the index in the meantime.
+                if index.end() == end {
+                    index.push(range, start);
+                }
+            });
+            tokio::task::yield_now().await;
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the timestamp and the offset of the first record whose timestamp is at or after `time_ms`, or -1 twice if
+/// there is none.
+pub(super) async fn offset_for_timestamp(
+    client: &KafkaClient,
+    pattern: &Pattern,
+    partition: PartitionId,
+    time_ms: i64,
+) -> Result<(i64, i64), KafkaError> {
+    let (handle, indexes) = (&client.handle, &client.server.time_indexes);
+    indexes.remove_deleted(handle);
+    let range = handle.offset_range(pattern, partition).await?;
+    match time_ms {
+        LATEST => return Ok((NO_TIMESTAMP, range.end.0.cast_signed())),
+        EARLIEST => return Ok((NO_TIMESTAMP, range.start.0.cast_signed())),
+        _ => {}
+    }
+    let is_log_append_time = uses_log_append_time(handle, &handle.topic_layout(pattern));
+    let (filter, mut from, mut found) = (handle.filter(pattern)?, range.start, None);
+    while found.is_none() && from < range.end {
+        let candidates = if is_log_append_time {
+            let time_us = u64::try_from(time_ms).unwrap_or_default().saturating_mul(1000);
+            Some(handle.offset_for_time(partition, time_us)?.max(from)..range.end)
+        } else {
+            indexes.find(handle, partition, from..range.end, time_ms).await?
+        };
+        let Some(Range { start, end }) = candidates else { break };
+        let reading = handle.read_from((partition, start), &filter, |offset, record| {
+            let record_ms = match is_log_append_time {
+                true => record.log_append_time_ms(),
+                false => record.create_time_ms(),
+            };
+            found = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
+            found.is_none() && offset < end
+        });
+        from = reading.await?.max(end);
+    }
+    Ok(found.unwrap_or((NO_TIMESTAMP, -1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(end: u64, time_ms_max: i64) -> CreateTimeRange {
+        CreateTimeRange { end: Offset(end), bytes: READ_BYTES, time_ms_max }
+    }
+
+    #[test]
+    fn a_search_skips_the_ranges_with_earlier_timestamps() {
+        let mut index = TimeIndex::default();
+        for (end, time_ms_max) in [(10, 5), (20, 90), (30, 7), (40, 50)] {
+            index.push(range(end, time_ms_max), Offset(0));
+        }
+        assert_eq!(index.find(Offset(0), 50), Some(Offset(10)..Offset(20)));
+        assert_eq!(index.find(Offset(15), 50), Some(Offset(15)..Offset(20)));
+        assert_eq!(index.find(Offset(20), 50), Some(Offset(30)..Offset(40)));
+        assert_eq!(index.find(Offset(0), 91), None);
+        index.push(range(50, 0), Offset(25));
+        assert_eq!(index.ranges, [range(30, 7), range(40, 50), range(50, 0)]);
+    }
+
+    #[test]
+    fn a_full_index_merges_its_ranges_and_keeps_their_maxima() {
+        let mut index = TimeIndex::default();
+        for end in 1..=3 * RANGES_MAX as u64 {
+            index.push(range(end, i64::from(end == 102)), Offset(0));
+            assert!(index.ranges.len() < RANGES_MAX);
+        }
+        assert_eq!(index.find(Offset(0), 1), Some(Offset(100)..Offset(104)));
+        assert_eq!(index.find(Offset(104), 1), None);
+    }
+}

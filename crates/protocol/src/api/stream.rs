@@ -1,0 +1,159 @@
+//! Streams: sets of topics with their own partitions, retention and cleanup policy.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Which records a stream removes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum CleanupPolicy {
+    /// Records are deleted when they exceed the limit on age or size.
+    #[default]
+    #[serde(rename = "delete")]
+    Delete,
+    /// The newest record of each topic and key is kept without limit. A record with a null payload (a tombstone)
+    /// deletes its key.
+    #[serde(rename = "compact")]
+    Compact,
+    /// Records are compacted, and are also deleted when they exceed the limit on age or size.
+    #[serde(rename = "compact,delete")]
+    CompactDelete,
+}
+
+impl CleanupPolicy {
+    /// Whether a record is removed once its topic and key have a newer record.
+    #[must_use]
+    pub const fn compacts(self) -> bool {
+        !matches!(self, Self::Delete)
+    }
+
+    /// Whether the limits on age and size apply.
+    #[must_use]
+    pub const fn deletes(self) -> bool {
+        !matches!(self, Self::Compact)
+    }
+
+    /// Returns the value as Kafka's setting `cleanup.policy` spells it.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Delete => "delete",
+            Self::Compact => "compact",
+            Self::CompactDelete => "compact,delete",
+        }
+    }
+}
+
+impl std::str::FromStr for CleanupPolicy {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut policies: Vec<_> = text.split(',').map(str::trim).collect();
+        policies.sort_unstable();
+        policies.dedup();
+        match policies[..] {
+            ["delete"] => Ok(Self::Delete),
+            ["compact"] => Ok(Self::Compact),
+            ["compact", "delete"] => Ok(Self::CompactDelete),
+            _ => Err("the cleanup policy must be delete, compact or compact,delete".to_owned()),
+        }
+    }
+}
+
+/// The settings of a stream that can be changed. A missing value stands for the default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct StreamSettings {
+    /// Which records are removed.
+    pub cleanup: CleanupPolicy,
+    /// How long records are kept, in milliseconds; 0 for no limit. The default is the broker's `--retention`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_ms: Option<u64>,
+    /// How many bytes each partition keeps; 0 for no limit. The default is no limit if `retention_ms` is set, and
+    /// otherwise the broker's `--retention-size`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_bytes: Option<u64>,
+    /// The maximum size of a segment, in bytes. The broker's `--segment-size` is the default and an upper bound.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub segment_bytes: Option<u64>,
+    /// How long a tombstone is kept after it was first compacted, in milliseconds. The default is one day.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tombstone_retention_ms: Option<u64>,
+    /// A record is not compacted before it has this age, in milliseconds. The default is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compaction_lag_ms_min: Option<u64>,
+    /// Compaction begins when a record has waited for it this long, in milliseconds. The default is one hour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compaction_lag_ms_max: Option<u64>,
+    /// The settings of a Kafka topic that have no field here. Only the Kafka API changes them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub kafka_configs: BTreeMap<String, String>,
+}
+
+/// The definition of a new stream.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewStream {
+    /// The name: 1 to 249 letters, digits, `.`, `_` and `-`.
+    pub name: String,
+    /// The topics and patterns that the stream claims. They cannot be changed.
+    pub topics: Vec<String>,
+    /// The number of partitions. The default is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partitions: Option<u32>,
+    /// The minimum number of replicas. Every broker has a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
+    /// MQTT messages are partitioned by this many leading levels of their topic. With the default, 0, they all go to
+    /// the first partition, which keeps the order of each publisher across its topics.
+    #[serde(default)]
+    pub mqtt_partition_levels: u8,
+    /// The settings.
+    #[serde(default)]
+    pub settings: StreamSettings,
+}
+
+/// A stream, as one broker sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct StreamView {
+    /// The name.
+    pub name: String,
+    /// The topics and patterns that the stream claims.
+    pub topics: Vec<String>,
+    /// The account whose quota the stream counts against; empty if an administrator created it.
+    pub owner: String,
+    /// Whether the stream is `default`, `audit` or `state`. These cannot be deleted.
+    pub built_in: bool,
+    /// The number of replicas of each partition.
+    pub replicas: u32,
+    /// The number of leading topic levels by which MQTT messages are partitioned.
+    pub mqtt_partition_levels: u8,
+    /// The settings that were given.
+    pub settings: StreamSettings,
+    /// The settings in force on this broker, with the defaults filled in.
+    pub effective: StreamSettings,
+    /// The partitions. Kafka clients know a partition by its index in this list.
+    pub partitions: Vec<StreamPartitionView>,
+}
+
+/// A partition of a stream, as one broker sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct StreamPartitionView {
+    /// The id, which is unique in the cluster and never reused.
+    pub id: u32,
+    /// The broker that leads the partition, if one does.
+    pub leader: Option<u64>,
+    /// The log start offset.
+    pub start: u64,
+    /// The high watermark.
+    pub end: u64,
+    /// The disk space that this broker's replica takes, in bytes.
+    pub bytes: u64,
+}

@@ -1,0 +1,486 @@
+//! One file of a base: its format, and how it is written and read.
+//!
+//! ```text
+//! file    = block* footer footer-length "AKS1"       the length is a little-endian u32
+//! block   = frame(postcard(BlockHeader) records)     records as in the body of a batch
+//! footer  = frame(postcard(FileFooter))
+//! frame   = crc32c length lz4                        the checksum covers the length and the compressed bytes
+//! ```
+//!
+//! A file is named after its first offset and the checksum of all its bytes. So a replica that already has a file of a
+//! snapshot need not fetch it.
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use aklight_common::record::{PART_BYTES, Record, RecordBatchBuilder, Records};
+use aklight_common::{Offset, RaftIndex, Term};
+use aklight_log::disk::{read_exact_at, remove_if_exists, write_all_at};
+use aklight_log::{Batch, BatchKind, Disk, DiskFile};
+use serde::{Deserialize, Serialize};
+
+use crate::replication::{PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SNAPSHOT_FILE_SUFFIX, SnapshotFile};
+
+const MAGIC: [u8; 4] = *b"AKS1";
+
+/// The size of the footer's length and the magic number, in bytes.
+const TRAILER_BYTES: u64 = 8;
+
+/// The directory that holds the files of a base, which is that of the partition's log.
+#[derive(Clone)]
+pub struct BaseDir {
+    pub disk: Arc<dyn Disk>,
+    pub path: PathBuf,
+}
+
+impl BaseDir {
+    /// Whether there is a file of a base that is not in `files`.
+    pub fn has_unused(&self, files: &[Arc<BaseFile>]) -> bool {
+        let names = self.disk.list(&self.path).unwrap_or_default();
+        names.iter().filter(|name| name.ends_with(SNAPSHOT_FILE_SUFFIX)).count() > files.len()
+    }
+    /// Removes the unfinished files, and the files of a base that are not in `files`.
+    pub fn remove_unused(&self, files: &[Arc<BaseFile>]) -> io::Result<()> {
+        let used: Vec<_> = files.iter().map(|file| file.stored.name()).collect();
+        for name in self.disk.list(&self.path)? {
+            let is_unused = name.ends_with(SNAPSHOT_FILE_SUFFIX) && !used.contains(&name);
+            if is_unused || name.ends_with(PARTIAL_SUFFIX) {
+                remove_if_exists(&*self.disk, &self.path.join(name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A file of a base, as a manifest names it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredFile {
+    /// The offset of the first record.
+    pub first: u64,
+    /// The offset after the last record.
+    pub end: u64,
+    pub bytes: u64,
+    /// The CRC-32C of the whole file.
+    pub crc: u32,
+}
+
+impl StoredFile {
+    fn name(&self) -> String {
+        format!("{:020}-{:08x}{SNAPSHOT_FILE_SUFFIX}", self.first, self.crc)
+    }
+
+    pub fn to_snapshot_file(self) -> SnapshotFile {
+        SnapshotFile { name: self.name(), bytes: self.bytes, crc: self.crc }
+    }
+}
+
+/// The records of one topic in a file.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct TopicSummary {
+    pub records: u64,
+    /// The offset of the newest record.
+    pub last: u64,
+    /// The time of the newest record, in microseconds since the Unix epoch.
+    pub last_time_us: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct FileFooter {
+    blocks: Vec<BlockIndexEntry>,
+    topics: BTreeMap<String, TopicSummary>,
+    /// The offset of the first record with a null payload.
+    first_tombstone: Option<u64>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct BlockIndexEntry {
+    position: u64,
+    bytes: u64,
+    first: u64,
+    end: u64,
+    last_time_us: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct BlockHeader {
+    first_time_us: u64,
+    /// The runs of consecutive offsets: the number of missing offsets before each, and its length.
+    runs: Vec<(u64, u32)>,
+}
+
+/// Records of a base that cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("{} cannot be read: {cause}", file.name)]
+pub struct BaseReadError {
+    pub file: SnapshotFile,
+    /// The offset after the unreadable records.
+    pub resume: Offset,
+    pub cause: io::Error,
+}
+
+impl BaseReadError {
+    /// Whether the file is corrupt or missing. Other errors may be temporary.
+    pub fn is_corruption(&self) -> bool {
+        is_corruption(self.cause.kind())
+    }
+}
+
+const fn is_corruption(kind: io::ErrorKind) -> bool {
+    matches!(
+        kind,
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound
+    )
+}
+
+/// An open file of a base.
+pub struct BaseFile {
+    pub stored: StoredFile,
+    /// The file, or the reason why it could not be opened. The footer is empty in that case.
+    file: Result<Arc<dyn DiskFile>, io::Error>,
+    footer: FileFooter,
+}
+
+impl BaseFile {
+    pub(super) fn open(dir: &BaseDir, stored: StoredFile) -> Self {
+        let open = |name: String| {
+            let file = dir.disk.open_read(&dir.path.join(name))?;
+            let footer = read_footer(&*file, stored.bytes)?;
+            io::Result::Ok((file, footer))
+        };
+        // A quarantined file is still used if it could not be repaired, because most of its blocks are intact.
+        let quarantined = |error| open(stored.name() + QUARANTINE_SUFFIX).map_err(|_| error);
+        match open(stored.name()).or_else(quarantined) {
+            Ok((file, footer)) => Self { stored, file: Ok(file), footer },
+            Err(error) => Self { stored, file: Err(error), footer: FileFooter::default() },
+        }
+    }
+
+    /// Whether the file exists under its own name, and has a valid footer.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn is_intact(dir: &BaseDir, stored: StoredFile) -> io::Result<bool> {
+        let file = dir.disk.open_read(&dir.path.join(stored.name()));
+        match file.and_then(|file| read_footer(&*file, stored.bytes)) {
+            Err(error) if is_corruption(error.kind()) => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    pub const fn topics(&self) -> &BTreeMap<String, TopicSummary> {
+        &self.footer.topics
+    }
+
+    pub fn records(&self) -> u64 {
+        self.footer.topics.values().map(|topic| topic.records).sum()
+    }
+
+    pub fn has_tombstone_before(&self, end: u64) -> bool {
+        self.footer.first_tombstone.is_some_and(|offset| offset < end)
+    }
+
+    fn blocks_from(&self, from: Offset) -> impl Iterator<Item = &BlockIndexEntry> {
+        let blocks = &self.footer.blocks;
+        blocks[blocks.partition_point(|block| block.end <= from.0)..].iter()
+    }
+
+    pub(super) fn block_sizes(&self, from: Offset) -> impl Iterator<Item = (Offset, u64)> {
+        self.blocks_from(from).map(|block| (Offset(block.end), block.bytes))
+    }
+
+    /// Like [`super::Base::read`], for this file.
+    pub fn read(
+        &self,
+        from: Offset,
+        to: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<Batch>, BaseReadError> {
+        let error = |resume, cause| BaseReadError {
+            file: self.stored.to_snapshot_file(),
+            resume: Offset(resume),
+            cause,
+        };
+        let copy = |cause: &io::Error| io::Error::new(cause.kind(), cause.to_string());
+        let file = self.file.as_ref().map_err(|cause| error(self.stored.end, copy(cause)))?;
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        for block in self.blocks_from(from).take_while(|block| block.first < to.0) {
+            match read_block(&**file, block, from, to) {
+                Ok(read) => {
+                    bytes += read.iter().map(|batch| batch.body.len()).sum::<usize>();
+                    batches.extend(read);
+                }
+                Err(cause) if batches.is_empty() => return Err(error(block.end, cause)),
+                Err(_) => break,
+            }
+            if !batches.is_empty() && bytes >= bytes_max {
+                break;
+            }
+        }
+        Ok(batches)
+    }
+
+    pub(super) fn offset_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
+        let block = self.blocks_from(from).find(|block| block.last_time_us >= time_us)?;
+        let first = from.max(Offset(block.first));
+        // If the block cannot be read, its start is returned, so that the reader notices the error.
+        let batches = self.read(first, Offset(block.end), 1).unwrap_or_default();
+        let mut records =
+            batches.iter().flat_map(|it| (it.header.base_offset.0..).zip(it.records()));
+        let found = records.find(|(_, record)| record.is_ok_and(|it| it.time_us >= time_us));
+        Some(found.map_or(first, |(offset, _)| Offset(offset)))
+    }
+}
+
+fn invalid_data(error: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error.to_string())
+}
+
+fn read_frame(file: &dyn DiskFile, position: u64, bytes: u64) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; usize::try_from(bytes).map_err(invalid_data)?];
+    read_exact_at(file, &mut frame, position)?;
+    match frame.split_first_chunk() {
+        Some((crc, rest)) if u32::from_le_bytes(*crc) == crc32c::crc32c(rest) => {
+            lz4_flex::decompress_size_prepended(rest).map_err(invalid_data)
+        }
+        _ => Err(invalid_data(format!("the checksum at byte {position} is wrong"))),
+    }
+}
+
+fn read_footer(file: &dyn DiskFile, file_bytes: u64) -> io::Result<FileFooter> {
+    let invalid = || invalid_data("the footer is corrupt");
+    let (mut trailer, end) = ([0; 8], file_bytes.checked_sub(TRAILER_BYTES).ok_or_else(invalid)?);
+    read_exact_at(file, &mut trailer, end)?;
+    let [a, b, c, d, magic @ ..] = trailer;
+    let bytes = u64::from(u32::from_le_bytes([a, b, c, d]));
+    let position = end.checked_sub(bytes).filter(|_| magic == MAGIC).ok_or_else(invalid)?;
+    postcard::from_bytes(&read_frame(file, position, bytes)?).map_err(invalid_data)
+}
+
+/// Returns the records of a block from `from` up to `to`, as one batch for each run of consecutive offsets.
+fn read_block(
+    file: &dyn DiskFile,
+    block: &BlockIndexEntry,
+    from: Offset,
+    to: Offset,
+) -> io::Result<Vec<Batch>> {
+    let bytes = read_frame(file, block.position, block.bytes)?;
+    let (header, body) = postcard::take_from_bytes::<BlockHeader>(&bytes).map_err(invalid_data)?;
+    let mut records = Records::new(body, header.first_time_us);
+    let (mut batches, mut end) = (Vec::new(), block.first);
+    for (missing, length) in header.runs {
+        let (first, mut run) = (end + missing, RecordBatchBuilder::new());
+        end = first + u64::from(length);
+        for offset in first..end.min(to.0) {
+            let record = records.next().ok_or_else(|| invalid_data("a record is missing"))?;
+            let record = record.map_err(invalid_data)?;
+            if offset >= from.0 {
+                run.push(&record);
+            }
+        }
+        if !run.is_empty() {
+            // Caches identify a batch by its index and term. No entry of a Raft log has such a term.
+            let (first, term) = (first.max(from.0), Term(u64::MAX - u64::from(run.records())));
+            let mut batch = Batch::new(RaftIndex(first), term, BatchKind::Records, run.finish());
+            batch.header.base_offset = Offset(first);
+            batches.push(batch);
+        }
+    }
+    Ok(batches)
+}
+
+/// Writes a new file of a base. The file is created with the first block, so that no disk space is needed if no record
+/// survives.
+pub struct BaseFileWriter {
+    dir: BaseDir,
+    file: Option<Arc<dyn DiskFile>>,
+    bytes: u64,
+    crc: u32,
+    footer: FileFooter,
+    header: BlockHeader,
+    block: RecordBatchBuilder,
+    /// The first offset of the open block, and the offset after the last record.
+    first: u64,
+    end: u64,
+    last_time_us: u64,
+}
+
+impl BaseFileWriter {
+    pub fn new(dir: BaseDir) -> Self {
+        let (footer, header, block) = Default::default();
+        Self {
+            dir,
+            file: None,
+            bytes: 0,
+            crc: 0,
+            footer,
+            header,
+            block,
+            first: 0,
+            end: 0,
+            last_time_us: 0,
+        }
+    }
+
+    /// Returns the number of bytes written so far.
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Adds a record. Offsets must increase.
+    pub fn push(&mut self, offset: Offset, record: &Record<'_>) -> io::Result<()> {
+        // The encoding of records cannot express a time that goes back.
+        if self.block.len() >= PART_BYTES || record.time_us < self.last_time_us {
+            self.finish_block()?;
+        }
+        if self.block.is_empty() {
+            (self.first, self.end, self.header.first_time_us) =
+                (offset.0, offset.0, record.time_us);
+        }
+        match self.header.runs.last_mut() {
+            Some((_, length)) if offset.0 == self.end => *length += 1,
+            _ => self.header.runs.push((offset.0 - self.end, 1)),
+        }
+        self.block.push(record);
+        (self.end, self.last_time_us) = (offset.0 + 1, record.time_us);
+        if record.attributes.has_null_payload() {
+            self.footer.first_tombstone.get_or_insert(offset.0);
+        }
+        let summary =
+            |records| TopicSummary { records, last: offset.0, last_time_us: record.time_us };
+        match self.footer.topics.get_mut(record.topic) {
+            Some(topic) => *topic = summary(topic.records + 1),
+            None => drop(self.footer.topics.insert(record.topic.to_owned(), summary(1))),
+        }
+        Ok(())
+    }
+
+    fn finish_block(&mut self) -> io::Result<()> {
+        if self.block.is_empty() {
+            return Ok(());
+        }
+        let header = std::mem::take(&mut self.header);
+        let mut content = postcard::to_allocvec(&header).map_err(io::Error::other)?;
+        content.extend_from_slice(&std::mem::take(&mut self.block).finish().bytes);
+        let (position, bytes) = (self.bytes, self.write_frame(&content)?);
+        let Self { first, end, last_time_us, .. } = *self;
+        self.footer.blocks.push(BlockIndexEntry { position, bytes, first, end, last_time_us });
+        Ok(())
+    }
+
+    /// Writes a frame, and returns its size.
+    fn write_frame(&mut self, content: &[u8]) -> io::Result<u64> {
+        let compressed = lz4_flex::compress_prepend_size(content);
+        self.write([&crc32c::crc32c(&compressed).to_le_bytes(), &compressed])
+    }
+
+    fn partial_path(&self) -> PathBuf {
+        self.dir.path.join(format!("new{PARTIAL_SUFFIX}"))
+    }
+
+    fn write(&mut self, parts: [&[u8]; 2]) -> io::Result<u64> {
+        let file = match &self.file {
+            Some(file) => file,
+            None => self.file.insert(self.dir.disk.create(&self.partial_path())?),
+        };
+        write_all_at(&**file, &mut parts.map(IoSlice::new), self.bytes)?;
+        self.crc = parts.iter().fold(self.crc, |crc, part| crc32c::crc32c_append(crc, part));
+        let bytes = parts.iter().map(|part| part.len() as u64).sum();
+        self.bytes += bytes;
+        Ok(bytes)
+    }
+
+    /// Makes the file durable under its final name. Returns `None` if it has no record.
+    pub fn finish(mut self) -> io::Result<Option<Arc<BaseFile>>> {
+        self.finish_block()?;
+        let Some(file) = self.file.clone() else { return Ok(None) };
+        let footer = postcard::to_allocvec(&self.footer).map_err(io::Error::other)?;
+        let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
+        self.write([&length.to_le_bytes(), &MAGIC])?;
+        file.sync()?;
+        let first = self.footer.blocks.first().map_or(0, |block| block.first);
+        let stored = StoredFile { first, end: self.end, bytes: self.bytes, crc: self.crc };
+        self.dir.disk.rename(&self.partial_path(), &self.dir.path.join(stored.name()))?;
+        self.dir.disk.sync_dir(&self.dir.path)?;
+        self.file = None;
+        Ok(Some(Arc::new(BaseFile {
+            stored,
+            file: Ok(file),
+            footer: std::mem::take(&mut self.footer),
+        })))
+    }
+}
+
+impl Drop for BaseFileWriter {
+    /// Removes an unfinished file, which may take the last free space of the disk.
+    fn drop(&mut self) {
+        if self.file.is_some() {
+            let _ = self.dir.disk.remove(&self.partial_path());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_log::MemoryDisk;
+
+    use super::*;
+
+    /// Writes every third offset and runs of ten, in several blocks. The clock goes back once.
+    fn write_file() -> (BaseDir, StoredFile, Vec<(u64, u64)>) {
+        let dir = BaseDir { disk: Arc::new(MemoryDisk::new()), path: "/p".into() };
+        dir.disk.create_dir_all(&dir.path).expect("created");
+        let offsets = (5..9000).filter(|offset| offset % 3 == 0 || offset % 100 < 10);
+        let written: Vec<_> = offsets.map(|offset| (offset, 1000 + offset % 8000)).collect();
+        let mut writer = BaseFileWriter::new(dir.clone());
+        for (offset, time_us) in written.iter().copied() {
+            let payload = format!("{offset:030}");
+            let record = Record { time_us, ..Record::new("a/b", b"k", payload.as_bytes()) };
+            writer.push(Offset(offset), &record).expect("written");
+        }
+        (dir, writer.finish().expect("written").expect("has records").stored, written)
+    }
+
+    fn read(file: &BaseFile, mut from: Offset, to: Offset) -> (Vec<(u64, u64)>, u32) {
+        let (mut found, mut errors) = (Vec::new(), 0);
+        loop {
+            match file.read(from, to, 1) {
+                Ok(batches) if batches.is_empty() => return (found, errors),
+                Ok(batches) => {
+                    for batch in batches {
+                        for (offset, record) in (batch.header.base_offset.0..).zip(batch.records())
+                        {
+                            let record = record.expect("decodes");
+                            assert_eq!(record.payload, format!("{offset:030}").as_bytes());
+                            found.push((offset, record.time_us));
+                        }
+                        from = batch.header.end_offset();
+                    }
+                }
+                Err(error) => (from, errors) = (error.resume, errors + 1),
+            }
+        }
+    }
+
+    #[test]
+    fn records_keep_their_offsets_and_times() {
+        let (dir, stored, written) = write_file();
+        let file = BaseFile::open(&dir, stored);
+        for (from, to) in [(0, u64::MAX), (104, 107), (1011, 1012), (2005, 8504)] {
+            let expected = written.iter().copied().filter(|it| (from..to).contains(&it.0));
+            assert_eq!(read(&file, Offset(from), Offset(to)), (expected.collect(), 0));
+        }
+        assert_eq!(file.offset_at_time(Offset(0), 1000 + 2011), Some(Offset(2013)));
+    }
+
+    #[test]
+    fn corruption_is_reported_and_loses_only_its_block() {
+        let (dir, stored, written) = write_file();
+        let raw = dir.disk.open(&dir.path.join(stored.name())).expect("exists");
+        raw.write_at(&[IoSlice::new(b"garbage")], stored.bytes / 2).expect("written");
+        let (found, errors) = read(&BaseFile::open(&dir, stored), Offset(0), Offset(u64::MAX));
+        assert_eq!(errors, 1);
+        assert!((written.len() * 4 / 5..written.len()).contains(&found.len()));
+    }
+}

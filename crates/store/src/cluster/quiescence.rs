@@ -1,0 +1,125 @@
+//! Replaces the heartbeats of idle Raft groups by one request between each pair of brokers.
+//!
+//! Each broker announces the idle groups that it leads. The other brokers poll this list, which is sent only when it has
+//! changed. If a poll fails, the followers of all these groups campaign. See `replication/quiescence.rs`.
+//!
+//! The metadata and the partitions of the stream `default` are always active.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::BrokerId;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::messages::{from_json, to_json};
+use crate::partition::Partitions;
+use crate::replication::{GroupId, IdlePosition, PeerError, Peers, RpcKind};
+use crate::stats::Stats;
+
+/// The pause between two polls of a broker. It equals the heartbeat interval of an active group.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a poll may take. An active follower campaigns after about the same time without a heartbeat.
+const POLL_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// The longest time between two updates of the local replicas. A changed announcement causes one at once.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The idle groups that a broker leads.
+#[derive(Default, Serialize, Deserialize)]
+struct IdleGroups {
+    /// A random number that changes with `groups`.
+    generation: u64,
+    groups: BTreeMap<u32, IdlePosition>,
+}
+
+/// Announces the idle groups that this broker leads, and follows the announcements of the other brokers.
+pub struct QuiescenceMonitor {
+    peers: Arc<Peers>,
+    partitions: Arc<Partitions>,
+    stats: Stats,
+    own: Mutex<Arc<IdleGroups>>,
+    /// The announcement of each broker whose last poll has succeeded.
+    others: Mutex<BTreeMap<BrokerId, Arc<IdleGroups>>>,
+    changed: Notify,
+}
+
+impl QuiescenceMonitor {
+    pub fn new(peers: Arc<Peers>, partitions: Arc<Partitions>, stats: Stats) -> Arc<Self> {
+        let (own, others, changed) = Default::default();
+        Arc::new(Self { peers, partitions, stats, own, others, changed })
+    }
+
+    /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is current.
+    pub(super) fn handle_poll(&self, body: &[u8]) -> Result<Bytes, PeerError> {
+        let (known, own): (Option<u64>, _) = (from_json(body)?, self.own.lock().clone());
+        to_json(&Some(own).filter(|own| known != Some(own.generation)))
+    }
+
+    pub async fn run(self: Arc<Self>) {
+        let mut pollers = BTreeMap::new();
+        // A cluster has streams only if all its brokers understand the polls.
+        let _ = self.partitions.watch_streams().wait_for(|streams| streams.version() > 0).await;
+        loop {
+            let others: BTreeSet<_> = self.peers.others().iter().map(|peer| peer.id).collect();
+            for broker in &others {
+                let poller = || AbortOnDropHandle::new(tokio::spawn(self.clone().poll(*broker)));
+                pollers.entry(*broker).or_insert_with(poller);
+            }
+            if !others.is_empty() {
+                self.update_replicas();
+            }
+            let _ = timeout(UPDATE_INTERVAL, self.changed.notified()).await;
+        }
+    }
+
+    fn update_replicas(&self) {
+        let (now, others) = (Instant::now(), self.others.lock().clone());
+        let reachable = others.keys().copied().collect();
+        let partitions = self.partitions.all();
+        let updated = partitions.iter().filter(|it| !self.partitions.is_default(it.id)).filter_map(
+            |partition| {
+                let number = partition.group().id().number();
+                let announced = |leader| others.get(&leader)?.groups.get(&number).copied();
+                Some((number, partition.group().update_quiescence(now, announced, &reachable)?))
+            },
+        );
+        let groups: BTreeMap<_, _> = updated.collect();
+        let quiescent = partitions.iter().filter(|it| it.group().is_quiescent()).count();
+        self.stats.quiescent_partitions.set(i64::try_from(quiescent).unwrap_or(i64::MAX));
+        let mut own = self.own.lock();
+        if own.groups != groups {
+            *own = Arc::new(IdleGroups { generation: rand::random(), groups });
+        }
+    }
+
+    async fn poll(self: Arc<Self>, broker: BrokerId) {
+        loop {
+            let known = self.others.lock().get(&broker).map(|announced| announced.generation);
+            let response = async {
+                let (group, kind) = (GroupId::Metadata, RpcKind::IdleGroups);
+                from_json(
+                    &self.peers.call(broker, group, kind, to_json(&known)?, POLL_TIMEOUT).await?,
+                )
+            };
+            let has_changed = match response.await {
+                Ok(None) => false,
+                Ok(Some(announced)) => {
+                    self.others.lock().insert(broker, Arc::new(announced));
+                    true
+                }
+                Err(_) => self.others.lock().remove(&broker).is_some(),
+            };
+            if has_changed {
+                self.changed.notify_one();
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Changes the table of streams, writes the fences that new partitions wait for, and creates the built-in streams.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_auth::AUDIT_TOPIC;
+use aklight_common::{Offset, Pattern};
+use aklight_protocol::api::StreamSettings;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::format_version::raise_format_version;
+use super::quorum::RPC_TIMEOUT;
+use crate::cluster::{request_status, request_streams_version};
+use crate::error::StoreError;
+use crate::metadata::{FORMAT_STREAMS, MetadataCommand};
+use crate::partition::Partition;
+use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
+use crate::replication::{GroupId, Role};
+use crate::store::Store;
+use crate::streams::{
+    AUDIT_STREAM, STATE_STREAM, STATE_TOPICS, Stream, StreamChange, StreamDefinition,
+};
+
+/// The backoff of the steps that wait for a leader or for other brokers.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The backoff while a broker runs a release without streams.
+const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest time that a fence waits for the other brokers, and then for the records that they routed before.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The interval between checks whether a partition has lost the records before one of its fences.
+const FENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a request waits until its change has taken effect. Kafka's clients wait for 30 seconds.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Makes a change, and waits until this broker's table shows it.
+///
+/// # Errors
+/// The reason why the table refuses the change, or `Unavailable` if the metadata cannot be written.
+pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), StoreError> {
+    store.partitions.streams().apply(&change)?;
+    store.metadata.write(&MetadataCommand::Stream(change.clone())).await?;
+    store.metadata.request_checkpoint();
+    let streams = store.partitions.streams();
+    if streams.has_applied(&change) {
+        return Ok(());
+    }
+    streams.apply(&change)?;
+    Err(StoreError::Refused(
+        "another request has changed the stream at the same time: try again".to_owned(),
+    ))
+}
+
+/// Returns the first voters of a new partition, with their addresses.
+pub fn initial_members(store: &Store) -> Vec<(u64, String)> {
+    let (brokers, voters) = (store.metadata.state().brokers(), store.metadata.group().voters());
+    let address = |id| brokers.get(&id).map(|info| info.peer.clone()).unwrap_or_default();
+    voters.into_iter().filter(|id| !store.is_removed(*id)).map(|id| (id.0, address(id))).collect()
+}
+
+/// Waits until the partitions of a stream accept records at this broker.
+///
+/// # Errors
+/// `Unknown` if that takes too long. The stream exists regardless.
+pub async fn wait_until_writable(store: &Store, stream: u64) -> Result<(), StoreError> {
+    let streams = store.partitions.streams();
+    let ids: Vec<_> = streams.by_id(stream).into_iter().flat_map(|it| it.partitions()).collect();
+    let writable = async {
+        for id in &ids {
+            store.partitions.wait_until_writable(*id).await;
+        }
+        barrier::catch_up(&store.partitions, ReadScope::Partitions(&ids), CHANGE_TIMEOUT).await
+    };
+    match timeout(CHANGE_TIMEOUT, writable).await {
+        Ok(Ok(())) => Ok(()),
+        _ => Err(StoreError::Unknown(
+            "the stream is defined, but its partitions do not accept records yet (see `aklight cluster`)".to_owned(),
+        )),
+    }
+}
+
+/// Waits until this broker and a majority have closed the partitions of a deleted stream. Until then, brokers that have
+/// not learned of the deletion could acknowledge records in them.
+///
+/// # Errors
+/// `Unknown` if that takes too long. The stream is deleted regardless.
+pub async fn wait_until_closed(store: &Store, stream: &Stream) -> Result<(), StoreError> {
+    let (deadline, version) =
+        (Instant::now() + CHANGE_TIMEOUT, store.partitions.streams().version());
+    let is_own = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if stream.range_of(id).is_some());
+    while Instant::now() < deadline {
+        if store.partitions.select(stream.partitions()).is_empty() {
+            let voters = store.metadata.group().voters();
+            let has_closed = async |broker| {
+                broker == store.broker
+                    || store.failure_detector.is_alive(broker)
+                        && request_status(&store.peers, broker, "", RPC_TIMEOUT).await.is_ok_and(
+                            |status| {
+                                status.streams_version >= version
+                                    && !status.groups.iter().any(|group| is_own(group.group))
+                            },
+                        )
+            };
+            let closed = join_all(voters.iter().copied().map(has_closed)).await;
+            if 2 * closed.iter().filter(|it| **it).count() > voters.len() {
+                return Ok(());
+            }
+        }
+        sleep(RETRY_INTERVAL / 10).await;
+    }
+    Err(StoreError::Unknown(
+        "the stream is deleted, but other brokers still have its partitions".to_owned(),
+    ))
+}
+
+/// Raises the format version, and creates the streams `audit` and `state` unless they exist.
+///
+/// # Errors
+/// When a broker runs a release without streams, or the metadata cannot be written.
+pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
+    for (name, topics) in [(AUDIT_STREAM, &[AUDIT_TOPIC][..]), (STATE_STREAM, &STATE_TOPICS)] {
+        let exists = || store.partitions.streams().get(name).is_some();
+        if exists() {
+            continue;
+        }
+        raise_format_version(store, FORMAT_STREAMS).await?;
+        store.metadata.barrier(READ_TIMEOUT).await?;
+        let stream = Stream {
+            id: rand::random::<u64>().max(1),
+            name: name.to_owned(),
+            topics: topics.iter().filter_map(|text| Pattern::new(text).ok()).collect(),
+            owner: String::new(),
+            mqtt_partition_levels: 0,
+            settings: StreamSettings::default(),
+            ranges: Vec::new(),
+        };
+        let definition =
+            StreamDefinition { stream, partitions: 1, members: initial_members(store) };
+        let created = change_streams(store, StreamChange::Create(Box::new(definition))).await;
+        // Another broker may have created it.
+        created.or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
+    }
+    Ok(())
+}
+
+/// Like [`enable_streams`], but also waits until the streams that it has created accept records.
+///
+/// # Errors
+/// Those of [`enable_streams`] and [`wait_until_writable`].
+pub async fn enable_streams_now(store: &Store) -> Result<(), StoreError> {
+    let before = store.partitions.streams();
+    enable_streams(store).await?;
+    for stream in store.partitions.streams().iter().filter(|it| before.by_id(it.id).is_none()) {
+        wait_until_writable(store, stream.id).await?;
+    }
+    Ok(())
+}
+
+/// Creates the built-in streams as soon as all brokers support streams.
+pub async fn create_built_in_streams(store: Arc<Store>) {
+    while store.partitions.streams().get(STATE_STREAM).is_none() {
+        let is_leader = matches!(store.metadata.group().role(), Role::Leader(_));
+        let is_refused =
+            is_leader && matches!(enable_streams(&store).await, Err(StoreError::Refused(_)));
+        sleep(if is_refused { UPGRADE_CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
+    }
+}
+
+/// Writes the fences of the partitions that this broker leads, and reports their offsets to the metadata.
+pub async fn write_fences(store: Arc<Store>) {
+    let (mut changes, mut fences, mut version) =
+        (store.partitions.watch_streams(), BTreeMap::new(), 0);
+    loop {
+        let streams = changes.borrow_and_update().clone();
+        if streams.version() > version {
+            (fences, version) = (streams.last_fences(), streams.version());
+        }
+        let mut due = store.partitions.select(fences.keys().copied());
+        due.retain(|it| {
+            matches!(it.group().role(), Role::Leader(_))
+                && fences[&it.id].is_none_or(|fence| fence > it.end())
+        });
+        if due.iter().any(|partition| partition.end().0 > 0) {
+            let _ = timeout(DRAIN_TIMEOUT, wait_for_brokers(&store, version)).await;
+        }
+        for result in
+            join_all(due.into_iter().map(|partition| write_fence(&store, partition, version))).await
+        {
+            if let Err(error) = result {
+                tracing::debug!(%error, "a fence is not written yet");
+            }
+        }
+        let is_complete = fences.values().all(Option::is_some);
+        let _ = timeout(
+            if is_complete { FENCE_CHECK_INTERVAL } else { RETRY_INTERVAL },
+            changes.changed(),
+        )
+        .await;
+    }
+}
+
+/// Waits until the live brokers route records by this version of the table of streams.
+async fn wait_for_brokers(store: &Store, version: u64) {
+    for peer in
+        store.peers.others().into_iter().filter(|peer| store.failure_detector.is_alive(peer.id))
+    {
+        while request_streams_version(&store.peers, peer.id, DRAIN_TIMEOUT)
+            .await
+            .is_ok_and(|it| it < version)
+        {
+            sleep(DRAIN_INTERVAL).await;
+        }
+    }
+}
+
+async fn write_fence(
+    store: &Store,
+    partition: Arc<Partition>,
+    version: u64,
+) -> Result<(), StoreError> {
+    // Records that are on their way would be refused after the fence, and their client's later records could overtake
+    // them. The wait only makes that rare: nothing is lost or duplicated without it.
+    let (deadline, mut end) = (Instant::now() + DRAIN_TIMEOUT, Offset(0));
+    while std::mem::replace(&mut end, partition.end()) != end && Instant::now() < deadline {
+        sleep(DRAIN_INTERVAL).await;
+    }
+    let offset = partition.write_fence(version).await?.0;
+    let fence = StreamChange::Fence { partition: partition.id.0, version, offset };
+    Ok(store.metadata.write(&MetadataCommand::Stream(fence)).await?)
+}

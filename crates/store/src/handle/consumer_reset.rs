@@ -1,0 +1,306 @@
+//! Changes and deletes the positions of the consumers of all protocols. A connected consumer is never changed.
+//!
+//! A saved state is replaced only if it is still the one that was checked, so a client that saves it in between makes
+//! the request fail.
+
+use aklight_auth::Acl;
+use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
+
+use super::client_state::can_view;
+use super::consumer_lag::StoredConsumer;
+use super::{OffsetRange, StartPosition, StoreHandle};
+use crate::client_formats::{
+    KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MqttSession, MqttSharedGroup, kafka_positions,
+    parse, with_value,
+};
+use crate::control::{self, ClusterChange};
+use crate::error::StoreError;
+use crate::metadata::ClientState;
+use crate::partition::Partition;
+use crate::read::barrier::ReadScope;
+use crate::read::time_range;
+use crate::streams::StreamTable;
+
+impl StoredConsumer {
+    fn selector(&self) -> ConsumerSelector {
+        let account = self.kind.is_per_account().then(|| self.account.clone());
+        ConsumerSelector { id: self.id.clone(), kind: Some(self.kind), account }
+    }
+
+    fn name(&self) -> String {
+        let name = format!("the {} consumer '{}'", self.kind, self.id.escape_debug());
+        match self.kind.is_per_account() && !self.account.is_empty() {
+            true => format!("{name} of {}", self.account),
+            false => name,
+        }
+    }
+}
+
+/// Returns the new position in a partition, or `None` if it does not change. `range` holds the valid positions.
+fn resolve(
+    target: &StartPosition,
+    partition: &Partition,
+    OffsetRange { start, end, .. }: OffsetRange,
+) -> Result<Option<Offset>, StoreError> {
+    let offset = match target {
+        StartPosition::End => end,
+        StartPosition::Time(us) => time_range::offset_for_time(partition, *us),
+        StartPosition::Offset(offset) => *offset,
+        StartPosition::Positions(explicit) => {
+            let Some((id, offset)) = explicit.iter().find(|(id, _)| *id == partition.id) else {
+                return Ok(None);
+            };
+            if !(start..=end).contains(offset) {
+                return Err(StoreError::OutOfRange(format!(
+                    "the offset in partition {id} must be from {start} to {end}"
+                )));
+            }
+            *offset
+        }
+    };
+    Ok(Some(offset.max(start).min(end)))
+}
+
+/// Checks that every partition that `target` names has got a new position.
+fn check_all_resolved(target: &StartPosition, new: &Positions) -> Result<(), StoreError> {
+    let StartPosition::Positions(explicit) = target else { return Ok(()) };
+    explicit.iter().find(|(id, _)| !new.contains(*id)).map_or(Ok(()), |(id, _)| {
+        Err(StoreError::NoPartition(format!(
+            "the consumer does not read partition {id}: `aklight consumers show` lists its partitions"
+        )))
+    })
+}
+
+fn set_all(positions: &mut Positions, new: &Positions) {
+    new.iter().for_each(|(id, offset)| positions.set(id, offset));
+}
+
+impl StoreHandle {
+    /// Rewinds a native consumer to the first records that were received at or after `time_us` (microseconds since the
+    /// Unix epoch). A position that is already earlier is not changed.
+    ///
+    /// # Errors
+    /// When the principal may not use the id, the consumer is unknown or connected, or the change cannot be stored.
+    pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
+        self.authorize_consumer(id)?;
+        self.catch_up(ReadScope::All).await?;
+        let partitions = &self.store.partitions;
+        let offsets =
+            partitions.positions(&partitions.all(), |it| time_range::offset_for_time(it, time_us));
+        control::rewind_consumer(&self.store, id, &offsets).await?;
+        self.audit(&format!("set the consumer {id} back"));
+        let kind = Some(ConsumerKind::Native);
+        self.consumer(&ConsumerSelector { id: id.to_owned(), kind, account: None }).await
+    }
+
+    /// Moves the positions of a consumer backwards or forwards. With explicit positions, all other partitions keep
+    /// theirs. `only` selects one topic or pattern of a Kafka group.
+    ///
+    /// # Errors
+    /// `Refused` if the consumer is connected, or a broker runs an older release. `Denied` if the principal may not
+    /// change it. `OutOfRange`, `NoPartition` or `Invalid` if the target is not valid. Those of [`Self::consumer`].
+    pub async fn reset_consumer(
+        &self,
+        selector: &ConsumerSelector,
+        target: &StartPosition,
+        only: Option<&Pattern>,
+    ) -> Result<ConsumerView, StoreError> {
+        let consumer = self.find_idle_consumer(selector, "reset").await?;
+        self.enable_streams().await?;
+        if only.is_some() && consumer.kind != ConsumerKind::Kafka {
+            let text = "only a Kafka group has positions for each topic: leave out the pattern";
+            return Err(StoreError::Invalid(text.to_owned()));
+        }
+        if consumer.kind == ConsumerKind::Native {
+            // All partitions are set, because the consumer may subscribe to other patterns next time.
+            self.catch_up(ReadScope::All).await?;
+            let new = self.resolve_all(target, self.store.partitions.streams().partitions())?;
+            control::reset_consumer(&self.store, &consumer.id, new).await?;
+        } else {
+            let mut patterns = self.load_positions(&consumer)?.patterns();
+            patterns.retain(|pattern| only.is_none_or(|only| only == pattern));
+            let Some((key, old)) = consumer.state.as_ref().filter(|_| !patterns.is_empty()) else {
+                return Err(StoreError::Invalid(format!(
+                    "{} does not read {}: `aklight consumers show` lists its patterns",
+                    consumer.name(),
+                    only.map_or("any topic", Pattern::as_str)
+                )));
+            };
+            self.catch_up(ReadScope::Patterns(&patterns)).await?;
+            let new = match consumer.kind {
+                ConsumerKind::Kafka => self.reset_kafka(old, &patterns, target).await?,
+                kind => self.reset_mqtt(kind, old, &patterns, target)?,
+            };
+            self.update_state(key, old, Some(new)).await?;
+        }
+        let to = match target {
+            StartPosition::End => "the latest offsets".to_owned(),
+            StartPosition::Time(us) => format!("Unix time {} ms", us / 1000),
+            StartPosition::Offset(Offset(0)) => "the earliest offsets".to_owned(),
+            StartPosition::Offset(offset) => format!("offset {offset}"),
+            StartPosition::Positions(all) => all.iter().copied().collect::<Positions>().to_string(),
+        };
+        let scope = only.map(|pattern| format!(" in {pattern}")).unwrap_or_default();
+        self.audit(&format!("reset {}{scope} to {to}", consumer.name()));
+        self.consumer(&consumer.selector()).await
+    }
+
+    fn resolve_all(
+        &self,
+        target: &StartPosition,
+        ids: impl IntoIterator<Item = PartitionId>,
+    ) -> Result<Positions, StoreError> {
+        let mut new = Positions::default();
+        for partition in self.store.partitions.select(ids) {
+            let (start, end) = (partition.start(), partition.end());
+            let range = OffsetRange { start, end, ..OffsetRange::default() };
+            if let Some(offset) = resolve(target, &partition, range)? {
+                new.set(partition.id, offset);
+            }
+        }
+        check_all_resolved(target, &new).map(|()| new)
+    }
+
+    async fn reset_kafka(
+        &self,
+        old: &ClientState,
+        patterns: &[Pattern],
+        target: &StartPosition,
+    ) -> Result<ClientState, StoreError> {
+        if patterns.len() > 1 && matches!(target, StartPosition::Positions(_)) {
+            let text = "the group reads several topics: give the pattern that the offsets are for";
+            return Err(StoreError::Invalid(text.to_owned()));
+        }
+        let mut offsets: KafkaOffsets = parse(old)?;
+        for pattern in patterns {
+            let (committed, mut new) =
+                (offsets.entry(pattern.clone()).or_default(), Positions::default());
+            for partition in self.store.partitions.select(self.topic_layout(pattern).partitions) {
+                // A Kafka client accepts only offsets within the topic's own range.
+                let range = self.offset_range(pattern, partition.id).await?;
+                if let Some(offset) = resolve(target, &partition, range)? {
+                    new.set(partition.id, offset);
+                    committed.insert(partition.id.0, (offset.0.cast_signed(), String::new()));
+                }
+            }
+            check_all_resolved(target, &new)?;
+        }
+        with_value(old, &offsets)
+    }
+
+    fn reset_mqtt(
+        &self,
+        kind: ConsumerKind,
+        old: &ClientState,
+        patterns: &[Pattern],
+        target: &StartPosition,
+    ) -> Result<ClientState, StoreError> {
+        let new = self.resolve_all(target, self.covering_partitions(patterns))?;
+        let is_unchanged = |(id, _): &(u32, u64)| !new.contains(PartitionId(*id));
+        if kind == ConsumerKind::MqttShared {
+            let mut group: MqttSharedGroup = parse(old)?;
+            set_all(&mut group.next, &new);
+            group.returned.retain(is_unchanged);
+            group.members.iter_mut().for_each(|member| member.assigned.retain(is_unchanged));
+            return with_value(old, &group);
+        }
+        // The messages in flight stay, because the client may remember their packet identifiers.
+        let mut session: MqttSession = parse(old)?;
+        set_all(&mut session.next, &new);
+        session.subscriptions.values_mut().for_each(|it| set_all(&mut it.start, &new));
+        session.half_sent.retain(is_unchanged);
+        with_value(old, &session)
+    }
+
+    /// Deletes a consumer with its positions. Returns a sentence that describes the change.
+    ///
+    /// # Errors
+    /// `Refused` if the consumer is connected, and `Denied` if the principal may not change it. Those of
+    /// [`Self::consumer`].
+    pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<String, StoreError> {
+        let consumer = self.find_idle_consumer(selector, "delete").await?;
+        if consumer.kind == ConsumerKind::Native {
+            return self.change_cluster(ClusterChange::DeleteConsumer(consumer.id)).await;
+        }
+        if let Some((key, old)) = &consumer.state {
+            // A session expires instead, so that its delayed will is published.
+            let expired = old.will.as_ref().map(|_| ClientState { keep_ms: 0, ..(**old).clone() });
+            self.update_state(key, old, expired).await?;
+        }
+        if consumer.kind == ConsumerKind::Kafka
+            && let Some(members) = self.saved_state(KAFKA_MEMBERS, "", &consumer.id)
+        {
+            self.update_state(&format!("{KAFKA_MEMBERS}//{}", consumer.id), &members, None).await?;
+        }
+        self.audit(&format!("delete {}", consumer.name()));
+        Ok(format!("the positions of {} are deleted", consumer.name()))
+    }
+
+    /// Returns a consumer that the principal may change, and that is not connected. For a native consumer, `control`
+    /// also asks the other brokers.
+    async fn find_idle_consumer(
+        &self,
+        selector: &ConsumerSelector,
+        action: &str,
+    ) -> Result<StoredConsumer, StoreError> {
+        self.refresh_states().await?;
+        let consumer = self.find_consumer(selector).await?;
+        let name = consumer.name();
+        let required = match consumer.kind.is_per_account() {
+            true => "admin #".to_owned(),
+            false => format!("consumer {}", consumer.id),
+        };
+        let allows = |acl: &Acl| self.can_change(acl, &consumer);
+        self.principal.authorize(format!("{action} {name}"), required, allows)?;
+        let text = match (consumer.kind, self.is_connected(&consumer)) {
+            (_, Some(false)) | (ConsumerKind::Native, None) => return Ok(consumer),
+            (ConsumerKind::Kafka, _) => format!(
+                "{name} has members: stop them first. A member that has crashed counts for up to twice its session timeout"
+            ),
+            _ => format!("{name} is connected: stop it first"),
+        };
+        Err(StoreError::Refused(text))
+    }
+
+    /// Refuses a new stream that takes over a topic for which a Kafka group has committed offsets. The topic gets other
+    /// partitions, so the group would lose its positions, and the records that it has not read. `changed` is the table
+    /// with the new stream, whose id is `stream`.
+    pub(super) async fn check_no_kafka_offsets(
+        &self,
+        changed: &StreamTable,
+        stream: u64,
+    ) -> Result<(), StoreError> {
+        let is_in_use = |pattern: &Pattern, committed: Positions| {
+            let Some(topic) = pattern.as_literal() else { return false };
+            if changed.for_topic(topic).id != stream {
+                return false;
+            }
+            // Offsets in a topic that was deleted, or never had a record, mean nothing.
+            let has_had_records = |partition: &Partition| {
+                let stats = partition.topics.get_including_emptied(topic);
+                stats.is_some_and(|it| it.last >= self.deleted_before(topic, partition.id).0)
+            };
+            let partitions = self.store.partitions.select(self.topic_layout(pattern).partitions);
+            partitions.iter().any(|it| committed.contains(it.id))
+                && partitions.iter().any(|it| has_had_records(it))
+        };
+        let search = || {
+            self.states_of_kind(KAFKA_OFFSETS).into_iter().find_map(|(key, state)| {
+                let mut topics = parse::<KafkaOffsets>(&state).ok()?.into_iter();
+                let (topic, _) = topics.find(|(it, all)| is_in_use(it, kafka_positions(all)))?;
+                Some((key.split_once("//")?.1.to_owned(), topic))
+            })
+        };
+        let Some((group, topic)) = self.store.blocking_executor.run(search).await else {
+            return Ok(());
+        };
+        let group = match can_view(&self.principal.acl()?, &group) {
+            true => format!("the Kafka group '{}'", group.escape_debug()),
+            false => "a Kafka group of another account".to_owned(),
+        };
+        Err(StoreError::Refused(format!(
+            "{group} has committed offsets for {topic}, which a new stream would make invalid: let it read all records, stop it, and delete it with `aklight consumers remove`"
+        )))
+    }
+}

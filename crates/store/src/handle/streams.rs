@@ -1,0 +1,362 @@
+//! Creates, lists, changes and deletes streams.
+//!
+//! Creating a stream needs the permission to write all topics that it claims. If some of them already have records, it
+//! needs an administrator of these topics. A stream may be changed or deleted by its owner, by an administrator of its
+//! topics, and by whoever may both read and write all of them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use aklight_auth::{Acl, Permission};
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::api::{NewStream, StreamPartitionView, StreamSettings, StreamView};
+
+use super::StoreHandle;
+use crate::control;
+use crate::error::StoreError;
+use crate::metadata::FORMAT_STREAMS;
+use crate::read::barrier::{READ_TIMEOUT, ReadScope};
+use crate::retention::release_superseded;
+use crate::streams::{Stream, StreamChange, StreamDefinition, StreamTable};
+
+fn has_all(acl: &Acl, permission: Permission, stream: &Stream) -> bool {
+    stream.topics.iter().all(|claim| acl.has(permission, claim))
+}
+
+/// Whether the principal may read, write or administer a topic of the stream.
+pub(super) fn can_view(acl: &Acl, stream: &Stream) -> bool {
+    stream.is_default()
+        || acl.has(Permission::Admin, &Pattern::all())
+        || stream.topics.iter().any(|claim| {
+            !acl.readable(claim).is_empty()
+                || acl.has(Permission::Write, claim)
+                || acl.has(Permission::Admin, claim)
+        })
+}
+
+impl StoreHandle {
+    /// Whether every broker of the cluster supports streams and producers' timestamps.
+    #[must_use]
+    pub fn supports_streams(&self) -> bool {
+        self.store.metadata.state().format_version() >= FORMAT_STREAMS
+    }
+
+    /// Returns a number that rises whenever a stream is created, changed or deleted.
+    #[must_use]
+    pub fn streams_version(&self) -> u64 {
+        self.store.partitions.streams().version()
+    }
+
+    /// Makes sure that [`Self::supports_streams`] is true.
+    ///
+    /// # Errors
+    /// `Refused` if a broker runs an older release, and `Unavailable` if that is not known yet.
+    pub async fn enable_streams(&self) -> Result<(), StoreError> {
+        control::enable_streams(&self.store).await
+    }
+
+    /// Returns the streams of which the principal may read, write or administer a topic, in the order of creation.
+    ///
+    /// # Errors
+    /// When the principal's credential was revoked.
+    pub async fn streams(&self) -> Result<Vec<StreamView>, StoreError> {
+        let acl = self.principal.acl()?;
+        // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
+        drop(self.store.metadata.barrier(READ_TIMEOUT).await);
+        let (streams, replicas) = (self.store.partitions.streams(), self.replica_count());
+        Ok(streams
+            .iter()
+            .filter(|it| can_view(&acl, it))
+            .map(|it| self.stream_view(it, replicas))
+            .collect())
+    }
+
+    /// Returns one stream, with the current offsets of its partitions.
+    ///
+    /// # Errors
+    /// `NoStream` if it does not exist, or the principal may not see it.
+    pub async fn stream(&self, name: &str) -> Result<StreamView, StoreError> {
+        let stream = self.find_stream(name).await?;
+        self.read_barrier(ReadScope::Partitions(&stream.partitions().collect::<Vec<_>>())).await;
+        Ok(self.stream_view(&stream, self.replica_count()))
+    }
+
+    /// Returns the name of a partition's stream, by this broker's metadata. The caller checks the permissions.
+    #[must_use]
+    pub fn stream_name(&self, partition: PartitionId) -> Option<String> {
+        self.store.partitions.streams().for_partition(partition).map(|stream| stream.name.clone())
+    }
+
+    /// Returns the number of partitions of the stream `default`.
+    #[must_use]
+    pub fn default_partition_count(&self) -> u32 {
+        self.store.partitions.default.len() as u32
+    }
+
+    /// Returns the number of replicas of every partition, which is the number of brokers.
+    #[must_use]
+    pub fn replica_count(&self) -> u32 {
+        let brokers = self.store.metadata.state().brokers().into_values();
+        brokers.filter(|info| !info.incarnation.is_empty()).count().max(1) as u32
+    }
+
+    pub(super) fn stream_view(&self, stream: &Stream, replicas: u32) -> StreamView {
+        let partition = |id: PartitionId| match self.partition(id) {
+            Some(it) => StreamPartitionView {
+                id: id.0,
+                leader: it
+                    .leader
+                    .filter(|id| self.store.failure_detector.is_alive(*id))
+                    .map(|id| id.0),
+                start: it.start.0,
+                end: it.end.0,
+                bytes: it.bytes,
+            },
+            None => StreamPartitionView { id: id.0, ..StreamPartitionView::default() },
+        };
+        StreamView {
+            name: stream.name.clone(),
+            topics: stream.topics.iter().map(ToString::to_string).collect(),
+            owner: stream.owner.clone(),
+            built_in: stream.is_built_in(),
+            replicas,
+            mqtt_partition_levels: stream.mqtt_partition_levels,
+            settings: stream.settings.clone(),
+            effective: stream.policy(&self.store.partitions.stream_defaults).to_settings(),
+            partitions: stream.partitions().map(partition).collect(),
+        }
+    }
+
+    async fn find_stream(&self, name: &str) -> Result<Arc<Stream>, StoreError> {
+        let acl = self.principal.acl()?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        let stream =
+            self.store.partitions.streams().get(name).filter(|it| can_view(&acl, it)).cloned();
+        stream.ok_or_else(|| {
+            StoreError::NoStream(format!("there is no stream {}", name.escape_debug()))
+        })
+    }
+
+    /// Returns a stream that the principal may change.
+    async fn find_own_stream(&self, name: &str, action: &str) -> Result<Arc<Stream>, StoreError> {
+        let stream = self.find_stream(name).await?;
+        let is_owner = self.principal.account_name() == Some(&stream.owner);
+        let allows = |acl: &Acl| {
+            acl.has(Permission::Admin, &Pattern::all())
+                || !stream.is_built_in()
+                    && (has_all(acl, Permission::Admin, &stream)
+                        || has_all(acl, Permission::Write, &stream)
+                            && (is_owner || has_all(acl, Permission::Read, &stream)))
+        };
+        let required = format_args!(
+            "admin {}",
+            if stream.is_built_in() { "#" } else { stream.topics[0].as_str() }
+        );
+        self.principal.authorize(format_args!("{action} the stream {name}"), required, allows)?;
+        Ok(stream)
+    }
+
+    /// Creates a stream, and waits until it accepts records. With `validate_only`, only checks that it could.
+    ///
+    /// # Errors
+    /// `Invalid` for invalid settings. `Refused` if the name exists, a claim conflicts with another stream, a quota is
+    /// exceeded, or a broker runs an older release. `Denied` if a permission is missing. In these cases nothing has
+    /// changed.
+    pub async fn create_stream(
+        &self,
+        new: NewStream,
+        validate_only: bool,
+    ) -> Result<(), StoreError> {
+        let parse = |text: &String| {
+            Pattern::new(text)
+                .map_err(|error| StoreError::Invalid(format!("'{}': {error}", text.escape_debug())))
+        };
+        let topics: Vec<_> = new.topics.iter().map(parse).collect::<Result<_, _>>()?;
+        let (action, mut acl) =
+            (format!("create the stream {}", new.name.escape_debug()), self.principal.acl()?);
+        for claim in &topics {
+            let allows =
+                |acl: &Acl| acl.has(Permission::Write, claim) || acl.has(Permission::Admin, claim);
+            acl = self.principal.authorize(&action, format_args!("write {claim}"), allows)?;
+        }
+        self.enable_streams().await?;
+        self.catch_up(ReadScope::Patterns(&topics)).await?;
+        let replicas = self.replica_count();
+        if new.replicas.is_some_and(|wanted| !(1..=replicas).contains(&wanted)) {
+            let text = format!(
+                "the number of replicas must be from 1 to the number of brokers, which is {replicas}"
+            );
+            return Err(StoreError::Invalid(text));
+        }
+        let is_admin = acl.has(Permission::Admin, &Pattern::all());
+        let stream = Stream {
+            id: rand::random::<u64>().max(1),
+            name: new.name,
+            topics,
+            owner: self
+                .principal
+                .account_name()
+                .filter(|_| !is_admin)
+                .unwrap_or_default()
+                .to_owned(),
+            mqtt_partition_levels: new.mqtt_partition_levels,
+            settings: new.settings,
+            ranges: Vec::new(),
+        };
+        let (id, claims, members) =
+            (stream.id, stream.topics.clone(), control::initial_members(&self.store));
+        let definition =
+            StreamDefinition { stream, partitions: new.partitions.unwrap_or(1), members };
+        let change = StreamChange::Create(Box::new(definition));
+        let changed = self.check_change(&change)?;
+        for claim in &claims {
+            let is_taken = |topic: &str| changed.for_topic(topic).id == id;
+            if let Some(topic) = self.first_topic_with_records(claim, is_taken).await {
+                let action = format_args!("take over {topic}, which has records, for a new stream");
+                self.principal.authorize(action, format_args!("admin {claim}"), |acl| {
+                    acl.has(Permission::Admin, claim)
+                })?;
+            }
+        }
+        self.check_no_kafka_offsets(&changed, id).await?;
+        if validate_only {
+            return Ok(());
+        }
+        control::change_streams(&self.store, change).await?;
+        self.audit(&action);
+        control::wait_until_writable(&self.store, id).await
+    }
+
+    /// Changes the settings of a stream. `update` gets the current settings.
+    ///
+    /// # Errors
+    /// The error of `update`, and those of [`Self::create_stream`]. `NoStream` if the stream does not exist.
+    pub async fn alter_stream<E: From<StoreError>>(
+        &self,
+        name: &str,
+        update: impl FnOnce(&mut StreamSettings) -> Result<(), E>,
+        validate_only: bool,
+    ) -> Result<(), E> {
+        let stream = self.find_own_stream(name, "change").await?;
+        let (old, mut new) = (Box::new(stream.settings.clone()), Box::new(stream.settings.clone()));
+        update(&mut new)?;
+        let action =
+            format!("set the stream {name} to {}", serde_json::to_string(&new).unwrap_or_default());
+        Ok(self
+            .change_stream(
+                StreamChange::Alter { stream: stream.id, old, new },
+                &action,
+                validate_only,
+            )
+            .await?)
+    }
+
+    /// Raises the number of a stream's partitions to `total`, and waits until the new ones accept records.
+    ///
+    /// # Errors
+    /// `Invalid` if the stream already has that many. Otherwise as for [`Self::alter_stream`].
+    pub async fn add_partitions(
+        &self,
+        name: &str,
+        total: u32,
+        validate_only: bool,
+    ) -> Result<(), StoreError> {
+        let stream = self.find_own_stream(name, "change").await?.id;
+        let change = StreamChange::AddPartitions {
+            stream,
+            total,
+            members: control::initial_members(&self.store),
+        };
+        self.change_stream(
+            change,
+            &format!("give the stream {name} {total} partitions"),
+            validate_only,
+        )
+        .await?;
+        if validate_only { Ok(()) } else { control::wait_until_writable(&self.store, stream).await }
+    }
+
+    /// Deletes the records of a stream's partition before an offset, or all of them. Returns the new log start offset.
+    ///
+    /// # Errors
+    /// `OutOfRange` if the offset is beyond the high watermark. `Refused` if the stream is built in or only compacted.
+    /// `NoPartition` if the partition is not one of the stream. Otherwise as for [`Self::alter_stream`].
+    pub async fn delete_records(
+        &self,
+        name: &str,
+        id: PartitionId,
+        before: Option<Offset>,
+    ) -> Result<Offset, StoreError> {
+        let stream = self.find_own_stream(name, "delete records of").await?;
+        if stream.range_of(id).is_none() {
+            return Err(StoreError::NoPartition(format!(
+                "the stream {name} has no partition {id}"
+            )));
+        }
+        self.catch_up(ReadScope::Partitions(&[id])).await?;
+        let partition = self.store.partitions.find(id)?;
+        let end = partition.end();
+        let before = before.unwrap_or(end);
+        if before > end {
+            return Err(StoreError::OutOfRange(format!(
+                "partition {id} has no offset {before}: the next to be written is {end}"
+            )));
+        }
+        let change = StreamChange::DeleteRecords { partition: id.0, before: before.0 };
+        let is_done = before <= partition.deleted_before();
+        self.change_stream(
+            change,
+            &format!("delete the records of partition {id} before offset {before}"),
+            is_done,
+        )
+        .await?;
+        Ok(partition.start())
+    }
+
+    /// Deletes a stream with its records. Its topics then belong to the stream with the next most specific claim.
+    ///
+    /// # Errors
+    /// `Refused` if the stream is built in. Otherwise as for [`Self::alter_stream`].
+    pub async fn delete_stream(&self, name: &str) -> Result<(), StoreError> {
+        let stream = self.find_own_stream(name, "delete").await?;
+        let (change, partitions) =
+            (StreamChange::Delete { stream: stream.id }, &self.store.partitions);
+        partitions.streams().apply(&change)?;
+        // Otherwise a retained record that was replaced in this stream would come back from an older partition.
+        for partition in partitions.select(stream.partitions()) {
+            release_superseded(partitions, &partition, Offset(u64::MAX)).await?;
+        }
+        self.change_stream(change, &format!("delete the stream {name}"), false).await?;
+        control::wait_until_closed(&self.store, &stream).await
+    }
+
+    /// Returns the table of streams as it would be after a change.
+    fn check_change(&self, change: &StreamChange) -> Result<StreamTable, StoreError> {
+        let (old, partitions_max) =
+            (self.store.partitions.streams(), self.store.partitions_max.load(Ordering::Relaxed));
+        let new = old.apply(change)?;
+        if new.next_partition() > old.next_partition() && new.partitions().count() > partitions_max
+        {
+            return Err(StoreError::Refused(format!(
+                "the limit on open files of broker {} suffices for {partitions_max} partitions: delete a stream, or raise `ulimit -Hn` on all brokers and restart them",
+                self.store.broker
+            )));
+        }
+        Ok(new)
+    }
+
+    async fn change_stream(
+        &self,
+        change: StreamChange,
+        action: &str,
+        validate_only: bool,
+    ) -> Result<(), StoreError> {
+        self.check_change(&change)?;
+        if validate_only {
+            return Ok(());
+        }
+        control::change_streams(&self.store, change).await?;
+        self.audit(action);
+        Ok(())
+    }
+}

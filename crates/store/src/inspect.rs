@@ -1,0 +1,102 @@
+//! Reads a data directory from outside its broker, for backups and checks. Nothing is written or locked, so the broker
+//! may be running.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aklight_common::PartitionId;
+use aklight_common::clock::SharedClock;
+use aklight_log::{Disk, read_checkpoint};
+
+use crate::base::{Base, BaseDir, BaseManifest};
+use crate::data_dir::{partition_of_dir, read_saved_streams};
+use crate::metadata::read_streams;
+use crate::partition::base_manifest;
+use crate::replication::state_of_checkpoint;
+use crate::streams::StreamTable;
+
+/// Which logs a data directory must have. A log is identified by the name of its directory.
+#[derive(Debug, PartialEq)]
+pub struct LogInventory {
+    /// The table in `streams.json`, which follows the metadata with a delay.
+    saved: Option<Arc<StreamTable>>,
+    /// The table at the end of the metadata's log, if that can be read.
+    current: Option<Arc<StreamTable>>,
+}
+
+impl LogInventory {
+    /// Reads the inventory of the data directory `dir`. Two results differ if a stream has changed in between.
+    #[must_use]
+    pub fn read(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> Self {
+        let saved = read_saved_streams(disk, dir);
+        // Corruption of the metadata is reported when its log is verified.
+        Self { saved, current: read_streams(disk, &dir.join("metadata.log"), clock).ok() }
+    }
+
+    /// Whether the broker is known to have created a log. Otherwise the log may be missing or incomplete.
+    #[must_use]
+    pub fn is_created(&self, log: &str) -> bool {
+        let default_end =
+            |table: &Arc<StreamTable>| PartitionId(table.default_stream().partition_count());
+        let saved_end = self.saved.as_ref().map(|table| table.next_partition());
+        let end = saved_end.or_else(|| self.current.as_ref().map(default_end));
+        partition_of_dir(log).zip(end).is_none_or(|(id, end)| id < end)
+    }
+
+    /// Whether the stream of a log was deleted. Some or all of the log's files may still exist.
+    #[must_use]
+    pub fn is_deleted(&self, log: &str) -> bool {
+        let mut tables = self.saved.iter().chain(&self.current);
+        partition_of_dir(log).is_some_and(|id| tables.any(|table| table.is_deleted(id)))
+    }
+}
+
+/// The result of checking the `.base` files of a partition.
+#[derive(Debug, Default)]
+pub struct BaseReport {
+    /// The number of records in the intact files.
+    pub records: u64,
+    /// The size of the intact files, in bytes.
+    pub bytes: u64,
+    /// Each other file, with the rest of a sentence that says what is wrong with it.
+    pub problems: Vec<(PathBuf, String)>,
+}
+
+/// Verifies the checksum of each `.base` file that the checkpoint of the log in `dir` names. An unreadable checkpoint
+/// names no file, and is reported by [`aklight_log::verify()`].
+///
+/// # Errors
+/// When the checkpoint is intact, but is not that of a partition. Trying again does not help.
+pub fn verify_base(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<BaseReport> {
+    let mut report = BaseReport::default();
+    if dir.file_name().and_then(|name| partition_of_dir(name.to_str()?)).is_none() {
+        return Ok(report);
+    }
+    let read_manifest = || match read_checkpoint(&**disk, dir) {
+        Ok(Some((_, checkpoint))) => base_manifest(state_of_checkpoint(&checkpoint)?),
+        _ => Ok(BaseManifest::default()),
+    };
+    let base = Base::open(&BaseDir { disk: disk.clone(), path: dir.to_owned() }, read_manifest()?);
+    for file in &base.files {
+        let (stored, named) = (file.stored, file.stored.to_snapshot_file());
+        let problem = match named.verify(&**disk, dir) {
+            Ok(true) => {
+                report.records += file.records();
+                report.bytes += stored.bytes;
+                continue;
+            }
+            Ok(false) => "is corrupt".to_owned(),
+            Err(error) => format!("cannot be read ({error})"),
+        };
+        // Compaction may have replaced the file in the meantime.
+        if read_manifest()?.files.contains(&stored) {
+            let range =
+                format!("from offset {} up to offset {} (exclusive)", stored.first, stored.end);
+            report
+                .problems
+                .push((dir.join(named.name), format!("{problem}: it holds records {range}")));
+        }
+    }
+    Ok(report)
+}

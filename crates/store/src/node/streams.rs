@@ -1,0 +1,162 @@
+//! Opens and deletes the local replicas of partitions, as the table of streams changes.
+//!
+//! The data directory keeps a copy of the table, which is saved when all its partitions exist there. So a log that is
+//! missing later is known to be lost, and is not silently created again.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::{BrokerId, PartitionId};
+use aklight_log::disk::remove_dir_all;
+use futures_util::{StreamExt, stream};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{GROUPS_AT_ONCE, NodeContext, NodeError};
+use crate::partition::{Partition, Partitions};
+use crate::replication::{BootstrapMode, Peer, spawn_blocking_io};
+use crate::streams::StreamTable;
+
+/// The backoff after a replica could not be opened or deleted.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a new partition of a stream without limits accepts on a full disk, until retention sets its quota.
+const FIRST_QUOTA_BYTES: u64 = 64 << 10;
+
+impl NodeContext {
+    /// Follows the table of streams until `stop` is cancelled.
+    pub(super) async fn follow_streams(
+        self: Arc<Self>,
+        partitions: Arc<Partitions>,
+        stop: CancellationToken,
+    ) {
+        let (mut changes, mut last_error) = (partitions.watch_streams(), None);
+        while !stop.is_cancelled() {
+            let streams = changes.borrow_and_update().clone();
+            partitions.notify_readers();
+            // Deletions come first, because the new replicas may need their disk space.
+            let deleted = self
+                .delete_replicas(&partitions, &streams)
+                .await
+                .map_err(|error| error.to_string());
+            let opened = self
+                .open_replicas(&partitions, &streams, &stop)
+                .await
+                .map_err(|error| error.to_string());
+            for partition in partitions.all().iter() {
+                if let Some(stream) = streams.for_partition(partition.id) {
+                    partition.log.set_segment_bytes(
+                        stream.policy(&partitions.stream_defaults).segment_bytes,
+                    );
+                }
+            }
+            let error = deleted.and(opened).err();
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                self.events.warn(
+                    "streams",
+                    format!("a replica cannot be created or deleted yet: {error}"),
+                );
+            }
+            last_error = error;
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                _ = changes.changed() => {}
+                () = sleep(RETRY_INTERVAL), if last_error.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns how this broker begins its replica of a partition that is not in the stream `default`.
+    pub(super) fn bootstrap_mode(&self, streams: &StreamTable, id: PartitionId) -> BootstrapMode {
+        let members = streams.range_of(id).into_iter().flat_map(|range| &range.members);
+        let mut members: Vec<_> = members
+            .map(|(id, address)| Peer { id: BrokerId(*id), address: address.clone() })
+            .collect();
+        if members.iter().all(|member| member.id != self.config.broker) {
+            return BootstrapMode::Join;
+        }
+        // The first member becomes the leader.
+        let rotation = id.0 as usize % members.len();
+        members.rotate_left(rotation);
+        BootstrapMode::Members(members)
+    }
+
+    async fn open_replicas(
+        &self,
+        partitions: &Partitions,
+        streams: &Arc<StreamTable>,
+        stop: &CancellationToken,
+    ) -> Result<(), NodeError> {
+        let missing: Vec<_> =
+            streams.partitions().filter(|id| partitions.get(*id).is_none()).collect();
+        let opening =
+            missing.into_iter().take_while(|_| !stop.is_cancelled()).map(|id| async move {
+                let bootstrap = self.bootstrap_mode(streams, id);
+                let partition =
+                    self.start_partition(id, None, bootstrap, partitions.watch_streams()).await?;
+                let Some(partition) = partition else { return Ok(()) };
+                let policy =
+                    streams.for_partition(id).map(|it| it.policy(&partitions.stream_defaults));
+                if let Some(policy) = policy {
+                    partition.log.set_segment_bytes(policy.segment_bytes);
+                    partition.set_quota(if policy.is_unlimited() {
+                        FIRST_QUOTA_BYTES
+                    } else {
+                        u64::MAX
+                    });
+                }
+                partition.group().set_electable(true);
+                partitions.insert(partition);
+                Ok(())
+            });
+        let results: Vec<Result<(), NodeError>> =
+            stream::iter(opening).buffer_unordered(GROUPS_AT_ONCE).collect().await;
+        results.into_iter().collect::<Result<(), _>>()?;
+        if stop.is_cancelled() || streams.version() == 0 {
+            return Ok(());
+        }
+        let (data_dir, streams) = (self.data_dir.clone(), streams.clone());
+        spawn_blocking_io(move || data_dir.save_streams(&streams)).await.map_err(NodeError::Streams)
+    }
+
+    async fn delete_replicas(
+        &self,
+        partitions: &Partitions,
+        streams: &Arc<StreamTable>,
+    ) -> io::Result<()> {
+        let deleted: Vec<_> =
+            partitions.all().iter().filter(|it| streams.is_deleted(it.id)).cloned().collect();
+        let closing =
+            deleted.into_iter().map(|partition| self.close_replica(partitions, partition));
+        stream::iter(closing).buffer_unordered(GROUPS_AT_ONCE).count().await;
+        // The directories are listed, because a crash may have interrupted an earlier deletion.
+        let (data_dir, disk) = (self.data_dir.clone(), self.environment.disk.clone());
+        let dir = data_dir.clone();
+        let mut deleted = spawn_blocking_io(move || dir.partition_dirs()).await?;
+        deleted.retain(|id| streams.is_deleted(*id));
+        if deleted.is_empty() {
+            return Ok(());
+        }
+        // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a full
+        // disk the logs are deleted regardless, to free space.
+        if let Err(error) = partitions.metadata_group.checkpoint().await
+            && error.kind() != io::ErrorKind::StorageFull
+        {
+            return Err(error);
+        }
+        spawn_blocking_io(move || {
+            deleted.into_iter().try_for_each(|id| remove_dir_all(&*disk, &data_dir.partition(id)))
+        })
+        .await
+    }
+
+    async fn close_replica(&self, partitions: &Partitions, partition: Arc<Partition>) {
+        partition.stop.cancel();
+        self.rpc_handler.unregister(partition.group().id());
+        // The result does not matter, because the directory is deleted.
+        let _ = partition.group().clone().shutdown().await;
+        partitions.remove(partition.id);
+    }
+}

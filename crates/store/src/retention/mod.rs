@@ -1,0 +1,265 @@
+//! Removes records: by age and size, by compaction, on a user's request, and for lack of disk space (`disk`).
+//!
+//! Each replica decides by itself, as in Kafka. This module decides when and up to where. `cleaner` then moves the
+//! surviving records to the base and purges the log. `required` names the records that survive under every policy.
+//!
+//! A wrong clock must not delete records. So a record is deleted for its age in only two cases:
+//!
+//! - The later segments of its log span the retention period, according to the timestamps of their records.
+//! - By the clock, it has been older than the retention period for a whole grace period, which is measured with the
+//!   monotonic clock. This empties a partition that gets no more records.
+
+mod cleaner;
+mod disk;
+mod required;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::{Offset, PartitionId, RaftIndex};
+use aklight_log::Retention;
+use cleaner::CleanupPlan;
+pub use required::release_superseded;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::base::BaseBounds;
+use crate::events::EventLog;
+use crate::partition::{Partition, Partitions};
+use crate::read::time_range::{offset_at_time, offset_for_time};
+use crate::replication::spawn_blocking_io;
+use crate::stats::Stats;
+use crate::streams::{RetentionPolicy, STATE_STREAM};
+
+/// The time between two rounds, each of which applies the policy of every partition.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The interval between checks whether records before the log start offset are still required.
+const REQUIRED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The grace period is the retention period divided by `GRACE_DIVISOR`, and at most `GRACE_MAX`.
+const GRACE_DIVISOR: u64 = 10;
+const GRACE_MAX: Duration = Duration::from_hours(48);
+
+/// Applies retention to every partition.
+pub struct RetentionTask {
+    pub partitions: Arc<Partitions>,
+    /// The number of bytes of the disk that records never use.
+    pub reserve_bytes: u64,
+    /// Whether sealed segments are compressed.
+    pub compression_enabled: bool,
+    pub events: Arc<EventLog>,
+    pub stats: Stats,
+}
+
+/// What the rounds remember about a partition.
+#[derive(Default)]
+struct PartitionSchedule {
+    /// The records before this offset have been older than the retention period since this time.
+    overdue: Option<(Offset, Instant)>,
+    /// The high watermark in the previous round. Compaction stops there, because a follower that lacks a purged entry
+    /// needs the whole base.
+    previous_end: Offset,
+    compacted_at: Option<Instant>,
+    required_checked_at: Option<Instant>,
+    /// The bounds of the base in the previous round.
+    base_bounds: BaseBounds,
+}
+
+impl RetentionTask {
+    /// Applies retention until `stop` is cancelled.
+    pub async fn run(self, stop: CancellationToken) {
+        tokio::join!(self.run_rounds(&stop), self.run_disk_checks(&stop));
+    }
+
+    async fn run_rounds(&self, stop: &CancellationToken) {
+        let mut schedules = BTreeMap::new();
+        // The first round starts at once, to finish any purge that a crash has interrupted.
+        loop {
+            let (partitions, now) = (self.partitions.clone(), Instant::now());
+            let planned = spawn_blocking_io(move || {
+                Ok((plan_round(&partitions, &mut schedules, now), schedules))
+            });
+            let plans;
+            (plans, schedules) = planned.await.unwrap_or_default();
+            for (id, plan) in plans {
+                if let Some(partition) = self.partitions.get(id).filter(|_| !stop.is_cancelled()) {
+                    self.clean(&partition, plan).await;
+                }
+            }
+            if stop.run_until_cancelled(sleep(ROUND_INTERVAL)).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    async fn clean(&self, partition: &Arc<Partition>, plan: CleanupPlan) {
+        let (id, before) = (partition.id, partition.start());
+        match cleaner::clean(&self.partitions, partition, plan).await {
+            Err(error) if !partition.stop.is_cancelled() => {
+                self.events.warn(
+                    "retention",
+                    format!("cannot delete old records of partition {id}: {error}"),
+                );
+            }
+            _ if partition.start() > before => {
+                self.events.info(
+                    "retention",
+                    format!("partition {id} now starts at offset {}", partition.start()),
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns a plan for each partition that needs one. May read from the disk.
+fn plan_round(
+    partitions: &Partitions,
+    schedules: &mut BTreeMap<PartitionId, PartitionSchedule>,
+    now: Instant,
+) -> Vec<(PartitionId, CleanupPlan)> {
+    let (streams, mut plans) = (partitions.streams(), Vec::new());
+    schedules.retain(|id, _| !streams.is_deleted(*id));
+    for partition in partitions.all().iter() {
+        let Some(stream) = streams.for_partition(partition.id) else { continue };
+        let policy = stream.policy(&partitions.stream_defaults);
+        if stream.name == STATE_STREAM {
+            partition.topics.set_over_quota(
+                policy.retention.bytes.is_some_and(|it| partition.base().bytes() > it),
+            );
+        }
+        let plan = schedules.entry(partition.id).or_default().plan(partition, &policy, now);
+        plans.extend(plan.map(|plan| (partition.id, plan)));
+    }
+    plans
+}
+
+impl PartitionSchedule {
+    fn plan(
+        &mut self,
+        partition: &Partition,
+        policy: &RetentionPolicy,
+        now: Instant,
+    ) -> Option<CleanupPlan> {
+        let (base, bounds) = (partition.base(), partition.log.bounds());
+        let mut plan = CleanupPlan::default();
+        if policy.cleanup.deletes() {
+            plan = plan_for_limits(partition, &policy.retention);
+            plan.start = plan.start.max(self.expired_by_clock(partition, policy, now));
+        }
+        if partition.deleted_before() > bounds.start_offset.min(Offset(base.bounds.start)) {
+            plan.start = plan.start.max(partition.start());
+        }
+        // Replacing files would make a transfer start again, so compaction waits for it.
+        if policy.cleanup.compacts() && !partition.group().is_sending_files() {
+            plan.compaction_end = self.compaction_end(partition, policy, now);
+            let now_ms = partition.now_us() / 1000;
+            plan.tombstones_before = base.bounds.tombstone_horizon.and_then(|(end, since_ms)| {
+                let has_expired = now_ms.saturating_sub(since_ms) >= policy.tombstone_retention_ms;
+                (has_expired && base.files.iter().any(|file| file.has_tombstone_before(end)))
+                    .then_some(Offset(end))
+            });
+        }
+        self.previous_end = partition.end();
+        plan.purge = plan.purge.max(partition.group().take_snapshot_request());
+        plan.removes_unused = std::mem::replace(&mut self.base_bounds, base.bounds) != base.bounds
+            && partition.base_dir().has_unused(&base.files);
+        let is_interrupted =
+            partition.topics.subtracted_upto() > bounds.purged.map(|(_, index)| index);
+        let checks_required =
+            base.files.first().is_some_and(|file| file.stored.first < base.bounds.start)
+                && self.required_checked_at.is_none_or(|at| now >= at + REQUIRED_CHECK_INTERVAL)
+                && !partition.group().is_sending_files();
+        let is_needed = plan != CleanupPlan::default() || is_interrupted || checks_required;
+        is_needed.then(|| {
+            self.required_checked_at = Some(now);
+            plan
+        })
+    }
+
+    /// Returns the offset before which the records have been too old for the grace period, or 0.
+    fn expired_by_clock(
+        &mut self,
+        partition: &Partition,
+        policy: &RetentionPolicy,
+        now: Instant,
+    ) -> Offset {
+        let Some(age_us) = policy.retention.age_us.filter(|_| partition.start() < partition.end())
+        else {
+            self.overdue = None;
+            return Offset(0);
+        };
+        // Only a record's own timestamp counts. For `offset_for_time`, one record with a timestamp far in the past
+        // makes all records before it as old.
+        let oldest_us = partition.now_us().saturating_sub(age_us);
+        let overdue_end =
+            offset_at_time(partition, partition.start(), oldest_us).min(partition.end());
+        let current = (overdue_end > partition.start()).then_some((overdue_end, now));
+        let grace = Duration::from_micros(age_us / GRACE_DIVISOR).min(GRACE_MAX);
+        match self.overdue.filter(|_| current.is_some()) {
+            Some((_, since)) if now < since + grace => Offset(0),
+            previous => {
+                self.overdue = current;
+                previous.map_or(Offset(0), |(end, _)| end.min(overdue_end))
+            }
+        }
+    }
+
+    /// Returns the offset up to which records are to be compacted now, if any are.
+    fn compaction_end(
+        &mut self,
+        partition: &Partition,
+        policy: &RetentionPolicy,
+        now: Instant,
+    ) -> Option<Offset> {
+        let base = partition.base();
+        let dirty_start = Offset(base.bounds.compacted_end).max(partition.start());
+        if self.previous_end <= dirty_start {
+            return None;
+        }
+        let older_than = |ms: u64| {
+            offset_for_time(partition, partition.now_us().saturating_sub(ms.saturating_mul(1000)))
+        };
+        let end = self.previous_end.min(older_than(policy.compaction_lag_ms_min));
+        // Compaction reads the whole base, so it waits until there is as much new data. Records that are too young
+        // count as new data too, so it also waits until some of them are old enough.
+        let dirty_in_base: u64 = base.block_sizes(dirty_start).map(|(_, bytes)| bytes).sum();
+        let pause = Duration::from_millis(policy.compaction_lag_ms_min / 2);
+        let is_worthwhile = partition.log.bounds().bytes + dirty_in_base
+            >= policy.segment_bytes.max(base.bytes() - dirty_in_base)
+            && self.compacted_at.is_none_or(|at| now.duration_since(at) >= pause);
+        let is_due = end > dirty_start
+            && (is_worthwhile || older_than(policy.compaction_lag_ms_max) > dirty_start);
+        is_due.then(|| {
+            self.compacted_at = Some(now);
+            end
+        })
+    }
+}
+
+/// Returns the size of the records from the log start offset on, in bytes.
+fn deletable_bytes(partition: &Partition) -> u64 {
+    let in_base: u64 =
+        partition.base().block_sizes(partition.start()).map(|(_, bytes)| bytes).sum();
+    in_base + partition.log.bounds().stored_bytes
+}
+
+/// Returns the plan that deletes the oldest segments of the log, and the oldest blocks of the base, that exceed a limit.
+fn plan_for_limits(partition: &Partition, retention: &Retention) -> CleanupPlan {
+    let is_applied = |upto: &RaftIndex| partition.group().applied() >= Some(*upto);
+    if let Some(upto) = partition.log.expired(retention).filter(is_applied) {
+        let start = cleaner::end_of(partition, upto).unwrap_or_default();
+        return CleanupPlan { start, purge: Some(upto), ..CleanupPlan::default() };
+    }
+    let mut excess = deletable_bytes(partition).saturating_sub(retention.bytes.unwrap_or(u64::MAX));
+    let mut plan = CleanupPlan::default();
+    for (end, bytes) in partition.base().block_sizes(partition.start()) {
+        if excess == 0 {
+            break;
+        }
+        (plan.start, excess) = (end, excess.saturating_sub(bytes));
+    }
+    plan
+}

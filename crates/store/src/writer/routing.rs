@@ -1,0 +1,163 @@
+//! Chooses the partition of a record.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use aklight_common::partitioner::djb2;
+use aklight_common::record::{ProducerSequence, Record};
+use aklight_common::{Offset, PartitionId};
+
+use crate::error::StoreError;
+use crate::metadata::FORMAT_STREAMS;
+use crate::partition::Partitions;
+use crate::partition::sequences::SequenceStatus;
+use crate::store::Store;
+use crate::streams::{STATE_STREAM, Stream, StreamTable};
+
+/// Routes the records that arrive together by one version of the table of streams.
+pub(super) struct RecordRouter {
+    pub(super) streams: Arc<StreamTable>,
+    pub(super) format_version: u32,
+    /// For each stream other than `default`, the counter that distributes records without a key.
+    round_robin: HashMap<u64, u64>,
+}
+
+impl RecordRouter {
+    pub(super) fn new(store: &Store) -> Self {
+        let (streams, format_version) =
+            (store.partitions.streams(), store.metadata.state().format_version());
+        Self { streams, format_version, round_robin: HashMap::new() }
+    }
+
+    pub(super) fn refresh(&mut self, store: &Store) {
+        self.streams = store.partitions.streams();
+        if self.format_version < FORMAT_STREAMS {
+            self.format_version = store.metadata.state().format_version();
+        }
+    }
+
+    /// Returns the partition that the record's key selects in the stream of its topic.
+    #[inline]
+    pub(super) fn by_key(
+        &mut self,
+        partitions: &Partitions,
+        record: &Record<'_>,
+    ) -> Result<PartitionId, StoreError> {
+        let stream = self.streams.for_topic(record.topic);
+        if stream.is_default() {
+            return Ok(match record.sequence {
+                Some(sequence) => {
+                    partitions.partitioner.route_idempotent(sequence.sequence, record.key)
+                }
+                None => partitions.partitioner.route(record.key),
+            });
+        }
+        let hash = match record.sequence {
+            _ if !record.key.is_empty() => djb2(record.key).into(),
+            Some(sequence) => sequence.sequence,
+            None => {
+                let counter = self
+                    .round_robin
+                    .entry(stream.id)
+                    .or_insert_with(|| rand::random::<u32>().into());
+                *counter += 1;
+                *counter
+            }
+        };
+        let sequence =
+            record.sequence.filter(|_| !has_lease_moved(partitions, stream, record.topic));
+        Ok(original_partition(partitions, stream, sequence)?
+            .unwrap_or_else(|| stream.partition_for(hash)))
+    }
+
+    /// Returns the partition for a message of MQTT, whose order must be kept although it has no key.
+    pub(super) fn by_topic(
+        &self,
+        partitions: &Partitions,
+        record: &Record<'_>,
+    ) -> Result<PartitionId, StoreError> {
+        // Older releases look for the retained record of a topic only in the partition of its hash.
+        let hashed = || partitions.partitioner.route_topic(record.topic);
+        if self.format_version < FORMAT_STREAMS {
+            return Ok(hashed());
+        }
+        let stream = self.streams.for_topic(record.topic);
+        if let Some(ProducerSequence { producer, sequence }) = record.sequence
+            && let SequenceStatus::Stored(_) =
+                partitions.default[hashed().0 as usize].sequence_status(producer, sequence)
+        {
+            return Ok(hashed());
+        }
+        let hash = match usize::from(stream.mqtt_partition_levels).checked_sub(1) {
+            None => 0,
+            Some(last) => {
+                let end = record
+                    .topic
+                    .match_indices('/')
+                    .nth(last)
+                    .map_or(record.topic.len(), |(end, _)| end);
+                djb2(&record.topic.as_bytes()[..end]).into()
+            }
+        };
+        Ok(original_partition(partitions, stream, record.sequence)?
+            .unwrap_or_else(|| stream.partition_for(hash)))
+    }
+
+    /// Whether a record of this topic cannot be checked for a repeat yet, because its stream is being created or changed.
+    #[inline]
+    pub(super) fn is_moving(&self, partitions: &Partitions, topic: &str) -> bool {
+        let stream = self.streams.for_topic(topic);
+        let end = |id| Some(partitions.get(id).map_or(Offset(0), |older| older.end()));
+        !stream.is_default() && !stream.ranges.iter().all(|range| range.is_reached(end))
+    }
+
+    /// Checks that a partition belongs to the stream of a topic.
+    #[inline]
+    pub(super) fn check(&self, partition: PartitionId, topic: &str) -> Result<(), StoreError> {
+        let stream = self.streams.for_topic(topic);
+        stream.range_of(partition).map(drop).ok_or_else(|| {
+            StoreError::NoPartition(format!(
+                "there is no partition {partition} in the stream {}, which has {topic}",
+                stream.name
+            ))
+        })
+    }
+}
+
+/// Whether `topic` is the lease of a consumer, and has a record in the stream `state`. A consumer derives the sequence
+/// number of a renewal from the offset of the previous one, so it then reuses the numbers that it had in `default`. If
+/// they counted as repeats, a consumer of the previous release could never renew its lease.
+fn has_lease_moved(partitions: &Partitions, stream: &Stream, topic: &str) -> bool {
+    topic.starts_with("consumers/")
+        && stream.name == STATE_STREAM
+        && partitions.get(stream.partition_for(0)).is_some_and(|it| it.topics.contains(topic))
+}
+
+/// If a record repeats one that was stored before its topic moved to new partitions, returns the partition that has the
+/// original. Only that partition recognizes the record.
+///
+/// # Errors
+/// `Unavailable` while this broker does not have all records before the fences.
+fn original_partition(
+    partitions: &Partitions,
+    stream: &Stream,
+    sequence: Option<ProducerSequence<'_>>,
+) -> Result<Option<PartitionId>, StoreError> {
+    let Some(ProducerSequence { producer, sequence }) = sequence else { return Ok(None) };
+    for (id, fence) in stream.ranges.iter().flat_map(|range| &range.fences) {
+        let older = partitions.get(PartitionId(*id)).zip(*fence);
+        let Some((older, fence)) = older.filter(|(older, fence)| older.end().0 >= *fence) else {
+            let text = format!("the stream {} is being created or changed: try again", stream.name);
+            return Err(StoreError::Unavailable(text));
+        };
+        match older.sequence_status(producer, sequence) {
+            SequenceStatus::Stored(offset) if offset.0 < fence => return Ok(Some(older.id)),
+            // The record may be a repeat, so it must get the same error as without the move. A partition that still
+            // has the producer's newer records also evicts numbers that it has never seen, but no client keeps a record
+            // unacknowledged for that long.
+            SequenceStatus::Evicted(_) => return Ok(Some(older.id)),
+            _ => {}
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,148 @@
+//! A producer of a run with streams. It sends a burst of records with different keys, and repeats them until all are
+//! acknowledged. It also repeats old records, which a broker must recognize even if their topic has moved since.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+
+use aklight_oracle::{RecordId, RecordKind, StreamEvent};
+use aklight_protocol::wire::{Command, ProduceOptions, ProducerMode, Reply};
+
+use super::{COMPACTED, TOPICS};
+use crate::client::ClientContext;
+use crate::client::connection::{Connection, ConnectionLost};
+
+/// All producers pause for the last `IDLE_US` of each `CYCLE_US`. A partition becomes quiescent after three seconds.
+const CYCLE_US: u64 = 16_000_000;
+const IDLE_US: u64 = 5_000_000;
+
+/// The number of keys that a producer uses in each topic that is not compacted.
+const KEYS: u64 = 6;
+
+/// The compacted stream gets a new key at this interval, and most writes go to the `RECENT_KEYS` newest ones. So many
+/// keys end with a tombstone, and no later write hides a value that has reappeared.
+const NEW_KEY_INTERVAL_US: u64 = 300_000;
+const RECENT_KEYS: u64 = 20;
+
+#[derive(Clone)]
+struct PendingRecord {
+    record: RecordId,
+    topic: &'static str,
+    key: String,
+    kind: RecordKind,
+}
+
+impl PendingRecord {
+    fn command(&self) -> Command<'_> {
+        let (payload, attributes) = self.kind.encode(self.record);
+        let (sequence, topic) = (self.record.0 + 1, self.topic);
+        let (key, payload) = (Cow::Borrowed(self.key.as_bytes()), Cow::Owned(payload));
+        if self.kind != RecordKind::Tombstone {
+            return Command::ProduceOnce { sequence, topic, key, payload };
+        }
+        let options = Box::new(ProduceOptions { sequence: Some(sequence), attributes });
+        Command::ProduceWith { options, topic, key, payload }
+    }
+}
+
+struct ProducerState {
+    id: &'static str,
+    is_compacted: bool,
+    ctx: ClientContext,
+    pending: VecDeque<PendingRecord>,
+    acked: Vec<PendingRecord>,
+}
+
+/// Sends records until the simulation stops the clients, and all records are acknowledged.
+pub async fn produce(id: &'static str, is_compacted: bool, ctx: ClientContext) {
+    let mut run =
+        ProducerState { id, is_compacted, ctx, pending: VecDeque::new(), acked: Vec::new() };
+    let mut last_broker = None;
+    while !run.is_done() {
+        if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) {
+            last_broker = Some(connection.broker);
+            // After any error, the pending records are sent again on the next connection.
+            let _ = run.run_session(connection).await;
+        }
+        run.ctx.pause_ms(10, 300).await;
+    }
+    run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
+}
+
+impl ProducerState {
+    fn is_done(&self) -> bool {
+        self.ctx.is_draining() && self.pending.is_empty()
+    }
+
+    async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
+        let (id, mode) = (self.id, ProducerMode::PerRecord);
+        connection.request_ok(&Command::RegisterProducer { id, mode }).await?;
+        for _ in 0..self.ctx.rng.between(5, 200) {
+            if self.is_done() {
+                break;
+            }
+            if self.pending.is_empty() && self.ctx.recorder.now_us() % CYCLE_US < CYCLE_US - IDLE_US
+            {
+                self.add_burst();
+            }
+            self.send_pending(&mut connection).await?;
+            if !self.pending.is_empty() && self.ctx.rng.one_in(2) {
+                break;
+            }
+            self.ctx.pause_ms(10, 100).await;
+        }
+        Ok(())
+    }
+
+    fn add_burst(&mut self) {
+        for _ in 0..self.ctx.rng.between(1, 5) {
+            let (topic, key, kind) = self.random_record();
+            if self.pending.iter().any(|it| it.topic == topic && it.key == key) {
+                continue;
+            }
+            let record = RecordId(self.ctx.recorder.with_streams(|oracle| oracle.counts().sent));
+            let event =
+                StreamEvent::Sent { record, topic: topic.to_owned(), key: key.clone(), kind };
+            self.ctx.recorder.stream(&event);
+            self.pending.push_back(PendingRecord { record, topic, key, kind });
+        }
+        if self.ctx.rng.one_in(8) {
+            self.pending.extend(self.ctx.rng.pick(&self.acked).cloned());
+        }
+    }
+
+    fn random_record(&mut self) -> (&'static str, String, RecordKind) {
+        let newest = RECENT_KEYS + self.ctx.recorder.now_us() / NEW_KEY_INTERVAL_US;
+        let rng = &mut self.ctx.rng;
+        if !self.is_compacted {
+            let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
+            return (topic, format!("{}k{}", self.id, rng.below(KEYS)), RecordKind::Plain);
+        }
+        let oldest = if rng.one_in(10) { 0 } else { newest - RECENT_KEYS };
+        let kind = if rng.one_in(3) { RecordKind::Tombstone } else { RecordKind::Value };
+        (COMPACTED, format!("k{}", rng.between(oldest, newest)), kind)
+    }
+
+    /// Sends the pending records. Those that are not acknowledged remain pending.
+    async fn send_pending(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
+        let commands: Vec<_> = self.pending.iter().map(PendingRecord::command).collect();
+        connection.send(&commands).await?;
+        drop(commands);
+        for _ in 0..self.pending.len() {
+            let line = connection.read_response().await?;
+            let Some(pending) = self.pending.pop_front() else { break };
+            let record = pending.record;
+            let event = if let Ok(Reply::Ack { partition, offset, .. }) = Reply::decode(&line) {
+                self.acked.push(pending);
+                StreamEvent::Acked { record, position: (partition, offset) }
+            } else {
+                self.pending.push_back(pending);
+                let reason =
+                    format!("broker {}: {}", connection.broker, String::from_utf8_lossy(&line));
+                StreamEvent::Failed { record, reason }
+            };
+            self.ctx.recorder.stream(&event);
+        }
+        Ok(())
+    }
+}
