@@ -162,8 +162,9 @@ mod tests {
         let own = [std::process::id()];
         let before = CpuTime::from_pids(&own);
         let begin = crate::clock::now_ns();
-        while crate::clock::seconds_since(begin) < 0.05 {}
-        assert!(CpuTime::from_pids(&own).seconds_since(&before) > 0.01);
+        while CpuTime::from_pids(&own).seconds_since(&before) <= 0.01 {
+            assert!(crate::clock::seconds_since(begin) < 60.0, "the CPU time does not grow");
+        }
         assert!(MemoryUsage::from_pids(&own).peak >= MemoryUsage::from_pids(&own).resident / 2);
         assert!(own_cpu_seconds() > 0.0);
     }
