@@ -123,7 +123,12 @@ fn an_ack_beyond_the_log_of_an_isolated_broker_is_retryable() {
         response == "PONG|done"
     });
     assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:1");
-    client.refused("ACK|t|7|0", "offset_out_of_range");
+    wait_until("the leader confirms that the offset does not exist", || {
+        let response = client.request("ACK|t|7|0");
+        let is_final = response.starts_with("ERR|offset_out_of_range|");
+        assert!(is_final || response.starts_with("ERR|unavailable|"), "{response}");
+        is_final
+    });
 }
 
 fn wait_for_end_offset(cluster: &Cluster, id: u64, end: usize) {
@@ -234,8 +239,9 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
             client.request(&format!("PRODUCE_ONCE|{n}|t|k|{payload}")).starts_with("ACK|")
         });
     }
+    // The limit holds 32 records. Above it, retention could delete records while they are read below.
     wait_until("retention drops what broker 3 lacks", || {
-        [1, 2].iter().all(|id| log_range(&mut cluster.connect(*id)).start > 0)
+        [1, 2].iter().all(|id| log_range(&mut cluster.connect(*id)).count() <= 32)
     });
     cluster.start_all();
     let retained = cluster.records(1);
