@@ -354,7 +354,7 @@ async fn a_handler_that_does_not_read_makes_the_sender_wait() {
 async fn unread_responses_make_the_handler_wait() {
     let broker = TestServer::start().await;
     let transport = GrpcTransport::default();
-    let messages = stream::repeat_with(|| command("a MiB"));
+    let messages = stream::repeat_with(|| command("a MiB")).take(100);
     let responses = open(&transport, &broker.peer(), messages).await;
     let responded = || broker.handler.responded.load(Ordering::SeqCst);
     let window = STREAM_WINDOW as usize / MIB;
@@ -366,7 +366,7 @@ async fn unread_responses_make_the_handler_wait() {
     let additional = responded() - before - 100;
     assert!(before + additional <= 2 * window + 2, "{before} and {additional} responses of 1 MiB");
     // The handler had to wait because its responses were not read. They must all arrive once the test reads them.
-    assert_eq!(responses.take(20).filter(|a| std::future::ready(a.is_ok())).count().await, 20);
+    assert_eq!(responses.take(20).map(|it| it.expect("a response")).count().await, 20);
 }
 
 #[tokio::test]
