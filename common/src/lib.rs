@@ -12,9 +12,9 @@ pub mod limits;
 pub mod matcher;
 pub mod metrics;
 pub mod mqtt_topic;
+mod partition_offsets;
 pub mod partitioner;
 pub mod pattern;
-mod positions;
 pub mod queue;
 pub mod record;
 mod renamed_field;
@@ -25,6 +25,6 @@ pub mod topic;
 pub mod tree;
 
 pub use ids::{BrokerId, Offset, PartitionId, RaftIndex, Term};
+pub use partition_offsets::PartitionOffsets;
 pub use pattern::{Pattern, PatternError};
-pub use positions::Positions;
 pub use topic::{Topic, TopicError};

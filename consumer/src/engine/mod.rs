@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::{BrokerInfo, Message};
-use aklight_common::{Offset, PartitionId, Pattern, Positions, Topic};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
 use catch_up::CatchUpTracker;
 use checkpointer::Checkpointer;
 use dispatcher::Dispatcher;
@@ -327,7 +327,7 @@ impl Engine {
         &self,
         positions: &[(PartitionId, Offset)],
     ) -> Vec<(PartitionId, Offset, Offset)> {
-        let positions: Positions = positions.iter().copied().collect();
+        let positions: PartitionOffsets = positions.iter().copied().collect();
         let offsets = self.checkpointer.next_offsets().iter();
         let offsets = offsets.map(|(id, next)| (*id, positions.get(*id), *next));
         offsets.filter(|(_, position, next)| position < next).collect()

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use aklight_client::{Client, Message, PartitionInfo};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use anyhow::ensure;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
@@ -125,7 +125,7 @@ impl MergeReader {
         mut client: Client,
         pattern: &Pattern,
         from: StartPosition,
-        ends: Option<&Positions>,
+        ends: Option<&PartitionOffsets>,
     ) -> anyhow::Result<Self> {
         let mut pending = Vec::new();
         let mut candidates = 0;

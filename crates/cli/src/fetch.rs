@@ -9,7 +9,7 @@ use aklight_cli_support::merge_reader::{
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_client::{Client, FetchRequest, FetchResponse};
 use aklight_common::limits::{FETCH_RECORDS_DEFAULT, FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use anyhow::Context;
 use clap::Args;
 use tokio::time::{Instant, sleep};
@@ -134,7 +134,7 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
 /// Fetches the records of all partitions, each from its log start offset on.
 async fn fetch_oldest(client: &mut Client, args: &FetchArgs) -> anyhow::Result<FetchResponse> {
     let deadline = Instant::now() + args.wait;
-    let (mut messages, mut positions) = (Vec::new(), Positions::default());
+    let (mut messages, mut positions) = (Vec::new(), PartitionOffsets::default());
     loop {
         for partition in client.partitions_for(&args.pattern).await? {
             let offset = positions.get(partition.id).max(partition.start);

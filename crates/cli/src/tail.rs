@@ -15,7 +15,7 @@ use aklight_cli_support::merge_reader::{MergeReader, StartPosition, parse_time};
 use aklight_cli_support::output::{Output, OutputArgs};
 use aklight_client::{Client, Consumer, ConsumerEvent};
 use aklight_common::limits::FETCH_RECORDS_MAX;
-use aklight_common::{Offset, Pattern, Positions};
+use aklight_common::{Offset, PartitionOffsets, Pattern};
 use anyhow::bail;
 use clap::Args;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -110,7 +110,7 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
 }
 
 /// Returns the offset at which the subscription begins in each partition.
-async fn start_offsets(live: &mut Consumer) -> anyhow::Result<Positions> {
+async fn start_offsets(live: &mut Consumer) -> anyhow::Result<PartitionOffsets> {
     while let Some(event) = live.next().await {
         match event {
             ConsumerEvent::Connected { positions, .. } => {

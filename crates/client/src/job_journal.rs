@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
-use aklight_common::{Offset, PartitionId, Pattern, PatternError, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, PatternError};
 use aklight_protocol::jobs::{
     COMMANDS, COMMITS, Job, JobAction, JobCommand, JobStatus, JobsServerLease, KEY, RunCommit,
     SERVER, STAGED, STATUS,
@@ -77,14 +77,14 @@ impl JobJournal {
     }
 
     /// Returns the end offset of each partition.
-    pub async fn end_offsets(&self) -> Result<Positions> {
+    pub async fn end_offsets(&self) -> Result<PartitionOffsets> {
         Ok(self.pool.partitions().await?.into_iter().map(|it| (it.id, it.end)).collect())
     }
 
     /// Like [`Self::end_offsets`], for a job that has read up to `reached`. A partition that the broker does not list
     /// keeps its position unless it was deleted. Otherwise it would be read again from its start if the account lost
     /// and regained the permission to read it.
-    pub async fn end_offsets_after(&self, reached: &Positions) -> Result<Positions> {
+    pub async fn end_offsets_after(&self, reached: &PartitionOffsets) -> Result<PartitionOffsets> {
         let mut ends = self.end_offsets().await?;
         let unlisted: Vec<_> = reached.iter().filter(|(id, _)| !ends.contains(*id)).collect();
         for (id, offset) in unlisted {

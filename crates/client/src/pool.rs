@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aklight_common::limits::SEQUENCE_WINDOW;
-use aklight_common::{Offset, Pattern, Positions};
+use aklight_common::{Offset, PartitionOffsets, Pattern};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use parking_lot::Mutex;
 
@@ -91,9 +91,9 @@ impl ConnectionPool {
     }
 
     /// Returns, for each partition, the offset of the first record written at or after `ms`, by the broker's clock.
-    pub async fn offsets_for_time(&self, ms: u64) -> Result<Positions, ClientError> {
+    pub async fn offsets_for_time(&self, ms: u64) -> Result<PartitionOffsets, ClientError> {
         with_retry!(self, client => {
-            let mut offsets = Positions::default();
+            let mut offsets = PartitionOffsets::default();
             let on_reply = |reply: &Reply<'_>| {
                 let Reply::OkPositions(positions) = reply else { return false };
                 offsets = positions.iter().copied().collect();

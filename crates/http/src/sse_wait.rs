@@ -5,7 +5,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use aklight_common::{Pattern, Positions};
+use aklight_common::{PartitionOffsets, Pattern};
 use aklight_store::StoreHandle;
 use aklight_store::reading::SubscriptionSet;
 use tokio::time::{Sleep, sleep};
@@ -35,7 +35,7 @@ impl SseWaiter {
     pub(super) fn new(
         store: StoreHandle,
         patterns: &[Pattern],
-        start: &Positions,
+        start: &PartitionOffsets,
         keepalive_interval: Duration,
     ) -> Self {
         let mut subscriptions = SubscriptionSet::default();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use aklight_client::job_journal::LocalJobInput;
 use aklight_client::{ClientConfig, ConnectionPool};
-use aklight_common::Positions;
+use aklight_common::PartitionOffsets;
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_protocol::jobs::{Computation, Job, JobStatus};
 use anyhow::{Context, Result, bail};
@@ -49,10 +49,12 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
     let to = if *verify {
         engine.journal.end_offsets().await.unwrap_or_default()
     } else {
-        Positions::default()
+        PartitionOffsets::default()
     };
-    let (window, now_ms) =
-        (OffsetWindow { from: Positions::default(), to }, SystemClock::new().wall_us() / 1_000);
+    let (window, now_ms) = (
+        OffsetWindow { from: PartitionOffsets::default(), to },
+        SystemClock::new().wall_us() / 1_000,
+    );
     let input = RunContext { dir: &job.dir, window, now_ms, progress: Arc::default() };
     let rows =
         engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use aklight_common::limits::FETCH_WAIT_MS_MAX;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_store::reading::ReadScope;
 use aklight_store::{OffsetRange, PartitionView, StoreHandle};
 use tokio::sync::OwnedSemaphorePermit;
@@ -49,7 +49,7 @@ pub(super) struct FetchScanState {
 struct FetchAttempt<'a> {
     client: &'a KafkaClient,
     /// The high watermark of each partition before it was read.
-    ends: Positions,
+    ends: PartitionOffsets,
     /// The number of bytes of records that may still be added.
     remaining: usize,
     records: u64,
@@ -98,7 +98,7 @@ impl FetchScanState {
                 client.server.fetch_budget.clone().try_acquire_many_owned(BYTES_MAX as u32).ok();
             let remaining = to_usize(fetch.bytes_max)
                 .clamp(1, if permit.is_some() { BYTES_MAX } else { BYTES_MIN });
-            let (mut found, ends) = (found.into_iter(), Positions::default());
+            let (mut found, ends) = (found.into_iter(), PartitionOffsets::default());
             let mut attempt =
                 FetchAttempt { client, ends, remaining, records: 0, is_complete: false };
             for (name, requested) in fetch.topics.clone() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use aklight_common::limits::{FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
 use aklight_common::record::{Record, RecordAttributes};
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Positions};
+use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_protocol::wire::{MessageLineEncoder, Reply, WireError};
 use aklight_store::reading::{ReadScope, TopicFilter};
 use aklight_store::{BrokerState, PartitionView, StoreError, StoreHandle};
@@ -39,7 +39,7 @@ impl FetchRequest {
     }
 
     /// Adds the partitions that have become visible to `next`, and removes those that no longer are.
-    fn update_partitions(&self, store: &StoreHandle, next: &mut Positions) {
+    fn update_partitions(&self, store: &StoreHandle, next: &mut PartitionOffsets) {
         if self.partition.is_none() {
             let covering = store.covering_partitions(std::slice::from_ref(&self.pattern));
             let visible = covering.into_iter().filter(|id| store.is_visible(*id));
@@ -85,7 +85,7 @@ pub(crate) async fn fetch(
     // This receiver notices every commit from here on, so no commit is missed between a scan and the wait after it.
     let mut commits = store.commits();
     let start = store.start_positions(&request.pattern, request.partition, request.offset)?;
-    let mut next: Positions = start.into_iter().collect();
+    let mut next: PartitionOffsets = start.into_iter().collect();
     let wait = Duration::from_millis(request.wait_ms.min(FETCH_WAIT_MS_MAX));
     let mut deadline = std::pin::pin!(tokio::time::sleep(wait));
     let max = request.max.min(FETCH_RECORDS_MAX);

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use aklight_auth::AUDIT_TOPIC;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_net::fanout_cache::SubscriberGuard;
 use aklight_protocol::wire::{AckLineEncoder, Command, ErrorCode, ProducerMode, Reply, WireError};
@@ -424,7 +424,7 @@ impl CommandHandler {
         }
     }
 
-    fn reply_positions(&mut self, positions: &Positions) {
+    fn reply_positions(&mut self, positions: &PartitionOffsets) {
         let visible = positions.iter().filter(|(id, _)| self.store.is_visible(*id)).collect();
         self.out.push(&Reply::OkPositions(visible));
     }

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Work for a [`ThreadPool`].
-pub(crate) trait Task: Send + Sync {
+pub(crate) trait PoolTask: Send + Sync {
     /// Does a limited amount of work. Returns `true` if the task is to run again, after the tasks that are waiting.
     fn run(&self) -> bool;
 }
@@ -37,9 +37,9 @@ pub(crate) struct ThreadPool {
 
 struct PoolState {
     /// The tasks that wait for a thread. Their number is proportional to the number of logs.
-    tasks: VecDeque<Arc<dyn Task>>,
+    tasks: VecDeque<Arc<dyn PoolTask>>,
     /// The channels of the idle threads. The thread that was used last is at the end.
-    idle: Vec<Sender<Arc<dyn Task>>>,
+    idle: Vec<Sender<Arc<dyn PoolTask>>>,
     threads: usize,
 }
 
@@ -64,7 +64,7 @@ impl ThreadPool {
     }
 
     /// Lets a thread of the pool run a task. Does not wait for a thread to become idle.
-    pub(crate) fn submit(&'static self, task: Arc<dyn Task>) {
+    pub(crate) fn submit(&'static self, task: Arc<dyn PoolTask>) {
         let mut state = self.state.lock();
         if let Some(thread) = state.idle.pop() {
             drop(state);
@@ -114,10 +114,10 @@ impl ThreadPool {
     /// Waits for the next task of an idle thread. Returns `None` if the thread has left the pool.
     fn wait(
         &self,
-        sender: &Sender<Arc<dyn Task>>,
-        receiver: &Receiver<Arc<dyn Task>>,
+        sender: &Sender<Arc<dyn PoolTask>>,
+        receiver: &Receiver<Arc<dyn PoolTask>>,
         idle_timeout: Option<Duration>,
-    ) -> Option<Arc<dyn Task>> {
+    ) -> Option<Arc<dyn PoolTask>> {
         if let Some(timeout) = idle_timeout {
             if let Ok(task) = receiver.recv_timeout(timeout) {
                 return Some(task);
@@ -146,7 +146,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    impl<F: Fn() -> bool + Send + Sync> Task for F {
+    impl<F: Fn() -> bool + Send + Sync> PoolTask for F {
         fn run(&self) -> bool {
             self()
         }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::ConnectionGuard;
-use aklight_common::{PartitionId, Positions};
+use aklight_common::{PartitionId, PartitionOffsets};
 use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter};
 use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX};
 use aklight_store::{StoreError, StoreHandle, run_blocking};
@@ -390,7 +390,7 @@ impl MqttConnection {
                 subscription.pending_retained = Some(PendingRetained { from: (0, 0), ends });
                 self.sender.queue_retained(filter);
             }
-            let next = Positions::default();
+            let next = PartitionOffsets::default();
             self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &next);
         }
         let qos = subscription.qos();

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use aklight_common::{Offset, PartitionId, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets};
 use serde::{Deserialize, Serialize};
 
 /// A partition and an offset.
@@ -27,8 +27,8 @@ pub(super) struct Session {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) subscriptions: BTreeMap<String, Box<Subscription>>,
     /// For each partition, the first offset that was not sent or skipped.
-    #[serde(skip_serializing_if = "Positions::is_empty")]
-    pub(super) next: Positions,
+    #[serde(skip_serializing_if = "PartitionOffsets::is_empty")]
+    pub(super) next: PartitionOffsets,
     /// A record that matches both a plain and a `$last/` subscription is sent twice. These are the records at the
     /// offsets in `next` for which only the `$last/` copy remains to be sent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -59,7 +59,7 @@ pub(super) struct Subscription {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) id: Option<u32>,
     /// The end of each partition when the subscription was made.
-    pub(super) start: Positions,
+    pub(super) start: PartitionOffsets,
     /// The retained or newest records that must still be sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "owed")]
@@ -72,7 +72,7 @@ pub(super) struct PendingRetained {
     /// The first position. Positions are ordered by partition, and then by offset.
     pub(super) from: RecordPosition,
     /// The end of each partition. Later records are delivered as new ones.
-    pub(super) ends: Positions,
+    pub(super) ends: PartitionOffsets,
 }
 
 impl Subscription {

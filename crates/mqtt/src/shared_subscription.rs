@@ -7,7 +7,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use aklight_common::{PartitionId, Pattern, Positions};
+use aklight_common::{PartitionId, PartitionOffsets, Pattern};
 use aklight_net::framed::FramedServerState;
 use aklight_store::client_formats::MQTT_SHARED;
 use aklight_store::reading::{PatternWatch, ReadScope};
@@ -30,7 +30,7 @@ const ATTEMPTS_MAX: usize = 32;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct SharedGroup {
     /// For each partition, the first offset that was never assigned.
-    next: Positions,
+    next: PartitionOffsets,
     /// The records that were assigned to members that have disconnected, and that must be assigned again.
     returned: VecDeque<RecordPosition>,
     members: Vec<SharedMember>,
@@ -106,7 +106,7 @@ pub(super) struct GroupMembership {
     /// The assigned records that were passed on for delivery.
     dispatched: HashSet<RecordPosition>,
     /// For each partition, the offset up to which the log was scanned without finding a new record for the group.
-    scanned: Positions,
+    scanned: PartitionOffsets,
 }
 
 impl GroupMembership {
@@ -121,7 +121,7 @@ impl GroupMembership {
             pattern,
             stored,
             dispatched: HashSet::new(),
-            scanned: Positions::default(),
+            scanned: PartitionOffsets::default(),
         }
     }
 

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use aklight_common::record::{Record, RecordAttributesBuf};
 use aklight_common::tree::PatternTree;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_store::reading::{Batch, PatternWatch, PendingRecords, SubscriptionSet};
 use aklight_store::{StoreError, StoreHandle};
 use futures_util::future::select_all;
@@ -72,7 +72,7 @@ impl Subscriptions {
         handle: &StoreHandle,
         (kind, pattern): (FilterKind, &Pattern),
         subscription: &Subscription,
-        next: &Positions,
+        next: &PartitionOffsets,
     ) {
         // The session's position may be 0 or outdated in a partition that only this filter overlaps.
         let covering = handle.covering_partitions(std::slice::from_ref(pattern)).into_iter();
@@ -119,7 +119,7 @@ impl Subscriptions {
     /// Writes to the session the position at which delivery continues in each partition.
     pub(super) fn update_positions(&self, session: &mut Session, default_partitions: usize) {
         let partitions = self.subscription_set.positions().iter();
-        let next: Positions = partitions
+        let next: PartitionOffsets = partitions
             .filter(|_| !self.subscription_set.is_empty())
             .map(|(id, _)| (id, self.unsent(id)))
             .filter(|(id, offset)| offset.0 > 0 || (id.0 as usize) < default_partitions)

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -56,7 +56,7 @@ fn invalid(error: serde_json::Error) -> StoreError {
 pub(crate) type KafkaOffsets = BTreeMap<Pattern, BTreeMap<u32, (i64, String)>>;
 
 /// Returns the committed offsets of one topic or pattern. A negative offset stands for none.
-pub(crate) fn kafka_positions(offsets: &BTreeMap<u32, (i64, String)>) -> Positions {
+pub(crate) fn kafka_positions(offsets: &BTreeMap<u32, (i64, String)>) -> PartitionOffsets {
     let valid = offsets.iter().filter(|(_, (offset, _))| *offset >= 0);
     valid.map(|(id, (offset, _))| (PartitionId(*id), Offset(offset.cast_unsigned()))).collect()
 }
@@ -84,7 +84,7 @@ pub(crate) struct MqttSession {
     /// The subscriptions, by their filters.
     pub subscriptions: BTreeMap<String, MqttSubscription>,
     /// The first offset that was not sent.
-    pub next: Positions,
+    pub next: PartitionOffsets,
     /// The records at `next` that remain to be sent only for a `$last/` subscription.
     pub half_sent: Vec<(u32, u64)>,
     #[serde(flatten)]
@@ -94,7 +94,7 @@ pub(crate) struct MqttSession {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MqttSubscription {
     /// The subscription gets no record before these offsets.
-    pub start: Positions,
+    pub start: PartitionOffsets,
     #[serde(flatten)]
     other: OtherFields,
 }
@@ -112,7 +112,7 @@ impl MqttSession {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MqttSharedGroup {
     /// The first offset that was never assigned to a member.
-    pub next: Positions,
+    pub next: PartitionOffsets,
     /// The records that must be assigned again.
     pub returned: Vec<(u32, u64)>,
     pub members: Vec<MqttSharedMember>,

@@ -9,7 +9,7 @@ use aklight_common::PartitionId;
 use aklight_common::clock::SharedClock;
 use aklight_log::{Disk, read_checkpoint};
 
-use crate::base::{Base, BaseDir, BaseManifest};
+use crate::base::{BaseDir, BaseManifest, PartitionBase};
 use crate::data_dir::{partition_of_dir, read_saved_streams};
 use crate::metadata::read_streams;
 use crate::partition::base_manifest;
@@ -77,7 +77,10 @@ pub fn verify_base(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<BaseReport> {
         Ok(Some((_, checkpoint))) => base_manifest(state_of_checkpoint(&checkpoint)?),
         _ => Ok(BaseManifest::default()),
     };
-    let base = Base::open(&BaseDir { disk: disk.clone(), path: dir.to_owned() }, read_manifest()?);
+    let base = PartitionBase::open(
+        &BaseDir { disk: disk.clone(), path: dir.to_owned() },
+        read_manifest()?,
+    );
     for file in &base.files {
         let (stored, named) = (file.stored, file.stored.to_snapshot_file());
         let problem = match named.verify(&**disk, dir) {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use aklight_common::{Positions, Topic};
+use aklight_common::{PartitionOffsets, Topic};
 use aklight_protocol::jobs::{Computation, Job, OutputTarget, RowFormat, check_name};
 use anyhow::{Context, anyhow, bail, ensure};
 use serde::Deserialize;
@@ -62,7 +62,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
         format: file.format(&into)?,
         into,
         every_ms: every.map(to_millis),
-        ends: Positions::default(),
+        ends: PartitionOffsets::default(),
         dir,
     })
 }

@@ -14,7 +14,7 @@ use aklight_cli_support::jobs_executable::{JobsExecutableArgs, current_dir};
 use aklight_cli_support::output::OutputError;
 use aklight_client::ClientError;
 use aklight_client::job_journal::JournalError;
-use aklight_common::Positions;
+use aklight_common::PartitionOffsets;
 use aklight_protocol::jobs::{Computation, Job, JobAction, OutputTarget, RowFormat};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, ensure};
@@ -72,7 +72,7 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
         into: OutputTarget::Client,
         format: args.format(),
         every_ms: None,
-        ends: Positions::default(),
+        ends: PartitionOffsets::default(),
         dir: current_dir()?,
     };
     let code = match &args.parquet {

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 
 use crate::types::Message;
 
@@ -67,12 +67,14 @@ impl DeliveredOffsets {
 /// The positions up to which a live consumer (one that is not persistent) has received the records.
 #[derive(Debug)]
 pub(super) struct LivePositions {
-    patterns: Vec<(Pattern, Positions)>,
+    patterns: Vec<(Pattern, PartitionOffsets)>,
 }
 
 impl LivePositions {
     pub(super) fn new(patterns: &[Pattern]) -> Self {
-        Self { patterns: patterns.iter().map(|p| (p.clone(), Positions::default())).collect() }
+        Self {
+            patterns: patterns.iter().map(|p| (p.clone(), PartitionOffsets::default())).collect(),
+        }
     }
 
     /// Processes the broker's reply to a registration. `ends` holds the end offsets of the partitions, at which the

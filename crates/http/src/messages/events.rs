@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::io::Write;
 
 use aklight_common::record::RawRecord;
-use aklight_common::{Offset, PartitionId, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets};
 use aklight_net::fanout_cache::{BatchLines, FanoutCache};
 use aklight_store::reading::{Batch, PendingRecords, SubscriptionSet};
 use aklight_store::{StoreError, StoreHandle};
@@ -110,9 +110,9 @@ impl ReadBudget {
 /// The events that wait to be sent.
 pub(super) struct SseBuffer {
     /// The offsets at which a client continues after the last event.
-    positions: Positions,
+    positions: PartitionOffsets,
     /// The partitions in which the principal may read nothing. Their offsets are not used.
-    hidden: Positions,
+    hidden: PartitionOffsets,
     budget: ReadBudget,
     chunks: VecDeque<Bytes>,
     /// The bytes that are sent after all of `chunks`.
@@ -120,7 +120,7 @@ pub(super) struct SseBuffer {
 }
 
 impl SseBuffer {
-    pub(super) fn new(mut positions: Positions, hidden: Positions) -> Self {
+    pub(super) fn new(mut positions: PartitionOffsets, hidden: PartitionOffsets) -> Self {
         positions.retain(|id, _| !hidden.contains(id));
         let budget = ReadBudget::default();
         Self { positions, hidden, budget, chunks: VecDeque::new(), tail: Vec::new() }

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_client::{ClientError, ConnectionPool, FetchRequest, TopicCount};
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::Result;
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
@@ -111,10 +111,10 @@ pub async fn prune_offsets(
 
 /// Returns, for each partition, the offset of the first record that arrived at or after the time `ms`. The result is
 /// empty if the broker is too old to know the SINCE command.
-async fn offsets_for_time(pool: &ConnectionPool, ms: u64) -> Result<Positions> {
+async fn offsets_for_time(pool: &ConnectionPool, ms: u64) -> Result<PartitionOffsets> {
     match pool.offsets_for_time(ms).await {
         Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => {
-            Ok(Positions::default())
+            Ok(PartitionOffsets::default())
         }
         offsets => Ok(offsets?),
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_client::{ConnectionPool, PartitionInfo};
-use aklight_common::{PartitionId, Pattern, Positions};
+use aklight_common::{PartitionId, PartitionOffsets, Pattern};
 use anyhow::{Result, ensure};
 use tokio::sync::OnceCell;
 
@@ -22,9 +22,9 @@ const SPLITS_PER_TASK: u64 = 8;
 #[derive(Debug, Clone, Default)]
 pub struct OffsetWindow {
     /// The first offsets that the job's previous run did not read. If there are none, all records count as new.
-    pub from: Positions,
+    pub from: PartitionOffsets,
     /// The end offsets. If there are none, the run uses the ends of the log at the time of its first read.
-    pub to: Positions,
+    pub to: PartitionOffsets,
 }
 
 /// A view of the log with fixed end offsets, so that all tables of one run read up to the same point.
@@ -35,7 +35,7 @@ pub struct LogSnapshot {
     window: OffsetWindow,
     /// The end offsets of a window that has none. They are requested only when a topic is read, so that a query over
     /// files needs no broker.
-    ends: OnceCell<Positions>,
+    ends: OnceCell<PartitionOffsets>,
 }
 
 impl LogSnapshot {
@@ -82,15 +82,15 @@ impl LogSnapshot {
     }
 }
 
-async fn end_offsets(pool: &ConnectionPool) -> Result<Positions> {
+async fn end_offsets(pool: &ConnectionPool) -> Result<PartitionOffsets> {
     Ok(pool.partitions().await?.into_iter().map(|it| (it.id, it.end)).collect())
 }
 
 /// Returns the offsets between `from`, or else the log start offset, and `to` in each partition that has any.
 fn ranges(
     partitions: &[PartitionInfo],
-    from: Option<&Positions>,
-    to: &Positions,
+    from: Option<&PartitionOffsets>,
+    to: &PartitionOffsets,
 ) -> Result<Vec<(PartitionId, Range<u64>)>> {
     let mut ranges = Vec::new();
     for &PartitionInfo { id, start, end, .. } in partitions {
@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn a_new_partition_is_read_from_offset_0_by_the_first_run_that_knows_it() {
-        let positions = |json: &str| serde_json::from_str::<Positions>(json).expect("positions");
+        let positions =
+            |json: &str| serde_json::from_str::<PartitionOffsets>(json).expect("positions");
         let partition = |id, start| PartitionInfo {
             id: PartitionId(id),
             leader: None,

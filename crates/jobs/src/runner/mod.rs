@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use aklight_client::Backoff;
 use aklight_client::job_journal::JournalError;
-use aklight_common::Positions;
+use aklight_common::PartitionOffsets;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_protocol::jobs::{
     Computation, Job, JobState, JobStatus, OutputTarget, RowFormat, RunCommit, unretried,
@@ -248,7 +248,7 @@ impl JobRunner {
     }
 
     /// Returns the log start offset of each partition that the job's programs read, or `None` if they read no topics.
-    async fn input_starts(&self) -> Result<Option<Positions>> {
+    async fn input_starts(&self) -> Result<Option<PartitionOffsets>> {
         let Computation::Programs { from, .. } = &self.job.work else { return Ok(None) };
         let OutputTarget::Topic(topics) = OutputTarget::from_location(from) else {
             return Ok(None);
@@ -273,7 +273,7 @@ impl JobRunner {
         }
         let (ts, window) = (journal.pool.time_ms().await?, self.freeze_window(prior).await?);
         // The commit names only the partitions of the input, so that other streams cannot prevent a repeat.
-        let from: Positions = match self.input_starts().await? {
+        let from: PartitionOffsets = match self.input_starts().await? {
             Some(starts) if window.from.is_empty() => starts,
             Some(starts) => starts.iter().map(|(id, _)| (id, window.from.get(id))).collect(),
             None => window.from.clone(),
@@ -330,7 +330,7 @@ impl JobRunner {
                 to: journal.end_offsets_after(&it.next).await?,
             },
             PriorCommits { .. } => {
-                OffsetWindow { from: Positions::default(), to: self.job.ends.clone() }
+                OffsetWindow { from: PartitionOffsets::default(), to: self.job.ends.clone() }
             }
         };
         // A retry skips the records that retention has deleted. The user has already been notified of the loss.
@@ -405,7 +405,7 @@ impl JobRunner {
 
 /// Whether records that a run has read are deleted, by retention or with their stream. `starts` holds the log start
 /// offsets of the input's partitions.
-fn is_input_deleted(run: &RunCommit, starts: &Positions) -> bool {
+fn is_input_deleted(run: &RunCommit, starts: &PartitionOffsets) -> bool {
     run.from
         .iter()
         .any(|(id, from)| from < run.to.get(id) && (!starts.contains(id) || from < starts.get(id)))

@@ -143,7 +143,7 @@ impl RunningJobs<'_> {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::Positions;
+    use aklight_common::PartitionOffsets;
     use aklight_protocol::jobs::{Computation, OutputTarget, RowFormat};
 
     use super::*;
@@ -151,7 +151,7 @@ mod tests {
     fn job(id: &str) -> Job {
         let work = Computation::Sql { sql: String::new(), from: None, last: None, verify: false };
         let (id, name, ends, dir) =
-            (id.into(), Some("top".into()), Positions::default(), "/".into());
+            (id.into(), Some("top".into()), PartitionOffsets::default(), "/".into());
         Job {
             id,
             name,

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use super::{DoneCallback, LogWriter};
 use crate::disk::DiskFile;
 use crate::options::Fsync;
-use crate::pool::{IDLE_TIMEOUT, Task, ThreadPool};
+use crate::pool::{IDLE_TIMEOUT, PoolTask, ThreadPool};
 use crate::recovery::rewrite_range;
 use crate::state::LogHealth;
 use crate::writer_handle::WakeFn;
@@ -47,7 +47,7 @@ struct SyncRequest {
 /// A background sync. The first thread that runs the task makes the sync.
 struct SyncTask(Mutex<Option<SyncRequest>>);
 
-impl Task for SyncTask {
+impl PoolTask for SyncTask {
     fn run(&self) -> bool {
         let Some(SyncRequest { file, result_tx, wake }) = self.0.lock().take() else {
             return false;

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use super::{ActiveWriter, WriterCell};
 use crate::disk::DiskLock;
 use crate::options::Fsync;
-use crate::pool::{IDLE_TIMEOUT, Task, ThreadPool};
+use crate::pool::{IDLE_TIMEOUT, PoolTask, ThreadPool};
 use crate::timer;
 use crate::writer::{LogWriter, SYNCERS};
 
@@ -157,7 +157,7 @@ impl PooledWriter {
     }
 }
 
-impl Task for PooledWriter {
+impl PoolTask for PooledWriter {
     fn run(&self) -> bool {
         let covered = self.requests.load(Ordering::SeqCst);
         if !self.run_once() {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use aklight_common::Positions;
+use aklight_common::PartitionOffsets;
 use serde::{Deserialize, Serialize};
 
 use super::{COMMITS, STATUS};
@@ -27,7 +27,7 @@ pub struct Job {
     /// The time between two runs of a continuous job, in milliseconds.
     pub every_ms: Option<u64>,
     /// The end offset of each partition when the job was submitted. The first run reads no later record.
-    pub ends: Positions,
+    pub ends: PartitionOffsets,
     /// The directory against which the job's relative paths are resolved.
     pub dir: PathBuf,
 }

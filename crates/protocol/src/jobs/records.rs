@@ -1,6 +1,6 @@
 //! The records about jobs: commands, commits, the status of a job, and the lease of the server.
 
-use aklight_common::Positions;
+use aklight_common::PartitionOffsets;
 use serde::{Deserialize, Serialize};
 
 use super::job::Job;
@@ -37,11 +37,11 @@ pub struct RunCommit {
     /// When the run chose the range of offsets that it reads, in Unix milliseconds by the broker's clock.
     pub ts: u64,
     /// For each partition, the first offset of the run's new input. It may be empty in the first run.
-    pub from: Positions,
+    pub from: PartitionOffsets,
     /// For each partition, the offset at which the run's input ends.
-    pub to: Positions,
+    pub to: PartitionOffsets,
     /// For each partition, the first offset of the next run's new input. It equals `to` unless this run is a repeat.
-    pub next: Positions,
+    pub next: PartitionOffsets,
     /// If this run repeats an earlier run that had dead letters, the number of that earlier run.
     pub repeats: Option<u64>,
     /// The partition and offset of each chunk of the output.

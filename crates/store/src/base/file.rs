@@ -190,7 +190,7 @@ impl BaseFile {
         self.blocks_from(from).map(|block| (Offset(block.end), block.bytes))
     }
 
-    /// Like [`super::Base::read`], for this file.
+    /// Like [`super::PartitionBase::read`], for this file.
     pub fn read(
         &self,
         from: Offset,

@@ -46,13 +46,13 @@ pub struct BaseManifest {
 
 /// The base of a partition. It is immutable, and replaced as a whole.
 #[derive(Clone, Default)]
-pub struct Base {
+pub struct PartitionBase {
     pub bounds: BaseBounds,
     /// The files, in the order of their offsets.
     pub files: Vec<Arc<BaseFile>>,
 }
 
-impl Base {
+impl PartitionBase {
     /// Opens the files of a manifest. A file that cannot be opened is reported when its records are read.
     pub fn open(dir: &BaseDir, manifest: BaseManifest) -> Self {
         let files = manifest.files.into_iter().map(|file| Arc::new(BaseFile::open(dir, file)));

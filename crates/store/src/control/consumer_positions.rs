@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use aklight_common::Positions;
+use aklight_common::PartitionOffsets;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
@@ -36,7 +36,7 @@ pub(super) async fn delete_consumer(store: &Store, id: &str) -> Result<String, S
 pub async fn rewind_consumer(
     store: &Store,
     id: &str,
-    positions: &Positions,
+    positions: &PartitionOffsets,
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
     raise_format_version(store, FORMAT_QUEUES).await?;
@@ -52,7 +52,7 @@ pub async fn rewind_consumer(
 pub async fn reset_consumer(
     store: &Store,
     id: &str,
-    positions: Positions,
+    positions: PartitionOffsets,
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
     let consumer = id.to_owned();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use aklight_auth::{Acl, Permission};
 use aklight_common::mqtt_topic::{FilterKind, parse_filter};
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_protocol::api::{
     ConsumerKind, ConsumerSelector, ConsumerView, PositionView, SubscriptionView,
 };
@@ -45,20 +45,20 @@ pub(super) struct StoredConsumer {
 pub(super) struct ConsumerPositions {
     pub subscriptions: Vec<SubscriptionPositions>,
     /// A subscription continues at the higher of this offset and its own.
-    next: Positions,
+    next: PartitionOffsets,
     in_flight: u64,
 }
 
 pub(super) struct SubscriptionPositions {
     name: String,
     pub pattern: Pattern,
-    start: Positions,
+    start: PartitionOffsets,
     /// A record is delivered once for all subscriptions that have the same value here.
     delivery: usize,
 }
 
 impl ConsumerPositions {
-    fn push(&mut self, name: String, pattern: Pattern, start: Positions, delivery: usize) {
+    fn push(&mut self, name: String, pattern: Pattern, start: PartitionOffsets, delivery: usize) {
         self.subscriptions.push(SubscriptionPositions { name, pattern, start, delivery });
     }
 
@@ -230,7 +230,7 @@ impl StoreHandle {
                 }
                 loaded.next = metadata.state().positions(&consumer.id).unwrap_or_default();
                 for pattern in stored.patterns {
-                    loaded.push(pattern.to_string(), pattern, Positions::default(), 0);
+                    loaded.push(pattern.to_string(), pattern, PartitionOffsets::default(), 0);
                 }
             }
             (_, None) => return Err(unknown("the group has not committed an offset yet")),
@@ -284,7 +284,7 @@ impl StoreHandle {
         let stored = (consumer.kind == ConsumerKind::Native)
             .then(|| self.store.metadata.state().positions(&consumer.id))
             .flatten();
-        let offsets = |stored: Positions| -> Vec<u64> {
+        let offsets = |stored: PartitionOffsets| -> Vec<u64> {
             self.store.partitions.default.iter().map(|it| stored.get(it.id).0).collect()
         };
         let mut view = ConsumerView {

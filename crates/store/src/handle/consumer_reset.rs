@@ -4,7 +4,7 @@
 //! the request fail.
 
 use aklight_auth::Acl;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
 
 use super::client_state::can_view;
@@ -63,7 +63,7 @@ fn resolve(
 }
 
 /// Checks that every partition that `target` names has got a new position.
-fn check_all_resolved(target: &StartPosition, new: &Positions) -> Result<(), StoreError> {
+fn check_all_resolved(target: &StartPosition, new: &PartitionOffsets) -> Result<(), StoreError> {
     let StartPosition::Positions(explicit) = target else { return Ok(()) };
     explicit.iter().find(|(id, _)| !new.contains(*id)).map_or(Ok(()), |(id, _)| {
         Err(StoreError::NoPartition(format!(
@@ -72,7 +72,7 @@ fn check_all_resolved(target: &StartPosition, new: &Positions) -> Result<(), Sto
     })
 }
 
-fn set_all(positions: &mut Positions, new: &Positions) {
+fn set_all(positions: &mut PartitionOffsets, new: &PartitionOffsets) {
     new.iter().for_each(|(id, offset)| positions.set(id, offset));
 }
 
@@ -139,7 +139,9 @@ impl StoreHandle {
             StartPosition::Time(us) => format!("Unix time {} ms", us / 1000),
             StartPosition::Offset(Offset(0)) => "the earliest offsets".to_owned(),
             StartPosition::Offset(offset) => format!("offset {offset}"),
-            StartPosition::Positions(all) => all.iter().copied().collect::<Positions>().to_string(),
+            StartPosition::Positions(all) => {
+                all.iter().copied().collect::<PartitionOffsets>().to_string()
+            }
         };
         let scope = only.map(|pattern| format!(" in {pattern}")).unwrap_or_default();
         self.audit(&format!("reset {}{scope} to {to}", consumer.name()));
@@ -150,8 +152,8 @@ impl StoreHandle {
         &self,
         target: &StartPosition,
         ids: impl IntoIterator<Item = PartitionId>,
-    ) -> Result<Positions, StoreError> {
-        let mut new = Positions::default();
+    ) -> Result<PartitionOffsets, StoreError> {
+        let mut new = PartitionOffsets::default();
         for partition in self.store.partitions.select(ids) {
             let (start, end) = (partition.start(), partition.end());
             let range = OffsetRange { start, end, ..OffsetRange::default() };
@@ -175,7 +177,7 @@ impl StoreHandle {
         let mut offsets: KafkaOffsets = parse(old)?;
         for pattern in patterns {
             let (committed, mut new) =
-                (offsets.entry(pattern.clone()).or_default(), Positions::default());
+                (offsets.entry(pattern.clone()).or_default(), PartitionOffsets::default());
             for partition in self.store.partitions.select(self.topic_layout(pattern).partitions) {
                 // A Kafka client accepts only offsets within the topic's own range.
                 let range = self.offset_range(pattern, partition.id).await?;
@@ -271,7 +273,7 @@ impl StoreHandle {
         changed: &StreamTable,
         stream: u64,
     ) -> Result<(), StoreError> {
-        let is_in_use = |pattern: &Pattern, committed: Positions| {
+        let is_in_use = |pattern: &Pattern, committed: PartitionOffsets| {
             let Some(topic) = pattern.as_literal() else { return false };
             if changed.for_topic(topic).id != stream {
                 return false;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use aklight_auth::AuthError;
-use aklight_common::{Offset, PartitionId, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets};
 use tokio::time::timeout;
 
 use super::StoreHandle;
@@ -37,7 +37,7 @@ impl StoreHandle {
         &self,
         id: &str,
         persistent: bool,
-    ) -> Result<(RegisteredConsumer, Positions), StoreError> {
+    ) -> Result<(RegisteredConsumer, PartitionOffsets), StoreError> {
         if persistent {
             self.authorize_consumer(id)?;
             self.check_consumer_quota(id)?;
@@ -92,7 +92,7 @@ impl RegisteredConsumer {
     /// Returns the next offset for the consumer in each partition, or `None` if the cluster stores no offsets for this
     /// consumer.
     #[must_use]
-    pub fn positions(&self) -> Option<Positions> {
+    pub fn positions(&self) -> Option<PartitionOffsets> {
         self.persistent.as_ref().and_then(|_| self.handle.store.metadata.positions(&self.id))
     }
 

@@ -4,7 +4,7 @@
 //! after its own last record, not at the end of the partition. A topic with a stream of its own has all offsets.
 
 use aklight_common::record::{RawRecord, Record};
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::StoreHandle;
@@ -80,7 +80,7 @@ impl StoreHandle {
 
     /// Waits until one of these partitions has grown beyond its offset in `ends`, or is deleted. Unlike
     /// [`Self::commits`], it is not woken by the records of other partitions.
-    pub async fn wait_for_records(&self, ends: &Positions) {
+    pub async fn wait_for_records(&self, ends: &PartitionOffsets) {
         let mut waits = FuturesUnordered::new();
         for (id, end) in ends.iter() {
             let Some(partition) = self.store.partitions.get(id) else { return };
@@ -222,7 +222,7 @@ impl StoreHandle {
     pub fn retained(
         &self,
         pattern: &Pattern,
-        ends: &Positions,
+        ends: &PartitionOffsets,
     ) -> Vec<(PartitionId, Offset, Offset)> {
         let (partitions, mut found) = (&self.store.partitions, Vec::new());
         let streams = partitions.streams();

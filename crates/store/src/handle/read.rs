@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_auth::Acl;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use tokio::sync::watch;
 
 use super::StoreHandle;
@@ -82,7 +82,7 @@ impl StoreHandle {
 
     /// Returns the high watermark of each partition that may hold records for one of the patterns.
     #[must_use]
-    pub fn ends(&self, patterns: &[Pattern]) -> Positions {
+    pub fn ends(&self, patterns: &[Pattern]) -> PartitionOffsets {
         self.store.partitions.positions(&self.store.partitions.covering(patterns), Partition::end)
     }
 
@@ -111,7 +111,7 @@ impl StoreHandle {
         &self,
         subscriptions: &mut SubscriptionSet,
         pattern: &Pattern,
-        start: Positions,
+        start: PartitionOffsets,
     ) {
         subscriptions.subscribe(&self.store.partitions.streams(), pattern, start);
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use aklight_common::{Offset, PartitionId, Pattern, Positions, Topic};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
 use aklight_protocol::api::{NewStream, StreamView};
 
 use super::StoreHandle;
@@ -59,7 +59,7 @@ impl StoreHandle {
         &self,
         patterns: &[Pattern],
         start: StartPosition,
-    ) -> Result<Positions, StoreError> {
+    ) -> Result<PartitionOffsets, StoreError> {
         let partitions = &self.store.partitions;
         let is_current = self.catch_up(ReadScope::Patterns(patterns)).await.is_ok();
         let covering = partitions.covering(patterns);

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{Offset, PartitionId, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets};
 pub use client_state::{ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will};
 pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
 pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
@@ -109,7 +109,7 @@ struct PendingOffsets {
     count: u64,
 }
 
-fn register_command(consumer: &str, positions: &Positions) -> MetadataCommand {
+fn register_command(consumer: &str, positions: &PartitionOffsets) -> MetadataCommand {
     let positions = positions.clone();
     MetadataCommand::Register { consumer: consumer.to_owned(), positions, replaces: None }
 }
@@ -189,7 +189,10 @@ impl MetadataStore {
     ///
     /// # Errors
     /// When the positions cannot be determined.
-    pub async fn resume_positions(&self, id: &str) -> Result<Option<Positions>, MetadataError> {
+    pub async fn resume_positions(
+        &self,
+        id: &str,
+    ) -> Result<Option<PartitionOffsets>, MetadataError> {
         self.group.barrier(WRITE_TIMEOUT).await?;
         let positions = self.positions(&id.into());
         if let Some(positions) = &positions {
@@ -242,7 +245,7 @@ impl MetadataStore {
     }
 
     /// Records that a consumer is still in use, unless its last registration or acknowledgement is recent.
-    async fn touch(&self, id: &str, positions: &Positions) {
+    async fn touch(&self, id: &str, positions: &PartitionOffsets) {
         let last_seen_us = self.state_machine.last_seen_us(id).unwrap_or_default();
         let idle_us = self.timestamps.now_us().saturating_sub(last_seen_us);
         if u128::from(idle_us) > self.expiry.touch_interval().as_micros()
@@ -257,7 +260,11 @@ impl MetadataStore {
     ///
     /// # Errors
     /// When there are too many consumers, or the registration cannot be stored.
-    pub async fn register(&self, id: &str, ends: Positions) -> Result<Positions, MetadataError> {
+    pub async fn register(
+        &self,
+        id: &str,
+        ends: PartitionOffsets,
+    ) -> Result<PartitionOffsets, MetadataError> {
         if self.state_machine.consumer_count() >= CONSUMERS_MAX {
             return Err(MetadataError::TooManyConsumers);
         }
@@ -269,7 +276,7 @@ impl MetadataStore {
     }
 
     /// Returns the positions of a persistent consumer. They include acknowledgements that are not durable yet.
-    pub fn positions(&self, id: &Arc<str>) -> Option<Positions> {
+    pub fn positions(&self, id: &Arc<str>) -> Option<PartitionOffsets> {
         let pending = self.pending.lock();
         let mut positions = self.state_machine.positions(id)?;
         for ((consumer, partition), next) in pending.writing.iter().chain(&pending.offsets) {

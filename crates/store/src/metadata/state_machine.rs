@@ -11,7 +11,7 @@ use std::io::{self, Write as _};
 use std::sync::{Arc, OnceLock};
 
 use aklight_auth::{AccountDirectory, Authenticator, DirectoryChange};
-use aklight_common::{BrokerId, Offset, PartitionId, Positions};
+use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets};
 use aklight_log::BatchKind;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -68,7 +68,7 @@ pub enum MetadataCommand {
     Register {
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
-        positions: Positions,
+        positions: PartitionOffsets,
         /// Another consumer that is removed to make space for the new consumer. Only earlier releases wrote this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "instead_of")]
@@ -87,10 +87,10 @@ pub enum MetadataCommand {
     Rewind {
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
-        positions: Positions,
+        positions: PartitionOffsets,
     },
     /// Sets the positions of a persistent consumer in some partitions.
-    SetPositions { consumer: String, positions: Positions },
+    SetPositions { consumer: String, positions: PartitionOffsets },
     /// Records what persistent consumers subscribe to, by their ids.
     SetPatterns(BTreeMap<String, ConsumerPatterns>),
     /// Creates or deletes a topic.
@@ -161,7 +161,7 @@ struct Metadata {
     #[serde(default)]
     preferred: BTreeMap<u32, u64>,
     #[serde(default)]
-    consumers: BTreeMap<String, Positions>,
+    consumers: BTreeMap<String, PartitionOffsets>,
     /// The time of each consumer's last registration or acknowledgement, in microseconds since the Unix epoch. The
     /// times may differ between brokers. That is harmless, because brokers do not each decide which consumers have
     /// expired. One broker decides, and writes a command that names the consumer to remove.
@@ -300,7 +300,7 @@ impl MetadataStateMachine {
     }
 
     /// Returns the positions of a persistent consumer, or `None` if it is not known.
-    pub fn positions(&self, consumer: &str) -> Option<Positions> {
+    pub fn positions(&self, consumer: &str) -> Option<PartitionOffsets> {
         self.state.read().consumers.get(consumer).cloned()
     }
 
@@ -440,7 +440,7 @@ impl Metadata {
         self.patterns.remove(consumer);
     }
 
-    fn rewind(&mut self, consumer: &str, positions: &Positions) {
+    fn rewind(&mut self, consumer: &str, positions: &PartitionOffsets) {
         if let Some(stored) = self.consumers.get_mut(consumer) {
             *stored =
                 stored.iter().map(|(id, position)| (id, position.min(positions.get(id)))).collect();

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use aklight_common::{Offset, PartitionId, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of markers in the registry. The limit is needed because every checkpoint holds the registry. A
@@ -35,7 +35,7 @@ pub struct TopicChange {
     pub deleted: Vec<DeletedRange>,
     /// The first offset of each partition. A full registry drops the markers about deleted records before these
     /// offsets, because retention has removed those records.
-    pub starts: Positions,
+    pub starts: PartitionOffsets,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -115,7 +115,7 @@ impl TopicRegistry {
             <= TOPIC_MARKERS_MAX
     }
 
-    fn prune_before(&mut self, starts: &Positions) {
+    fn prune_before(&mut self, starts: &PartitionOffsets) {
         let is_needed =
             |deleted: &DeletedRange| starts.get(PartitionId(deleted.partition)).0 < deleted.end;
         self.0.retain(|_, markers| {

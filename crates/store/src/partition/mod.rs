@@ -58,7 +58,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use topics::TopicIndex;
 
-use crate::base::{Base, BaseDir};
+use crate::base::{BaseDir, PartitionBase};
 use crate::error::StoreError;
 use crate::replication::{GroupHealth, Peers, Proposal, RaftGroup, ResponseStream};
 use crate::stats::WritePathCounts;
@@ -170,7 +170,7 @@ impl Partition {
     }
 
     /// Returns the records before the start of the Raft log.
-    pub fn base(&self) -> Arc<Base> {
+    pub fn base(&self) -> Arc<PartitionBase> {
         self.state_machine.base.read().clone()
     }
 
@@ -180,7 +180,12 @@ impl Partition {
 
     /// Replaces the base, and subtracts the records that are gone from the topic counts. `purging` is the entry up to
     /// which the new base replaces the log, if it reaches further than the old one.
-    pub fn replace_base(&self, base: Base, dropped: &TopicCounts, purging: Option<RaftIndex>) {
+    pub fn replace_base(
+        &self,
+        base: PartitionBase,
+        dropped: &TopicCounts,
+        purging: Option<RaftIndex>,
+    ) {
         self.state_machine.replace_base(base, dropped, self.start(), purging);
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use aklight_common::partitioner::Partitioner;
 use aklight_common::queue::QueueName;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use tokio::sync::watch;
 
 use super::Partition;
@@ -167,13 +167,13 @@ impl Partitions {
         &self,
         partitions: &[Arc<Partition>],
         offset: impl Fn(&Partition) -> Offset,
-    ) -> Positions {
+    ) -> PartitionOffsets {
         let positions = partitions.iter().map(|partition| (partition.id, offset(partition)));
         positions.filter(|(id, offset)| offset.0 > 0 || self.is_default(*id)).collect()
     }
 
     /// Returns the high watermarks of all partitions.
-    pub fn ends(&self) -> Positions {
+    pub fn ends(&self) -> PartitionOffsets {
         self.positions(&self.all(), Partition::end)
     }
 

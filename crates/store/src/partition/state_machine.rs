@@ -20,7 +20,7 @@ use super::queues::PartitionQueues;
 use super::retained::{RetainedCheckpoint, RetainedRecords};
 use super::sequences::{ProducerCheckpoint, ProducerSequences, SequenceCheckpointV1};
 use super::topics::{TopicIndex, TopicsCheckpoint};
-use crate::base::{Base, BaseBounds, BaseDir, BaseManifest};
+use crate::base::{BaseBounds, BaseDir, BaseManifest, PartitionBase};
 use crate::replication::{CommittedEntry, ReplicatedStateMachine, SnapshotFile};
 use crate::streams::StreamTable;
 use crate::timestamp::TimestampGenerator;
@@ -78,7 +78,7 @@ pub struct PartitionStateMachine {
     pub(super) topics: Arc<TopicIndex>,
     pub(super) applied_state: Arc<AppliedState>,
     /// A checkpoint holds this lock too, so that it has the topic counts that belong to the base.
-    pub(super) base: RwLock<Arc<Base>>,
+    pub(super) base: RwLock<Arc<PartitionBase>>,
     pub(super) dir: BaseDir,
     high_watermark: watch::Sender<Offset>,
     commits: Arc<watch::Sender<u64>>,
@@ -167,7 +167,7 @@ impl PartitionStateMachine {
     /// See [`super::Partition::replace_base`]. `start` is the log start offset before the change.
     pub(super) fn replace_base(
         &self,
-        new: Base,
+        new: PartitionBase,
         dropped: &TopicCounts,
         start: Offset,
         purging: Option<RaftIndex>,
@@ -324,7 +324,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
         let (saved, queue_state) = decode_state(checkpoint)?;
         // The base comes first, so that no reader looks for its records in the old log.
-        let base = Arc::new(Base::open(&self.dir, saved.base.unwrap_or_default()));
+        let base = Arc::new(PartitionBase::open(&self.dir, saved.base.unwrap_or_default()));
         *self.base.write() = base.clone();
         self.applied_state
             .admission

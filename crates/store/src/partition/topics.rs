@@ -14,7 +14,7 @@ use foldhash::fast::RandomState;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
-use crate::base::Base;
+use crate::base::PartitionBase;
 
 /// The number of nodes of the topic tree that a search visits in one step. A step takes less than a millisecond.
 const NODES_PER_STEP: usize = 4096;
@@ -192,7 +192,7 @@ impl TopicIndex {
         dropped: &BTreeMap<String, u64>,
         start: Offset,
         upto: Option<RaftIndex>,
-        base: &Base,
+        base: &PartitionBase,
     ) {
         let state = &mut *self.state.write();
         for (topic, records) in dropped.iter().filter(|(_, records)| **records > 0) {
@@ -234,7 +234,7 @@ impl TopicIndex {
     }
 
     /// Replaces all topics by those of a checkpoint. A snapshot lists no topics, and has those of its base.
-    pub fn restore(&self, saved: TopicsCheckpoint, base: &Base) {
+    pub fn restore(&self, saved: TopicsCheckpoint, base: &PartitionBase) {
         let mut state = CountedTopics {
             subtracted_upto: saved.subtracted_upto.map(RaftIndex),
             ..CountedTopics::default()

@@ -12,7 +12,7 @@ use aklight_common::{Offset, PartitionId, Pattern};
 use tokio::time::Instant;
 
 use super::reader;
-use crate::base::{Base, BaseReadError};
+use crate::base::{BaseReadError, PartitionBase};
 use crate::error::StoreError;
 use crate::partition::Partition;
 
@@ -46,7 +46,7 @@ struct CachedCount {
     end: Offset,
     records: u64,
     /// A count that begins in the base is valid only for that base, because compaction removes records.
-    base: Weak<Base>,
+    base: Weak<PartitionBase>,
     used_at: Instant,
 }
 
@@ -163,7 +163,7 @@ impl<'a> LagCounter<'a> {
 }
 
 fn count_in_base(
-    base: &Base,
+    base: &PartitionBase,
     range: &Range<Offset>,
     filter: &dyn Fn(&str) -> bool,
 ) -> Result<u64, BaseReadError> {
@@ -212,7 +212,10 @@ mod tests {
             }
             writer.finish().expect("written").expect("has records")
         };
-        let base = Base { files: vec![write(0..30_000), write(30_000..30_090)], ..Base::default() };
+        let base = PartitionBase {
+            files: vec![write(0..30_000), write(30_000..30_090)],
+            ..PartitionBase::default()
+        };
         for (from, to) in [(0, 40_000), (1, 40_000), (29_999, 30_007), (7, 8), (30_090, 40_000)] {
             let expected = (from..to.min(30_090)).filter(|offset| offset % 6 == 0).count();
             let count = count_in_base(&base, &(Offset(from)..Offset(to)), &|topic| topic == "a");

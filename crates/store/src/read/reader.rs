@@ -6,7 +6,7 @@ use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
 use aklight_log::{Batch, ReadError};
 
-use crate::base::{Base, BaseReadError};
+use crate::base::{BaseReadError, PartitionBase};
 use crate::error::{LogGap, StoreError};
 use crate::partition::Partition;
 
@@ -90,7 +90,7 @@ fn read_base_or_log(
     partition: &Partition,
     Range { start: from, end: to }: Range<Offset>,
     bytes_max: usize,
-    start: fn(&Base) -> Offset,
+    start: fn(&PartitionBase) -> Offset,
 ) -> Result<Vec<Batch>, StoreError> {
     if from >= to {
         return Ok(Vec::new());

@@ -21,7 +21,7 @@ use std::ops::{ControlFlow, Range};
 
 use aklight_auth::Acl;
 use aklight_common::tree::PatternTree;
-use aklight_common::{Offset, PartitionId, Pattern, Positions};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_log::Batch;
 
 use super::reader::{self, RecordSink};
@@ -48,12 +48,12 @@ const PUSH_READS_MAX: usize = 16;
 #[derive(Debug, Clone)]
 struct SubscriptionPosition {
     pattern: Pattern,
-    start: Positions,
+    start: PartitionOffsets,
     /// A lower bound for this subscription's position in each partition. The actual position is the higher of `next`
     /// and [`SubscriptionSet::cursor`], the read position that all subscriptions of the connection share. `next`
     /// initially equals `start`. When a new subscription starts at older records, this subscription's actual position
     /// is first saved in `next`, and then `cursor` is moved back.
-    next: Positions,
+    next: PartitionOffsets,
 }
 
 /// The subscriptions of one connection.
@@ -62,16 +62,16 @@ pub struct SubscriptionSet {
     patterns: PatternTree<SubscriptionPosition>,
     // The offset at which the next call of `push` continues to read, by partition. It is the lowest position of any
     // subscription. Exactly the partitions that are read have an entry.
-    cursor: Positions,
+    cursor: PartitionOffsets,
     // The index in `cursor` of the partition that is pushed next.
     next_index: usize,
     // The version of the table of streams that `cursor` reflects, and the id of the first partition that it lacked.
     streams_version: u64,
     next_partition: PartitionId,
     // For each partition, the highest offset that reading for this connection has ever reached.
-    max_cursor: Positions,
+    max_cursor: PartitionOffsets,
     // An upper bound for the positions of all subscriptions, by partition.
-    max_position: Positions,
+    max_position: PartitionOffsets,
     // The permissions of the subscriber, as of the last push. Records on topics that it may not read are not sent.
     acl: Acl,
     // The number of times that a pattern was added or removed, or the permissions changed.
@@ -128,7 +128,7 @@ impl SubscriptionSet {
 
     /// Returns the result of [`Self::next`] for each partition that is read.
     #[must_use]
-    pub const fn positions(&self) -> &Positions {
+    pub const fn positions(&self) -> &PartitionOffsets {
         &self.cursor
     }
 
@@ -155,7 +155,7 @@ impl SubscriptionSet {
         &mut self,
         streams: &StreamTable,
         pattern: &Pattern,
-        mut start: Positions,
+        mut start: PartitionOffsets,
     ) {
         if self.patterns.get(pattern).is_some() {
             return;
@@ -186,7 +186,7 @@ impl SubscriptionSet {
 
     /// Subscribes to a pattern as if the cluster had only the stream `default`, with the partitions of `start`. With
     /// this, a protocol server can test its encoding of records without a store.
-    pub fn subscribe_without_streams(&mut self, pattern: &Pattern, start: Positions) {
+    pub fn subscribe_without_streams(&mut self, pattern: &Pattern, start: PartitionOffsets) {
         self.subscribe(&StreamTable::new(start.len() as u32), pattern, start);
     }
 

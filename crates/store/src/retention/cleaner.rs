@@ -18,7 +18,7 @@ use aklight_log::{Batch, ReadError, TopicCounts};
 use foldhash::fast::RandomState;
 
 use super::required::{RequiredRecords, release_superseded};
-use crate::base::{Base, BaseBounds, BaseFile, BaseFileWriter};
+use crate::base::{BaseBounds, BaseFile, BaseFileWriter, PartitionBase};
 use crate::error::StoreError;
 use crate::partition::{Partition, Partitions};
 use crate::read::reader;
@@ -335,7 +335,7 @@ impl Cleaner {
                     *records.entry(topic.clone()).or_default() += summary.records;
                 }
             }
-            let mut base = Base::clone(&cleaner.partition.base());
+            let mut base = PartitionBase::clone(&cleaner.partition.base());
             base.files.retain(|file| !old.iter().any(|old| Arc::ptr_eq(old, file)));
             cleaner.commit(base, writer.finish()?, records, None);
             Ok(())
@@ -380,7 +380,7 @@ impl Cleaner {
                 records.entry(topic).and_modify(|records| *records = records.saturating_sub(count));
             }
         }
-        let mut base = Base::clone(&self.partition.base());
+        let mut base = PartitionBase::clone(&self.partition.base());
         base.bounds.end = end.0;
         self.commit(base, writer.finish()?, records, Some(upto));
         Ok(upto)
@@ -389,7 +389,7 @@ impl Cleaner {
     /// Makes `base` with the file `new` the partition's base. The file replaces these `records`.
     fn commit(
         &self,
-        mut base: Base,
+        mut base: PartitionBase,
         new: Option<Arc<BaseFile>>,
         mut records: TopicCounts,
         purging: Option<RaftIndex>,
@@ -434,7 +434,7 @@ impl Cleaner {
             return Ok(());
         }
         self.partition.replace_base(
-            Base { bounds, files: old.files.clone() },
+            PartitionBase { bounds, files: old.files.clone() },
             &TopicCounts::new(),
             None,
         );

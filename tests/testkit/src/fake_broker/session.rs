@@ -6,7 +6,7 @@ use std::net::{Shutdown, TcpStream};
 
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::partitioner::Partitioner;
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Positions};
+use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 
 use super::{
@@ -25,7 +25,7 @@ pub(super) struct Session {
     consumer: Option<String>,
     patterns: Vec<Pattern>,
     /// For each partition, the offset of the next record to push.
-    next: Positions,
+    next: PartitionOffsets,
     is_pushing: bool,
 }
 
@@ -91,7 +91,7 @@ impl BrokerState {
     }
 
     /// Returns the stored positions of a persistent consumer.
-    fn positions_of(&self, id: &str) -> Positions {
+    fn positions_of(&self, id: &str) -> PartitionOffsets {
         self.positions[id].iter().map(|(id, next)| (PartitionId(*id), Offset(*next))).collect()
     }
 
@@ -305,7 +305,7 @@ impl BrokerState {
     }
 
     fn last(&self, pattern: &Pattern, out: &mut Vec<u8>) -> Reply<'static> {
-        let newest: BTreeMap<_, _> = records_from(&self.partitions, Positions::default())
+        let newest: BTreeMap<_, _> = records_from(&self.partitions, PartitionOffsets::default())
             .filter(|(record, ..)| pattern.matches(&record.topic))
             .map(|(record, partition, offset)| (&record.topic, message(record, partition, offset)))
             .collect();
@@ -344,14 +344,14 @@ fn visible(
     partitions.filter(|(id, records)| (id.0 as usize) < DEFAULT_PARTITIONS || !records.is_empty())
 }
 
-fn end_offsets(partitions: &[Vec<StoredRecord>]) -> Positions {
+fn end_offsets(partitions: &[Vec<StoredRecord>]) -> PartitionOffsets {
     visible(partitions).map(|(id, records)| (id, Offset(records.len() as u64))).collect()
 }
 
 /// Returns the records of all partitions, beginning at these offsets.
 fn records_from(
     partitions: &[Vec<StoredRecord>],
-    from: Positions,
+    from: PartitionOffsets,
 ) -> impl Iterator<Item = (&StoredRecord, PartitionId, Offset)> {
     visible(partitions).flat_map(move |(id, records)| {
         let records = records.iter().enumerate().skip(from.get(id).0 as usize);
@@ -360,7 +360,11 @@ fn records_from(
 }
 
 /// Returns the MESSAGE lines of the records that match one of the patterns, beginning at these offsets.
-fn messages(partitions: &[Vec<StoredRecord>], from: &Positions, patterns: &[Pattern]) -> Vec<u8> {
+fn messages(
+    partitions: &[Vec<StoredRecord>],
+    from: &PartitionOffsets,
+    patterns: &[Pattern],
+) -> Vec<u8> {
     let mut out = Vec::new();
     records_from(partitions, from.clone())
         .filter(|(record, ..)| patterns.iter().any(|pattern| pattern.matches(&record.topic)))

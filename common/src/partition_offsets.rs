@@ -15,9 +15,9 @@ use crate::{Offset, PartitionId};
 /// In JSON it is an array of offsets if the ids are 0, 1, 2 and so on, which releases without streams can read.
 /// Otherwise it is an object whose keys are the ids. It is displayed as `0:17,1:4`, as in the line protocol.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Positions(Vec<(PartitionId, Offset)>);
+pub struct PartitionOffsets(Vec<(PartitionId, Offset)>);
 
-impl Positions {
+impl PartitionOffsets {
     #[inline]
     fn search(&self, partition: PartitionId) -> Result<usize, usize> {
         match self.0.get(partition.0 as usize) {
@@ -84,7 +84,7 @@ impl Positions {
 }
 
 /// If a partition occurs more than once, its last offset is used.
-impl FromIterator<(PartitionId, Offset)> for Positions {
+impl FromIterator<(PartitionId, Offset)> for PartitionOffsets {
     fn from_iter<I: IntoIterator<Item = (PartitionId, Offset)>>(entries: I) -> Self {
         let mut positions = Self::default();
         entries.into_iter().for_each(|(partition, offset)| positions.set(partition, offset));
@@ -92,7 +92,7 @@ impl FromIterator<(PartitionId, Offset)> for Positions {
     }
 }
 
-impl fmt::Display for Positions {
+impl fmt::Display for PartitionOffsets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (partition, offset)) in self.iter().enumerate() {
             write!(f, "{}{partition}:{offset}", if index > 0 { "," } else { "" })?;
@@ -101,7 +101,7 @@ impl fmt::Display for Positions {
     }
 }
 
-impl Serialize for Positions {
+impl Serialize for PartitionOffsets {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if self.iter().zip(0..).all(|((id, _), index)| id.0 == index) {
             serializer.collect_seq(self.iter().map(|(_, offset)| offset.0))
@@ -111,7 +111,7 @@ impl Serialize for Positions {
     }
 }
 
-impl<'de> Deserialize<'de> for Positions {
+impl<'de> Deserialize<'de> for PartitionOffsets {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn consecutive_partitions_keep_the_format_of_earlier_releases() {
         for (json, text) in [("[7,0]", "0:7,1:0"), (r#"{"0":7,"2":1,"10":3}"#, "0:7,2:1,10:3")] {
-            let positions: Positions = serde_json::from_str(json).expect("decodes");
+            let positions: PartitionOffsets = serde_json::from_str(json).expect("decodes");
             assert_eq!(positions.to_string(), text);
             assert_eq!(serde_json::to_string(&positions).expect("encodes"), json);
             assert_eq!(positions.get(PartitionId(9)), Offset(0));
