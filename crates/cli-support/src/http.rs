@@ -8,6 +8,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::connect::{AddressList, BrokerListArgs, wait_for_broker};
+use crate::output::OutputArgs;
 
 /// The flags of every command that uses HTTP.
 #[derive(Debug, Clone, Args)]
@@ -18,6 +19,17 @@ pub struct HttpArgs {
     /// The brokers, as named by `--brokers`.
     #[command(flatten)]
     pub brokers: BrokerListArgs,
+}
+
+/// The flags of a command that sends an HTTP request and prints the response.
+#[derive(Debug, Args)]
+pub struct AdminArgs {
+    /// Where to send the request.
+    #[command(flatten)]
+    pub http: HttpArgs,
+    /// How to print the response.
+    #[command(flatten)]
+    pub output: OutputArgs,
 }
 
 fn parse_addresses(list: &str) -> Result<AddressList, String> {

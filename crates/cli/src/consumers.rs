@@ -1,6 +1,6 @@
 //! `aklight consumers`: shows the consumers of all protocols with their lag, and resets and removes them, over HTTP.
 
-use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs, OutputError, printable};
 use aklight_common::Pattern;
 use aklight_protocol::api::{ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView};
@@ -27,21 +27,13 @@ pub struct ConsumersArgs {
 #[derive(Debug, Subcommand)]
 enum ConsumersCommand {
     /// List native consumers, Kafka groups and MQTT sessions, with their lag
-    List(ListArgs),
+    List(AdminArgs),
     /// Show the offset and the lag of a consumer in each topic and partition
     Show(NameArgs),
     /// Move the offsets of a stopped consumer backwards or forwards
     Reset(ResetArgs),
     /// Delete a stopped consumer with its offsets
     Remove(NameArgs),
-}
-
-#[derive(Debug, Args)]
-struct ListArgs {
-    #[command(flatten)]
-    http: HttpArgs,
-    #[command(flatten)]
-    output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -55,9 +47,7 @@ struct NameArgs {
     #[arg(long, value_name = "NAME")]
     account: Option<String>,
     #[command(flatten)]
-    http: HttpArgs,
-    #[command(flatten)]
-    output: OutputArgs,
+    common: AdminArgs,
 }
 
 #[derive(Debug, Args)]
@@ -90,13 +80,16 @@ impl NameArgs {
 
 pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
     match &args.command {
-        ConsumersCommand::List(ListArgs { http, output }) => {
+        ConsumersCommand::List(AdminArgs { http, output }) => {
             let consumers = http.any_broker().call(|admin| admin.consumers()).await?;
             Ok(print_list(&mut Output::new(output), &consumers)?)
         }
         ConsumersCommand::Show(name) => {
-            let (session, selector) = (name.http.any_broker(), name.selector());
-            print_consumer(&name.output, &session.call(|admin| admin.consumer(&selector)).await?)
+            let (session, selector) = (name.common.http.any_broker(), name.selector());
+            print_consumer(
+                &name.common.output,
+                &session.call(|admin| admin.consumer(&selector)).await?,
+            )
         }
         ConsumersCommand::Reset(ResetArgs { name, to, offsets, pattern }) => {
             let reset = ConsumerReset {
@@ -104,15 +97,15 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
                 offsets: offsets.iter().copied().collect(),
                 pattern: pattern.as_ref().map(ToString::to_string),
             };
-            let (session, selector) = (name.http.any_broker(), name.selector());
+            let (session, selector) = (name.common.http.any_broker(), name.selector());
             let consumer = session.call(|admin| admin.reset_consumer(&selector, &reset)).await?;
-            print_consumer(&name.output, &consumer)
+            print_consumer(&name.common.output, &consumer)
         }
         ConsumersCommand::Remove(name) => {
-            let (session, selector) = (name.http.any_broker(), name.selector());
+            let (session, selector) = (name.common.http.any_broker(), name.selector());
             session.call(|admin| admin.delete_consumer(&selector)).await?;
             let text = format!("The consumer {} is removed.", printable(selector.id.as_bytes()));
-            name.output.print(&json!({ "done": text }), &text)
+            name.common.output.print(&json!({ "done": text }), &text)
         }
     }
 }

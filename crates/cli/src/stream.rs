@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use aklight_app::format::format_duration_in_words;
 use aklight_app::settings::parse_size_limit;
-use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::api::{CleanupPolicy, NewStream, StreamPartitionView, StreamView};
@@ -42,13 +42,13 @@ pub struct StreamArgs {
     #[command(subcommand)]
     command: Option<StreamCommand>,
     #[command(flatten)]
-    list: CommonArgs,
+    list: AdminArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum StreamCommand {
     /// List the streams
-    List(CommonArgs),
+    List(AdminArgs),
     /// Create a stream, which stores the new records of some topics
     Add(AddArgs),
     /// Show the settings and the partitions of a stream
@@ -63,22 +63,13 @@ enum StreamCommand {
     Remove(NameArgs),
 }
 
-/// The flags of every subcommand.
-#[derive(Debug, Args)]
-struct CommonArgs {
-    #[command(flatten)]
-    http: HttpArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 /// The arguments of a subcommand that needs only the name of a stream.
 #[derive(Debug, Args)]
 struct NameArgs {
     /// The name of the stream
     name: String,
     #[command(flatten)]
-    common: CommonArgs,
+    common: AdminArgs,
 }
 
 #[derive(Debug, Args)]
@@ -258,7 +249,7 @@ async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
     common.output.print(&json!(view), &text)
 }
 
-async fn list(args: &CommonArgs) -> anyhow::Result<()> {
+async fn list(args: &AdminArgs) -> anyhow::Result<()> {
     let views = args.http.any_broker().call(|admin| admin.streams()).await?;
     let row = |view: &StreamView| {
         let [retention, retention_size] = format_limits(view);

@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::{
-    CommonArgs, NameArgs, PermissionArgs, SetAccountArgs, collection_path, list, remove, set,
+    AdminArgs, NameArgs, PermissionArgs, SetAccountArgs, collection_path, list, remove, set,
 };
 
 const EXAMPLES: &str = "\
@@ -30,13 +30,13 @@ pub struct KeysArgs {
     #[command(subcommand)]
     command: Option<KeysCommand>,
     #[command(flatten)]
-    list: CommonArgs,
+    list: AdminArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum KeysCommand {
     /// List the keys, without their secrets
-    List(CommonArgs),
+    List(AdminArgs),
     /// Create a key, and print it as ID.SECRET
     Add(AddArgs),
     /// Print a key as ID.SECRET

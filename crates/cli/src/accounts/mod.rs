@@ -12,21 +12,12 @@ pub mod users;
 
 use aklight_app::settings::parse_size_limit;
 use aklight_auth::{AccountKind, PermissionGrant};
-use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Output, OutputArgs, elements, printable, printable_str};
+use aklight_cli_support::http::AdminArgs;
+use aklight_cli_support::output::{Output, elements, printable, printable_str};
 use aklight_client::Method;
 use anyhow::Context;
 use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
-
-/// The flags of every subcommand.
-#[derive(Debug, Args)]
-struct CommonArgs {
-    #[command(flatten)]
-    http: HttpArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
 
 /// The arguments of a subcommand that needs only the name of an account.
 #[derive(Debug, Args)]
@@ -35,7 +26,7 @@ struct NameArgs {
     #[arg(value_parser = parse_name)]
     name: String,
     #[command(flatten)]
-    common: CommonArgs,
+    common: AdminArgs,
 }
 
 /// The flags that set permissions and limits.
@@ -137,38 +128,36 @@ impl NameArgs {
     }
 }
 
-impl CommonArgs {
-    /// Prints the broker's `response` if the output format is JSON, and a table of `accounts` otherwise.
-    fn print_table(
-        &self,
-        kind: AccountKind,
-        accounts: &[Value],
-        response: &Value,
-    ) -> anyhow::Result<()> {
-        let header: &[&str] = match kind {
-            AccountKind::User => &["NAME", "PERMISSIONS", "LIMITS", "PASSWORD"],
-            AccountKind::Key => &["ID", "PERMISSIONS", "LIMITS", "NOTE"],
+/// Prints the broker's `response` if the output format is JSON, and a table of `accounts` otherwise.
+fn print_table(
+    args: &AdminArgs,
+    kind: AccountKind,
+    accounts: &[Value],
+    response: &Value,
+) -> anyhow::Result<()> {
+    let header: &[&str] = match kind {
+        AccountKind::User => &["NAME", "PERMISSIONS", "LIMITS", "PASSWORD"],
+        AccountKind::Key => &["ID", "PERMISSIONS", "LIMITS", "NOTE"],
+    };
+    let row = |account: &Value| {
+        let limits = account["limits"].as_object().into_iter().flatten();
+        let limits = limits.map(|(name, limit)| format!("{limit} {}", name.replace('_', " ")));
+        let note = match kind {
+            AccountKind::User if account["has_password"] == true => "yes",
+            AccountKind::User => "no",
+            AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
+            AccountKind::Key => "-",
         };
-        let row = |account: &Value| {
-            let limits = account["limits"].as_object().into_iter().flatten();
-            let limits = limits.map(|(name, limit)| format!("{limit} {}", name.replace('_', " ")));
-            let note = match kind {
-                AccountKind::User if account["has_password"] == true => "yes",
-                AccountKind::User => "no",
-                AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
-                AccountKind::Key => "-",
-            };
-            let name = printable_str(&account["name"]);
-            vec![name, format_permissions(account), join_or_dash(limits), note.to_owned()]
-        };
-        let rows: Vec<_> = accounts.iter().map(row).collect();
-        Ok(Output::new(&self.output).table(header, &rows, response)?)
-    }
+        let name = printable_str(&account["name"]);
+        vec![name, format_permissions(account), join_or_dash(limits), note.to_owned()]
+    };
+    let rows: Vec<_> = accounts.iter().map(row).collect();
+    Ok(Output::new(&args.output).table(header, &rows, response)?)
 }
 
-async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
+async fn list(kind: AccountKind, args: &AdminArgs) -> anyhow::Result<()> {
     let accounts = args.http.any_broker().get(&collection_path(kind)).await?;
-    args.print_table(kind, elements(&accounts), &accounts)
+    print_table(args, kind, elements(&accounts), &accounts)
 }
 
 async fn set(
@@ -184,7 +173,7 @@ async fn set(
         })?;
     let fields = grants.to_request(old["limits"].as_object().cloned().unwrap_or_default());
     let changed = account.patch(kind, &fields).await?;
-    account.common.print_table(kind, std::slice::from_ref(&changed), &changed)
+    print_table(&account.common, kind, std::slice::from_ref(&changed), &changed)
 }
 
 async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {

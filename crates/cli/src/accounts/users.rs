@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::{
-    CommonArgs, NameArgs, PermissionArgs, SetAccountArgs, format_permissions, list, parse_name,
+    AdminArgs, NameArgs, PermissionArgs, SetAccountArgs, format_permissions, list, parse_name,
     password, remove, set,
 };
 use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
@@ -30,13 +30,13 @@ pub struct UsersArgs {
     #[command(subcommand)]
     command: Option<UsersCommand>,
     #[command(flatten)]
-    list: CommonArgs,
+    list: AdminArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum UsersCommand {
     /// List the users
-    List(CommonArgs),
+    List(AdminArgs),
     /// Create a user, by default a viewer, and print a login link unless the user gets a password
     Add(AddArgs),
     /// Replace all permissions of a user, or change some of the limits
@@ -46,7 +46,7 @@ enum UsersCommand {
     /// Delete a user, and end the user's sessions
     Remove(NameArgs),
     /// List the browsers that are logged in
-    Sessions(CommonArgs),
+    Sessions(AdminArgs),
     /// End all sessions of a user, or one session
     Logout(LogoutArgs),
     /// Print a login link for the web UI
@@ -75,7 +75,7 @@ struct LogoutArgs {
     #[arg(long, value_name = "ID", conflicts_with = "name", allow_hyphen_values = true, value_parser = parse_session_id)]
     session: Option<String>,
     #[command(flatten)]
-    common: CommonArgs,
+    common: AdminArgs,
 }
 
 fn parse_session_id(text: &str) -> Result<String, &'static str> {
@@ -127,7 +127,7 @@ async fn add(AddArgs { with_password, link, user, grants }: &AddArgs) -> anyhow:
     common.output.print(&account, &link)
 }
 
-async fn list_sessions(args: &CommonArgs) -> anyhow::Result<()> {
+async fn list_sessions(args: &AdminArgs) -> anyhow::Result<()> {
     let sessions = args.http.any_broker().get(SESSIONS_PATH).await?;
     let time = |seconds: &Value| {
         let ms = seconds.as_u64().map(|seconds| seconds.saturating_mul(1000));
