@@ -95,13 +95,17 @@ fn five_thousand_connections_leave_the_broker_serving() {
     let dir = tempfile::tempdir().expect("a directory");
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("known");
     assert!(hard >= 6000, "this test needs 6,000 file handles, the system allows {hard}");
-    setrlimit(Resource::RLIMIT_NOFILE, 6000, hard).expect("raised");
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
     let broker = BrokerProcess::start(dir.path());
     let mut first = broker.connect();
-    assert_eq!(first.request("PING|1"), "PONG|1");
-    let sockets: Vec<_> = (0..5000)
-        .map(|_| std::net::TcpStream::connect(broker.address).expect("accepted or refused"))
-        .collect();
+    let mut sockets = Vec::new();
+    for _ in 0..50 {
+        // If `first` were the connection that has been idle for longest, a slow host would evict it.
+        assert_eq!(first.request("PING|1"), "PONG|1");
+        let connect =
+            |_| std::net::TcpStream::connect(broker.address).expect("accepted or refused");
+        sockets.extend((0..100).map(connect));
+    }
     // The 5,000 connections deliberately exceed the default limit of 4,096. A surplus client gets an error. On a slow
     // host it may instead evict an earlier one, which has sent nothing and is closed without a message.
     sockets.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
