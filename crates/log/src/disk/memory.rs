@@ -222,6 +222,11 @@ impl MemoryDisk {
         }
     }
 
+    /// Makes a following [`Self::crash`] lose every write so far that is not synced.
+    pub fn discard_unsynced_writes(&self) {
+        self.shared.inner.lock().files.values_mut().for_each(|file| file.pending.clear());
+    }
+
     /// Returns the disk that is found after a power loss at this point. `seed` decides which unsynced changes have
     /// reached the disk. The size limit and the permanent faults are kept.
     #[must_use]
