@@ -142,5 +142,13 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     assert!(
         fetch(&mut client, "prices/eur", partition, resume) == expected[resume as usize - 1001..]
     );
-    client.acked("PRODUCE|prices/eur|k1|goes on");
+
+    // Without the error, a reader would take the lost records for compacted ones.
+    let corrupt = base_files(dir.path(), partition);
+    client.acked("PRODUCE|prices/eur|k999|goes on");
+    request(broker.http, "PATCH /streams/prices", json!({"compaction_lag_ms_max": 0}));
+    wait_within(LONG_TIMEOUT, "the file is rewritten", || !corrupt[0].exists());
+    let text = client.refused(&command, "offset_out_of_range");
+    assert!(text.ends_with(&format!(" {resume}")), "{text}");
+    assert_eq!(fetch(&mut client, "prices/eur", partition, 0), before);
 }

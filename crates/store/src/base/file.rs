@@ -7,11 +7,15 @@
 //! frame   = crc32c length lz4                        the checksum covers the length and the compressed bytes
 //! ```
 //!
+//! The footer lists the blocks. A block of no bytes stands for records that were corrupt and had no other replica.
+//! Without it, readers would take their absence for compaction.
+//!
 //! A file is named after its first offset and the checksum of all its bytes. So a replica that already has a file of a
 //! snapshot need not fetch it.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -117,6 +121,8 @@ pub struct BaseReadError {
     pub file: SnapshotFile,
     /// The offset after the unreadable records.
     pub resume: Offset,
+    /// Whether the file is intact, and says that the records were lost before it was written.
+    pub is_recorded_loss: bool,
     pub cause: io::Error,
 }
 
@@ -200,6 +206,7 @@ impl BaseFile {
         let error = |resume, cause| BaseReadError {
             file: self.stored.to_snapshot_file(),
             resume: Offset(resume),
+            is_recorded_loss: false,
             cause,
         };
         let copy = |cause: &io::Error| io::Error::new(cause.kind(), cause.to_string());
@@ -211,7 +218,10 @@ impl BaseFile {
                     bytes += read.iter().map(|batch| batch.body.len()).sum::<usize>();
                     batches.extend(read);
                 }
-                Err(cause) if batches.is_empty() => return Err(error(block.end, cause)),
+                Err(cause) if batches.is_empty() => {
+                    let is_recorded_loss = block.bytes == 0;
+                    return Err(BaseReadError { is_recorded_loss, ..error(block.end, cause) });
+                }
                 Err(_) => break,
             }
             if !batches.is_empty() && bytes >= bytes_max {
@@ -356,6 +366,16 @@ impl BaseFileWriter {
         Ok(())
     }
 
+    /// Records that the records at these offsets are lost.
+    pub fn push_loss(&mut self, offsets: Range<Offset>) -> io::Result<()> {
+        self.finish_block()?;
+        let (first, end, last_time_us) = (offsets.start.0, offsets.end.0, self.last_time_us);
+        let position = self.bytes;
+        self.footer.blocks.push(BlockIndexEntry { position, bytes: 0, first, end, last_time_us });
+        self.end = end;
+        Ok(())
+    }
+
     fn finish_block(&mut self) -> io::Result<()> {
         if self.block.is_empty() {
             return Ok(());
@@ -391,15 +411,15 @@ impl BaseFileWriter {
         Ok(bytes)
     }
 
-    /// Makes the file durable under its final name. Returns `None` if it has no record.
+    /// Makes the file durable under its final name. Returns `None` if nothing was added.
     pub fn finish(mut self) -> io::Result<Option<Arc<BaseFile>>> {
         self.finish_block()?;
-        let Some(file) = self.file.clone() else { return Ok(None) };
+        let Some(first) = self.footer.blocks.first().map(|it| it.first) else { return Ok(None) };
         let footer = postcard::to_allocvec(&self.footer).map_err(io::Error::other)?;
         let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
         self.write([&length.to_le_bytes(), &MAGIC])?;
+        let file = self.file.clone().expect("the write has created it");
         file.sync()?;
-        let first = self.footer.blocks.first().map_or(0, |block| block.first);
         let stored = StoredFile { first, end: self.end, bytes: self.bytes, crc: self.crc };
         self.dir.disk.rename(&self.partial_path(), &self.dir.path.join(stored.name()))?;
         self.dir.disk.sync_dir(&self.dir.path)?;

@@ -144,6 +144,12 @@ fn read_base_or_log(
 /// Reports records of the base that cannot be read. A corrupt file is repaired if there are other replicas.
 pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
     let (id, resume) = (partition.id, error.resume);
+    if error.is_recorded_loss {
+        let text = format!(
+            "records of partition {id} were corrupt on disk, and had no other replica: the next offset that can be read is {resume}"
+        );
+        return StoreError::Gap(LogGap { resume, text });
+    }
     if !error.is_corruption() {
         return StoreError::Internal(format!("partition {id}: {error}"));
     }

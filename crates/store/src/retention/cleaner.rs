@@ -64,6 +64,16 @@ struct Cleaner {
     file_bytes_max: u64,
 }
 
+/// A part of a file of the base.
+enum ScanItem<'a> {
+    Batch(&'a Batch),
+    /// Records that no replica has. They are corrupt in this file, unless it only records their loss.
+    Loss {
+        offsets: Range<Offset>,
+        is_recorded: bool,
+    },
+}
+
 /// Carries out a plan. Does nothing while the partition is being cleaned, or receives a snapshot.
 pub(super) async fn clean(
     partitions: &Arc<Partitions>,
@@ -253,18 +263,24 @@ impl Cleaner {
         Ok(())
     }
 
-    /// Passes the batches of a file to `visit` until it returns false. Returns whether it was passed all records.
+    /// Records the loss of records that no replica has, unless retention would have deleted them.
+    fn copy_loss(&self, offsets: Range<Offset>, writer: &mut BaseFileWriter) -> io::Result<()> {
+        let offsets = offsets.start.max(self.plan.start)..offsets.end;
+        if offsets.is_empty() { Ok(()) } else { writer.push_loss(offsets) }
+    }
+
+    /// Passes the contents of a file to `visit` until it returns false. Returns whether it was passed everything.
     fn scan_file(
         &self,
         file: &BaseFile,
-        mut visit: impl FnMut(&Batch) -> io::Result<bool>,
+        mut visit: impl FnMut(ScanItem<'_>) -> io::Result<bool>,
     ) -> io::Result<bool> {
-        let (mut next, mut is_complete) = (Offset(file.stored.first), true);
+        let mut next = Offset(file.stored.first);
         while next.0 < file.stored.end {
             match file.read(next, Offset(u64::MAX), READ_BYTES) {
                 Ok(batches) => {
                     for batch in &batches {
-                        if !visit(batch)? {
+                        if !visit(ScanItem::Batch(batch))? {
                             return Ok(false);
                         }
                     }
@@ -272,13 +288,18 @@ impl Cleaner {
                         batches.last().map_or(Offset(u64::MAX), |batch| batch.header.end_offset());
                 }
                 Err(error) => match reader::base_error(&self.partition, &error) {
-                    // No replica has these records.
-                    StoreError::Gap(gap) => (next, is_complete) = (gap.resume, false),
+                    StoreError::Gap(gap) => {
+                        let (offsets, is_recorded) = (next..gap.resume, error.is_recorded_loss);
+                        if !visit(ScanItem::Loss { offsets, is_recorded })? {
+                            return Ok(false);
+                        }
+                        next = gap.resume;
+                    }
                     error => return Err(io::Error::other(error)),
                 },
             }
         }
-        Ok(is_complete)
+        Ok(true)
     }
 
     fn needs_rewrite(&self, file: &BaseFile) -> io::Result<bool> {
@@ -300,11 +321,11 @@ impl Cleaner {
             return Ok(false);
         }
         let mut buffer = Vec::new();
-        let all_survive = self.scan_file(file, |batch| {
-            let mut records = reader::records(batch, Offset(0));
-            Ok(records.all(|it| {
+        let all_survive = self.scan_file(file, |item| match item {
+            ScanItem::Batch(batch) => Ok(reader::records(batch, Offset(0)).all(|it| {
                 it.is_ok_and(|(offset, record)| self.survives(offset, &record, &mut buffer))
-            }))
+            })),
+            ScanItem::Loss { is_recorded, .. } => Ok(is_recorded),
         });
         Ok(!all_survive?)
     }
@@ -328,8 +349,15 @@ impl Cleaner {
             let mut records = TopicCounts::new();
             for file in &old {
                 if cleaner.next_candidate(Offset(file.stored.first)).0 < file.stored.end {
-                    cleaner
-                        .scan_file(file, |batch| cleaner.copy(batch, &mut writer).map(|()| true))?;
+                    cleaner.scan_file(file, |item| {
+                        match item {
+                            ScanItem::Batch(batch) => cleaner.copy(batch, &mut writer)?,
+                            ScanItem::Loss { offsets, .. } => {
+                                cleaner.copy_loss(offsets, &mut writer)?
+                            }
+                        }
+                        Ok(true)
+                    })?;
                 }
                 for (topic, summary) in file.topics() {
                     *records.entry(topic.clone()).or_default() += summary.records;
@@ -357,7 +385,9 @@ impl Cleaner {
                 Err(ReadError::Corrupt { resume, .. })
                     if !self.partition.group().is_replicated() =>
                 {
-                    next = self.next_candidate(resume.max(next.next()));
+                    let resume = resume.max(next.next()).min(end);
+                    self.copy_loss(next..resume, &mut writer)?;
+                    next = self.next_candidate(resume);
                     continue;
                 }
                 read => read.map_err(io::Error::other)?,
