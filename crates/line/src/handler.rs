@@ -4,6 +4,7 @@
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use aklight_auth::AUDIT_TOPIC;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
@@ -47,6 +48,8 @@ pub(super) struct CommandHandler {
     permit: Arc<ConnectionPermit>,
     // Cancelled when the client disconnects or the broker shuts down, so that no FETCH keeps waiting.
     closed: CancellationToken,
+    // See `RetryOrderGuard`.
+    has_refusal: Arc<AtomicBool>,
 }
 
 /// The result of the batch that a run has sent to one partition.
@@ -83,8 +86,10 @@ impl CommandHandler {
         out: WriteBuffer,
         permit: Arc<ConnectionPermit>,
         closed: CancellationToken,
+        has_refusal: Arc<AtomicBool>,
     ) -> Self {
         Self {
+            has_refusal,
             store,
             server,
             out,
@@ -247,6 +252,7 @@ impl CommandHandler {
     }
 
     fn reply_error(&mut self, error: WireError) {
+        self.has_refusal.fetch_or(error.code == ErrorCode::Unavailable, Ordering::Relaxed);
         self.server.store.stats().commands_refused.inc();
         self.out.push(&Reply::Err(error));
     }

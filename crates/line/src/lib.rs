@@ -7,9 +7,9 @@
 //! [`serve`] accepts clients on a TCP port, and [`serve_connection`] serves one client over any byte stream.
 //!
 //! A connection has two tasks with a queue between them. `reader` decodes the commands, and passes records to their
-//! partitions immediately. It never waits for a reply, so a client can pipeline commands. `handler` waits for the
-//! result of each command in order, and sends the new records of subscriptions in between. So replies keep the order of
-//! the commands.
+//! partitions immediately. It waits for replies only when a stream changes (`retry_order`), so a client can pipeline
+//! commands. `handler` waits for the result of each command in order, and sends the new records of subscriptions in
+//! between. So replies keep the order of the commands.
 //!
 //! All memory that a connection uses is limited. The lines that wait for replies have a budget for each connection. The
 //! records that are being stored share the budget of the store. The write buffer limits the output. If a client stops
@@ -31,6 +31,7 @@ mod login;
 mod produce;
 mod push;
 mod reader;
+mod retry_order;
 mod worker;
 mod write_buffer;
 

@@ -245,13 +245,21 @@ async fn serve_client(
         closed.clone(),
         input_closed.clone(),
     );
+    let has_refusal = command_reader.retry_order.has_refusal.clone();
     let command_reader = tokio::spawn(async move {
         let _input_guard = input_closed.drop_guard();
         command_reader.read().await
     });
     let mut fault = server.store.fault();
-    let handler =
-        CommandHandler::new(server.clone(), handle, worker, out, permit.clone(), closed.clone());
+    let handler = CommandHandler::new(
+        server.clone(),
+        handle,
+        worker,
+        out,
+        permit.clone(),
+        closed.clone(),
+        has_refusal,
+    );
     let result = tokio::select! {
         result = handler.run(work) => result,
         () = close_on_eviction(&permit, &login.principal, &closed) => Err(io::ErrorKind::ConnectionAborted.into()),

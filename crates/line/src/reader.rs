@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::produce::{ProducePipeline, ProducePipelineBuilder};
+use super::retry_order::RetryOrderGuard;
 use super::{LineServer, errors};
 
 /// The initial limit on the number of bytes in one read of the socket.
@@ -71,6 +72,7 @@ pub(super) struct CommandReader {
     // The cached result of checking whether the cluster accepts queue messages. It works like `headers_allowed`.
     queues_allowed: Option<Result<(), WireError>>,
     run: ProducePipelineBuilder,
+    pub(super) retry_order: RetryOrderGuard,
     permit: Arc<ConnectionPermit>,
     // Cancelled when the broker stops sending replies on this connection, or when the client disconnects.
     closed: CancellationToken,
@@ -104,6 +106,7 @@ impl CommandReader {
             headers_allowed: None,
             queues_allowed: None,
             run: ProducePipelineBuilder::new(store.writer()),
+            retry_order: RetryOrderGuard::default(),
             permit,
             closed,
             long_line: None,
@@ -244,8 +247,10 @@ impl CommandReader {
                 self.run.add(line, record, None);
                 None
             }
-            Ok(record @ Command::ProduceOnce { topic, .. })
-                if !self.may_wait(topic) && !self.run.writer.is_moving(topic) =>
+            Ok(record @ Command::ProduceOnce { topic, sequence, .. })
+                if !self.may_wait(topic)
+                    && !self.run.writer.is_moving(topic)
+                    && self.retry_order.try_admit(*sequence, self.run.writer.streams_version()) =>
             {
                 self.run.add(line, record, self.producer.as_deref());
                 None
@@ -276,15 +281,15 @@ impl CommandReader {
         }
         self.permit.mark_valid();
         let record = match &command {
-            Command::Produce { topic, .. } => Some((*topic, false, false)),
-            Command::ProduceOnce { topic, .. } => Some((*topic, true, false)),
+            Command::Produce { topic, .. } => Some((*topic, None, false)),
+            Command::ProduceOnce { topic, sequence, .. } => Some((*topic, Some(*sequence), false)),
             Command::ProduceWith { options, topic, .. } => {
-                Some((*topic, options.sequence.is_some(), !options.attributes.get().is_none()))
+                Some((*topic, options.sequence, !options.attributes.get().is_none()))
             }
             _ => None,
         };
-        if let Some((topic, has_sequence, has_attributes)) = record {
-            let is_accepted = !has_sequence || self.producer.is_some();
+        if let Some((topic, sequence, has_attributes)) = record {
+            let is_accepted = sequence.is_none() || self.producer.is_some();
             let is_message = topic.starts_with(TOPIC_PREFIX);
             if is_accepted
                 && (is_message || has_attributes)
@@ -292,9 +297,11 @@ impl CommandReader {
             {
                 return self.queue_error(error).await;
             }
-            if has_sequence && self.run.writer.is_moving(topic) {
-                self.end_run().await?;
-                Box::pin(self.run.writer.wait_for_move(topic)).await;
+            if is_accepted
+                && let Some(sequence) = sequence
+                && let Err(error) = self.check_order(topic, sequence).await?
+            {
+                return self.queue_error(error).await;
             }
             self.run.add(line, &command, self.producer.as_deref());
             return Ok(());
@@ -312,6 +319,25 @@ impl CommandReader {
         // waits in the queue.
         self.queue(WorkItem::Command(Bytes::copy_from_slice(line)), bytes).await?;
         if quits { Err(ConnectionClosed) } else { Ok(()) }
+    }
+
+    /// Waits until a record with a sequence number can be stored in its order. The inner error is the reply to it.
+    async fn check_order(
+        &mut self,
+        topic: &str,
+        sequence: u64,
+    ) -> Result<Result<(), WireError>, ConnectionClosed> {
+        if self.run.writer.is_moving(topic) {
+            self.end_run().await?;
+            Box::pin(self.run.writer.wait_for_move(topic)).await;
+        }
+        let streams_version = self.run.writer.streams_version();
+        if self.retry_order.needs_replies(streams_version) {
+            self.end_run().await?;
+            // Records hold a part of the budget until they have their replies.
+            drop(self.budget.acquire_many(self.budget_permits).await);
+        }
+        Ok(self.retry_order.admit(sequence, streams_version))
     }
 
     /// Makes sure that the cluster can store a queue message (if `is_message`) or a record with headers (otherwise).

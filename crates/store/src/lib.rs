@@ -66,7 +66,7 @@ pub use queues::{DeliveredMessage, DeliveredMessages};
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};
 pub use streams::{PARTITIONS_MAX, SEGMENT_BYTES_MIN};
 pub use telemetry::Telemetry;
-pub use writer::{AppendHandle, BatchWriter};
+pub use writer::{APPEND_TIMEOUT, AppendHandle, BatchWriter};
 
 /// The types for reading records.
 pub mod reading {

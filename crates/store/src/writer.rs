@@ -200,6 +200,13 @@ impl BatchWriter {
         self.router.is_moving(&self.store.partitions, topic)
     }
 
+    /// Returns the version of the table of streams that [`Self::is_moving`] has last used.
+    #[inline]
+    #[must_use]
+    pub fn streams_version(&self) -> u64 {
+        self.router.streams.version()
+    }
+
     /// Waits until [`Self::is_moving`] is false, but no longer than a record waits for its partition. After a timeout,
     /// the following records do not wait.
     pub async fn wait_for_move(&mut self, topic: &str) {

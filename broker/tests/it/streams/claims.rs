@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use aklight_client::{ClientConfig, Producer};
 use serde_json::json;
 
 use super::{ack_with_retry, create, request};
@@ -93,5 +94,31 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
             assert_eq!(next.insert(sequence % KEYS, sequence + KEYS), Some(sequence));
             assert_eq!(format!("ACK|{}", fields[1..4].join("|")), producer.acks[&sequence]);
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipelined_record_does_not_overtake_one_that_a_fence_has_refused() {
+    const STREAMS: usize = 8;
+    let cluster = Cluster::start(3, &[]);
+    let (http, config) =
+        (cluster.http_address(1), ClientConfig::new(vec![cluster.client(3).to_string()], "p"));
+    let producer = Producer::connect(config).await.expect("connected");
+    for number in 0..STREAMS {
+        let topic = format!("s{number}/t");
+        let creating =
+            std::thread::spawn(move || create(http, &format!("s{number}"), 1, json!({})));
+        let mut deliveries = Vec::new();
+        while !creating.is_finished() {
+            deliveries.push(producer.enqueue(&topic, b"k", b"x").await);
+            tokio::task::yield_now().await;
+        }
+        let mut positions = Vec::new();
+        for delivery in deliveries {
+            let stored = delivery.wait().await.expect("stored");
+            positions.push((stored.partition, stored.offset));
+        }
+        // The new partition has a higher id than the old one.
+        assert_eq!(positions.array_windows().find(|[first, second]| first >= second), None);
     }
 }
