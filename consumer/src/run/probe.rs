@@ -4,7 +4,7 @@
 //! broken, so an empty record is written to it. Where samples arrive in every partition, nothing is written. Only the
 //! partitions of the stream `default` are checked, because the consumer may write no topic of a user's stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use aklight_client::{Client, ClientError, PartitionInfo};
@@ -26,6 +26,9 @@ pub(super) struct PartitionProbe {
     clock: SharedClock,
     /// The end offset of each partition, and when it was first seen, by the monotonic clock.
     ends: BTreeMap<PartitionId, (Offset, u64)>,
+    /// The partitions of the topic. They are requested again when the cluster's partitions differ from `all_ids`.
+    topic_ids: BTreeSet<PartitionId>,
+    all_ids: Vec<PartitionId>,
 }
 
 impl PartitionProbe {
@@ -33,7 +36,14 @@ impl PartitionProbe {
         let topic =
             Pattern::new(&format!("consumers/{}/probe", args.id)).ok().filter(|_| args.persistent);
         let idle_max = args.watchdog_timeout / TIMEOUT_DIVISOR;
-        Self { topic, idle_max, clock, ends: BTreeMap::new() }
+        Self {
+            topic,
+            idle_max,
+            clock,
+            ends: BTreeMap::new(),
+            topic_ids: BTreeSet::new(),
+            all_ids: Vec::new(),
+        }
     }
 
     /// Returns why a partition stores no records, or `None` if all do.
@@ -43,10 +53,14 @@ impl PartitionProbe {
         partitions: &[PartitionInfo],
     ) -> Option<String> {
         let topic = self.topic.clone()?;
-        let ids = match client.partition_ids_for(&topic).await {
-            Ok(ids) => ids,
-            Err(error) => return self.on_error(&error, "the partitions cannot be listed"),
-        };
+        let all: Vec<_> = partitions.iter().map(|partition| partition.id).collect();
+        if all != self.all_ids {
+            match client.partition_ids_for(&topic).await {
+                Ok(ids) => (self.all_ids, self.topic_ids) = (all, ids),
+                Err(error) => return self.on_error(&error, "the partitions cannot be listed"),
+            }
+        }
+        let ids = &self.topic_ids;
         let partitioner = Partitioner::new(u32::try_from(ids.len()).ok()?.max(1));
         for &PartitionInfo { id, end, .. } in partitions {
             if !ids.contains(&id) {

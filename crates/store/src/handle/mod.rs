@@ -338,7 +338,8 @@ impl StoreHandle {
         let partitions = self.store.partitions.all();
         let caught_up = match has_all {
             true => vec![true; partitions.len()],
-            false => barrier::caught_up(&partitions, wait).await,
+            // The elections have had their time, so this needs only one round trip.
+            false => barrier::caught_up(&partitions, wait / 4).await,
         };
         let view = |(partition, is_caught_up): (&Arc<Partition>, bool)| {
             let view = PartitionView::of(partition);
