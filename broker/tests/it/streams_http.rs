@@ -132,6 +132,7 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
         ("POST /streams?validate_only=1", definition("new", "new/#", 1), 400, "validate_only"),
         (patch, json!({"retention_ms": 1, "unknown": null}), 400, "'unknown'"),
         (patch, json!({"cleanup": "compact", "retention_ms": -1}), 400, "retention_ms"),
+        (patch, json!({"cleanup": "compact", "retention_bytes": 1 << 30}), 400, "compact,delete"),
         (patch, json!({"segment_bytes": 1}), 400, "segment size"),
         ("PATCH /streams/default", json!({"retention_ms": 1}), 409, "--retention"),
         ("PUT /streams/logs/partitions", json!({"count": 1}), 400, "only be raised"),

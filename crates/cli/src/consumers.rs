@@ -17,11 +17,14 @@ Examples:
 /// The number of patterns that a row of the list shows.
 const LISTED_PATTERNS_MAX: usize = 3;
 
+/// The arguments of `aklight consumers`. Without a subcommand, it lists the consumers.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct ConsumersArgs {
     #[command(subcommand)]
-    command: ConsumersCommand,
+    command: Option<ConsumersCommand>,
+    #[command(flatten)]
+    list: AdminArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -78,12 +81,15 @@ impl NameArgs {
     }
 }
 
+async fn list(AdminArgs { http, output }: &AdminArgs) -> anyhow::Result<()> {
+    let consumers = http.any_broker().call(|admin| admin.consumers()).await?;
+    Ok(print_list(&mut Output::new(output), &consumers)?)
+}
+
 pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
-    match &args.command {
-        ConsumersCommand::List(AdminArgs { http, output }) => {
-            let consumers = http.any_broker().call(|admin| admin.consumers()).await?;
-            Ok(print_list(&mut Output::new(output), &consumers)?)
-        }
+    let Some(command) = &args.command else { return list(&args.list).await };
+    match command {
+        ConsumersCommand::List(args) => list(args).await,
         ConsumersCommand::Show(name) => {
             let (session, selector) = (name.common.http.any_broker(), name.selector());
             print_consumer(

@@ -36,8 +36,10 @@ fn parse<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
     serde_json::from_value(value).map_err(Problem::bad_request)
 }
 
-/// Applies a JSON merge patch (RFC 7396).
+/// Applies a JSON merge patch (RFC 7396). Refuses a retention limit that the cleanup policy would ignore.
 fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), Problem> {
+    let is_limit = |name| patch.get(name).and_then(Value::as_u64).is_some_and(|limit| limit > 0);
+    let sets_limit = is_limit("retention_ms") || is_limit("retention_bytes");
     for (name, value) in patch {
         if !SETTING_NAMES.contains(&name.as_str()) {
             let names = SETTING_NAMES.join(", ");
@@ -50,6 +52,11 @@ fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), P
         };
         *settings = serde_json::from_value(Value::Object(fields))
             .map_err(|error| Problem::bad_request(format!("{name}: {error}")))?;
+    }
+    if sets_limit && !settings.cleanup.deletes() {
+        return Err(Problem::bad_request(
+            "a stream that is only compacted has no retention limits: set its cleanup to compact,delete too",
+        ));
     }
     Ok(())
 }

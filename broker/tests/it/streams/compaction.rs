@@ -152,3 +152,21 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     assert!(text.ends_with(&format!(" {resume}")), "{text}");
     assert_eq!(fetch(&mut client, "prices/eur", partition, 0), before);
 }
+
+#[test]
+fn records_without_a_key_share_a_partition_in_a_compacted_stream() {
+    let (_dir, broker) = start_broker(&[]);
+    let first = create(broker.http, "prices", 4, json!({}))[0];
+    let mut client = broker.connect();
+    assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+    let once = |sequence: u64| format!("PRODUCE_ONCE|{sequence}|prices/eur||x");
+    let distributed: Vec<_> = (1..5).map(|sequence| client.request(&once(sequence))).collect();
+    request(broker.http, "PATCH /streams/prices", json!({"cleanup": "compact"}));
+    for (sequence, original) in (1..).zip(distributed) {
+        assert_eq!(client.request(&once(sequence)), original);
+        for command in [&once(sequence + 4), "PRODUCE|prices/eur||x"] {
+            let ack = client.request(command);
+            assert!(ack.ends_with(&format!("|{first}")), "{ack}");
+        }
+    }
+}

@@ -52,9 +52,21 @@ impl RecordRouter {
                 None => partitions.partitioner.route(record.key),
             });
         }
+        // Compaction works within a partition, and treats all records without a key as having the same one.
+        let compacts = stream.settings.cleanup.compacts();
         let hash = match record.sequence {
             _ if !record.key.is_empty() => djb2(record.key).into(),
-            Some(sequence) => sequence.sequence,
+            Some(ProducerSequence { producer, sequence }) => {
+                let by_topic = topic_hash(stream, record.topic);
+                let (current, other) =
+                    if compacts { (by_topic, sequence) } else { (sequence, by_topic) };
+                // The cleanup policy may have changed since the original of a repeated record was stored.
+                let status = partitions
+                    .get(stream.partition_for(other))
+                    .map(|partition| partition.sequence_status(producer, sequence));
+                if matches!(status, Some(SequenceStatus::Stored(_))) { other } else { current }
+            }
+            None if compacts => topic_hash(stream, record.topic),
             None => {
                 let counter = self
                     .round_robin
@@ -88,19 +100,8 @@ impl RecordRouter {
         {
             return Ok(hashed());
         }
-        let hash = match usize::from(stream.mqtt_partition_levels).checked_sub(1) {
-            None => 0,
-            Some(last) => {
-                let end = record
-                    .topic
-                    .match_indices('/')
-                    .nth(last)
-                    .map_or(record.topic.len(), |(end, _)| end);
-                djb2(&record.topic.as_bytes()[..end]).into()
-            }
-        };
         Ok(original_partition(partitions, stream, record.sequence)?
-            .unwrap_or_else(|| stream.partition_for(hash)))
+            .unwrap_or_else(|| stream.partition_for(topic_hash(stream, record.topic))))
     }
 
     /// Whether a record of this topic cannot be checked for a repeat yet, because its stream is being created or changed.
@@ -122,6 +123,13 @@ impl RecordRouter {
             ))
         })
     }
+}
+
+/// Hashes the levels of a topic by which a stream partitions the messages of MQTT.
+fn topic_hash(stream: &Stream, topic: &str) -> u64 {
+    let Some(last) = usize::from(stream.mqtt_partition_levels).checked_sub(1) else { return 0 };
+    let end = topic.match_indices('/').nth(last).map_or(topic.len(), |(end, _)| end);
+    djb2(&topic.as_bytes()[..end]).into()
 }
 
 /// Whether `topic` is the lease of a consumer, and has a record in the stream `state`. A consumer derives the sequence
