@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import admin
 
 from support import TIMEOUT
-from support.kafka_clients import consume, consumer, producer
+from support.kafka_clients import admin_client, consume, consumer, producer
 
 # A time in 2001, in Unix milliseconds.
 PAST = 1_000_000_000_000
@@ -76,6 +76,9 @@ def test_a_topic_can_use_the_time_of_the_broker(cluster):
     for _, (kind, time_ms) in write(cluster, "events", [PAST]) + read(cluster, "events", 1):
         assert kind == confluent.TIMESTAMP_LOG_APPEND_TIME and abs(time_ms / 1000 - time.time()) < 600
     assert search(cluster, "events", [PAST + 1, time_ms + 1]) == [(0, time_ms), None]
+    client, partition = admin_client(cluster), confluent.TopicPartition("events", 0)
+    (newest,) = client.list_offsets({partition: admin.OffsetSpec.max_timestamp()}).values()
+    assert newest.exception().args[0].name() == "UNSUPPORTED_VERSION"
 
 
 @pytest.mark.parametrize("topic", ["events", "metrics.shared"])

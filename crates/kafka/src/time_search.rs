@@ -15,7 +15,7 @@ use aklight_store::{CreateTimeRange, StoreHandle, TopicLayout};
 use parking_lot::Mutex;
 
 use super::codec::batch::NO_TIMESTAMP;
-use super::error::KafkaError;
+use super::error::{KafkaError, UNSUPPORTED_VERSION};
 use super::server::KafkaClient;
 
 /// The sentinel timestamps of ListOffsets.
@@ -147,23 +147,16 @@ pub(super) async fn offset_for_timestamp(
     match time_ms {
         LATEST => return Ok((NO_TIMESTAMP, range.end.0.cast_signed())),
         EARLIEST => return Ok((NO_TIMESTAMP, range.start.0.cast_signed())),
+        // Later versions of ListOffsets define more sentinels, which some clients send in any version.
+        ..0 => return Err(KafkaError::new(UNSUPPORTED_VERSION, "unknown sentinel timestamp")),
         _ => {}
     }
-    let is_log_append_time = uses_log_append_time(handle, &handle.topic_layout(pattern));
     let (filter, mut from, mut found) = (handle.filter(pattern)?, range.start, None);
     while found.is_none() && from < range.end {
-        let candidates = if is_log_append_time {
-            let time_us = u64::try_from(time_ms).unwrap_or_default().saturating_mul(1000);
-            Some(handle.offset_for_time(partition, time_us)?.max(from)..range.end)
-        } else {
-            indexes.find(handle, partition, from..range.end, time_ms).await?
-        };
+        let candidates = indexes.find(handle, partition, from..range.end, time_ms).await?;
         let Some(Range { start, end }) = candidates else { break };
         let reading = handle.read_from((partition, start), &filter, |offset, record| {
-            let record_ms = match is_log_append_time {
-                true => record.log_append_time_ms(),
-                false => record.create_time_ms(),
-            };
+            let record_ms = record.create_time_ms();
             found = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
             found.is_none() && offset < end
         });

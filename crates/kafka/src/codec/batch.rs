@@ -213,6 +213,7 @@ struct OpenBatch {
     last: u64,
     base_time_ms: i64,
     time_ms_max: i64,
+    is_log_append_time: bool,
     count: u32,
 }
 
@@ -244,13 +245,15 @@ impl BatchEncoder {
         record: &RawRecord<'_, &[u8]>,
         add_topic_header: bool,
     ) {
+        // A record has a timestamp of its producer only if the topic used `CreateTime` when it was stored.
+        let is_log_append_time =
+            self.uses_log_append_time && record.attributes.timestamp_ms().is_none();
+        let time_ms = record.create_time_ms();
         // A delta is limited to 32 bits, so that no client overflows when it converts the delta to a smaller unit.
-        let (time_ms, delta_ms_max) = match self.uses_log_append_time {
-            true => (record.log_append_time_ms(), 0),
-            false => (record.create_time_ms(), i32::MAX as u64),
-        };
+        let delta_ms_max = if is_log_append_time { 0 } else { i32::MAX as u64 };
         let fits = |open: &OpenBatch| {
-            time_ms.abs_diff(open.base_time_ms) <= delta_ms_max
+            open.is_log_append_time == is_log_append_time
+                && time_ms.abs_diff(open.base_time_ms) <= delta_ms_max
                 && offset - open.first < i32::MAX as u64
         };
         if !self.open.as_ref().is_some_and(fits) {
@@ -260,7 +263,15 @@ impl BatchEncoder {
             let position = out.len();
             out.resize(position + HEADER_BYTES, 0);
             let (base_time_ms, time_ms_max) = (time_ms, time_ms);
-            OpenBatch { position, first: offset, last: offset, base_time_ms, time_ms_max, count: 0 }
+            OpenBatch {
+                position,
+                first: offset,
+                last: offset,
+                base_time_ms,
+                time_ms_max,
+                count: 0,
+                is_log_append_time,
+            }
         });
         (open.last, open.count) = (offset, open.count + 1);
         open.time_ms_max = open.time_ms_max.max(time_ms);
@@ -293,8 +304,8 @@ impl BatchEncoder {
     /// Completes the last batch.
     pub fn close(&mut self, out: &mut [u8]) {
         let Some(open) = self.open.take() else { return };
-        let OpenBatch { position, first, last, base_time_ms, time_ms_max, count } = open;
-        let attributes = if self.uses_log_append_time { LOG_APPEND_TIME } else { 0 };
+        let OpenBatch { position, first, last, base_time_ms, time_ms_max, count, .. } = open;
+        let attributes = if open.is_log_append_time { LOG_APPEND_TIME } else { 0 };
         let batch = &mut out[position..];
         let producer = self.producer.unwrap_or(BatchProducer { id: -1, epoch: -1, sequence: -1 });
         let fields: [&[u8]; 13] = [
@@ -376,8 +387,10 @@ mod tests {
     }
 
     #[test]
-    fn log_append_time_replaces_the_timestamps_of_producers() {
-        let batches = round_trip(true, &[Some(500), Some(500)]);
-        assert_eq!(batches, [(true, 0, vec![Some(0)]), (true, 1, vec![Some(1)])]);
+    fn log_append_time_does_not_change_the_timestamps_of_earlier_records() {
+        let batches = round_trip(true, &[Some(500), None, None]);
+        let later = [1, 2].map(|time_ms| (true, time_ms, vec![Some(time_ms)]));
+        assert_eq!(batches[0], (false, 500, vec![Some(500)]));
+        assert_eq!(batches[1..], later);
     }
 }

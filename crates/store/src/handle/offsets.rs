@@ -13,7 +13,7 @@ use crate::partition::newest_retained;
 use crate::partition::retained::original;
 use crate::partition::topics::TopicStats;
 use crate::read::scan::TopicFilter;
-use crate::read::{RecordSink, reader, time_range};
+use crate::read::{RecordSink, reader};
 
 /// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has never had
 /// such a record.
@@ -98,19 +98,6 @@ impl StoreHandle {
                 changed = streams.changed() => if changed.is_err() { return },
             }
         }
-    }
-
-    /// Returns the offset of a partition's first record that was received at or after `time_us` (microseconds since the
-    /// Unix epoch). Returns the partition's end offset if there is no such record.
-    ///
-    /// # Errors
-    /// When there is no such partition.
-    pub fn offset_for_time(
-        &self,
-        partition: PartitionId,
-        time_us: u64,
-    ) -> Result<Offset, StoreError> {
-        Ok(time_range::offset_for_time(&*self.store.partitions.find(partition)?, time_us))
     }
 
     /// Reads about `bytes_max` bytes of a partition's records, of all topics, starting at `from`. Returns the offset
