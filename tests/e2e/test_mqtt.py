@@ -142,7 +142,8 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
     print(f"{sent} messages each, {len(reader.numbers('q/1')) - sent} duplicates with QoS 1, none with QoS 2")
 
 
-def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(cluster, mqtt_client):
+@pytest.mark.parametrize("qos", [0, 2])
+def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(cluster, mqtt_client, qos):
     wait_for(lambda: '"state"' in cluster[1].http("/streams").text, what="the cluster supports streams")
     reader = mqtt_client(cluster[3], "reader").subscribe("edge/#", 1)
     writer, sent = mqtt_client(cluster[2], "writer"), 0
@@ -151,7 +152,7 @@ def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(cluster, m
         remaining = 200
         while remaining:
             wait_for(lambda: sent - len(reader.messages) < 50, what="messages arrive", interval=0.001)
-            writer.publish(f"edge/{sent % 7}", sent, 0)
+            writer.publish(f"edge/{sent % 7}", sent, qos)
             sent, remaining = sent + 1, remaining - created.done()
     assert created.result().status == 201
     wait_for(lambda: len(reader.messages) >= sent, what="all messages have arrived")

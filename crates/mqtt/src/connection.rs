@@ -17,13 +17,15 @@ use aklight_auth::ConnectionGuard;
 use aklight_common::{PartitionId, PartitionOffsets};
 use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter};
 use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX};
-use aklight_store::{StoreError, StoreHandle, run_blocking};
+use aklight_store::{APPEND_TIMEOUT, StoreError, StoreHandle, run_blocking};
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use tokio::task::{consume_budget, unconstrained, yield_now};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::codec::packet::{self, PINGRESP, PUBREL, Packet, SUBACK, TopicFilters, UNSUBACK};
+use super::codec::packet::{
+    self, Message, PINGRESP, PUBREL, Packet, SUBACK, TopicFilters, UNSUBACK,
+};
 use super::codec::reply::PacketEncoder;
 use super::connect::{self, AcceptedClient, PACKET_BYTES_MAX};
 use super::delivery::MessageSender;
@@ -37,6 +39,9 @@ use super::session::{Delivery, DeliverySource, PendingRetained, Session, Subscri
 use super::session_owner::OwnedSession;
 use super::shared_subscription::{GroupMembership, MemberStatus, SharedMember};
 use super::topic_names::{FilterKind, parse_filter};
+
+/// The backoff while the fences of a new stream are not known. Writing them takes a few round trips.
+const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// No packet is read while the output buffer holds at least this many bytes. A single message of the largest size stays
 /// below this limit.
@@ -290,12 +295,12 @@ impl MqttConnection {
     ) -> Result<(), DisconnectReason> {
         let Self { handle, session, encoder, output, sender, publishes, owner, .. } = self;
         match packet::decode(frame, encoder.is_v5)? {
-            Packet::Publish { id, message } => {
-                let (subscriptions, is_v5) = (&sender.subscriptions, encoder.is_v5);
-                let is_persistent = owner.ttl_ms > 0 || owner.is_resumed;
-                let publisher = Publisher { handle, session, subscriptions, is_v5, is_persistent };
-                publishes.publish(publisher, id, &message)?;
-            }
+            Packet::Publish { id, message } => match self.publish(id, &message) {
+                Err(reason) if reason.is_temporary() && message.qos == 2 => {
+                    Box::pin(self.retry_publish(id, &message)).await?;
+                }
+                result => result?,
+            },
             Packet::Ack { kind: PUBREL, id, .. } => publishes.release(session, id),
             Packet::Ack { kind, id, reason } => {
                 sender.acknowledge(session, (encoder, &mut output.bytes), (kind, id, reason))
@@ -460,6 +465,29 @@ impl MqttConnection {
             self.server.shared.store.stats().records_stored.inc_by(records);
         }
         Ok(())
+    }
+
+    #[inline]
+    fn publish(&mut self, id: u16, message: &Message<'_>) -> Result<(), Reason> {
+        let Self { handle, session, encoder, sender, publishes, owner, .. } = self;
+        let (subscriptions, is_v5) = (&sender.subscriptions, encoder.is_v5);
+        let is_persistent = owner.ttl_ms > 0 || owner.is_resumed;
+        let publisher = Publisher { handle, session, subscriptions, is_v5, is_persistent };
+        publishes.publish(publisher, id, message)
+    }
+
+    /// Repeats a message with QoS 2, which cannot be checked for a duplicate while its stream is created or changed.
+    /// Refusing it would close the connection, and publish the client's will.
+    async fn retry_publish(&mut self, id: u16, message: &Message<'_>) -> Result<(), Reason> {
+        let deadline = Instant::now() + APPEND_TIMEOUT;
+        loop {
+            self.store().await?;
+            sleep(PUBLISH_RETRY_INTERVAL).await;
+            match self.publish(id, message) {
+                Err(reason) if reason.is_temporary() && Instant::now() < deadline => {}
+                result => return result,
+            }
+        }
     }
 
     /// Saves the session if unsent packets depend on its changes. If saving fails, those packets are dropped.
