@@ -170,3 +170,21 @@ fn records_without_a_key_share_a_partition_in_a_compacted_stream() {
         }
     }
 }
+
+#[test]
+fn a_tombstone_does_not_expire_while_the_previous_stream_has_its_key() {
+    let (_dir, broker) = start_broker(&[]);
+    let mut client = broker.connect();
+    client.acked("PRODUCE|old/a|k|v");
+    let settings =
+        json!({"cleanup": "compact", "compaction_lag_ms_max": 0, "tombstone_retention_ms": 0});
+    let [old, new] = ["old", "new"].map(|name| create(broker.http, name, 1, settings.clone())[0]);
+    for name in ["old", "new"] {
+        client.acked(&format!("PRODUCE_WITH||{name}/a|k|\\0"));
+    }
+    // A round of retention handles the partitions in the order of their ids.
+    wait_within(LONG_TIMEOUT, "the other tombstone expires", || {
+        fetch(&mut client, "new/a", new, 0).is_empty()
+    });
+    assert_eq!(client.listing("LAST|old/a")[0], format!("MESSAGE|old/a|0|{old}|k|"));
+}

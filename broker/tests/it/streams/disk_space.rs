@@ -1,8 +1,9 @@
 //! Streams on a small disk: what is deleted, what is refused, and that the broker can always free space.
 
+use aklight_testkit::{LONG_TIMEOUT, wait_within};
 use serde_json::{Value, json};
 
-use super::{KEYS, SMALL_SEGMENTS, create, large_record, offsets, request};
+use super::{KEYS, SMALL_SEGMENTS, create, large_record, offsets, partition_files, request};
 use crate::support::tmpfs::Tmpfs;
 use crate::support::{BrokerProcess, LineClient, get, wait_until};
 
@@ -115,4 +116,35 @@ fn a_stream_without_limits_refuses_records_until_another_is_deleted() {
     request(http, "DELETE /streams/archive", Value::Null);
     (0..20).for_each(|_| wait_for_ack(&mut client, &entry));
     assert_eq!(offsets(http, "ledger").remove(0), 0..stored + 20);
+}
+
+#[test]
+fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let Some(_mounted) = Tmpfs::mount(dir.path(), "32m") else { return };
+    let data = dir.path().join("data");
+    let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
+    create(broker.http, "ledger", 1, json!({"retention_ms": 0}));
+    let table = create(broker.http, "table", 1, json!({"cleanup": "compact"}))[0];
+    broker.kill();
+    let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
+    let mut client = broker.connect();
+    // Compaction also compresses, which must not free the space.
+    let value: String = (0..100_000).map(|_| rand::random_range('0'..='Z')).collect();
+    let entry = |key: u64| format!("PRODUCE|table/a|{key}|{value}");
+    let keys = (0..).find(|key| !client.request(&entry(*key)).starts_with("ACK|")).expect("full");
+    // Each stream is guaranteed a quarter of four fifths of the disk, which is 6.7 MB.
+    (0..50).for_each(|_| wait_for_ack(&mut client, &large_record("ledger/a", "")));
+
+    // Without the lack of space, so few new bytes would wait an hour for their compaction.
+    wait_within(LONG_TIMEOUT, "the records are in the base", || {
+        partition_files(&data, table)
+            .iter()
+            .any(|(path, _)| path.extension() == Some("base".as_ref()))
+    });
+    (0..keys).for_each(|key| client.acked(&format!("PRODUCE_WITH||table/a|{key}|\\0")));
+    wait_within(LONG_TIMEOUT, "only the tombstones are left", || {
+        client.listing("TOPICS|table/a")[0] == format!("TOPIC|table/a|{keys}")
+    });
+    wait_for_ack(&mut client, &entry(0));
 }

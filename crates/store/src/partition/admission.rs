@@ -25,6 +25,8 @@ pub struct AdmissionControl {
     pub(super) fence_version: AtomicU64,
     /// How many more bytes the partition accepts in any case. Retention renews it every second.
     quota_bytes: AtomicI64,
+    /// How many more bytes of tombstones it accepts beyond that, because they are the way to shrink a compacted stream.
+    tombstone_quota_bytes: AtomicI64,
     /// How many more bytes all partitions together accept beyond their own quotas.
     shared_quota_bytes: Arc<AtomicI64>,
 }
@@ -41,11 +43,23 @@ impl AdmissionControl {
             shared_quota_bytes,
             fence_version: 0.into(),
             quota_bytes: i64::MAX.into(),
+            tombstone_quota_bytes: 0.into(),
         }
     }
 
     pub(super) fn set_quota(&self, bytes: u64) {
         self.quota_bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Ordering::Relaxed);
+    }
+
+    pub(super) fn set_tombstone_quota(&self, bytes: u64) {
+        self.tombstone_quota_bytes
+            .store(i64::try_from(bytes).unwrap_or(i64::MAX), Ordering::Relaxed);
+    }
+
+    pub(super) fn is_over_quota(&self) -> bool {
+        [&self.quota_bytes, &*self.shared_quota_bytes]
+            .iter()
+            .all(|it| it.load(Ordering::Relaxed) <= 0)
     }
 
     /// Fails the waiters whose records are not accepted, and returns the rest of the batch.
@@ -73,7 +87,7 @@ impl AdmissionControl {
         self.refuse_over_quota(batch, retained)
     }
 
-    /// Accepts only the leader's own records, and those that clear a retained record.
+    /// Accepts only the leader's own records, tombstones, and records that clear a retained record.
     #[cold]
     fn refuse_over_quota(
         &self,
@@ -85,8 +99,14 @@ impl AdmissionControl {
                 && record.attributes.header(RETAIN_HEADER).is_some()
                 && retained.get(record.topic).is_some_and(|entry| !entry.is_cleared)
         };
+        let is_tombstone = |record: Record<'_>| {
+            let bytes = aklight_queue::size(&record).into();
+            record.attributes.has_null_payload()
+                && self.tombstone_quota_bytes.fetch_sub(bytes, Ordering::Relaxed) > 0
+        };
+        let is_accepted = |record| clears(record) || is_tombstone(record);
         let accepted: Vec<_> =
-            batch.body.records().map(|record| record.is_ok_and(clears)).collect();
+            batch.body.records().map(|record| record.is_ok_and(is_accepted)).collect();
         let text = format!(
             "the stream of partition {} never deletes records, and has used up its share of the disk: delete records or streams, set a retention, or give the brokers larger disks",
             self.partition

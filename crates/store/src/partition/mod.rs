@@ -199,6 +199,16 @@ impl Partition {
         self.applied_state.admission.set_quota(bytes);
     }
 
+    /// Sets how many bytes of tombstones the partition accepts when it refuses other records.
+    pub fn set_tombstone_quota(&self, bytes: u64) {
+        self.applied_state.admission.set_tombstone_quota(bytes);
+    }
+
+    /// Whether the partition would refuse records for lack of space if this broker led it.
+    pub fn is_over_quota(&self) -> bool {
+        self.applied_state.admission.is_over_quota()
+    }
+
     /// Whether the indexes of the log cover all records from `from` on. Otherwise a search would silently skip records
     /// that are deleted or in the base. Check this after the search, because a purge may overtake it.
     pub fn is_indexed(&self, from: Offset) -> bool {

@@ -128,19 +128,28 @@ impl RetentionTask {
         let count = shares.iter().filter(|share| !share.unlimited.is_empty()).count().max(1) as u64;
         let unlimited_bytes: u64 = shares.iter().map(|share| share.unlimited_bytes).sum();
         // Half of the space between the warning and the limit remains for the streams that delete records.
-        let obtainable = warn_bytes.midpoint(bytes_max).saturating_sub(unlimited_bytes);
+        let unlimited_max = warn_bytes.midpoint(bytes_max);
+        let obtainable = unlimited_max.saturating_sub(unlimited_bytes);
+        let tombstone_bytes = unlimited_max.midpoint(bytes_max).saturating_sub(unlimited_bytes);
+        let guaranteed = |share: &DiskShare| match share.unlimited.is_empty() {
+            true => 0,
+            false => {
+                (bytes_max / 100 * UNLIMITED_PERCENT / count).saturating_sub(share.unlimited_bytes)
+            }
+        };
+        // No stream may take the unused guarantees of the others, because it would never give that space back.
+        let taken = used.max(unlimited_bytes + shares.iter().map(guaranteed).sum::<u64>());
         // The leaders on the other brokers fill this disk too.
         let brokers = self.partitions.metadata_group.voters().len().max(1) as u64;
-        let free = i64::try_from(warn_bytes.saturating_sub(used) / brokers).unwrap_or(i64::MAX);
+        let free = i64::try_from(warn_bytes.saturating_sub(taken) / brokers).unwrap_or(i64::MAX);
         self.partitions.shared_quota_bytes.store(free, Ordering::Relaxed);
         for share in &shares {
-            let guaranteed =
-                (bytes_max / 100 * UNLIMITED_PERCENT / count).saturating_sub(share.unlimited_bytes);
-            let quota = guaranteed.min(obtainable / count);
-            share
-                .unlimited
-                .iter()
-                .for_each(|partition| partition.set_quota(quota / share.unlimited.len() as u64));
+            let (quota, partitions) =
+                (guaranteed(share).min(obtainable / count), share.unlimited.len() as u64);
+            for partition in &share.unlimited {
+                partition.set_quota(quota / partitions);
+                partition.set_tombstone_quota(tombstone_bytes / count / partitions);
+            }
             share.deletable.iter().for_each(|partition| partition.set_quota(u64::MAX));
         }
     }

@@ -30,7 +30,7 @@ use crate::partition::{Partition, Partitions};
 use crate::read::time_range::{offset_at_time, offset_for_time};
 use crate::replication::spawn_blocking_io;
 use crate::stats::Stats;
-use crate::streams::{RetentionPolicy, STATE_STREAM};
+use crate::streams::{RetentionPolicy, STATE_STREAM, Stream};
 
 /// The time between two rounds, each of which applies the policy of every partition.
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
@@ -130,10 +130,31 @@ fn plan_round(
                 policy.retention.bytes.is_some_and(|it| partition.base().bytes() > it),
             );
         }
-        let plan = schedules.entry(partition.id).or_default().plan(partition, &policy, now);
+        let keeps_tombstones = || has_older_records(partitions, stream, partition.id);
+        let plan = schedules.entry(partition.id).or_default().plan(
+            partition,
+            &policy,
+            keeps_tombstones,
+            now,
+        );
         plans.extend(plan.map(|plan| (partition.id, plan)));
     }
     plans
+}
+
+/// Whether the partitions that held a partition's topics before it may still have records of them. Compaction cannot
+/// remove those, so a key would come back if its tombstone expired.
+fn has_older_records(partitions: &Partitions, stream: &Stream, id: PartitionId) -> bool {
+    let mut fences = stream.range_of(id).into_iter().flat_map(|range| &range.fences);
+    fences.any(|(older, fence)| {
+        partitions.get(PartitionId(*older)).is_some_and(|older| {
+            fence.is_none_or(|fence| older.start().0 < fence)
+                && stream
+                    .topics
+                    .iter()
+                    .any(|claim| older.topics.search(claim).flatten().next().is_some())
+        })
+    })
 }
 
 impl PartitionSchedule {
@@ -141,6 +162,7 @@ impl PartitionSchedule {
         &mut self,
         partition: &Partition,
         policy: &RetentionPolicy,
+        keeps_tombstones: impl FnOnce() -> bool,
         now: Instant,
     ) -> Option<CleanupPlan> {
         let (base, bounds) = (partition.base(), partition.log.bounds());
@@ -158,8 +180,10 @@ impl PartitionSchedule {
             let now_ms = partition.now_us() / 1000;
             plan.tombstones_before = base.bounds.tombstone_horizon.and_then(|(end, since_ms)| {
                 let has_expired = now_ms.saturating_sub(since_ms) >= policy.tombstone_retention_ms;
-                (has_expired && base.files.iter().any(|file| file.has_tombstone_before(end)))
-                    .then_some(Offset(end))
+                (has_expired
+                    && base.files.iter().any(|file| file.has_tombstone_before(end))
+                    && !keeps_tombstones())
+                .then_some(Offset(end))
             });
         }
         self.previous_end = partition.end();
@@ -231,7 +255,9 @@ impl PartitionSchedule {
             >= policy.segment_bytes.max(base.bytes() - dirty_in_base)
             && self.compacted_at.is_none_or(|at| now.duration_since(at) >= pause);
         let is_due = end > dirty_start
-            && (is_worthwhile || older_than(policy.compaction_lag_ms_max) > dirty_start);
+            && (is_worthwhile
+                || partition.is_over_quota()
+                || older_than(policy.compaction_lag_ms_max) > dirty_start);
         is_due.then(|| {
             self.compacted_at = Some(now);
             end
