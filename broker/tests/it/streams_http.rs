@@ -140,6 +140,7 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
         ("DELETE /streams/logs/records?before=2", Value::Null, 400, "no offset 2"),
         ("DELETE /streams/logs/records?partition=0", Value::Null, 400, "no partition 0"),
         ("DELETE /streams/logs/records?offset=1", Value::Null, 400, "offset"),
+        ("DELETE /streams/logs/records", json!({"before": 0}), 400, "no body"),
         ("DELETE /streams/default/records", Value::Null, 409, "built in"),
         ("DELETE /streams/logs?partition=4", Value::Null, 400, "partition"),
         ("DELETE /streams/audit", Value::Null, 409, "built in"),
@@ -170,6 +171,9 @@ fn permissions_and_the_quota_apply_to_streams() {
     let cause = refuse(&owner, "POST /streams", definition("new", "shop/new", 255), 409);
     assert!(cause.contains("quota"), "{cause}");
     refuse(&owner, "PUT /streams/orders/partitions", json!({"count": 257}), 409);
+
+    let cause = refuse(&other, "POST /streams", definition("new", "shop/orders/a", 1), 403);
+    assert!(cause.contains("from the stream orders"), "{cause}");
 
     // Only an administrator may take over topics that have records.
     publish(&owner, "shop/old/a", 0..1);

@@ -103,6 +103,10 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
                 offsets: offsets.iter().copied().collect(),
                 pattern: pattern.as_ref().map(ToString::to_string),
             };
+            anyhow::ensure!(
+                reset.offsets.len() == offsets.len(),
+                "--offsets names a partition twice"
+            );
             let (session, selector) = (name.common.http.any_broker(), name.selector());
             let consumer = session.call(|admin| admin.reset_consumer(&selector, &reset)).await?;
             print_consumer(&name.common.output, &consumer)

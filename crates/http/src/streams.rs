@@ -6,7 +6,7 @@
 use aklight_common::{Offset, PartitionId};
 use aklight_protocol::api::{NewStream, StreamSettings, StreamView};
 use axum::Json;
-use axum::extract::{Path, Query};
+use axum::extract::{Path, Query, Request};
 use axum::http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::AuthenticatedStore;
-use crate::body::JsonBody;
+use crate::body::{self, JsonBody};
 use crate::messages::queue_messages::NoQuery;
 use crate::problem::Problem;
 
@@ -162,6 +162,16 @@ pub(crate) struct DeleteRecordsQuery {
     before: Option<u64>,
 }
 
+/// Refuses a body, which the client may have meant to limit what is deleted.
+async fn check_no_body(mut request: Request) -> Result<(), Problem> {
+    match body::read(request.body_mut()).await?.is_empty() {
+        true => Ok(()),
+        false => {
+            Err(Problem::bad_request("this request takes no body: put its parameters in the query"))
+        }
+    }
+}
+
 /// Deletes the oldest records of a stream, or all of them.
 ///
 /// After status 503, the records of some partitions may be deleted.
@@ -172,7 +182,9 @@ pub(crate) async fn delete_records(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
     Query(DeleteRecordsQuery { partition, before }): Query<DeleteRecordsQuery>,
+    request: Request,
 ) -> Result<Json<StreamView>, Problem> {
+    check_no_body(request).await?;
     let ids = match partition {
         Some(id) => vec![id],
         None => {
@@ -199,7 +211,9 @@ pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
     _: Query<NoQuery>,
+    request: Request,
 ) -> Result<StatusCode, Problem> {
+    check_no_body(request).await?;
     store.delete_stream(&name).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -140,20 +140,25 @@ impl StoreHandle {
     /// Returns a stream that the principal may change.
     async fn find_own_stream(&self, name: &str, action: &str) -> Result<Arc<Stream>, StoreError> {
         let stream = self.find_stream(name).await?;
+        self.authorize_change(&stream, action).map(|()| stream)
+    }
+
+    fn authorize_change(&self, stream: &Stream, action: &str) -> Result<(), StoreError> {
         let is_owner = self.principal.account_name() == Some(&stream.owner);
         let allows = |acl: &Acl| {
             acl.has(Permission::Admin, &Pattern::all())
                 || !stream.is_built_in()
-                    && (has_all(acl, Permission::Admin, &stream)
-                        || has_all(acl, Permission::Write, &stream)
-                            && (is_owner || has_all(acl, Permission::Read, &stream)))
+                    && (has_all(acl, Permission::Admin, stream)
+                        || has_all(acl, Permission::Write, stream)
+                            && (is_owner || has_all(acl, Permission::Read, stream)))
         };
         let required = format_args!(
             "admin {}",
             if stream.is_built_in() { "#" } else { stream.topics[0].as_str() }
         );
+        let name = &stream.name;
         self.principal.authorize(format_args!("{action} the stream {name}"), required, allows)?;
-        Ok(stream)
+        Ok(())
     }
 
     /// Creates a stream, and waits until it accepts records. With `validate_only`, only checks that it could.
@@ -209,7 +214,13 @@ impl StoreHandle {
             StreamDefinition { stream, partitions: new.partitions.unwrap_or(1), members };
         let change = StreamChange::Create(Box::new(definition));
         let changed = self.check_change(&change)?;
-        for claim in &claims {
+        for claim in claims.iter().filter(|claim| !acl.has(Permission::Admin, claim)) {
+            // A nested stream overrides the retention that the enclosing one promises.
+            for outer in changed.iter().filter(|it| it.id != id && !it.is_built_in()) {
+                if outer.topics.iter().any(|outer| outer.covers(claim)) {
+                    self.authorize_change(outer, &format!("take {claim} from"))?;
+                }
+            }
             let is_taken = |topic: &str| changed.for_topic(topic).id == id;
             if let Some(topic) = self.first_topic_with_records(claim, is_taken).await {
                 let action = format_args!("take over {topic}, which has records, for a new stream");

@@ -216,7 +216,8 @@ impl StreamTable {
                 return Err(StoreError::Invalid(text));
             }
             let mut ordered = ORDERED_TOPICS.iter().filter_map(|text| Pattern::new(text).ok());
-            if claim.as_str().starts_with("jobs/")
+            // `default` itself has the claim `#`, which is reported below.
+            if *claim != Pattern::all()
                 && let Some(topics) = ordered.find(|it| it.intersection(claim).is_some())
             {
                 return Err(StoreError::Invalid(format!(
@@ -390,6 +391,7 @@ mod tests {
             (&["a/#", "a/b"], "must be disjoint"),
             (&["$queue/a"], "reserved"),
             (&["jobs/#"], "jobs need jobs/orders in the stream default"),
+            (&["+/#"], "jobs need jobs/orders in the stream default"),
         ] {
             let error = create(&nested(), "new", topics).expect_err("refused").to_string();
             assert!(error.contains(reason), "{error}");
