@@ -132,19 +132,22 @@ fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones()
     // Compaction also compresses, which must not free the space.
     let value: String = (0..100_000).map(|_| rand::random_range('0'..='Z')).collect();
     let entry = |key: u64| format!("PRODUCE|table/a|{key}|{value}");
-    let keys = (0..).find(|key| !client.request(&entry(*key)).starts_with("ACK|")).expect("full");
+    let fill_from = |client: &mut LineClient, first: u64| {
+        (first..).find(|key| !client.request(&entry(*key)).starts_with("ACK|")).expect("full")
+    };
+    let keys = fill_from(&mut client, 0);
     // Each stream is guaranteed a quarter of four fifths of the disk, which is 6.7 MB.
     (0..50).for_each(|_| wait_for_ack(&mut client, &large_record("ledger/a", "")));
 
-    // Without the lack of space, so few new bytes would wait an hour for their compaction.
     wait_within(LONG_TIMEOUT, "the records are in the base", || {
-        partition_files(&data, table)
-            .iter()
-            .any(|(path, _)| path.extension() == Some("base".as_ref()))
+        partition_files(&data, table).iter().any(|it| it.0.extension() == Some("base".as_ref()))
     });
+    let keys = fill_from(&mut client, keys);
     (0..keys).for_each(|key| client.acked(&format!("PRODUCE_WITH||table/a|{key}|\\0")));
-    wait_within(LONG_TIMEOUT, "only the tombstones are left", || {
-        client.listing("TOPICS|table/a")[0] == format!("TOPIC|table/a|{keys}")
-    });
-    wait_for_ack(&mut client, &entry(0));
+    // Without the lack of space, so few new bytes would wait an hour for their compaction.
+    for key in keys..keys + 50 {
+        wait_within(LONG_TIMEOUT, "there is space", || {
+            client.request(&entry(key)).starts_with("ACK|")
+        });
+    }
 }
