@@ -31,6 +31,10 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(700);
 /// The longest time between two updates of the local replicas. A changed announcement causes one at once.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The same while all replicas are quiescent. It is shorter than the time after which a follower campaigns, so a replica
+/// that has become the leader resumes its heartbeats in time.
+const QUIESCENT_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The idle groups that a broker leads.
 #[derive(Default, Serialize, Deserialize)]
 struct IdleGroups {
@@ -72,31 +76,35 @@ impl QuiescenceMonitor {
                 let poller = || AbortOnDropHandle::new(tokio::spawn(self.clone().poll(*broker)));
                 pollers.entry(*broker).or_insert_with(poller);
             }
-            if !others.is_empty() {
-                self.update_replicas();
-            }
-            let _ = timeout(UPDATE_INTERVAL, self.changed.notified()).await;
+            let is_quiescent = others.is_empty() || self.update_replicas();
+            let interval = if is_quiescent { QUIESCENT_UPDATE_INTERVAL } else { UPDATE_INTERVAL };
+            let _ = timeout(interval, self.changed.notified()).await;
         }
     }
 
-    fn update_replicas(&self) {
+    /// Returns whether all replicas that can be quiescent are.
+    fn update_replicas(&self) -> bool {
         let (now, others) = (Instant::now(), self.others.lock().clone());
         let reachable = others.keys().copied().collect();
         let partitions = self.partitions.all();
-        let updated = partitions.iter().filter(|it| !self.partitions.is_default(it.id)).filter_map(
-            |partition| {
-                let number = partition.group().id().number();
-                let announced = |leader| others.get(&leader)?.groups.get(&number).copied();
-                Some((number, partition.group().update_quiescence(now, announced, &reachable)?))
-            },
-        );
-        let groups: BTreeMap<_, _> = updated.collect();
-        let quiescent = partitions.iter().filter(|it| it.group().is_quiescent()).count();
-        self.stats.quiescent_partitions.set(i64::try_from(quiescent).unwrap_or(i64::MAX));
+        let (mut groups, mut quiescent, mut has_active) = (BTreeMap::new(), 0, false);
+        for partition in partitions.iter().filter(|it| !self.partitions.is_default(it.id)) {
+            let group = partition.group();
+            let number = group.id().number();
+            let announced = |leader| others.get(&leader)?.groups.get(&number).copied();
+            groups
+                .extend(group.update_quiescence(now, announced, &reachable).map(|it| (number, it)));
+            match group.is_quiescent() {
+                true => quiescent += 1,
+                false => has_active = true,
+            }
+        }
+        self.stats.quiescent_partitions.set(quiescent);
         let mut own = self.own.lock();
         if own.groups != groups {
             *own = Arc::new(IdleGroups { generation: rand::random(), groups });
         }
+        !has_active
     }
 
     async fn poll(self: Arc<Self>, broker: BrokerId) {

@@ -117,7 +117,10 @@ impl Reconciler {
         }
         self.last_transfer.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
         self.transfers_left = TRANSFERS_PER_ROUND;
-        for group in &store.groups() {
+        // `Store::groups` would clone thousands of groups each second.
+        let partitions = store.partitions.all();
+        let groups: Vec<_> = partitions.iter().map(|it| it.group()).collect();
+        for group in std::iter::once(store.metadata.group()).chain(groups) {
             self.restart_if_repair_needed(group);
             if matches!(group.role(), Role::Leader(_)) {
                 self.step(group, &brokers, is_removed).await;

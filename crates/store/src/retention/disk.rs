@@ -94,7 +94,7 @@ impl RetentionTask {
             let reduced = used.saturating_sub(missing).max(disk_bytes / 10);
             let bytes_max = if missing > 0 { bytes_max.min(reduced) } else { bytes_max };
             self.renew_quotas(bytes_max, used);
-            warned = self.enforce_disk_limit(bytes_max, warned).await;
+            warned = self.enforce_disk_limit(bytes_max, used, warned).await;
             if stop.run_until_cancelled(tokio::time::sleep(DISK_CHECK_INTERVAL)).await.is_none() {
                 return;
             }
@@ -194,9 +194,8 @@ impl RetentionTask {
     /// Deletes the oldest segments, one at a time, while all partitions together take more than `bytes_max`. `warned`
     /// says whether the broker has already warned that records will be deleted. Returns the value of `warned` for the
     /// next call.
-    async fn enforce_disk_limit(&self, bytes_max: u64, warned: bool) -> bool {
+    async fn enforce_disk_limit(&self, bytes_max: u64, mut used: u64, warned: bool) -> bool {
         loop {
-            let used = self.used_bytes();
             if used <= bytes_max / 100 * WARN_PERCENT {
                 // Allow a new warning about disk space only when usage has fallen to half of the limit. Otherwise, on a
                 // small disk, the warning would be repeated each time a segment is deleted and the log grows back.
@@ -220,6 +219,7 @@ impl RetentionTask {
             if !self.delete_oldest(bytes_max, used).await {
                 return true;
             }
+            used = self.used_bytes();
         }
     }
 
