@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aklight_client::{ClientConfig, Producer};
 use serde_json::json;
 
 use super::{ack_with_retry, create, request};
-use crate::support::LineClient;
 use crate::support::cluster::Cluster;
+use crate::support::{LineClient, wait_until};
 
 const KEYS: u64 = 8;
 
@@ -97,28 +96,27 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_pipelined_record_does_not_overtake_one_that_a_fence_has_refused() {
-    const STREAMS: usize = 8;
-    let cluster = Cluster::start(3, &[]);
-    let (http, config) =
-        (cluster.http_address(1), ClientConfig::new(vec![cluster.client(3).to_string()], "p"));
-    let producer = Producer::connect(config).await.expect("connected");
-    for number in 0..STREAMS {
-        let topic = format!("s{number}/t");
-        let creating =
-            std::thread::spawn(move || create(http, &format!("s{number}"), 1, json!({})));
-        let mut deliveries = Vec::new();
-        while !creating.is_finished() {
-            deliveries.push(producer.enqueue(&topic, b"k", b"x").await);
-            tokio::task::yield_now().await;
-        }
-        let mut positions = Vec::new();
-        for delivery in deliveries {
-            let stored = delivery.wait().await.expect("stored");
-            positions.push((stored.partition, stored.offset));
-        }
-        // The new partition has a higher id than the old one.
-        assert_eq!(positions.array_windows().find(|[first, second]| first >= second), None);
+#[test]
+fn a_pipelined_record_does_not_overtake_one_that_a_fence_has_refused() {
+    let cluster = Cluster::start(3, &["--allow-faults"]);
+    let inject = |fault| cluster.post_ok(3, "/fault", &json!({"broker": 3, "fault": fault}));
+    let mut client = connect_producer(&cluster, 3);
+    // The isolated broker routes the first record by the old table, and delivers it after the fence or never.
+    inject("isolate");
+    client.send(&command(1));
+    wait_until("the other brokers have elected leaders", || {
+        ["metadata", "partition 0", "partition 1"]
+            .iter()
+            .all(|group| cluster.leader(1, group).is_some_and(|leader| leader != 3))
+    });
+    let partition = create(cluster.http_address(1), "orders", 1, json!({}))[0];
+    inject("alive");
+    wait_until("broker 3 knows the stream", || cluster.get(3, "/streams/orders").0 == 200);
+    client.send(&command(2));
+    let replies = [1, 2].map(|_| client.line().expect("a reply"));
+    assert!(replies.iter().all(|reply| reply.starts_with("ERR|unavailable|")), "{replies:?}");
+    for (offset, sequence) in [1, 2].into_iter().enumerate() {
+        let ack = ack_with_retry(&mut client, &command(sequence));
+        assert_eq!(ack, format!("ACK|orders/new|{offset}|{partition}"));
     }
 }
