@@ -54,6 +54,9 @@ struct SharedProducerState {
 
 /// Stores records exactly once and in order, however often the connection breaks. Tasks can share it in an `Arc`.
 ///
+/// If a broker refuses a record after a timeout or a change of leader, the records that were in flight behind it can be
+/// stored first. To rule that out, wait for each record before sending the next.
+///
 /// While no broker is available, its methods wait without a limit; wrap them in `tokio::time::timeout` to set one.
 /// Dropping the producer abandons the records that have no result yet.
 ///
