@@ -70,6 +70,13 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
     // No log has the tombstones any more, and broker 3 still has the records that they deleted.
     cluster.start_all();
     wait_for_records(&cluster, 3, &expected);
+    // Readers see a snapshot before it is durable and acknowledged. A leader that repeated it would repair the files.
+    wait_until("the leader knows that broker 3 has installed the snapshot", || {
+        let name = format!("partition {partition}");
+        let group = cluster.group(cluster.agreed_leader(&name), &name).unwrap_or_default();
+        let last = |replica: usize| group["replicas"][replica]["last"].as_u64();
+        last(0).is_some() && [last(1), last(2)] == [last(0); 2]
+    });
 
     cluster.kill(3);
     for file in base_files(&cluster.data_dir(3), partition) {
