@@ -212,6 +212,17 @@ fn a_created_topic_has_a_stream_that_is_deleted_with_it() {
 }
 
 #[test]
+fn a_topic_that_a_stream_names_beside_others_is_not_reported_as_deleted() {
+    let (_dir, _broker, client) = start(&[]);
+    let stream = json!({"name": "shop", "topics": ["orders", "refunds"]});
+    client.with_header(JSON).request("POST /streams", stream, 201);
+    publish(&client, "orders", 0..1);
+    let refusal = client.request("DELETE /messages/topics/orders", Value::Null, 409);
+    assert!(refusal.to_string().contains("the stream shop claims orders"), "{refusal}");
+    expect_numbers(&mut client.subscribe("orders?from=start"), 0..1);
+}
+
+#[test]
 fn subscriptions_keep_their_order_across_new_streams_and_survive_deleted_ones() {
     let (_dir, _broker, client) = start(&[]);
     create(&client, "unrelated", "other/#", 1);

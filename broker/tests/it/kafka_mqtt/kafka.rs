@@ -431,6 +431,7 @@ fn a_topic_is_created_as_requested_or_not_at_all() {
         (create_topics(&["a"], (1, 1), &[], true), 0),
         (create_topics(&["a"], (0, 1), &[], false), 37),
         (create_topics(&["a"], (1, 2), &[], false), 38),
+        (create_topics(&["jobs.orders"], (1, 1), &[], false), 44),
         (create_topics(&["a", "_x61_"], (1, 1), &[], false), 42),
         (assigned(0, 99), 39),
         (assigned(1, 1), 39),

@@ -121,7 +121,7 @@ pub(crate) async fn create(
 /// line protocol, `/api` and backups have them until retention removes them.
 #[utoipa::path(delete, path = "/messages/topics/{name}", params(TopicPath),
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The cluster has reached its limit of deleted topics")))]
+        (status = 409, description = "A shared stream claims the topic by name, or the cluster has reached its limit of deleted topics")))]
 pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,

@@ -283,17 +283,26 @@ impl StoreHandle {
     /// deleted. Returns false if it does not exist.
     ///
     /// # Errors
-    /// When the principal may not both read and write the topic, or the change cannot be stored. The owner of a topic's
-    /// stream need not be allowed to read it.
+    /// When the principal may not both read and write the topic, a shared stream claims it by name, or the change cannot
+    /// be stored. The owner of a topic's stream need not be allowed to read it.
     pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
         let (pattern, store) = (literal_pattern(topic)?, &self.store);
         self.authorize_write(topic.as_str())?;
         self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern))).await?;
         let own = self.topic_layout(&pattern);
         let own = own.stream.filter(|_| own.is_exclusive);
-        match &own {
-            Some(name) => self.delete_stream(name).await?,
-            None => drop(self.authorize_read(std::slice::from_ref(&pattern))?),
+        if let Some(name) = &own {
+            self.delete_stream(name).await?;
+        } else {
+            self.authorize_read(std::slice::from_ref(&pattern))?;
+            // Such a claim keeps the topic listed, and prevents its creation.
+            let stream = store.partitions.streams().for_topic(topic.as_str()).clone();
+            if stream.topics.contains(&pattern) {
+                return Err(StoreError::Refused(format!(
+                    "the stream {} claims {topic} by name, together with other topics: delete that stream instead",
+                    stream.name
+                )));
+            }
         }
         // A topic with a stream of its own can also have older records in other streams.
         let Some(deleted) = self.shared_records(&pattern) else { return Ok(own.is_some()) };

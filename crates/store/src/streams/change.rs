@@ -220,7 +220,7 @@ impl StreamTable {
             if *claim != Pattern::all()
                 && let Some(topics) = ordered.find(|it| it.intersection(claim).is_some())
             {
-                return Err(StoreError::Invalid(format!(
+                return Err(StoreError::Refused(format!(
                     "{claim} cannot be claimed, because SQL and jobs need {topics} in the stream default: claim other topics"
                 )));
             }
