@@ -81,6 +81,15 @@ def test_a_topic_can_use_the_time_of_the_broker(cluster):
     assert newest.exception().args[0].name() == "UNSUPPORTED_VERSION"
 
 
+def test_a_part_of_a_large_batch_keeps_the_time_of_the_broker(cluster):
+    create_topic(cluster, "events", {"message.timestamp.type": "LogAppendTime"})
+    write(cluster, "events", [PAST] * 200, {"linger.ms": 1000})
+    from_memory = read(cluster, "events", 200)
+    cluster[1].kill()
+    cluster.start()
+    assert read(cluster, "events", 200) == from_memory
+
+
 @pytest.mark.parametrize("topic", ["events", "metrics.shared"])
 def test_a_search_by_time_finds_the_first_record_in_any_order(cluster, topic):
     create_topic(cluster, "events")

@@ -69,7 +69,7 @@ mod writer;
 mod writer_handle;
 
 pub use checkpoint::read as read_checkpoint;
-pub use chunk::BatchChunk;
+pub use chunk::{BatchChunk, ChunkTimestamps};
 pub use compress::CompressionReport;
 pub use disk::{Disk, DiskFile, MemoryDisk, RealDisk, disk_bytes};
 pub use error::{DiskSpaceError, LogError, OpenError, ReadError};

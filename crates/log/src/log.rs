@@ -25,7 +25,7 @@ use crossbeam_channel::bounded;
 use parking_lot::Mutex;
 
 use crate::checkpoint;
-use crate::chunk::BatchChunk;
+use crate::chunk::{BatchChunk, ChunkTimestamps};
 use crate::disk::Disk;
 use crate::error::{DiskSpaceError, LogError, OpenError, ReadError};
 use crate::format::Batch;
@@ -402,8 +402,13 @@ impl Log {
     /// `None` if there is no such chunk, or if it extends beyond the offset `to` or cannot be read. The caller then
     /// reads the whole batch.
     #[must_use]
-    pub fn read_chunk(&self, offset: Offset, to: Offset) -> Option<BatchChunk> {
-        self.inner.shared.read_chunk(offset, to)
+    pub fn read_chunk(
+        &self,
+        offset: Offset,
+        to: Offset,
+        timestamps: ChunkTimestamps,
+    ) -> Option<BatchChunk> {
+        self.inner.shared.read_chunk(offset, to, timestamps)
     }
 
     /// Reads batches of records, from the one that holds `from` up to, but not including, `to`. Returns at most as many

@@ -2,6 +2,7 @@
 
 use aklight_common::record::{Record, RecordBatchBuilder};
 use aklight_common::{Offset, RaftIndex, Term};
+use aklight_log::ChunkTimestamps::Absolute;
 use aklight_log::{Batch, BatchChunk, BatchKind, HEADER_BYTES, Log, LogOptions, MemoryDisk};
 
 use crate::support::*;
@@ -73,7 +74,7 @@ fn check(log: &Log) -> (usize, usize) {
         let decoded = batch_records(batch);
         let (mut pos, end) = (batch.header.base_offset, batch.header.end_offset());
         while pos < end {
-            let Some(chunk) = log.read_chunk(pos, end) else {
+            let Some(chunk) = log.read_chunk(pos, end, Absolute) else {
                 assert!(decoded.len() < 100, "a large batch has chunks, at {pos} too");
                 break;
             };
@@ -85,14 +86,18 @@ fn check(log: &Log) -> (usize, usize) {
             assert_eq!(chunk.base_offset, pos);
             assert_eq!(chunk_records(&chunk), decoded);
             let last = Offset(chunk.end_offset.0 - 1);
-            let again = log.read_chunk(last, end).expect("any offset of the chunk finds it");
+            let again =
+                log.read_chunk(last, end, Absolute).expect("any offset of the chunk finds it");
             assert_eq!((again.base_offset, again.bytes), (pos, chunk.bytes.clone()));
-            assert!(log.read_chunk(pos, last).is_none(), "the chunk ends after the limit");
+            assert!(
+                log.read_chunk(pos, last, Absolute).is_none(),
+                "the chunk ends after the limit"
+            );
             (chunks, longest) = (chunks + 1, longest.max(chunk.bytes.len()));
             pos = chunk.end_offset;
         }
     }
-    assert!(log.read_chunk(bounds.end_offset, Offset(u64::MAX)).is_none());
+    assert!(log.read_chunk(bounds.end_offset, Offset(u64::MAX), Absolute).is_none());
     (chunks, longest)
 }
 
@@ -121,7 +126,10 @@ fn a_chunk_matches_its_range_of_the_batch() {
     append(&log, vec![large_batch(6, 1200)]).expect("appended");
     assert_eq!(check(&log).0, chunks);
     purge(&log, 2).expect("purged");
-    assert!(log.read_chunk(Offset(5), Offset(u64::MAX)).is_none(), "purged chunks are unreadable");
+    assert!(
+        log.read_chunk(Offset(5), Offset(u64::MAX), Absolute).is_none(),
+        "purged chunks are unreadable"
+    );
     let (retained, _) = check(&log);
     assert!((1..chunks).contains(&retained));
 }
@@ -130,7 +138,7 @@ fn a_chunk_matches_its_range_of_the_batch() {
 fn cached_batches_are_not_read_in_chunks() {
     let in_memory = LogOptions { tail_cache_bytes: 1 << 20, ..options() };
     let (_disk, log) = filled_log(&in_memory);
-    assert!(log.read_chunk(Offset(5), Offset(u64::MAX)).is_none());
+    assert!(log.read_chunk(Offset(5), Offset(u64::MAX), Absolute).is_none());
 }
 
 #[test]
@@ -141,7 +149,7 @@ fn a_topic_search_skips_chunks() {
     let mut search = log.topic_search(&filter).with_topic("t/123");
     let (mut found, mut read, mut next) = (Vec::new(), 0, search.next(Offset(0), end));
     while next < end {
-        let chunk = log.read_chunk(next, end).expect("it is in a large batch");
+        let chunk = log.read_chunk(next, end, Absolute).expect("it is in a large batch");
         read += 1;
         found.extend(chunk_records(&chunk).into_iter().filter(|(_, topic, _)| filter(topic)));
         next = search.next(chunk.end_offset, end);
@@ -177,7 +185,7 @@ fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
     let end = log.bounds().end_offset;
     let (mut good, mut bad, mut pos) = (0, 0, 3);
     while pos < 1203 {
-        match log.read_chunk(Offset(pos), end) {
+        match log.read_chunk(Offset(pos), end, Absolute) {
             Some(chunk) => (good, pos) = (good + 1, chunk.end_offset.0),
             None => (bad, pos) = (bad + 1, pos + 1),
         }
@@ -186,6 +194,6 @@ fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
     // When the whole batch is read, the log notices that the batch is corrupt. From then on, the log must refuse to
     // read even the intact chunks of this batch.
     assert!(log.read_offsets(Offset(3), end, 1).is_err());
-    assert!((3..1203).all(|pos| log.read_chunk(Offset(pos), end).is_none()));
-    assert!(log.read_chunk(Offset(1203), end).is_some());
+    assert!((3..1203).all(|pos| log.read_chunk(Offset(pos), end, Absolute).is_none()));
+    assert!(log.read_chunk(Offset(1203), end, Absolute).is_some());
 }

@@ -12,7 +12,7 @@ use crate::error::StoreError;
 use crate::partition::newest_retained;
 use crate::partition::retained::original;
 use crate::partition::topics::TopicStats;
-use crate::read::scan::TopicFilter;
+use crate::read::scan::{TopicFilter, TopicScan};
 use crate::read::{RecordSink, reader};
 
 /// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has never had
@@ -143,14 +143,15 @@ impl StoreHandle {
         filter: &TopicFilter,
         mut visit: impl FnMut(Offset, &RawRecord<'_, &[u8]>) -> bool,
     ) -> Result<Offset, StoreError> {
-        let mut scan = self.scan(partition, from, filter)?;
+        let scan_from = |from| self.scan(partition, from, filter).map(TopicScan::with_timestamps);
+        let mut scan = scan_from(from)?;
         loop {
             let chunk = match scan.next().await {
                 Ok(Some(chunk)) => chunk,
                 Ok(None) => return Ok(scan.position()),
                 Err(StoreError::Gap(gap)) => {
                     from = gap.resume.max(scan.position().next());
-                    scan = self.scan(partition, from, filter)?;
+                    scan = scan_from(from)?;
                     continue;
                 }
                 Err(error) => return Err(error),

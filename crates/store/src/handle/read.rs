@@ -275,7 +275,7 @@ impl StoreHandle {
             .collect())
     }
 
-    /// Returns a scan of a partition, from an offset to the current end.
+    /// Returns a scan of a partition, from an offset to the current end. The timestamps of its records are not valid.
     ///
     /// # Errors
     /// When there is no such partition.

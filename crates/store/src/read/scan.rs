@@ -10,7 +10,7 @@ use aklight_auth::{Acl, Permission};
 use aklight_common::matcher::TopicMatcher;
 use aklight_common::record::RawRecords;
 use aklight_common::{Offset, Pattern};
-use aklight_log::{Batch, BatchChunk, TopicSearch};
+use aklight_log::{Batch, BatchChunk, ChunkTimestamps, TopicSearch};
 use memchr::memmem::Finder;
 
 use super::reader::{self, ReadAheadSize};
@@ -114,6 +114,7 @@ pub struct TopicScan<'a> {
     filter: &'a TopicFilter,
     executor: &'a BlockingExecutor,
     search: TopicSearch<'a>,
+    timestamps: ChunkTimestamps,
     read_ahead: ReadAheadSize,
     /// Where the last read began.
     from: Offset,
@@ -141,12 +142,19 @@ impl<'a> TopicScan<'a> {
                 Some(topic) => search.with_topic(topic),
                 None => search,
             },
+            timestamps: ChunkTimestamps::Relative,
             read_ahead: ReadAheadSize::default(),
             from,
             next: from,
             batches: Vec::new().into_iter(),
             bytes_since_yield: 0,
         }
+    }
+
+    /// Makes the scan return the records' timestamps. They are otherwise not valid, which saves reads.
+    pub(crate) const fn with_timestamps(mut self) -> Self {
+        self.timestamps = ChunkTimestamps::Absolute;
+        self
     }
 
     /// Returns the offset at which the scan continues.
@@ -200,7 +208,7 @@ impl<'a> TopicScan<'a> {
         *next = self.from;
         if is_indexed
             && self.read_ahead.is_first()
-            && let Some(part) = partition.log.read_chunk(self.from, *end)
+            && let Some(part) = partition.log.read_chunk(self.from, *end, self.timestamps)
         {
             *next = part.end_offset.max(*next);
             self.bytes_since_yield += part.bytes.len();
