@@ -32,10 +32,19 @@ def single_broker(start_cluster):
     return start_cluster(kafka=True, mqtt=True)
 
 
+def coordinator(broker):
+    """Returns the leader of the metadata, which coordinates all groups."""
+    return next(group["leader"] for group in broker.http("/cluster").json()["groups"] if group["group"] == "metadata")
+
+
 @pytest.fixture
 def cluster(start_cluster):
     """A cluster of three brokers."""
-    return start_cluster(3, kafka=True, mqtt=True)
+    cluster = start_cluster(3, kafka=True, mqtt=True)
+    # The coordinator moves to the last broker some seconds after the start. librdkafka's admin client does not follow
+    # it, and neither does a consumer of aiokafka that is being closed.
+    wait_for(lambda: all(coordinator(broker) == 3 for broker in cluster), what="broker 3 is the coordinator")
+    return cluster
 
 
 def test_kcat_writes_and_reads_with_each_compression(single_broker):
@@ -101,11 +110,6 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
     reader.close()
 
 
-def coordinator(broker):
-    """Returns the leader of the metadata, which coordinates all groups."""
-    return next(group["leader"] for group in broker.http("/cluster").json()["groups"] if group["group"] == "metadata")
-
-
 def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
     for strategy in ("range", "cooperative-sticky"):
         create_topic(cluster, strategy, 2)
@@ -123,9 +127,6 @@ def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
         produce(cluster, strategy, ["x", "y"])
         assert sorted(record.value() for record in consume(members[0], 2)) == [b"x", b"y"]
         members[0].close()
-    # The coordinator moves to the last broker some seconds after the start, and librdkafka's admin client does not
-    # retry at the new one.
-    wait_for(lambda: all(coordinator(broker) == 3 for broker in cluster), what="broker 3 is the coordinator")
     client = admin_client(cluster)
     groups = client.list_consumer_groups().result().valid
     assert sorted(group.group_id for group in groups) == ["cooperative-sticky", "range"]
