@@ -98,13 +98,14 @@ COPY --from=build /src/target/release/stress /app/stress
 # producer runs as the container's first process.
 ENTRYPOINT ["/bin/bash", "-c", "./stress cpu 20 & exec aklight producer \"$@\"", "stress1"]
 
-# For the services `keys`, `jobs-keys` and `login` of docker-compose.yml. They keep no data and need no health check.
+# For the services `keys`, `jobs-keys`, `login` and `prepare` of the Compose files. They keep no data and need no health check.
 FROM runtime AS command
 COPY deploy/docker/login /usr/local/bin/aklight-login
+COPY deploy/docker/prepare /usr/local/bin/aklight-prepare
 COPY deploy/docker/jobs-keys /usr/local/bin/aklight-jobs-keys
 ENTRYPOINT ["aklight"]
 
-# A broker, a producer and a consumer in one container, for deploy/single.yml. The last target is the default one.
+# The image of deploy/single.yml and deploy/agent.yml. The last target is the default one.
 FROM runtime AS aklight
 # `aklight job run` reads the job's file where the command runs.
 COPY examples/word-count/word-count.toml examples/word-count/

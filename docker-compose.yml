@@ -76,7 +76,7 @@ x-command: &command
   # producer1 does not watch them, so the web UI does not list them.
   labels: { aklight.enable: "false" }
 
-# The jobs server and its workers. They connect to each other without authentication, on ports that are not published.
+# The jobs server and its workers. They connect to each other with mutual TLS, on ports that are not published.
 x-jobs: &jobs
   <<: *service
   build: { context: ., dockerfile: crates/jobs/Dockerfile }

@@ -8,18 +8,13 @@ services:
   agent:
     extends: { file: base.yml, service: collector }
     container_name: aklight-agent
-    command: [producer]
     environment:
       AKLIGHT_BROKERS: "${AKLIGHT_BROKERS:?write AKLIGHT_BROKERS=ADDRESS:7000 into deploy/.env, with the address of the host that runs deploy/single.yml}"
       # The key is a variable, because this container cannot read a private file of another user.
       AKLIGHT_KEY: "${AKLIGHT_KEY:?write AKLIGHT_KEY=ID.SECRET into deploy/.env, as README.md explains}"
       # The agent uses TLS, and sends its key only to a broker of this cluster. The file is not a secret.
       AKLIGHT_CA: "${AKLIGHT_CA:-/etc/aklight/own/ca.pem}"
-      AKLIGHT_SPOOL_DIR: "${AKLIGHT_SPOOL_DIR:-/app/spool}"
     volumes: ["spool:/app/spool"]
-    # The image turns this rule off for a server, which has a watchdog.
-    labels: { aklight.alert.health: unhealthy for 1m }
-    healthcheck: { test: ["CMD", "aklight-health", "producer"] }
 
 networks:
   # Containers of other projects join this network to be scraped.

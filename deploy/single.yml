@@ -1,17 +1,34 @@
-# AKLight for one host: one container that measures the host and its containers, keeps the history and sends alerts.
+# AKLight for one host: the container aklight-collector measures the host and its containers, and the container aklight
+# keeps the history and sends alerts.
 #
 #   touch deploy/.env && chmod 600 deploy/.env               the settings, a line `NAME=value` for each
 #   docker compose -f deploy/single.yml up -d --build        the web UI: http://localhost:7070
 #   docker exec aklight aklight users login-link             a link that logs you in there
 #   docker exec aklight aklight alerts test                  any command of AKLight
 #   docker logs -f aklight                                   alerts, and AKLight's own messages
+#   docker logs aklight-collector                            problems with engines and exporters
 #
+# AKLIGHT_TLS=required in deploy/.env turns on HTTPS, and refuses plain text on every port.
 # COMPOSE_PROFILES=jobs in deploy/.env adds the server for SQL and jobs. base.yml has the rest of the definition.
 # Works with docker-compose 1.29 and with `docker compose`.
 services:
+  # Runs before each start, and exits.
+  prepare:
+    build: { context: .., target: command }
+    entrypoint: [aklight-prepare]
+    user: "0:10001"
+    read_only: true
+    network_mode: none
+    cap_drop: [ALL]
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
+    labels: { aklight.enable: "false" }
+    volumes: ["data:/app/data", "producer-key:/app/data/keys/producer", "spool:/app/spool"]
+
+  # The broker and the consumer. They parse what clients send, so they are not root, and see nothing of the host.
   aklight:
     extends: { file: base.yml, service: server }
     container_name: aklight
+    depends_on: { prepare: { condition: service_completed_successfully } }
     stop_grace_period: 30s
     # The addresses in links and for Kafka clients follow AKLIGHT_ADDRESS, unless .env sets them. A shell computes
     # them, because Compose 1.29 cannot use a variable in the default of another. A default must not contradict the
@@ -20,13 +37,14 @@ services:
       - sh
       - -c
       - |
-        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-$${AKLIGHT_PAGE_URL:-http://${AKLIGHT_ADDRESS:-localhost}:7070}}"
+        [ "$${AKLIGHT_TLS:-}" = required ] && scheme=https || scheme=http
+        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-$${AKLIGHT_PAGE_URL:-$$scheme://${AKLIGHT_ADDRESS:-localhost}:7070}}"
         export AKLIGHT_LISTEN_KAFKA="$${AKLIGHT_LISTEN_KAFKA:-$${AKLIGHT_KAFKA_LISTEN:-0.0.0.0:9092}}"
         export AKLIGHT_LISTEN_MQTT="$${AKLIGHT_LISTEN_MQTT:-$${AKLIGHT_MQTT_LISTEN:-0.0.0.0:1883}}"
         export AKLIGHT_KAFKA_ADVERTISE="$${AKLIGHT_KAFKA_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}}"
         exec aklight "$$@"
       - aklight
-    command: [serve]
+    command: [serve, --without-producer]
     environment:
       AKLIGHT_CLI_COMMAND: "${AKLIGHT_CLI_COMMAND:-docker exec -i aklight aklight}"
     ports:
@@ -37,15 +55,24 @@ services:
       - "${AKLIGHT_ADDRESS:-127.0.0.1}:7000:7000"
       - "${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}:9092"
       - "${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_MQTT_PORT:-1883}:1883"
-    volumes: ["data:/app/data"]
+    volumes: ["data:/app/data", "producer-key:/app/data/keys/producer"]
 
-  # Creates the key of the jobs server, and exits. It is root because the cluster's secret belongs to root.
+  collector:
+    extends: { file: base.yml, service: collector }
+    container_name: aklight-collector
+    depends_on: [aklight]
+    environment:
+      AKLIGHT_BROKERS: "aklight:7000"
+      AKLIGHT_KEY_FILE: /app/key/producer.key
+      AKLIGHT_CA: /app/key/ca.pem
+    volumes: ["producer-key:/app/key:ro", "spool:/app/spool"]
+
+  # Creates the key of the jobs server, and exits.
   jobs-keys:
     profiles: [jobs]
     build: { context: .., target: command }
     entrypoint: [aklight-jobs-keys, jobs-server]
     depends_on: [aklight]
-    user: "0:10001"
     read_only: true
     cap_drop: [ALL]
     labels: { aklight.enable: "false" }
@@ -85,4 +112,6 @@ networks:
 
 volumes:
   data: { name: aklight-data }
+  producer-key: { name: aklight-producer-key }
+  spool: { name: aklight-collector-spool }
   jobs-key: { name: aklight-jobs-key }

@@ -107,6 +107,7 @@ function showAccount() {
   account.hidden = !name;
   logout.hidden = !name;
   document.getElementById('insecure').hidden = !currentUser?.insecure;
+  document.getElementById('plaintext').hidden = isSecureContext || !name;
 }
 
 async function checkFirstUser() { showsFirstUserPrompt = await needsFirstUser().catch(() => false); }
@@ -167,6 +168,7 @@ function showLoginForm(reason) {
   const form = loginForm(currentUser ? `You were logged out: ${reason}` : loginAttempt.linkError);
   loginAttempt = null;
   stop(form);
+  document.getElementById('plaintext').hidden = isSecureContext;
   document.title = 'Log in · AKLight';
   form.querySelector('input').focus();
 }

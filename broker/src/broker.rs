@@ -23,7 +23,7 @@ use aklight_line as line;
 use aklight_line::LineServer;
 use aklight_log::{Log, LogOptions, RealDisk, disk_bytes};
 use aklight_mqtt as mqtt;
-use aklight_mqtt::MqttServer;
+use aklight_mqtt::{MqttConfig, MqttServer};
 use aklight_net::client_listener::ClientListener;
 use aklight_net::tls::{CertificateError, CertificateReloader, MaybeTlsAcceptor};
 use aklight_net::{ClientLimits, host_of, malloc_trim};
@@ -31,7 +31,7 @@ use aklight_store::events::EventLog;
 use aklight_store::transport::{NoPeers, PeerTransport};
 use aklight_store::{
     AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, NodeError, PeerRpcHandler,
-    SharedPeerRpcHandler, ShutdownReason, Store, StoreConfig, Telemetry, data_dir, history,
+    SharedPeerRpcHandler, ShutdownReason, Store, StoreConfig, Telemetry, data_dir,
 };
 use futures_util::FutureExt as _;
 use futures_util::future::join;
@@ -101,7 +101,7 @@ pub struct Broker {
     client_servers: JoinHandle<()>,
     http_server: JoinHandle<io::Result<()>>,
     peers: Option<JoinHandle<io::Result<()>>>,
-    _background: [AbortOnDropHandle<()>; 2],
+    _background: Vec<AbortOnDropHandle<()>>,
 }
 
 impl Broker {
@@ -169,7 +169,8 @@ impl Broker {
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
             Err(_) => config,
         };
-        let BrokerConfig { store: config, limits, client_keys_dir, .. } = config;
+        let BrokerConfig { store: config, limits, client_keys_dir, self_scrape_interval, .. } =
+            config;
         let (id, dir) = (config.broker, config.data_dir.display().to_string());
         let segments = segments_max(&config);
         let listener = Arc::new(listener);
@@ -195,7 +196,9 @@ impl Broker {
         let limits = ClientLimits { connections_max, ..limits };
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
-        tokio::spawn(history::run_downsampler(node.store().clone()));
+        let self_scrape = self_scrape_interval.map(|interval| {
+            tokio::spawn(http_handler.store_own_metrics(node.store().clone(), interval))
+        });
         node.start_maintenance(RealDisk::shared(), client_keys_dir);
         let handler = LineServer::new(node.store().clone(), limits, clock.clone());
         let protocols = protocols.serve(node.store(), limits, &acceptor, &clock);
@@ -210,7 +213,10 @@ impl Broker {
         events.info("start", text);
         auth_mode.log_login_link(&ui_url, clock.wall_ms() / 1000);
         let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc_trim::trim_periodically()));
-        let _background = [reload_task, trim_task];
+        let _background = [reload_task, trim_task]
+            .into_iter()
+            .chain(self_scrape.map(AbortOnDropHandle::new))
+            .collect();
         Ok(Self { node, events, stopping, client_servers, http_server, peers, _background })
     }
 
@@ -239,7 +245,7 @@ struct ProtocolListeners {
     /// For each listener in `kafka`, the address that the broker advertises to clients.
     advertised: Vec<String>,
     mqtt: Vec<TcpListener>,
-    keep_alive_max: u16,
+    mqtt_config: MqttConfig,
 }
 
 impl ProtocolListeners {
@@ -259,7 +265,7 @@ impl ProtocolListeners {
             advertised = kafka.iter().map(bound_address).map(address).collect();
         }
         let mqtt = listen_all("--listen-mqtt", &config.listeners.mqtt)?;
-        Ok(Self { kafka, advertised, mqtt, keep_alive_max: config.listeners.mqtt_keep_alive_max })
+        Ok(Self { kafka, advertised, mqtt, mqtt_config: config.listeners.mqtt_server.clone() })
     }
 
     /// Returns the number of protocols that `--max-connections` applies to: the line protocol, plus Kafka and MQTT if
@@ -276,7 +282,7 @@ impl ProtocolListeners {
         acceptor: &MaybeTlsAcceptor,
         clock: &SharedClock,
     ) -> impl Future<Output = ()> + use<> {
-        let Self { kafka, advertised, mqtt, keep_alive_max } = self;
+        let Self { kafka, advertised, mqtt, mqtt_config } = self;
         for (bound, address) in kafka.iter().map(bound_address).zip(&advertised) {
             let text = format!("Kafka clients connect to {bound} (advertised as {address})");
             store.events().info("start", text);
@@ -293,7 +299,7 @@ impl ProtocolListeners {
         let kafka =
             kafka::serve(listener_for(kafka), KafkaServer::new(store.clone(), limits, advertised));
         let mqtt =
-            mqtt::serve(listener_for(mqtt), MqttServer::new(store.clone(), limits, keep_alive_max));
+            mqtt::serve(listener_for(mqtt), MqttServer::new(store.clone(), limits, mqtt_config));
         join(kafka, mqtt).map(drop)
     }
 }

@@ -16,8 +16,8 @@ use aklight_http::{HttpConfig, MetricNamingScheme};
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_net::{ClientLimits, host_of};
 use aklight_protocol::HTTP_PORT_OFFSET;
-use aklight_store::StoreConfig;
 use aklight_store::transport::Peer;
+use aklight_store::{SeriesConfig, StoreConfig};
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use humantime::parse_duration;
@@ -38,8 +38,22 @@ const LINE_BYTES_LIMIT: usize = 64 << 20;
 /// The highest value of `--max-connections`. It is close to Linux's default upper limit on a process's open files.
 const CONNECTIONS_LIMIT: usize = 1_000_000;
 
-/// The default of `--max-series`. A series takes about a kilobyte of memory, with its 30-day rollup.
-const SERIES_MAX: usize = 100_000;
+/// By default, the broker accepts one active series for each of this many bytes of the host's memory. A series takes
+/// under a quarter of that.
+const MEMORY_BYTES_PER_SERIES: u64 = 4096;
+
+/// One query may take the host's memory divided by this. Up to four run at a time.
+const QUERY_MEMORY_DIVISOR: u64 = 16;
+
+/// Which names `/metrics` uses for container metrics.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum MetricNamesArg {
+    /// OpenTelemetry's names: container_cpu_usage, container_memory_usage_bytes, …
+    #[default]
+    Otel,
+    /// cAdvisor's names: container_cpu_usage_seconds_total, …, for dashboards made for it
+    Cadvisor,
+}
 
 /// When records are synced to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -85,13 +99,27 @@ pub struct BrokerArgs {
 
     /// Which names /metrics uses for container metrics
     #[arg(long, env = "AKLIGHT_METRIC_NAMES", value_enum, default_value_t, value_name = "NAMES")]
-    pub metric_names: MetricNamingScheme,
+    pub metric_names: MetricNamesArg,
 
-    /// Maximum number of series that OTLP and remote write may create; a series counts until retention has deleted it
-    #[arg(long, env = "AKLIGHT_MAX_SERIES", default_value_t = SERIES_MAX, value_name = "N")]
-    pub max_series: usize,
+    /// How long the samples of metrics are kept. 0 removes this limit
+    #[arg(long, env = "AKLIGHT_SERIES_RETENTION", default_value = "400d", value_name = "DURATION", value_parser = parse_duration)]
+    pub series_retention: Duration,
 
-    /// The same for one source: the series with the same job and instance
+    /// Maximum size on disk of the samples of metrics, at which the oldest day is deleted; they take at most two fifths
+    /// of the disk. 0 leaves only that limit
+    #[arg(long, env = "AKLIGHT_SERIES_RETENTION_SIZE", default_value = "8GiB", value_name = "SIZE", value_parser = parse_size_limit)]
+    pub series_retention_size: ByteSize,
+
+    /// How often the broker stores its own metrics, such as the depth of queues and the lag of consumers. 0 turns this off
+    #[arg(long, env = "AKLIGHT_SELF_SCRAPE_INTERVAL", default_value = "15s", value_name = "DURATION", value_parser = parse_duration)]
+    pub self_scrape_interval: Duration,
+
+    /// Maximum number of series that have had a sample within an hour. One account can take two thirds of what the others
+    /// leave [default: 2000000, or fewer with under 8 GiB of memory]
+    #[arg(long, env = "AKLIGHT_MAX_SERIES", value_name = "N")]
+    pub max_series: Option<usize>,
+
+    /// The same for one source of OTLP or remote write: the series with the same job and instance
     #[arg(long, env = "AKLIGHT_MAX_SOURCE_SERIES", default_value_t = PER_SOURCE_MAX, value_name = "N")]
     pub max_source_series: usize,
 
@@ -208,6 +236,8 @@ pub struct BrokerConfig {
     pub(crate) listeners: ListenerConfig,
     /// The directory with the key files of AKLight's own producer and consumer.
     pub(crate) client_keys_dir: Option<PathBuf>,
+    /// How often the broker stores its own metrics, if it does.
+    pub(crate) self_scrape_interval: Option<Duration>,
     pub(crate) limits: ClientLimits,
     pub(crate) security: SecurityArgs,
 }
@@ -264,6 +294,15 @@ impl BrokerArgs {
             "--retention must be at least 1s, or 0 for no limit",
         );
         check(
+            self.series_retention.is_zero() || self.series_retention >= Duration::from_hours(24),
+            "--series-retention must be at least 1d, because whole days are deleted, or 0 for no limit",
+        );
+        check(
+            self.self_scrape_interval.is_zero()
+                || (1..=300).contains(&self.self_scrape_interval.as_secs()),
+            "--self-scrape-interval must be from 1s to 5m, or 0 to store no metrics of the broker",
+        );
+        check(
             self.expiry().is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
             "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
         );
@@ -312,6 +351,26 @@ impl BrokerArgs {
         names.chain(self.security.public_host()).map(str::to_owned).collect()
     }
 
+    fn series_config(&self) -> SeriesConfig {
+        let memory_bytes = sysinfo::System::new().ok().and_then(|mut system| {
+            system.refresh_memory();
+            let cgroup_bytes = system.cgroup_limits().map(|limits| limits.total_memory);
+            cgroup_bytes.into_iter().chain([system.total_memory()]).filter(|bytes| *bytes > 0).min()
+        });
+        let memory_bytes = memory_bytes.unwrap_or(u64::MAX);
+        let (share, defaults) =
+            (|divisor| to_usize(ByteSize(memory_bytes / divisor)), SeriesConfig::default());
+        SeriesConfig {
+            retention: Some(self.series_retention).filter(|retention| !retention.is_zero()),
+            bytes_max: Some(self.series_retention_size.0).filter(|bytes| *bytes > 0),
+            series_max: self
+                .max_series
+                .unwrap_or(defaults.series_max.min(share(MEMORY_BYTES_PER_SERIES))),
+            source_series_max: self.max_source_series,
+            query_bytes_max: defaults.query_bytes_max.min(share(QUERY_MEMORY_DIVISOR)),
+        }
+    }
+
     fn build_config(
         &self,
         listen: SocketAddr,
@@ -338,6 +397,7 @@ impl BrokerArgs {
                     .then(|| self.retention.as_micros().try_into().unwrap_or(u64::MAX)),
             },
             inflight_bytes_max: to_usize(self.max_inflight),
+            series: self.series_config(),
         };
         BrokerConfig {
             store,
@@ -346,9 +406,10 @@ impl BrokerArgs {
             http: HttpConfig {
                 hosts: self.hosts(),
                 cli_command: self.cli_command.clone(),
-                metric_names: self.metric_names,
-                series_max: self.max_series,
-                source_series_max: self.max_source_series,
+                metric_names: match self.metric_names {
+                    MetricNamesArg::Otel => MetricNamingScheme::Otel,
+                    MetricNamesArg::Cadvisor => MetricNamingScheme::Cadvisor,
+                },
                 public_url: self.security.public_url.clone(),
                 is_insecure: self.security.insecure,
                 requires_tls: self.security.tls == TlsMode::Required,
@@ -356,6 +417,8 @@ impl BrokerArgs {
                 expects_consumer: self.expect_consumer,
             },
             client_keys_dir: self.client_keys_dir.clone(),
+            self_scrape_interval: Some(self.self_scrape_interval)
+                .filter(|interval| !interval.is_zero()),
             security: self.security.clone(),
             listen_peer: None,
             listeners: ListenerConfig::default(),
@@ -576,7 +639,7 @@ mod tests {
         assert!(Cli::try_parse_from(["broker", "--retention=24"]).is_err());
         assert!(Cli::try_parse_from(["broker", "--retention-size=0.5"]).is_err());
         let config = resolve(&["--mqtt-max-keepalive=2m"]).expect("resolves");
-        assert_eq!(config.listeners.mqtt_keep_alive_max, 120);
+        assert_eq!(config.listeners.mqtt_server.keep_alive_max, 120);
         assert_eq!(config.limits.line_bytes_max, LINE_BYTES_MAX);
     }
 

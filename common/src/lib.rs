@@ -7,7 +7,9 @@
 
 pub mod byte_scan;
 pub mod clock;
+pub mod histogram;
 pub mod ids;
+pub mod labels;
 pub mod limits;
 pub mod matcher;
 pub mod metrics;
@@ -16,13 +18,16 @@ mod partition_offsets;
 pub mod partitioner;
 pub mod pattern;
 pub mod queue;
+pub mod quota;
 pub mod record;
 mod renamed_field;
+pub mod sample;
 pub mod series;
 pub mod text;
 pub mod tls;
 pub mod topic;
 pub mod tree;
+pub mod varint;
 
 pub use ids::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 pub use partition_offsets::PartitionOffsets;

@@ -2,7 +2,7 @@
 //!
 //! | part | what it takes from the table |
 //! |---|---|
-//! | producer | topics, units, how often to measure, the directions (such as received and sent) that rollups keep |
+//! | producer | topics, units, how often to measure |
 //! | alert rules in the labels of containers | the names of metrics and their fields |
 //! | alert messages | the name of a value in a sentence |
 //! | the web UI, `aklight top`, `/metrics` | every metric that they do not show in a special way |
@@ -289,7 +289,7 @@ pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
 #[must_use]
 pub fn is_unix_ms(topic: &str, ts: u64) -> bool {
     (100_000_000_000..100_000_000_000_000).contains(&ts)
-        || ["metrics/docker/", "metrics/series/", "rollup/"].iter().any(|it| topic.starts_with(it))
+        || ["metrics/docker/", "metrics/series/"].iter().any(|it| topic.starts_with(it))
 }
 
 /// Returns the number in a field of a payload.

@@ -66,6 +66,8 @@ pub mod header {
     pub const DEDUP: &str = "$dedup";
     /// Set on a dead letter: the queue that it comes from.
     pub const FROM: &str = "$from";
+    /// Set on a dead letter: the queue to which it was sent and its id there, as in `jobs/17`.
+    pub const ORIGIN: &str = "$origin";
     /// Set on a dead letter: why its last attempt failed.
     pub const REASON: &str = "$reason";
     /// Set on a dead letter: how often it was delivered.

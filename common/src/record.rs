@@ -35,6 +35,7 @@ use foldhash::fast::FixedState;
 pub use raw::{RawRecord, RawRecords};
 
 use crate::topic::check_topic;
+use crate::varint::put_varint;
 
 const INLINE_TOPIC: u8 = 1;
 const HAS_SEQUENCE: u8 = 2;
@@ -400,15 +401,6 @@ const fn first_slot(hash: u64) -> usize {
 
 const fn tag_of(hash: u64) -> u8 {
     (hash >> 56) as u8
-}
-
-/// Writes an unsigned LEB128 varint.
-pub fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        bytes.push((value as u8 & 0x7f) | 0x80);
-        value >>= 7;
-    }
-    bytes.push(value as u8);
 }
 
 #[cfg(test)]

@@ -27,6 +27,19 @@ pub fn one_line(text: &str) -> Cow<'_, str> {
     Cow::Owned(text.replace(is_control_char, "\u{fffd}"))
 }
 
+/// Returns the text with its control characters in the form `\u009b`, except for line feeds. JSON keeps its meaning,
+/// because it has such characters only in strings.
+#[must_use]
+pub fn escape_controls(text: &str) -> Cow<'_, str> {
+    let is_escaped = |c| c != '\n' && is_control_char(c);
+    if !text.contains(is_escaped) {
+        return Cow::Borrowed(text);
+    }
+    let escape =
+        |c| if is_escaped(c) { format!("\\u{:04x}", u32::from(c)) } else { String::from(c) };
+    Cow::Owned(text.chars().map(escape).collect())
+}
+
 /// Returns the text if its width is at most `max_width`. Otherwise returns its beginning and its end with `…` between
 /// them. `width` returns the width of a character.
 #[must_use]

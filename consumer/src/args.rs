@@ -49,8 +49,9 @@ pub struct ConsumerArgs {
         value_name = "true|false"
     )]
     pub persistent: bool,
-    /// A file of your rules, in addition to the built-in ones, which `aklight rules defaults` prints. A rule replaces
-    /// the built-in rule of the same name. The file is read again on SIGHUP
+    /// A file of your rules, or a directory of such files, in addition to the built-in ones, which `aklight rules
+    /// defaults` prints. A rule replaces the built-in rule of the same name. Rule files of Prometheus are accepted too.
+    /// The files are read again on SIGHUP
     #[arg(long, env = "AKLIGHT_RULES", value_parser = parse_optional_path, value_name = "FILE")]
     pub rules: Option<PathBuf>,
     /// The directory of NAME.offsets (offsets and alerts) and alerts.dead (messages that could not be delivered)

@@ -6,7 +6,7 @@
 //!
 //! The replay ignores grouping, mutes and acknowledgements, because they affect notifications and not rules.
 
-use aklight_common::Topic;
+use aklight_common::{Topic, series};
 
 use crate::alerts::Alert;
 use crate::engine::STATE_REMOVED;
@@ -14,10 +14,12 @@ use crate::engine::alert_context::AlertContext;
 use crate::notify::render::banner;
 use crate::rules::container_names::{ContainerNames, ContainerUpdate};
 use crate::rules::evaluator::{ContainerLabels, EvalResult};
+use crate::rules::query::RuleEvaluation;
 use crate::rules::{
     AlertTransition, NotifyScope, QuietHours, RuleEvaluator, RuleSet, TopicSubject,
 };
-use crate::sample::Sample;
+use crate::sample::{Sample, SampleError};
+use crate::series::SeriesExpander;
 
 /// Between two records, the simulated clock advances in steps of this many milliseconds. The steps are larger if the
 /// records are far apart.
@@ -44,6 +46,7 @@ pub struct Backtest {
     quiet_hours: Option<QuietHours>,
     context: AlertContext,
     names: ContainerNames,
+    series: SeriesExpander,
     now_ms: u64,
     label_errors: Vec<String>,
 }
@@ -56,6 +59,7 @@ impl Backtest {
         let RuleSet { list, quiet_hours, .. } = rules;
         Self {
             evaluator: RuleEvaluator::new(list),
+            series: SeriesExpander::default(),
             quiet_hours,
             context: AlertContext::default(),
             names: ContainerNames::default(),
@@ -72,7 +76,19 @@ impl Backtest {
         payload: &[u8],
         at_ms: u64,
     ) -> Vec<BacktestAlert> {
-        let Ok(sample) = Sample::from_record(topic, payload) else { return Vec::new() };
+        let mut sample = match Sample::from_record(topic, payload) {
+            Ok(sample) => sample,
+            Err(SampleError::Stale) => {
+                self.evaluator.mark_stale(topic);
+                return Vec::new();
+            }
+            Err(_) => return Vec::new(),
+        };
+        if series::parts(topic.as_str()).is_some() {
+            self.series
+                .estimate_interval_ms(topic, at_ms)
+                .inspect(|ms| sample.set_series_interval(*ms));
+        }
         let mut alerts = self.advance_to(at_ms);
         let now_ms = self.now_ms;
         let transitions = match TopicSubject::from_topic(topic) {
@@ -125,6 +141,20 @@ impl Backtest {
         };
         alerts.extend(self.to_alerts(&transitions, &sample.unit));
         alerts
+    }
+
+    /// Replays the result of a PromQL rule. Results must be replayed in the order of their times.
+    ///
+    /// # Errors
+    /// If there are too many alerts.
+    pub fn process_evaluation(
+        &mut self,
+        evaluation: &RuleEvaluation,
+    ) -> Result<Vec<BacktestAlert>, String> {
+        self.now_ms = evaluation.at_ms;
+        let mut transitions = self.evaluator.apply_evaluation(evaluation, self.now_ms)?;
+        transitions.extend(self.evaluator.tick(self.now_ms, 0));
+        Ok(self.to_alerts(&transitions, ""))
     }
 
     /// Returns the errors found in container labels.

@@ -24,6 +24,7 @@ pub mod removed_hosts;
 pub mod rules;
 mod run;
 pub mod sample;
+mod series;
 mod settings;
 pub mod status;
 mod takeover;

@@ -13,6 +13,7 @@ mod cluster;
 mod lease_task;
 mod probe;
 mod process;
+mod rule_groups;
 
 use std::collections::VecDeque;
 use std::process::ExitCode;
@@ -31,6 +32,7 @@ use clock_jump::ClockJumpDetector;
 use lease_task::{LeaseTask, lease_changed};
 use process::SignalHandlers;
 pub use process::run;
+use rule_groups::{GroupRunner, next_evaluation};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
@@ -44,6 +46,7 @@ use crate::notify::alert_events::publish_alert_events;
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, NotificationSender};
 use crate::rules::RuleEvaluator;
+use crate::rules::query::RuleGroup;
 use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
 use crate::status::ConsumerStatus;
 use crate::user_files::load_rules;
@@ -141,6 +144,9 @@ impl ConsumerSettings {
         };
         let instance = parts.state.producer.clone();
         let mut engine = Engine::new(parts, now_ms);
+        if args.has_custom_patterns() {
+            engine.set_series_scope(args.patterns.clone());
+        }
         let lease_task = match args.persistent {
             true => {
                 let (status_tx, status_rx) = watch::channel(engine.status());
@@ -165,6 +171,8 @@ impl ConsumerSettings {
             clock,
             engine,
             lease_task,
+            groups: rules.groups,
+            group_runner: None,
             subscription: None,
             subscribed: Vec::new(),
             buffered: VecDeque::new(),
@@ -195,6 +203,9 @@ struct MainLoop {
     engine: Engine,
     /// `None` if the consumer stores no state, because such a consumer is always active.
     lease_task: Option<LeaseTask>,
+    /// The groups of PromQL rules, and the tasks that evaluate them while this consumer holds the lease.
+    groups: Vec<RuleGroup>,
+    group_runner: Option<GroupRunner>,
     /// The subscription to the topics. It is opened when this consumer acquires the lease.
     subscription: Option<Consumer>,
     /// The patterns of the topics that the consumer has subscribed to.
@@ -243,6 +254,7 @@ impl MainLoop {
                 Some(event) = self.events.recv() => self.on_delivery_event(event),
                 Some(sequence) = self.published.recv() => self.on_published(sequence),
                 Some(brokers) = self.brokers.recv() => self.on_brokers(&brokers),
+                Some(evaluation) = next_evaluation(&mut self.group_runner) => self.on_evaluation(&evaluation),
                 code = signals.next() => match code {
                     Some(code) => break code,
                     None => self.reload().await,
@@ -408,8 +420,11 @@ impl MainLoop {
             return;
         };
         match load_rules(file) {
-            Ok(rules) => {
+            Ok(mut rules) => {
                 info!(rules = rules.list.len(), file = %file.display(), "rules reloaded");
+                if rules.groups != self.groups {
+                    (self.groups, self.group_runner) = (std::mem::take(&mut rules.groups), None);
+                }
                 self.engine.replace_rules(rules);
                 self.resubscribe().await;
             }

@@ -23,8 +23,11 @@ pub(crate) const INTERVAL_MS_DEFAULT: u64 = 1_000;
 const NATIVE_PREFIXES: [&str; 4] =
     ["metrics/docker/", "info/docker/", "events/docker/", "consumers/"];
 
-/// A series with a longer interval is irregular. A broker estimates at most twice this interval, whatever the real gap
-/// was, and lowers the estimate by an eighth with each early sample.
+/// The same for a series. It is the default of OpenTelemetry and of Prometheus.
+pub(crate) const SERIES_INTERVAL_MS_DEFAULT: u64 = 60_000;
+
+/// A series with a longer interval is irregular. The estimate of an interval is at most twice this, whatever the real
+/// gap was.
 const REGULAR_INTERVAL_MS_MAX: u64 = 150_000;
 
 /// A measured sample.
@@ -86,13 +89,14 @@ impl Sample {
             return Err(SampleError::Stale);
         }
         sample.at_ms = sample.at_ms.filter(|ms| is_unix_ms(topic.as_str(), *ms));
-        // A series always states an interval, which may be the limit of the estimate. Other sources may state none.
-        let has_flag = |name| is_series && sample.flag(name) == Some(true);
-        let is_rare = |ms| is_series && ms > REGULAR_INTERVAL_MS_MAX;
-        (sample.irregular, sample.repeated) = (
-            has_flag(series::INTERVAL_ASSUMED) || interval_ms.map_or(!is_series, is_rare),
-            has_flag(series::REPEATED),
-        );
+        sample.irregular = interval_ms.is_none();
+        if is_series {
+            sample.set_series_interval(interval_ms.unwrap_or(SERIES_INTERVAL_MS_DEFAULT));
+            // Earlier releases have these flags in the record of each sample.
+            sample.irregular |=
+                interval_ms.is_none() || sample.flag("interval_assumed") == Some(true);
+            sample.repeated = sample.flag("repeated") == Some(true);
+        }
         Ok(sample)
     }
 
@@ -164,6 +168,15 @@ impl Sample {
         let mut sample = self.clone();
         sample.fields.insert(field.to_owned(), number.into());
         sample
+    }
+
+    /// Sets the interval of a series, which its sender has stated or which was estimated.
+    pub(crate) fn set_series_interval(&mut self, interval_ms: u64) {
+        (self.interval_ms, self.irregular) = (interval_ms, interval_ms > REGULAR_INTERVAL_MS_MAX);
+    }
+
+    pub(crate) fn set_text(&mut self, field: &str, text: &str) {
+        self.fields.insert(field.to_owned(), text.into());
     }
 
     /// Returns the text in a field of the payload, if there is one. A boolean is returned as `true` or `false`.

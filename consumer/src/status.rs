@@ -59,6 +59,8 @@ pub struct ConsumerStatus {
     pub rules: usize,
     /// The names of the rules, at most `NAMES_MAX`.
     pub rule_names: Vec<String>,
+    /// Tells the records under `consumers/{id}/rules/` that describe the PromQL rules in effect from older ones.
+    pub rules_version: u32,
     /// The rules that cannot fire, and why.
     pub rule_warnings: Vec<RuleWarning>,
     /// The rules that users added on the web UI.

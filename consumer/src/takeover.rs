@@ -1,12 +1,14 @@
 //! Reads the records that another consumer with the same id has stored at a broker, so that this
 //! consumer can take over from it. See [`PredecessorState`].
 
-use aklight_client::{Client, ClientConfig, ClientError};
+use aklight_client::{Client, ClientConfig, ClientError, HistoryRequest};
+use aklight_common::series::{PREFIX, split_pattern};
 use aklight_common::{Pattern, PatternError};
-use aklight_protocol::wire::ErrorCode;
+use aklight_protocol::wire::{ErrorCode, HistoryScope};
 
 use crate::alerts::actions;
 use crate::engine::failover::PredecessorState;
+use crate::sample::Sample;
 
 /// The reason why the records of another consumer with the same id cannot be read. The caller retries.
 #[derive(Debug, thiserror::Error)]
@@ -22,6 +24,9 @@ pub(crate) enum TakeoverError {
 /// reads the newest record of each `state` topic.
 const STATE_PATTERN: &str = "metrics/docker/+/+/state";
 
+/// A series is still expected to get samples if it had one within this time. It allows for a daily job.
+const SERIES_AGE_MS_MAX: u64 = 25 * 3_600_000;
+
 /// Reads the records from which this consumer rebuilds the state of its predecessor, an earlier consumer with the same
 /// name. `absence_patterns` matches the topics that are checked for missing samples. `subscribed` matches the topics
 /// that this consumer subscribes to.
@@ -33,7 +38,7 @@ pub(crate) async fn read_predecessor_state(
 ) -> Result<PredecessorState, TakeoverError> {
     let mut client = Client::connect(config.clone()).await?;
     let infos = client.last(&Pattern::new("info/docker/#")?).await?;
-    let mut last_samples = Vec::new();
+    let (mut last_samples, mut series) = (Vec::new(), Vec::new());
     absence_patterns.push(Pattern::new(STATE_PATTERN)?);
     for pattern in absence_patterns {
         match client.last(&pattern).await {
@@ -41,8 +46,29 @@ pub(crate) async fn read_predecessor_state(
             Err(ClientError::Rejected(error)) if error.code == ErrorCode::Forbidden => {}
             last => last_samples.extend(last?),
         }
+        if let Some(pattern) = pattern
+            .intersection(&Pattern::new(&format!("{PREFIX}#"))?)
+            .filter(|it| split_pattern(it).is_some())
+        {
+            let now_ms = client.time_ms().await?;
+            let request = HistoryRequest::new(
+                pattern,
+                now_ms.saturating_sub(SERIES_AGE_MS_MAX)..=now_ms,
+                HistoryScope::Last,
+            );
+            match client.history(&request).await {
+                Err(ClientError::Rejected(error)) if error.code == ErrorCode::Forbidden => {}
+                rows => series.extend(
+                    rows?
+                        .into_iter()
+                        .filter(|row| Sample::from_record(&row.0, &row.2).is_ok())
+                        .map(|row| row.0),
+                ),
+            }
+        }
     }
     last_samples.retain(|message| subscribed.iter().any(|it| it.matches(message.topic.as_str())));
+    series.retain(|topic| subscribed.iter().any(|it| it.matches(topic.as_str())));
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;
     let status = client.last(&Pattern::new(&format!("consumers/{consumer}"))?).await?.pop();
     // Fetches all records about users' actions and about notification deliveries. There are few such records, because
@@ -50,5 +76,5 @@ pub(crate) async fn read_predecessor_state(
     let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
     let deliveries = Pattern::new(&format!("deliveries/{consumer}/#"))?;
     let deliveries = client.fetch_all(&deliveries).await?;
-    Ok(PredecessorState { infos, last_samples, alerts, status, actions, deliveries })
+    Ok(PredecessorState { infos, last_samples, series, alerts, status, actions, deliveries })
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::rules::{Rule, RuleErrors, RuleSet, file};
+use crate::rules::{Rule, RuleErrors, RuleSet, file, prometheus_file};
 
 /// The maximum length of a rules file in bytes. A thousand rules with long comments fit into it.
 const BYTES_MAX: u64 = 1 << 20;
@@ -29,22 +29,62 @@ pub enum LoadError {
         /// The file.
         path: PathBuf,
     },
+    /// A file of a directory conflicts with an earlier one.
+    #[error("{}: {reason}", path.display())]
+    Conflict {
+        /// The file.
+        path: PathBuf,
+        /// What both files define.
+        reason: String,
+    },
     /// The rules file has errors.
     #[error("{0}")]
     Invalid(RuleErrors),
 }
 
-/// Reads and checks a rules file. Returns its rules together with the built-in ones.
+/// Reads and checks a rules file, or all files of a directory whose names end in `.toml`, `.yml`, `.yaml` or `.rules`.
+/// Returns their rules together with the built-in ones.
 ///
 /// # Errors
 /// [`LoadError`].
 pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
+    if !path.is_dir() {
+        return load_file(path).map(RuleSet::with_defaults);
+    }
+    let list =
+        || std::fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
+    let mut files = list().map_err(|source| LoadError::Read { path: path.to_owned(), source })?;
+    // Editors and Kubernetes keep hidden files beside the real ones.
+    let is_hidden = |file: &Path| {
+        file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+    };
+    files.retain(|file| {
+        !is_hidden(file)
+            && ["toml", "yml", "yaml", "rules"].iter().any(|it| has_extension(file, it))
+    });
+    files.sort();
+    let mut rules = RuleSet::default();
+    for path in files {
+        rules.merge(load_file(&path)?).map_err(|reason| LoadError::Conflict { path, reason })?;
+    }
+    Ok(rules.with_defaults())
+}
+
+fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|it| it.eq_ignore_ascii_case(extension))
+}
+
+fn load_file(path: &Path) -> Result<RuleSet, LoadError> {
     let read_error = |source| LoadError::Read { path: path.to_owned(), source };
     if std::fs::metadata(path).map_err(read_error)?.len() > BYTES_MAX {
         return Err(LoadError::TooLong { path: path.to_owned() });
     }
     let text = std::fs::read_to_string(path).map_err(read_error)?;
-    file::parse(path, &text).map(RuleSet::with_defaults).map_err(LoadError::Invalid)
+    let is_yaml = has_extension(path, "yml")
+        || has_extension(path, "yaml")
+        || text.lines().any(|it| it.starts_with("groups:"));
+    let parse = if is_yaml { prometheus_file::parse } else { file::parse };
+    parse(path, &text).map_err(LoadError::Invalid)
 }
 
 /// Reads a file that holds one secret, without surrounding whitespace.
@@ -76,7 +116,12 @@ pub fn check_rules(file: &Path) -> anyhow::Result<ExitCode> {
                 anstream::eprintln!("{}", errors.join("\n"));
                 return Ok(ExitCode::FAILURE);
             }
-            let count = rules.list.len();
+            let recording = rules
+                .groups
+                .iter()
+                .flat_map(|it| &it.rules)
+                .filter(|it| it.definition.alert_id.is_none());
+            let count = rules.list.len() + recording.count();
             let file = file.display();
             anstream::println!("{file}: no errors; {count} rules, including the built-in ones");
             Ok(ExitCode::SUCCESS)

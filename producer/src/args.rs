@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use bytesize::ByteSize;
 use sysinfo::System;
 
-use crate::apps::{AppsConfig, ScrapeArg, ScrapeTarget};
+use crate::apps::{AppsConfig, ScrapeArg, ScrapeTarget, config_file};
 use crate::docker::DockerConfig;
 use crate::docker::client::DockerHostArg;
 use crate::docker::filter::{ContainerFilter, ContainerPattern};
@@ -64,9 +64,10 @@ pub struct ProducerArgs {
     #[arg(long, env = "AKLIGHT_DOCKER", value_name = "WHEN", default_value = "auto")]
     pub docker: DockerMode,
 
-    /// The address of the engine: unix:///PATH or tcp://HOST:PORT [default: the first usual socket]
-    #[arg(long, env = "DOCKER_HOST", value_name = "URL")]
-    pub docker_host: Option<DockerHostArg>,
+    /// The addresses of the engines: unix:///PATH or tcp://HOST:PORT; may be repeated [default: the sockets of Docker
+    /// and Podman, of root and of all users]
+    #[arg(long, env = "DOCKER_HOST", value_name = "URL", value_delimiter = ',')]
+    pub docker_host: Vec<DockerHostArg>,
 
     /// Watch only containers that match: web-*, image=nginx*, label=KEY[=VALUE]; may be repeated
     #[arg(long, env = "AKLIGHT_INCLUDE", value_name = "PATTERN", value_delimiter = ',')]
@@ -106,6 +107,11 @@ pub struct ProducerArgs {
         hide_env_values = true
     )]
     pub scrape: Vec<ScrapeArg>,
+
+    /// Scrape the targets in the scrape_configs of a Prometheus configuration file, which may have their own timeouts,
+    /// tokens, certificates and relabeling
+    #[arg(long, env = "AKLIGHT_SCRAPE_CONFIG", value_name = "FILE")]
+    pub scrape_config: Option<PathBuf>,
 
     /// How often exporters are scraped
     #[arg(long, env = "AKLIGHT_SCRAPE_INTERVAL", value_name = "DURATION", default_value = "15s", value_parser = parse_interval)]
@@ -171,7 +177,7 @@ fn parse_spool_size(text: &str) -> Result<ByteSize, String> {
     if size < min { Err(format!("the size must be at least {min}")) } else { Ok(size) }
 }
 
-fn parse_interval(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
     let interval = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if interval < INTERVAL_MIN {
         return Err("the interval must be at least 100ms".to_owned());
@@ -183,7 +189,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 }
 
 /// The settings, with all defaults filled in.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct ProducerSettings {
     /// The brokers, each `host:port`.
     pub brokers: Vec<String>,
@@ -223,22 +229,28 @@ impl ProducerArgs {
         let disks = DiskConfig { producer: id.clone(), host: host.clone(), filter: mount_filter };
         let docker = (self.docker == DockerMode::Auto).then(|| DockerConfig {
             producer: id.clone(),
-            address: self.docker_host.and_then(|DockerHostArg(address)| address),
+            addresses: self.docker_host.into_iter().filter_map(|DockerHostArg(it)| it).collect(),
             filter: ContainerFilter { include: self.include, exclude: self.exclude },
             host,
             state_dir: spool_dir.clone(),
             send_logs: self.container_output,
             scrape_interval: self.scrape_interval,
         });
-        let targets: Vec<_> = self.scrape.into_iter().map(|arg| arg.into_target(&id)).collect();
+        let interval = self.scrape_interval;
+        let mut targets: Vec<_> =
+            self.scrape.into_iter().map(|arg| arg.into_target(&id, interval)).collect();
+        if let Some(path) = &self.scrape_config {
+            let loaded = config_file::load(path, &id, interval);
+            targets.extend(loaded.with_context(|| format!("--scrape-config {}", path.display()))?);
+        }
         if let Some(source) = ScrapeTarget::find_duplicate(&targets) {
             bail!(
                 "duplicate --scrape target {source}: give each a distinct job name, as in --scrape JOB=URL"
             );
         }
-        let (producer, interval, statsd) = (id.clone(), self.scrape_interval, self.statsd);
+        let (producer, statsd) = (id.clone(), self.statsd);
         let has_apps = !targets.is_empty() || statsd.is_some();
-        let apps = has_apps.then_some(AppsConfig { producer, targets, interval, statsd });
+        let apps = has_apps.then_some(AppsConfig { producer, targets, statsd });
         Ok(ProducerSettings {
             brokers,
             login: self.login.login(),
@@ -303,12 +315,16 @@ mod tests {
     fn docker_flags_are_applied() {
         let config =
             parse_flags(&["--id", "web"]).expect("settings").docker.expect("a Docker config");
-        assert_eq!((config.producer.as_str(), config.address), ("web", None));
+        assert_eq!((config.producer.as_str(), config.addresses), ("web", vec![]));
         assert_eq!((config.filter, config.host), (ContainerFilter::default(), FsRoot::system()));
         assert_eq!(parse_flags(&["--docker=off"]).expect("settings").docker, None);
-        let flags = ["--docker-host=tcp://proxy:2375", "--include=a,image=b", "--include=label=c"];
+        let flags =
+            ["--docker-host=tcp://proxy,unix:///a", "--include=a,image=b", "--include=label=c"];
         let config = parse_flags(&flags).expect("settings").docker.expect("a Docker config");
-        assert_eq!(config.address, Some(EngineAddress::Tcp("proxy:2375".to_owned())));
+        assert_eq!(
+            config.addresses,
+            [EngineAddress::Tcp("proxy:2375".to_owned()), EngineAddress::Unix("/a".into())]
+        );
         assert_eq!(config.filter.include.len(), 3);
         let error = parse_flags(&["--exclude=colour=red"]).expect_err("no pattern");
         assert!(error.contains("name=…, image=… or label="), "{error}");

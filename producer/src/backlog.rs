@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Normally, a new sample is written to the spool at once. While the spool is not writable (the disk is full, has
-//! failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`]. They are written as soon
+//! failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`] and
+//! [`MEMORY_BYTES_MAX`]. They are written as soon
 //! as it is writable again. If the backlog is full, the oldest samples are dropped and counted.
 //!
 //! Invariant: the samples in `sending` have the lowest sequence numbers. They were read from disk to be
@@ -25,12 +26,17 @@ use crate::spool::Spool;
 /// samples a second, this is enough for two hours. The samples take about 10 MiB.
 pub const MEMORY_RECORDS_MAX: usize = 32_768;
 
+/// The maximum total size of their payloads, in bytes. A scrape is thousands of times as large as a sample.
+const MEMORY_BYTES_MAX: usize = 64 << 20;
+
 /// The samples that still have to be sent to a broker.
 #[derive(Debug, Default)]
 pub struct Backlog {
     spool: Option<Spool>,
     sending: VecDeque<OutgoingRecord>,
     memory: VecDeque<OutgoingRecord>,
+    /// The total size of the payloads in `memory`.
+    memory_bytes: usize,
     lost: u64,
     disk_failing: bool,
 }
@@ -53,10 +59,11 @@ impl Backlog {
 
     /// Adds the newest sample.
     pub fn push(&mut self, record: OutgoingRecord) {
+        self.memory_bytes += record.payload.len();
         self.memory.push_back(record);
         self.flush_to_spool();
-        while self.memory.len() > MEMORY_RECORDS_MAX {
-            self.memory.pop_front();
+        while self.memory.len() > MEMORY_RECORDS_MAX || self.memory_bytes > MEMORY_BYTES_MAX {
+            self.pop_memory();
             self.count_lost(1);
         }
     }
@@ -71,11 +78,12 @@ impl Backlog {
         if let Some(record) = self.sending.pop_front() {
             return Some(BacklogEntry { record, spooled: true });
         }
-        self.memory.pop_front().map(|record| BacklogEntry { record, spooled: false })
+        self.pop_memory().map(|record| BacklogEntry { record, spooled: false })
     }
 
     /// Puts back the sample that [`Self::pop_oldest`] returned last, if it could not be sent.
     pub fn push_front(&mut self, entry: BacklogEntry) {
+        self.memory_bytes += if entry.spooled { 0 } else { entry.record.payload.len() };
         let queue = if entry.spooled { &mut self.sending } else { &mut self.memory };
         queue.push_front(entry.record);
     }
@@ -132,6 +140,10 @@ impl Backlog {
         std::mem::take(&mut self.lost)
     }
 
+    fn pop_memory(&mut self) -> Option<OutgoingRecord> {
+        self.memory.pop_front().inspect(|record| self.memory_bytes -= record.payload.len())
+    }
+
     fn flush_to_spool(&mut self) {
         while let (Some(spool), Some(oldest)) = (&mut self.spool, self.memory.front()) {
             let written = spool.append(oldest);
@@ -139,7 +151,7 @@ impl Backlog {
             if !self.track_write_result(written) {
                 return;
             }
-            self.memory.pop_front();
+            self.pop_memory();
         }
     }
 

@@ -21,6 +21,7 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use aklight_common::metrics::Metric;
@@ -36,13 +37,13 @@ use crate::apps::{self, AppsConfig};
 use crate::docker::{self, DockerConfig};
 use crate::host::cgroup::ProcessCgroups;
 use crate::host::cpu::CpuReader;
-use crate::host::file_systems::{DiskConfig, FileSystemReader};
+use crate::host::file_systems::{DiskConfig, FILE_SYSTEMS_INTERVAL_US, FileSystemReader};
 use crate::host::memory::MemoryReader;
 use crate::host::{FsRoot, ReadError};
 use crate::proctitle;
 use crate::record::write_line;
 use crate::sample::Sample;
-use crate::ticker::{Ticker, round_up_to_ticks};
+use crate::ticker::{Ticker, TimestampAligner, round_up_to_ticks};
 
 /// The exit code of a collector process whose parent has died. This is not a failure of the collector.
 pub const EXIT_ORPHANED: i32 = 0;
@@ -99,9 +100,6 @@ impl CollectorKind {
         }
     }
 }
-
-/// How often file systems are measured. They fill up slowly, and there may be many.
-const FILE_SYSTEMS_INTERVAL_US: u64 = 5_000_000;
 
 /// The settings of the collector processes, determined before they are forked.
 #[derive(Clone)]
@@ -311,10 +309,12 @@ fn collect(
     // later. By then, the parent process has usually connected to a broker.
     failure_log.observe(read(clock.wall_ms()));
     let mut ticker = Ticker::new(clock.monotonic_us() + config.interval_us, period_us);
+    let mut aligner = TimestampAligner::new(Duration::from_micros(period_us));
     let mut dropped = 0_u64;
     loop {
         let is_tick = ticker.try_tick(clock.monotonic_us());
-        let lines = is_tick.then(|| failure_log.observe(read(clock.wall_ms()))).flatten();
+        let lines =
+            is_tick.then(|| failure_log.observe(read(aligner.align(clock.wall_ms())))).flatten();
         for line in lines.into_iter().flatten() {
             match write_atomic(pipe, &line) {
                 Ok(()) => {

@@ -7,7 +7,7 @@
 //! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
 //! own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
 //!
-//! All samples go to the `pipeline`, which adds one-minute and five-minute rollups (`rollup`). Every record then goes
+//! All samples go to the `pipeline`, which gives them their topics. Every record then goes
 //! to the `outbox`. It is sent directly if a broker is connected. Otherwise it waits in the `backlog` and its [`spool`]
 //! on disk. Each record has a unique sequence number (see `producer_id`), so that it is stored exactly once even if a
 //! broker, the connection or the producer fails.
@@ -29,7 +29,6 @@ mod pipeline;
 mod proctitle;
 mod producer_id;
 pub mod record;
-mod rollup;
 pub mod sample;
 pub mod spool;
 mod supervisor;

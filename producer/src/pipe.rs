@@ -1,7 +1,7 @@
 //! Writes the records of the container collector or the application collector into the pipe to the parent process.
 //!
-//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). If the pipe is
-//! full, the writer waits briefly for the parent to read. After that, the remaining samples are dropped and
+//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). Only a scrape is
+//! longer, and the rest of a partly written one is always sent first. If the pipe is full, the writer waits briefly for the parent to read. After that, the remaining samples are dropped and
 //! counted, because newer ones will follow. Events and `info` records are produced only once, so they
 //! are retained and are written first at the next attempt.
 //!
@@ -30,6 +30,8 @@ const RETAINED_MAX: usize = 1024;
 /// The lines that wait to be written into the pipe.
 #[derive(Debug, Default)]
 pub struct PipeBuffer {
+    /// The rest of a line whose beginning is in the pipe.
+    unfinished: Vec<u8>,
     retained: VecDeque<Vec<u8>>,
     samples: Vec<u8>,
     /// The position at which each line in `samples` ends.
@@ -59,7 +61,7 @@ impl PipeBuffer {
         self.ends.push(self.samples.len());
     }
 
-    /// Adds a sample of an application's metric (Prometheus or StatsD). The sample is dropped if the pipe is full.
+    /// Adds the samples of a scrape or of StatsD. They are dropped if the pipe is full.
     pub(crate) fn push_record(&mut self, record: &Record) {
         write_line(&mut self.samples, &record.topic, &String::from_utf8_lossy(&record.payload));
         self.ends.push(self.samples.len());
@@ -81,22 +83,29 @@ impl PipeBuffer {
     /// # Errors
     /// When the pipe has no reader.
     pub fn write(&mut self, pipe: BorrowedFd<'_>, clock: &SharedClock) -> Result<(), Errno> {
-        let mut writer =
-            DeadlineWriter { pipe, clock, deadline_ms: clock.monotonic_ms() + WAIT_MS_MAX };
+        let deadline_ms = clock.monotonic_ms() + WAIT_MS_MAX;
+        let writer = DeadlineWriter { pipe, clock, deadline_ms };
+        let finished = writer.write(&self.unfinished)?;
+        self.unfinished.drain(..finished);
+        if !self.unfinished.is_empty() {
+            self.drop_samples(0);
+            return Ok(());
+        }
         while let Some(line) = self.retained.front() {
-            if !writer.write(line)? {
+            if writer.write(line)? == 0 {
                 self.drop_samples(0);
                 return Ok(());
             }
             self.retained.pop_front();
         }
         let (mut written, mut start) = (0, 0);
-        while written < self.ends.len() {
+        while written < self.ends.len() && self.unfinished.is_empty() {
             let fits = |end: &&usize| **end - start <= libc::PIPE_BUF;
             let packed = self.ends[written..].iter().take_while(fits).count().max(1);
             let end = self.ends[written + packed - 1];
-            if !writer.write(&self.samples[start..end])? {
-                break;
+            match writer.write(&self.samples[start..end])? {
+                0 => break,
+                count => self.unfinished.extend_from_slice(&self.samples[start + count..end]),
             }
             written += packed;
             start = end;
@@ -128,16 +137,17 @@ struct DeadlineWriter<'a> {
 }
 
 impl DeadlineWriter<'_> {
-    /// Writes all bytes at once. Returns whether there was space for them.
-    fn write(&mut self, bytes: &[u8]) -> Result<bool, Errno> {
-        loop {
-            match nix::unistd::write(self.pipe, bytes) {
-                Ok(_) => return Ok(true),
+    /// Returns the number of bytes for which there was space before the deadline.
+    fn write(&self, bytes: &[u8]) -> Result<usize, Errno> {
+        let mut written = 0;
+        while written < bytes.len() {
+            match nix::unistd::write(self.pipe, &bytes[written..]) {
+                Ok(count) => written += count,
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => {
                     let remaining_ms = self.deadline_ms.saturating_sub(self.clock.monotonic_ms());
                     if remaining_ms == 0 {
-                        return Ok(false);
+                        break;
                     }
                     let mut fds = [PollFd::new(self.pipe.as_fd(), PollFlags::POLLOUT)];
                     let wait = PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::ZERO);
@@ -149,6 +159,7 @@ impl DeadlineWriter<'_> {
                 Err(error) => return Err(error),
             }
         }
+        Ok(written)
     }
 }
 
@@ -223,6 +234,22 @@ mod tests {
         fill(&mut lines, 1);
         lines.write(write_end.as_fd(), &clock).expect("written");
         assert_eq!(topics(&read_end), ["events/x", "metrics/0"]);
+    }
+
+    #[test]
+    fn a_line_that_is_longer_than_the_pipe_is_finished_before_the_next() {
+        let (read_end, write_end) = new_pipe();
+        let (mut lines, mut received) = (PipeBuffer::default(), Vec::new());
+        lines.push_record(&Record { topic: "long".to_owned(), payload: vec![b'x'; 100_000] });
+        lines.push_retained("events/x", &Sample::new(1, 1_u64, "event"));
+        let mut file = std::fs::File::from(read_end);
+        for _ in 0..2 {
+            lines.write(write_end.as_fd(), &SystemClock::shared()).expect("written");
+            file.read_to_end(&mut received).expect_err("nothing more now");
+            lines.push_retained("events/y", &Sample::new(1, 1_u64, "event"));
+        }
+        let lengths: Vec<_> = received.split(|byte| *byte == b'\n').map(<[u8]>::len).collect();
+        assert_eq!((lengths, lines.dropped()), (vec![42, 100_005, 42, 0], 0));
     }
 
     #[test]

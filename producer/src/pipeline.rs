@@ -1,8 +1,7 @@
 //! Receives all measurements, from the pipes of the collector processes and from the parent process itself.
 //!
-//! The [`RecordPipeline`] assigns a topic to each record that has none yet. It includes the record in the one-minute
-//! and five-minute rollups ([`crate::rollup`]). Then it passes the record to the outbox for sending. An invalid line
-//! from a collector is logged and discarded.
+//! The [`RecordPipeline`] assigns a topic to each record that has none yet. It passes the record to the outbox for
+//! sending. An invalid line from a collector is logged and discarded.
 
 use aklight_common::metrics::Metric;
 use tracing::warn;
@@ -10,7 +9,6 @@ use tracing::warn;
 use crate::collector::CollectorKind;
 use crate::outbox::Outbox;
 use crate::record::{CollectorStats, PipeMessage, Record, parse_line};
-use crate::rollup::Rollups;
 use crate::sample::{Sample, is_payload, mark_interval};
 
 /// Receives all measurements and passes them to the outbox, which sends them to a broker.
@@ -19,7 +17,6 @@ pub struct RecordPipeline {
     id: String,
     pub outbox: Outbox,
     interval_us: u64,
-    rollups: Rollups,
     /// The latest statistics of the container collector.
     pub collector_stats: CollectorStats,
 }
@@ -28,8 +25,7 @@ impl RecordPipeline {
     /// Creates a pipeline, which passes the measurements of the producer `id` to `outbox`. The collectors measure
     /// every `interval_us` microseconds.
     pub fn new(id: &str, interval_us: u64, outbox: Outbox) -> Self {
-        let (rollups, collector_stats) = (Rollups::default(), CollectorStats::default());
-        Self { id: id.to_owned(), outbox, interval_us, rollups, collector_stats }
+        Self { id: id.to_owned(), outbox, interval_us, collector_stats: CollectorStats::default() }
     }
 
     /// Accepts a sample that this process measured itself.
@@ -55,25 +51,7 @@ impl RecordPipeline {
         }
     }
 
-    /// Sends the rollups whose period is over, even if no later
-    /// sample has arrived.
-    pub fn close_rollups(&mut self, wall_ms: u64) {
-        for record in self.rollups.take_ended(wall_ms) {
-            self.outbox.submit(record);
-        }
-    }
-
-    /// Sends the one-minute rollups although their minute is not over, because no more samples will come.
-    pub fn close_all_rollups(&mut self) {
-        for record in self.rollups.take_all() {
-            self.outbox.submit(record);
-        }
-    }
-
     fn submit(&mut self, mut record: Record) {
-        for rollup in self.rollups.add(&record) {
-            self.outbox.submit(rollup);
-        }
         if record.is_sample() {
             mark_interval(&mut record.payload, self.interval_us);
         }

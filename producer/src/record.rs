@@ -57,7 +57,7 @@ pub enum PipeMessage {
 }
 
 impl Record {
-    /// Whether the record is a sample of a host or a container. Only such samples are summarized in rollups.
+    /// Whether the record is a sample of a host or a container.
     pub(crate) fn is_sample(&self) -> bool {
         self.topic.starts_with("metrics/") && !self.topic.starts_with(series::PREFIX)
     }
@@ -71,7 +71,7 @@ impl Record {
         }
         let (kind, source) = self.topic.split_once("/docker/").unwrap_or(("", &self.topic));
         match source.rsplit_once('/') {
-            Some((source, _)) if kind.ends_with("metrics") => source,
+            Some((source, _)) if kind == "metrics" => source,
             _ => source,
         }
     }
@@ -129,7 +129,6 @@ mod tests {
             |topic: &str| Record { topic: topic.to_owned(), payload: Vec::new() }.key().to_owned();
         assert_eq!(key("metrics/docker/p/cpu"), "p");
         assert_eq!(key("metrics/docker/p/web/cpu"), "p/web");
-        assert_eq!(key("rollup/1m/metrics/docker/p/web/cpu"), "p/web");
         assert_eq!(key("info/docker/p/web"), "p/web");
         assert_eq!(key("events/docker/p/web"), "p/web");
     }

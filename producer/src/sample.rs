@@ -180,24 +180,6 @@ pub(crate) fn is_payload(line: &[u8]) -> bool {
     line.starts_with(b"{\"ts\":") && line.ends_with(b"}")
 }
 
-/// The first fields of every sample.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct SampleHeader<'a> {
-    pub ts_ms: u64,
-    pub value: f64,
-    pub unit: &'a str,
-}
-
-/// Parses the first three fields of a payload that [`Sample::to_json`] wrote. Their order is fixed. The other fields
-/// are not parsed, because this function runs forevery sample.
-pub(crate) fn parse_header(payload: &[u8]) -> Option<SampleHeader<'_>> {
-    let text = std::str::from_utf8(payload).ok()?;
-    let (ts, rest) = text.strip_prefix("{\"ts\":")?.split_once(",\"value\":")?;
-    let (value, rest) = rest.split_once(",\"unit\":\"")?;
-    let (unit, _) = rest.split_once('"')?;
-    Some(SampleHeader { ts_ms: ts.parse().ok()?, value: value.parse().ok()?, unit })
-}
-
 /// Adds `"late":true` to the payload of a sample that had to wait for a broker.
 pub(crate) fn mark_late(payload: &mut Vec<u8>) {
     append_field(payload, "\"late\":true");
@@ -271,14 +253,6 @@ mod tests {
         let expect = serde_json::json!({"ts":1,"value":1,"unit":"state","state":"a \"word\"\n",
             "aklight.\t\"x\"":"y","last_cpu":[1.5,2],"ended":0});
         assert_eq!(read, expect);
-    }
-
-    #[test]
-    fn the_header_of_a_sample_round_trips() {
-        let json = Sample::new(17, 2.5, "bytes/s").with("value", 9_u64).to_json();
-        let expect = SampleHeader { ts_ms: 17, value: 2.5, unit: "bytes/s" };
-        assert_eq!(parse_header(json.as_bytes()), Some(expect));
-        assert_eq!(parse_header(b"{\"ts\":x}"), None);
     }
 
     #[test]

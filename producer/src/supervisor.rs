@@ -297,7 +297,6 @@ impl Supervisor {
                 self.pipeline.on_sample(Metric::Cost, &self_usage);
             }
         }
-        self.pipeline.close_rollups(now.wall_ms);
     }
 
     fn shutdown(&mut self) -> Result<(), ProducerError> {
@@ -320,7 +319,6 @@ impl Supervisor {
                 drain_pipe(&mut self.pipeline, slot.collector, &mut child);
             }
         }
-        self.pipeline.close_all_rollups();
         let clock = self.config.clock.clone();
         let deadline_ms = clock.monotonic_ms() + SHUTDOWN_TIMEOUT_MS;
         loop {

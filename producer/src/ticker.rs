@@ -3,6 +3,39 @@
 //! A tick is a time at which the producer measures. Ticks follow the first one at a fixed interval. A process that was
 //! delayed (stopped, or on a suspended host) skips the missed ticks.
 
+use std::time::Duration;
+
+/// A measurement gets its scheduled time if it is at most this late, and at most a tenth of its interval.
+const ALIGNMENT_TOLERANCE_US: u64 = 20_000;
+
+/// Removes the jitter of the scheduler from timestamps, as Prometheus does for scrapes. Equally spaced timestamps take
+/// almost no space in a block.
+#[derive(Debug)]
+pub struct TimestampAligner {
+    interval_us: u64,
+    /// The time of an earlier tick.
+    origin_us: u64,
+}
+
+impl TimestampAligner {
+    pub fn new(interval: Duration) -> Self {
+        Self {
+            interval_us: interval.as_micros().try_into().unwrap_or(u64::MAX).max(1),
+            origin_us: 0,
+        }
+    }
+
+    /// Returns the timestamp of a measurement that begins at `wall_ms`. It is never in the future.
+    pub fn align(&mut self, wall_ms: u64) -> u64 {
+        let wall_us = wall_ms * 1000;
+        let delay_us = wall_us.checked_sub(self.origin_us).map(|it| it % self.interval_us);
+        let delay_us =
+            delay_us.filter(|it| *it <= ALIGNMENT_TOLERANCE_US.min(self.interval_us / 10));
+        self.origin_us = wall_us - delay_us.unwrap_or(0);
+        self.origin_us / 1000
+    }
+}
+
 /// Determines when to measure: at a fixed interval of the monotonic clock.
 #[derive(Debug)]
 pub struct Ticker {
@@ -51,6 +84,14 @@ mod tests {
         assert!(ticker.try_tick(1700));
         assert!(!ticker.try_tick(2499));
         assert!(ticker.try_tick(2500));
+    }
+
+    #[test]
+    fn jitter_is_removed_but_delays_and_clock_changes_are_not() {
+        let mut aligner = TimestampAligner::new(Duration::from_secs(1));
+        let aligned =
+            [5_502, 6_501, 7_504, 9_520, 10_700, 11_501, 3_200].map(|ms| aligner.align(ms));
+        assert_eq!(aligned, [5_502, 6_501, 7_501, 9_501, 10_700, 11_501, 3_200]);
     }
 
     #[test]

@@ -41,7 +41,7 @@ def pytest_addoption(parser):
     option(
         "--record-promql",
         action="store_true",
-        help="write Prometheus's results to crates/promql/tests/expected_results.txt",
+        help="write Prometheus's results to crates/promql/tests/it/expected_results.txt",
     )
     option("--dashboard", type=Path, action="append", metavar="FILE", help="compare a Grafana dashboard's queries")
     for name, metavar, text in [

@@ -44,4 +44,5 @@ def test_a_kafka_group_has_its_true_lag_and_can_be_reset(start_cluster):
     reader.close()
     assert numbers == list(range(8))
     consumers("remove", "billing", broker=3)
-    assert lags() == []
+    # Each broker lists the consumers of its own replica, which may not have applied the removal yet.
+    wait_for(lambda: lags() == [], what=lags)

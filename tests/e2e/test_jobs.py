@@ -6,6 +6,7 @@ transactions. With optimized programs, `pytest -s` then shows the times that doc
 
 import json
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -15,9 +16,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import duckdb
+import grpc
 import pytest
 
-from support import ROOT, Processes, http, run, wait_for
+from support import ROOT, Connection, Processes, http, run, wait_for
 from support.jobs import JOB_TIMEOUT, JobsDeployment
 
 pytestmark = [pytest.mark.jobs, pytest.mark.xdist_group("jobs")]
@@ -135,8 +137,8 @@ def test_metrics_are_tables_and_late_samples_are_found(jobs):
     jobs.produce("metrics/docker/m1/db/cpu", [sample(0, 5)], "db")
     jobs.produce("metrics/docker/m1/cpu", [sample(0, 70)], "m1")
     jobs.produce("metrics/shop/orders", [payload(value=3, town="Ipoh")])
-    series = {"metric": "up", "labels": {"job": "shop", "value": "x"}}
-    jobs.produce("metrics/series/shop/-/up/1", [payload(value=7, **series), payload(value="stale", **series)])
+    scrapes = [{'up{value="x"}': 7, "odd": "NaN"}, {"ts": now + 1, 'up{value="x"}': "stale"}]
+    jobs.produce("metrics/series/shop/-", [payload(**scrape) for scrape in scrapes])
     jobs.produce("events/docker/m1/web", [payload(value=1, event="die", exit_code=137)])
     jobs.produce("alerts/hot/metrics/docker/m1/web/cpu", [payload(rule="hot", state="firing", limit="> 9")])
     for query, expected in [
@@ -148,15 +150,16 @@ def test_metrics_are_tables_and_late_samples_are_found(jobs):
         ("count(*) from metrics.cpu where container like 'w%' or container is null", [[4]]),
         ("count(*) from metrics.cpu where producer = 'nobody'", [[0]]),
         ("town, value from metrics.shop", [["Ipoh", 3]]),
-        ("metric, job, label_value, value from metrics.series", [["up", "shop", "x", 7]]),
+        ("metric, job, label_value, value from metrics.series where metric = 'up'", [["up", "shop", "x", 7]]),
+        ("metric from metrics.series where job = 'shop' and isnan(value)", [["odd"]]),
         ("container, event, exit_code from events", [["web", "die", 137]]),
         ("rule, state, container from alerts where producer = 'm1'", [["hot", "firing", "web"]]),
     ]:
         assert [list(row.values()) for row in jobs.rows(f"select {query}")] == expected, query
     explain = "explain select * from metrics.cpu where container = 'web'"
     assert "labelled/" in jobs.sql(explain)
-    plan = jobs.sql(f"{explain} and time > now() + interval '1 hour'")
-    assert "labelled/" not in plan, "records that were appended before the time range are read"
+    plan = jobs.sql(f"{explain} and time > now() + interval '1 day'")
+    assert "labelled/" not in plan, "days before the time range are read"
 
 
 def test_the_word_count_example_matches_a_shell_pipeline(jobs):
@@ -299,6 +302,108 @@ def test_values_are_read_exactly_or_the_error_names_the_column(jobs):
     assert "the column n of last" in jobs.aklight("job", "run", job, fails=True)
 
 
+def test_an_invalid_record_is_named_or_skipped_or_becomes_a_dead_letter(jobs):
+    invalid = ["hello", '{"n":', "1}", '{"n":"many"}', '{"n":1e30}', "[1]"]
+    jobs.produce("untidy/json", ['{"n":1}', *invalid, '{"n":2}'], "k")
+    jobs.produce("untidy/csv", ["1,a", '2,"open', "x,b", "1,2,3", "2,c"], "k")
+    skip = " OPTIONS ('format.skip_invalid' 'true')"
+    for name, columns in [("json", "(n INT)"), ("csv", "(n INT, t VARCHAR)")]:
+        statements = (create_table(it, columns, name, f"aklight:///untidy/{name}") for it in (f"{name}1", f"{name}2"))
+        jobs.sql("".join(statements).removesuffix("; ") + skip, "--local")
+    for number, names in enumerate([("server1",), WITH_WORKERS]):
+        jobs.run_only(*names)
+        for name in ("json", "csv"):
+            error = jobs.sql(f"select sum(n) from {name}1", fails=True)
+            assert f"in untidy/{name}, at offset " in error and "skip_invalid" in error
+            assert jobs.rows(f"select sum(n) as n from {name}2") == [{"n": 3}]
+        name = f"untidy{number}"
+        job = jobs.write(f"{name}.toml", f"sql = 'SELECT sum(n) AS n FROM json1'\ninto = 'out/{name}'\nevery = '1s'")
+        jobs.aklight("job", "run", job)
+        wait_for_job(lambda: jobs.status(name)["runs"] >= 2, "the job continues")
+        assert "cannot be processed again" in jobs.aklight("job", "retry", name, fails=True)
+        jobs.aklight("job", "stop", name)
+        assert (jobs.last(f"out/{name}"), jobs.status(name)["dead"]) == ({"n": 3}, len(invalid))
+        dead_letters = json.loads(jobs.aklight("job", "dead-letters", name, "--output=json"))
+        assert [it["record"] for it in dead_letters] == invalid
+        line = "FETCH|{topic}|{offset}|{partition}|1|0".format(**dead_letters[0]["location"])
+        assert jobs.listing(line)[0].endswith("|hello")
+
+
+def test_an_odd_field_of_a_built_in_table_is_null(jobs):
+    jobs.run_only()
+    now = int(time.time() * 1000)
+    odd = ['"cpus":"many"', '"unit":{"a":1}', '"unit":"\\ud800"', '"usage_us":1e30']
+    jobs.produce("metrics/docker/odd/c/cpu", [f'{{"ts":{now + n},"value":1,{it}}}' for n, it in enumerate(odd)])
+    jobs.produce("events/docker/odd/c", ['{"value":1,"exit_code":1e30}', '{"value":1,"ts":9223372036854775807}'])
+    for table, count in [("metrics.cpu", len(odd)), ("events", 2)]:
+        assert [row["value"] for row in jobs.rows(f"select * from {table} where producer = 'odd'")] == [1] * count
+
+
+FILES = {
+    "semicolons.csv": "id;n\na;2\n",
+    "line-breaks.csv": "n,t\n" + '1,"two\nlines"\n' * 3000,
+    "late-line-breaks.csv": "n,t\n" + f"1,{'x' * 1000}\n" * 5000 + f'2,"{"x" * 1000}\nlines"\n' * 7000,
+    "excel.csv": '\ufeffn;name;price\r\n2;"Müller; Söhne";1,5\r\n3;b;2,25\r\n',
+    "tabs.tsv": "name\tn\na, b\t2\nc, d\t3\n",
+    "pipes.csv": "name|n\na;b|2\nc|3",
+    "one-column.csv": "n\n1\n2\n",
+    "quoted.csv": '"a;b","n"\n"say ""x""","2"\n\n"y","3"\n',
+    "empty-names.csv": ",n,,\na,2,,\nb,3,,\n",
+    "same-names.csv": "a,n,a\nx,2,1\ny,3,2\n",
+    "windows.json": '{"n":1}\r\n{"n":2}\r\n',
+    "array.json": '[\n  {"n": 1},\n  {"n": 2, "t": null}\n]\n',
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_files_are_read_as_duckdb_reads_them(jobs, name):
+    jobs.run_only(*WITH_WORKERS)
+    (jobs.directory / name).write_bytes(FILES[name].encode())
+    query = "select count(*), sum(n) from '{}'"
+    expected = duckdb.sql(query.format(jobs.directory / name)).fetchall()[0]
+    assert tuple(jobs.rows(query.format(name))[0].values()) == expected
+
+
+def test_a_job_has_the_permissions_of_its_owner(processes, aklight, jobs_program):
+    jobs = JobsDeployment(processes, aklight, jobs_program, size=1, auth=True)
+    broker, flag = jobs.cluster[1], "--permission={}".format
+    user = ["read jobs/#", "write jobs/orders", "read shop/#", "write shop/out"]
+    ada, bob = (f"--key={jobs.cluster.add_key(name, *map(flag, user))}" for name in ("ada", "bob"))
+    viewer = jobs.cluster.add_key("viewer", "--role=viewer")
+    jobs.start("worker1", f"--key={jobs.cluster.add_key('worker', flag('read #'), flag('read $jobs/~workers'))}")
+    for topic, number in [("shop/n", 7001), ("bank/n", 9002)]:
+        jobs.produce(topic, [f'{{"n":{number}}}'])
+    jobs.sql(create_table("t", "(n INT)", "JSON", "aklight:///+/n"))
+    jobs.sql(create_table("narrow", "(n TINYINT)", "JSON", "aklight:///shop/n"))
+    for names in [("server1", "worker1"), ("server1",)]:
+        jobs.run_only(*names)
+        assert [jobs.sql("select sum(n) as n from t", *key) for key in ([ada], [])] == ["n\n7001\n", "n\n16003\n"]
+        assert "7001" in jobs.sql("select n from narrow", ada, fails=True)
+        if "worker1" in names:
+            wait_until_each_worker_has_finished_a_task(jobs)
+            with grpc.insecure_channel(jobs.server()["scheduler"]) as channel, pytest.raises(grpc.RpcError) as refusal:
+                channel.unary_unary("/ballista.protobuf.SchedulerGrpc/GetJobStatus")(b"", timeout=JOB_TIMEOUT)
+            assert refusal.value.code() == grpc.StatusCode.UNAVAILABLE
+    for key in (viewer, bob.removeprefix("--key=")):
+        with Connection(broker.port, key) as connection:
+            assert not [it for it in connection.records("jobs/#") if re.search(r"\s7001\b", it.payload)]
+            assert connection.request("LAST|$jobs/ada/#").startswith("ERR|forbidden")
+    job = jobs.write("copy.toml", "sql = 'SELECT n FROM t'\ninto = 'bank/out'")
+    assert "ada (through root) may not write bank/out" in jobs.aklight("job", "run", job, ada, fails=True)
+    job = jobs.write("copy.toml", "sql = 'SELECT n FROM t'\ninto = 'shop/out'\nevery = '1s'")
+    jobs.aklight("job", "run", job, ada)
+    assert jobs.last("shop/out") == {"n": 7001}
+    for arguments in [("stop", "copy"), ("run", job)]:
+        assert "$jobs/ada/" in jobs.aklight("job", *arguments, bob, fails=True)
+    command = {"ts": 0, "action": "run", "job": jobs.status("copy")["job"]}
+    with Connection(broker.port, bob.removeprefix("--key=")) as connection:
+        for owner in ("root", None):
+            command["job"]["owner"] = owner
+            assert connection.request(f"PRODUCE|jobs/orders|jobs|{json.dumps(command)}").startswith("ERR|forbidden")
+    jobs.aklight("job", "stop", "copy")
+    wait_for_job(lambda: jobs.status("copy")["state"] == "stopped", "an administrator stops the job")
+
+
 def wait_until_each_worker_has_finished_a_task(jobs):
     wait_for_job(lambda: all(worker["done"] > 0 for worker in jobs.server()["workers"]), "both workers were used")
 
@@ -335,6 +440,7 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
         return {key: int(value) for key, value in (line.split("\t") for line in jobs.payloads("out/sums"))}
 
     jobs.run_only()
+    earlier_dead_letters = json.loads(jobs.aklight("job", "dead", "--output=json"))
     sums = "SELECT store_id, CAST(sum(final_amount) * 100 AS BIGINT) AS cents FROM transactions GROUP BY 1"
     expected = {str(row["store_id"]): row["cents"] for row in jobs.rows(sums)}
     jobs.write("map.py", MAP)
@@ -356,7 +462,7 @@ def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
         jobs.aklight("job", "retry", "sums")
     assert stored_sums() == {store: cents + 100 * (store in ("1", "2", "3")) for store, cents in expected.items()}
     assert len(jobs.payloads("out/sums")) == 10 + 10 + 3, "only the sums that have changed are written again"
-    assert json.loads(jobs.aklight("job", "dead", "--output=json")) == []
+    assert json.loads(jobs.aklight("job", "dead", "--output=json")) == earlier_dead_letters
 
 
 @pytest.mark.parametrize(("victim", "successor"), [("server1", "server2"), ("worker1", "server1")])

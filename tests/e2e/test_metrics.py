@@ -21,13 +21,14 @@ from support.prometheus import (
     api,
     compare,
     remote_write,
+    remote_write_2,
     results,
     scrape_config,
     start_prometheus,
     values,
 )
 
-RECORDED_RESULTS = ROOT / "crates/promql/tests/expected_results.txt"
+RECORDED_RESULTS = ROOT / "crates/promql/tests/it/expected_results.txt"
 FIRST_SAMPLE_SECONDS = 1_700_000_000
 # It reports the number of each export, so that a lost or duplicated one is visible.
 APPLICATION = """
@@ -65,7 +66,7 @@ def start_node_exporter(processes):
 
 def format_result(prometheus, query):
     """Returns a query and its result in the format of `RECORDED_RESULTS`."""
-    response = api(prometheus, "query", query=query, time=FIRST_SAMPLE_SECONDS + 300)
+    response = api(prometheus, "query", query=query, time=FIRST_SAMPLE_SECONDS + 300.001)
     rows = [(sorted(series["metric"].items()), series["value"][1]) for series in results(response)]
     if not query.startswith("sort"):
         rows.sort(key=lambda row: row[0])
@@ -75,7 +76,8 @@ def format_result(prometheus, query):
     return f"query {query}\n" + "".join(f"  {line}\n" for line in lines)
 
 
-def test_queries_return_what_prometheus_returns(broker, processes, pytestconfig):
+def test_queries_return_what_prometheus_returns(start_cluster, processes, pytestconfig):
+    broker = start_cluster(1, "--series-retention=0", "--self-scrape-interval=0")[1]
     text, prometheus, series = RECORDED_RESULTS.read_text(), start_prometheus(processes), []
     for labels, row in re.findall(r"^series (\S+) (.*)", text, re.M):
         samples = [
@@ -89,9 +91,14 @@ def test_queries_return_what_prometheus_returns(broker, processes, pytestconfig)
     if pytestconfig.getoption("record_promql"):
         RECORDED_RESULTS.write_text(recording)
     assert recording == RECORDED_RESULTS.read_text()
+    # No window begins exactly at a sample, which only Prometheus 2 would include. It also extrapolates further back
+    # than Prometheus 3 where a counter begins just above zero, as those of the job "web" do.
+    queries = [
+        re.sub(r"\b(rate|increase)\((requests_total|wait_bucket)(\{.*?\})?", r'\1(\2{job="db"}', it) for it in queries
+    ]
     differences = {
         query: compare(
-            prometheus, broker.url, query, FIRST_SAMPLE_SECONDS - 21, FIRST_SAMPLE_SECONDS + 650, 7
+            prometheus, broker.url, query, FIRST_SAMPLE_SECONDS - 20.5, FIRST_SAMPLE_SECONDS + 650, 7
         ).difference
         for query in [*queries, "temperature[1m]", "odd[1m:20s]", "'text'"]
     }
@@ -127,10 +134,14 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
         wait_for_new_samples()
     with broker.connect() as connection:
         samples = [(record.topic, json.loads(record.payload)) for record in connection.records("metrics/series/#")]
-    counts = Counter((topic, sample["ts"]) for topic, sample in samples)
+    header = ("ts", "interval_ms", "late", "metadata")
+    samples = [
+        (topic, fields["ts"], *field) for topic, fields in samples for field in fields.items() if field[0] not in header
+    ]
+    counts = Counter(sample[:3] for sample in samples)
     assert max(counts.values()) == 1, counts.most_common(3)
     for metric in ("exports_total", "scrapes_total"):
-        numbers = [sample["value"] for _, sample in samples if sample["metric"] == metric]
+        numbers = [value for _, _, field, value in samples if field.partition("{")[0] == metric]
         assert numbers == list(range(1, len(numbers) + 1)), metric
     written_until = values(url, 'timestamp(up{job="node"})')[0] - 1
     comparison = compare(prometheus, url, '{job="node"}[10m]', written_until, written_until)
@@ -138,8 +149,8 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
     print(f"{len(samples)} samples, each once; {comparison.count} are those of Prometheus")
 
     assert values(url, 'histogram_quantile(0.5, order_wait_milliseconds_bucket{job="shop", http_route="/pay"})') == [20]
-    assert 16 < values(url, "histogram_quantile(0.5, size_bytes_bucket)")[0] <= 32
-    assert values(url, "size_bytes_sum") == [460]
+    assert values(url, "round(histogram_quantile(0.5, size_bytes))") == [20]
+    assert values(url, "histogram_sum(size_bytes)") == [460]
     assert values(url, 'target_info{telemetry_sdk_language="python"}') == [1]
     assert api(url, "metadata", "GET", metric="exports_total")["data"]["exports_total"][0]["type"] == "counter"
     with socket.socket(type=socket.SOCK_DGRAM) as statsd:
@@ -150,11 +161,40 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(brok
     wait_for(lambda: values(url, query) == [0], what="a target that is down has no other values")
 
 
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_opentelemetry_exports_over_grpc_on_the_http_port(start_cluster, processes, aklight, tmp_path, scheme):
+    cluster, ca_file = start_cluster(auth=True), tmp_path / "ca.pem"
+    ca_file.write_text(run(aklight, "secret", "ca", f"--cluster-secret-file={cluster.secret_file}"))
+    key = cluster.add_key("shop", "--permission=write metrics/series/shop/#")
+    settings = {
+        "ENDPOINT": f"{scheme}://localhost:{cluster[1].http_port}",
+        "COMPRESSION": "gzip",
+        "CERTIFICATE": str(ca_file),
+    }
+    settings["HEADERS"] = f"authorization=Bearer%20{key}"
+    environment = {f"OTEL_EXPORTER_OTLP_{name}": value for name, value in settings.items()}
+    script = APPLICATION.replace("proto.http", "proto.grpc")
+    processes.start("application", sys.executable, "-c", script, env=environment | {"OTEL_SERVICE_NAME": "shop"})
+    wait_for(lambda: results(api(cluster[1].url, "query", key=cluster.key, query="exports_total > 2")))
+
+
+def test_remote_write_2_counts_what_it_stores_and_names_what_it_refuses(broker):
+    now_ms = int(time.time() * 1000)
+    good = {"__name__": "http.requests", "job": "shop"}, [(now_ms - 1000, 1), (now_ms, 2)]
+    response = remote_write_2(broker.url, [good, ({"__name__": "future"}, [(2 * now_ms, 1)])])
+    assert (response.status, response.headers["X-Prometheus-Remote-Write-Samples-Written"]) == (400, "2")
+    assert "future" in response.text
+    assert values(broker.url, 'sum_over_time({"http.requests"}[1m])') == [3]
+    assert api(broker.url, "metadata", "GET", metric="http.requests")["data"]["http.requests"][0]["type"] == "counter"
+
+
 def test_a_rule_fires_on_a_metric_of_opentelemetry(broker, application, processes, aklight, tmp_path):
     processes.start("consumer", aklight, "consumer", f"--brokers={broker.address}", f"--offsets-dir={tmp_path}/offsets")
 
     def rules():
-        return {rule["name"]: rule for rule in api(broker.url, "rules", "GET")["data"]["groups"][0]["rules"]}
+        return {
+            rule["name"]: rule for group in api(broker.url, "rules", "GET")["data"]["groups"] for rule in group["rules"]
+        }
 
     wait_for(rules, what="the consumer reports its rules")
     wait_for(lambda: values(broker.url, "exports_total > 2"), what="the application exports")
@@ -247,7 +287,9 @@ def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, proces
 
 @pytest.mark.full
 @pytest.mark.exclusive
-def test_a_large_batch_is_accepted_and_excess_series_are_rejected(broker, scaled):
+def test_a_large_batch_is_accepted_and_excess_series_are_rejected(start_cluster, scaled):
+    broker = start_cluster(1, "--max-series=100000")[1]
+
     def export(service, first):
         """Sends 10,000 points, and returns the milliseconds taken and the response's `partial_success`."""
         request = otlp.ExportMetricsServiceRequest()
@@ -271,7 +313,7 @@ def test_a_large_batch_is_accepted_and_excess_series_are_rejected(broker, scaled
 
     first_ms, *later_ms = (export("large", 0)[0] for _ in range(1 + scaled(20)))
     print(f"10,000 points: {first_ms:.0f} ms for new series, then {statistics.median(later_ms):.0f} ms; {peak()}")
-    # Fewer requests would not exceed the default limit of 100,000 series.
+    # Fewer requests would not exceed the limit.
     requests = max(11, scaled(100))
     for sources in (1, requests):
         responses = [export(f"flood{sources}-{n % sources}", 100 * n)[1] for n in range(requests)]

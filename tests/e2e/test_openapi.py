@@ -11,6 +11,8 @@ from support import TIMEOUT, run, wait_for
 EXCLUDED_ROUTES = [
     # Its body is Protocol Buffers in Snappy, which Schemathesis cannot write. test_metrics.py tests it.
     "POST /api/v1/write",
+    # Its body is a frame of gRPC. test_metrics.py tests it.
+    "POST /opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
     # The broker would wait for a member that does not exist.
     "POST /cluster/add",
 ]

@@ -129,7 +129,7 @@ class TestFromSource:
 
     def test_the_second_command_is_the_one_that_ci_runs(self, readme):
         readme.next("cargo run")
-        assert f"step_test() {{ {readme.next('cargo test').strip()} " in (ROOT / ".ci/run").read_text()
+        assert f"step_test() {{\n  {readme.next('cargo test').strip()} " in (ROOT / ".ci/run").read_text()
 
 
 @pytest.fixture(scope="class")
@@ -252,6 +252,13 @@ class TestDailyUse:
         page = browser.open_page(context, link)
         expect(page.locator("main")).to_contain_text("aklight", timeout=UI_TIMEOUT)
 
+    def test_only_the_collector_has_privileges(self, server):
+        assert set(run("docker", "top", "aklight", "-o", "uid,pid").split()[2::2]) == {"10001"}
+        for path in ("/var/run/docker.sock", "/host/etc"):
+            run("docker", "exec", "aklight", "test", "-e", path, fails=True)
+            run("docker", "exec", "aklight-collector", "test", "-e", path)
+        assert "cluster.secret" not in run("docker", "exec", "aklight-collector", "find", "/app")
+
     def test_a_notification_arrives(self, readme, server, receiver):
         server.run(readme.next("alerts test"))
         assert receiver.texts("/my-topic")
@@ -321,6 +328,22 @@ class TestDailyUse:
             run("docker", "volume", "rm", "aklight-spool", check=False)
         assert http(f"http://{host_address}:7070/livez").body
         assert server.run("aklight login-link").startswith(f"http://{host_address}:7070/#login=")
+
+    def test_the_data_of_a_release_that_ran_as_root_is_taken_over(self, server, compose):
+        server.run(f"{compose} -f deploy/single.yml down")
+        script = "mkdir /data/spool && touch /data/spool/old && chown -R 0:10001 /data/*"
+        run("docker", "run", "--rm", "--volume=aklight-data:/data", "debian:bookworm-slim", "sh", "-c", script)
+        server.run(f"{compose} -f deploy/single.yml up -d && aklight login-link --wait")
+        assert query(server, 'last_over_time(aklight_value{topic="metrics/shop/orders"}[1h])') == ["42"]
+        run("docker", "exec", "aklight-collector", "test", "-e", "/app/spool/old")
+
+    def test_one_setting_turns_on_https(self, readme, server, context, host_address, compose):
+        expect(browser.open_page(context, f"http://{host_address}:7070/").locator("#plaintext")).to_be_visible()
+        expect(browser.open_page(context, "http://localhost:7070/").locator("#plaintext")).to_be_hidden()
+        assert server.run(readme.next("AKLIGHT_TLS")).split()[-1].startswith(f"https://{host_address}:7070/#login=")
+        assert http("http://localhost:7070/", check=False).status == 403
+        assert "AKLight" in server.run(f"curl -fsS --cacert ca.pem https://{host_address}:7070/")
+        server.run(f"sed -i /AKLIGHT_TLS/d deploy/.env && {compose} -f deploy/single.yml up -d")
 
     def test_every_setting_works_from_the_env_file(self, server, compose):
         server.run("printf '%s\\n' AKLIGHT_PUBLIC_URL=https://mon.example.com AKLIGHT_ID=nas >> deploy/.env")

@@ -126,10 +126,11 @@ def test_a_message_moves_to_the_dead_letter_queue_and_back(clients):
     policy = json.dumps({"deadLetterTargetArn": dead_arn, "maxReceiveCount": 2})
     url = one.create_queue(QueueName="orders.fifo", Attributes=fifo | {"RedrivePolicy": policy})["QueueUrl"]
     assert one.list_dead_letter_source_queues(QueueUrl=dead_url)["queueUrls"] == [url]
-    one.send_message(QueueUrl=url, MessageBody="poison", MessageGroupId="g")
+    sent = one.send_message(QueueUrl=url, MessageBody="poison", MessageGroupId="g")
     for count in ("1", "2"):
         assert receive(two, url, VisibilityTimeout=0)[0]["Attributes"]["ApproximateReceiveCount"] == count
     [dead_letter] = receive(two, dead_url, VisibilityTimeout=0)
+    assert dead_letter["MessageId"] == sent["MessageId"]
     assert dead_letter["Attributes"]["DeadLetterQueueSourceArn"] == attribute(one, url, "QueueArn")
     wait_for(lambda: attribute(one, dead_url, "ApproximateNumberOfMessages") == "1", what="the dead letter is visible")
     two.start_message_move_task(SourceArn=dead_arn)
@@ -165,11 +166,6 @@ def test_sqs_and_the_line_protocol_share_queues(cluster, clients):
         assert base64.b64decode(message["Body"]) == b"\xff\xfe"
         sqs.send_message(QueueUrl=url, MessageBody="from SQS")
         assert connection.request("RECEIVE|mixed|1|20000|30000").split("|")[-1] == "from SQS"
-
-
-def test_the_query_protocol_is_rejected_in_xml(cluster):
-    response = cluster[1].http("", b"Action=ListQueues&Version=2012-11-05", check=False)
-    assert response.status >= 400 and "UnsupportedOperation</Code>" in response.text
 
 
 def test_the_aws_cli_sends_receives_and_deletes(cluster):

@@ -190,7 +190,7 @@ def test_a_container_has_charts_with_limits_and_a_cursor(history_page):
 def test_each_time_range_of_a_container_has_a_line_for_each_direction(history_page):
     page = history_page
     go_to(page, f"#/c/{PRODUCER}/worker")
-    for label, minutes in (("5 min", 5), ("15 min", 15), ("1 h", 60), ("6 h", 360), ("24 h", 1440)):
+    for label, minutes in (("5 min", 5), ("15 min", 15), ("1 h", 60), ("6 h", 360), ("24 h", 1440), ("1 y", 525600)):
         expect_at_least(select_range(page, label, minutes).locator(".plot path.line"), 4)
         for title in ("Network", "Disk"):
             expect_at_least(chart(page, title).locator("path.line.line-0"), 1)
@@ -337,9 +337,9 @@ def test_the_cluster_view_names_streams_and_limits_its_rows(page, broker):
     broker.http("/streams", json={"name": "clicks", "topics": ["clicks/#"], "partitions": 60})
     open_view(page, "cluster")
     streams = page.locator(".partitions tbody td:nth-child(2)")
-    expect(streams).to_have_text(["–", "default", "default", "audit", "state", *["clicks"] * 45])
-    expect(page.locator("main")).to_contain_text("metadata, 64 partitions")
-    expect(page.locator(".partitions")).to_contain_text("15 more partitions match")
+    expect(streams).to_have_text(["–", "default", "default", "audit", "state", "series", *["clicks"] * 44])
+    expect(page.locator("main")).to_contain_text("metadata, 65 partitions")
+    expect(page.locator(".partitions")).to_contain_text("16 more partitions match")
     page.get_by_label("Search partitions and streams").fill("clicks 63")
     expect(page.locator(".partitions tbody th")).to_have_text(["partition 63"])
     broker.http("/streams/clicks", method="DELETE")

@@ -393,7 +393,10 @@ def test_the_previous_release_is_upgraded_under_load_and_loses_nothing(
 
         restart(cluster[3], current, workload)
         for broker in cluster:
-            wait_for(lambda: stream_names(broker) == ["default", "audit", "state"], what="the built-in streams exist")
+            wait_for(
+                lambda: stream_names(broker) == ["default", "audit", "state", "series"],
+                what="the built-in streams exist",
+            )
         retained.verify()
         retained.publish("replaced after the upgrade", 6, 7)
         retained.publish("", 8, 9)

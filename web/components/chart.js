@@ -12,6 +12,10 @@ const HEIGHT = 170;
 // click.
 const MIN_DRAG_PX = 8;
 const MARGIN = { left: 64, right: 10, top: 8, bottom: 22 };
+// The width of a character in the labels of the scale, in pixels.
+const TICK_CHAR_PX = 7;
+// From this step on, in milliseconds, the last point cannot be taken for the current value.
+const COARSE_STEP_MS = 60_000;
 
 // A limit, such as the memory limit of a container, is drawn if it is at most this many times the highest value, or if
 // it fits on the smallest scale.
@@ -32,6 +36,7 @@ export class Chart {
     this.onHover = onHover;
     this.onSelect = onSelect;
     this.width = 0;
+    this.left = MARGIN.left;
     this.data = null;
     this.cursorTime = null;
     this.dragStart = null;
@@ -66,8 +71,8 @@ export class Chart {
   timeAt(x) {
     if (!this.data) return null;
     const { from, to } = this.data;
-    const plotWidth = this.width - MARGIN.left - MARGIN.right;
-    return from + Math.min(1, Math.max(0, (x - MARGIN.left) / plotWidth)) * (to - from);
+    const plotWidth = this.width - this.left - MARGIN.right;
+    return from + Math.min(1, Math.max(0, (x - this.left) / plotWidth)) * (to - from);
   }
 
   endDrag(x) {
@@ -100,28 +105,30 @@ export class Chart {
     const lowest = lines.flat().reduce((min, point) => Math.min(min, point[2]), 0);
     const ticks = valueTicks(lowest, Math.max(this.minScale, highest, ...visibleLimits.map(([value]) => value)), 4, this.binary);
     const [bottom, top] = [ticks[0], ticks.at(-1)];
-    this.x = (time) => MARGIN.left + (this.width - MARGIN.left - MARGIN.right) * (time - from) / (to - from);
+    const tickLabel = (value) => this.format(value).replace(/(\.\d*?)0+(?=[ %])/, '$1').replace(/\.(?=[ %])/, '');
+    this.left = Math.max(MARGIN.left, ...ticks.map((value) => Math.min(this.width / 3, TICK_CHAR_PX * tickLabel(value).length + 10)));
+    this.x = (time) => this.left + (this.width - this.left - MARGIN.right) * (time - from) / (to - from);
     this.y = (value) => HEIGHT - MARGIN.bottom - (HEIGHT - MARGIN.top - MARGIN.bottom) * (value - bottom) / (top - bottom);
     const right = this.width - MARGIN.right;
     const baseline = HEIGHT - MARGIN.bottom;
     const grid = ticks.flatMap((value) => [
-      svg('line', { class: 'grid', x1: MARGIN.left, x2: right, y1: this.y(value), y2: this.y(value) }),
-      svg('text', { class: 'tick', x: MARGIN.left - 8, y: this.y(value) + 4, 'text-anchor': 'end' }, this.format(value).replace(/(\.\d*?)0+(?=[ %])/, '$1').replace(/\.(?=[ %])/, '')),
+      svg('line', { class: 'grid', x1: this.left, x2: right, y1: this.y(value), y2: this.y(value) }),
+      svg('text', { class: 'tick', x: this.left - 8, y: this.y(value) + 4, 'text-anchor': 'end' }, tickLabel(value)),
     ]);
-    const times = timeTicks(from, to, Math.max(2, Math.floor((right - MARGIN.left) / 90)));
+    const times = timeTicks(from, to, Math.max(2, Math.floor((right - this.left) / 90)));
     const timeLabels = times.filter(([time]) => this.x(time) < right - 14)
       .map(([time, text]) => svg('text', { class: 'tick', x: this.x(time), y: HEIGHT - 5, 'text-anchor': 'middle' }, text));
     const limitLines = visibleLimits.flatMap(([value, name]) => [
-      svg('line', { class: 'limit', x1: MARGIN.left, x2: right, y1: this.y(value), y2: this.y(value) }),
+      svg('line', { class: 'limit', x1: this.left, x2: right, y1: this.y(value), y2: this.y(value) }),
       // The name of a limit is below its line if there is no space above it.
       svg('text', { class: 'limit-label', x: right - 4, y: this.y(value) + (this.y(value) < 24 ? 13 : -5), 'text-anchor': 'end' }, name),
     ]);
     const isEmpty = lines.every((points) => points.length === 0);
-    const noDataAttributes = { class: 'no-data', x: (MARGIN.left + right) / 2, y: (MARGIN.top + baseline) / 2, 'text-anchor': 'middle' };
+    const noDataAttributes = { class: 'no-data', x: (this.left + right) / 2, y: (MARGIN.top + baseline) / 2, 'text-anchor': 'middle' };
     const paths = isEmpty ? [svg('text', noDataAttributes, 'No data')] : lines.flatMap((points, n) => this.drawLine(points, n));
     this.cursorLayer = svg('g', { class: 'cursor-layer' });
     this.plot.setAttribute('width', this.width);
-    const axis = svg('line', { class: 'axis', x1: MARGIN.left, x2: right, y1: baseline, y2: baseline });
+    const axis = svg('line', { class: 'axis', x1: this.left, x2: right, y1: baseline, y2: baseline });
     this.plot.replaceChildren(...grid, ...timeLabels, axis, ...paths, ...limitLines, this.cursorLayer);
     this.drawCursor();
   }
@@ -155,7 +162,9 @@ export class Chart {
     const maxDistance = (points) => (this.latest && this.cursorTime === null ? Infinity : gapThreshold(points, Math.max(3 * this.data.step, 5000)));
     const nearestPoints = lines.map((points) => nearest(points, time, maxDistance(points)));
     const parts = this.legendParts(nearestPoints);
-    const timePrefix = this.cursorTime === null ? '' : `${formatTime(nearestPoints.find(Boolean)?.[0] ?? time)}  `;
+    const isMean = this.data.step >= COARSE_STEP_MS && nearestPoints.some((point) => point && point[2] !== point[3]);
+    const latestPrefix = isMean ? 'latest mean  ' : '';
+    const timePrefix = this.cursorTime === null ? latestPrefix : `${formatTime(nearestPoints.find(Boolean)?.[0] ?? time)}  `;
     setText(this.legend, parts.length ? timePrefix + parts.join('  ') : '–');
     this.plot.setAttribute('aria-label', `${this.title}: ${this.legend.textContent}`);
     if (this.cursorTime === null) return this.cursorLayer.replaceChildren();

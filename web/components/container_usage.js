@@ -81,7 +81,7 @@ export class ContainerUsage {
     const fields = resource === 'memory' ? 'value,bytes' : 'value';
     const { series, step } = await get('api/history', { match, from, to, points: MAX_POINTS, fields, behind: clockOffset });
     if (requested[0] !== resource || requested[1] !== this.timeRange.selected) return;
-    // Memory in bytes is used where it is known. Rollups contain it only in percent.
+    // Memory in bytes is used where it is known. Rollups that an upgrade has imported have it only in percent.
     const topicsWithBytes = new Set(series.filter(({ field }) => field === 'bytes').map(({ topic }) => topic));
     const usable = series.filter(({ topic, field }) => (field === 'bytes') === topicsWithBytes.has(topic));
     const usages = usable.map(({ topic, field, points }) => this.summarize(parseTopic(topic).container, field, points.filter((point) => point.every(isNumber)), cpus));

@@ -4,9 +4,10 @@ import { get } from '../lib/api.js';
 import { badge, el, setAttribute, setText, syncChildren, table } from '../lib/dom.js';
 import { formatCount, formatDuration, formatValue } from '../lib/format.js';
 import { isNumber } from '../lib/records.js';
+import { decodeLevel } from '../lib/topics.js';
 
 export const SERIES_TOPICS = 'metrics/series/#';
-const TARGET_TOPICS = 'metrics/series/+/+/up/+';
+const TARGET_TOPICS = 'metrics/series/+/+';
 // A slow search is repeated less often.
 const POLL_INTERVAL_MS = 1000;
 const SLOW_QUERY_DELAY_FACTOR = 10;
@@ -57,7 +58,7 @@ export class SeriesList {
     this.isLoading = true;
     try {
       await this.store.clockReady;
-      this.render(await get('api/last', { match: SERIES_TOPICS, search: query, limit: MAX_ROWS }));
+      this.render(await get('api/series', { match: SERIES_TOPICS, search: query, limit: MAX_ROWS }));
       this.showFailures(await get('api/last', { match: TARGET_TOPICS, search: '"error":', limit: MAX_ROWS }));
     } catch (error) {
       setText(this.note, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
@@ -72,7 +73,7 @@ export class SeriesList {
     this.rows = new Map(seriesList.map((series) => [series.topic, this.rows.get(series.topic) ?? this.row(series)]));
     for (const series of seriesList) {
       const { value, age } = Object.assign(this.rows.get(series.topic), { series });
-      setText(value, isNumber(series.value) ? formatValue(series.value, series.payload.unit) : String(series.value));
+      setText(value, isNumber(series.value) ? formatValue(series.value, series.payload.unit) : series.value instanceof Object ? 'histogram' : String(series.value));
       setText(age, formatDuration(now - series.time));
     }
     syncChildren(this.table.body, [...this.rows.values()].map(({ root }) => root));
@@ -86,8 +87,11 @@ export class SeriesList {
 
   /** Lists the scrape targets that are down, each with the reason. */
   showFailures({ records }) {
-    const failed = records.map(({ payload }) => payload).filter((payload) => typeof payload?.error === 'string');
-    const texts = failed.map(({ labels, error }) => `${labels?.job} at ${labels?.instance}: ${error}`);
+    const texts = records.filter(({ payload }) => typeof payload?.error === 'string').map(({ topic, payload }) => {
+      // A record has these two labels only if its topic truncates them.
+      const [job, instance] = topic.split('/').slice(2).map(decodeLevel);
+      return `${payload.job ?? job} at ${payload.instance ?? instance}: ${payload.error}`;
+    });
     // Replacing unchanged text would clear the user's selection.
     if (String(texts) === this.renderedFailures) return;
     this.renderedFailures = String(texts);

@@ -5,9 +5,8 @@ import { el, setAttribute, setText } from '../lib/dom.js';
 import { formatTime } from '../lib/format.js';
 
 const MINUTE_MS = 60000;
-const RANGES = [[5, '5 min'], [15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, '24 h'], [10080, '7 d'], [43200, '30 d']];
-// The maximum length in minutes of a range whose history consists of samples, not of rollups. Live samples are added to
-// such a range.
+const RANGES = [[5, '5 min'], [15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, '24 h'], [10080, '7 d'], [43200, '30 d'], [129600, '90 d'], [525600, '1 y']];
+// The maximum length in minutes of a range to which live samples are added.
 const MAX_LIVE_MINUTES = 15;
 
 // The selected time range. It is kept while other views are shown.

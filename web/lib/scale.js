@@ -1,7 +1,7 @@
 // The scales of charts: round numbers on the vertical axis, round times on the horizontal axis.
 
 const DAY_MS = 86400000;
-const TIME_STEPS_MS = [...[10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 14400, 21600, 43200].map((s) => s * 1000), DAY_MS, 2 * DAY_MS, 5 * DAY_MS, 10 * DAY_MS];
+const TIME_STEPS_MS = [...[10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 14400, 21600, 43200].map((s) => s * 1000), ...[1, 2, 5, 10, 15, 30, 60, 120, 365].map((days) => days * DAY_MS)];
 
 /** Returns the ticks of a scale that includes `bottom`, 0 and `top`, with about `targetSteps` steps. The step is a
  * round decimal number, or a power of two for bytes. */

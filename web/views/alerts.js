@@ -123,6 +123,8 @@ export class AlertsView {
 /** Returns a text for the host or container that a topic is about, with a link if it is a container. */
 function describeSubject(topic) {
   const { producer, container, metric } = parseTopic(topic ?? '');
+  // The topic of a PromQL rule's alert is `promql/{rule}/{job}/{instance}/{hash}`.
+  if (topic?.startsWith('promql/')) return { text: topic.split('/').slice(2, 4).filter((level) => level !== '-').map(decodeLevel).join(' · ') };
   if (!producer) return { text: topic ?? '' };
   const text = [decodeLevel(container ?? producer), metric].filter(Boolean).join(' · ');
   return { text, href: container && `#/c/${encodeURIComponent(producer)}/${encodeURIComponent(container)}` };

@@ -12,7 +12,6 @@ import { FIELDS, loadHistory, loadMemoryHistory } from '../lib/history.js';
 import { decodeLevel, parseTopic } from '../lib/topics.js';
 
 const MAX_EVENTS = 100;
-const SAMPLED_NOTICE = 'This time range has no rollups and too many samples, so the data is downsampled. Short spikes may be missing.';
 // The metrics that have a special chart or none. Every other metric has a generic chart, if it is measured.
 const SPECIAL_METRICS = new Set(['cpu', 'memory', 'network', 'disk', 'throttling', 'pressure', 'restarts', 'state']);
 const GENERIC_METRICS = METRICS.filter(({ name }) => !SPECIAL_METRICS.has(name));
@@ -86,7 +85,7 @@ export class ContainerView {
     try {
       const prefix = `metrics/docker/${this.producer}/${this.container}`;
       const clockOffset = this.store.clockOffset(this.producer);
-      const [{ lines, step, isSampled }, memory] = await Promise.all([
+      const [{ lines, step }, memory] = await Promise.all([
         loadHistory({ match: `${prefix}/+`, from, to, clockOffset }),
         loadMemoryHistory({ topic: `${prefix}/memory`, from, to, clockOffset }),
       ]);
@@ -94,7 +93,7 @@ export class ContainerView {
       this.lines = lines.set('memory/bytes', memory);
       this.loaded = { step };
       setAttribute(this.chartGrid, 'data-minutes', minutes);
-      this.setStatus(isSampled ? SAMPLED_NOTICE : '');
+      this.setStatus('');
     } catch (error) {
       this.setStatus(`Cannot load the history: ${error.message}`);
     }

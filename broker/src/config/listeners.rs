@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use aklight_app::settings::with_default_unit;
+use aklight_mqtt::MqttConfig;
 use aklight_net::host_of;
 use clap::Args;
 
@@ -26,6 +27,16 @@ pub struct ListenerArgs {
     #[arg(long, env = "AKLIGHT_MQTT_MAX_KEEPALIVE", default_value_t = 0, value_name = "DURATION",
           value_parser = parse_keep_alive)]
     pub mqtt_max_keepalive: u16,
+
+    /// The maximum size of an MQTT packet, from 64KiB to 16MiB
+    #[arg(long, env = "AKLIGHT_MQTT_MAX_PACKET_SIZE", default_value = "2MiB", value_name = "SIZE",
+          value_parser = parse_packet_size)]
+    pub mqtt_max_packet_size: usize,
+
+    /// The pages on other hosts that may use MQTT over WebSockets, as in https://dashboard.example.com, or * for all
+    /// [default: none]
+    #[arg(long, env = "AKLIGHT_MQTT_ORIGINS", value_name = "ORIGIN,…")]
+    pub mqtt_origins: Option<String>,
 }
 
 /// The validated settings for Kafka and MQTT clients.
@@ -37,8 +48,8 @@ pub struct ListenerConfig {
     pub kafka_advertise: Vec<String>,
     /// The addresses that MQTT clients connect to.
     pub mqtt: Vec<SocketAddr>,
-    /// The longest keep-alive interval that an MQTT 5 client may use, in seconds, or 0 if there is no limit.
-    pub mqtt_keep_alive_max: u16,
+    /// The settings of the MQTT server.
+    pub mqtt_server: MqttConfig,
 }
 
 impl ListenerArgs {
@@ -65,13 +76,29 @@ impl ListenerArgs {
                 ));
             }
         }
+        let origins = split_list(self.mqtt_origins.as_deref());
+        let origins: Vec<_> = origins.map(|it| it.trim_end_matches('/').to_owned()).collect();
+        let is_origin =
+            |it: &str| it.split_once("://").is_some_and(|(_, host)| !host.contains('/'));
+        for invalid in origins.iter().filter(|it| *it != "*" && !is_origin(it)) {
+            errors.push(format!("--mqtt-origins has '{invalid}': write a scheme and a host, as in https://dashboard.example.com"));
+        }
         ListenerConfig {
             kafka,
             kafka_advertise,
             mqtt,
-            mqtt_keep_alive_max: self.mqtt_max_keepalive,
+            mqtt_server: MqttConfig {
+                keep_alive_max: self.mqtt_max_keepalive,
+                packet_bytes_max: self.mqtt_max_packet_size,
+                origins,
+            },
         }
     }
+}
+
+fn parse_packet_size(text: &str) -> Result<usize, &'static str> {
+    let bytes = text.parse::<bytesize::ByteSize>().ok().and_then(|it| usize::try_from(it.0).ok());
+    bytes.filter(|it| (64 << 10..=16 << 20).contains(it)).ok_or("write a size from 64KiB to 16MiB")
 }
 
 /// Returns the duration in seconds, the unit of MQTT.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use aklight_auth::{ClusterSecrets, ROOT};
-use aklight_common::series::{MetricFamily, MetricType, Series};
+use aklight_common::series::{RecordHeader, RecordWriter};
 use aklight_protocol::jobs::Job;
 use aklight_protocol::wire::Command;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use crate::support::cluster::Cluster;
 use crate::support::{BrokerProcess, LineClient, wait_until};
 
 /// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
-const COMMANDS: [(&str, &str); 22] = [
+const COMMANDS: [(&str, &str); 26] = [
     ("REGISTER_PRODUCER|p", "ERR|forbidden"),
     ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
     ("FORGET_CONSUMER|c", "ERR|forbidden"),
@@ -39,6 +39,10 @@ const COMMANDS: [(&str, &str); 22] = [
     ("RETURN|q|0.1", "ERR|forbidden"),
     ("HOLD|q|0.1|1", "ERR|forbidden"),
     ("SINCE|0", "OK"),
+    ("QUERY|0|0|1|up", "ERR|forbidden"),
+    ("HISTORY|#|0|1", "ERR|forbidden"),
+    ("DAYS", "ERR|forbidden"),
+    ("DIGEST|0|1", "ERR|forbidden"),
     ("CLUSTER", "BROKER"),
 ];
 
@@ -66,6 +70,10 @@ fn command_index(command: &Command<'_>) -> Option<usize> {
         Command::Return { .. } => 18,
         Command::Hold { .. } => 19,
         Command::Since { .. } => 20,
+        Command::Query { .. } => 21,
+        Command::History { .. } => 22,
+        Command::Days => 23,
+        Command::Digest { .. } => 24,
         Command::Cluster => COMMANDS.len() - 1,
     })
 }
@@ -398,12 +406,18 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     let mut client = fixture.log_in_with(&broker, "key", &["machine web1"]);
     let plain = |topic| format!("PRODUCE|{topic}||1");
     let series = |instance: &str| {
-        let family = MetricFamily { name: "up", kind: MetricType::Gauge, unit: "" };
-        Series::new(family, vec![("job", "shop"), ("instance", instance)]).expect("a series")
+        let (job, instance) = ("shop".to_owned(), instance.to_owned());
+        let mut writer = RecordWriter::new(RecordHeader {
+            ts: Some(1),
+            job,
+            instance,
+            ..RecordHeader::default()
+        });
+        writer.push("up", &1.0.into());
+        writer.finish()
     };
-    let line = |topic: &Series, payload: &Series| {
-        let payload = String::from_utf8(payload.payload(1, Some(1.0), 1000)).expect("JSON");
-        format!("PRODUCE|{}||{payload}", topic.topic())
+    let line = |(topic, _): &(String, _), (_, payloads): &(_, Vec<Vec<u8>>)| {
+        format!("PRODUCE|{topic}||{}", String::from_utf8_lossy(&payloads[0]))
     };
     let sample = |instance| line(&series(instance), &series(instance));
     // The topic of such an instance is truncated before the host's name.
@@ -415,7 +429,7 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     }
     let topics = ["info/docker/db1", "metrics/docker/db1/cpu", "rollup/1m/metrics/docker/db1/cpu"];
     let samples = ["db1", "web10:9100", "web1@db1:80", "myweb1:80", &foreign].map(sample);
-    let forged = line(&series(&foreign), &series(&own));
+    let forged = line(&series("db1"), &series(&own));
     for line in topics.map(plain).into_iter().chain(samples).chain([forged]) {
         client.refused(&line, "forbidden");
     }

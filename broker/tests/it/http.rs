@@ -96,149 +96,42 @@ fn a_short_history_buckets_samples_by_their_timestamps() {
     assert_eq!(history["step"], 25_000);
     let points = json!([[from, 20.0, 10.0, 30.0], [from + 25_000, 6.0, 4.0, 8.0]]);
     assert_eq!(series[0]["points"], points);
-    assert_eq!(series[0]["source"], "samples");
     assert_eq!(series[0]["unit"], "percent");
     assert_eq!(series[1]["field"], "bytes");
     assert_eq!(series[1]["points"][0], json!([from, 2000.0, 1000.0, 3000.0]));
 }
 
 #[test]
-fn a_long_history_uses_1m_rollups_and_then_recent_samples() {
+fn a_short_peak_is_in_the_chart_of_any_range() {
+    const DAY_MS: u64 = 86_400_000;
     let (_dir, broker) = start_broker(&[]);
-    let mut client = broker.connect();
-    let to = now_ms();
-    let minute = |minutes_ago: u64| (to / 60_000 - minutes_ago) * 60_000;
-    for minutes_ago in [50, 3, 2] {
-        let record = json!({"ts": minute(minutes_ago), "value": minutes_ago, "min": 0, "max": 99, "count": 60, "unit": "percent"});
-        produce(&mut client, "rollup/1m/metrics/docker/h/cpu", &record);
+    let (mut client, now) = (broker.connect(), now_ms());
+    let times = (1..=3 * 8640).map(|nth| now - nth * 10_000);
+    for (nth, ts) in times.enumerate() {
+        let value = if nth == 20 { 99 } else { 1 };
+        client.send(&format!(
+            "PRODUCE|metrics/docker/h/web/cpu|h|{}",
+            json!({"ts": ts, "value": value})
+        ));
+        if nth % 540 == 539 {
+            client.expect_acks(540);
+        }
     }
-    // The first sample is already part of a one-minute rollup, so the history must not count it again. The
-    // second one is newer than all rollups, so it must appear as the last point.
-    for ts in [minute(2) + 5000, to - 1000] {
-        produce(
-            &mut client,
-            "metrics/docker/h/cpu",
-            &json!({"ts": ts, "value": 7, "unit": "percent"}),
-        );
+    for is_flushed in [false, true] {
+        if is_flushed {
+            assert_eq!(post(broker.http, "/api/series/flush?compact=true", "").0, 200);
+        }
+        for length_ms in [300_000, DAY_MS / 24, DAY_MS, 30 * DAY_MS, 365 * DAY_MS] {
+            let history = json(
+                broker.http,
+                &format!("/api/history?match=metrics/%23&from={}&to={now}", now - length_ms),
+            );
+            let points = history["series"][0]["points"].as_array().expect("points");
+            let peaks: Vec<_> =
+                points.iter().map(|point| &point[3]).filter(|max| **max != 1.0).collect();
+            assert_eq!(peaks, [99.0], "{length_ms}");
+        }
     }
-    // If a topic has no one-minute rollups, its history is computed from its samples.
-    produce(&mut client, "metrics/docker/g/cpu", &json!({"ts": to - 2_000_000, "value": 5}));
-    let from = to - 3_600_000;
-    let path = format!("/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points=1000");
-    let history = json(broker.http, &path);
-    let series = history["series"].as_array().expect("a list");
-    let line = |topic: &str| {
-        let topic = format!("metrics/docker/{topic}/cpu");
-        series.iter().find(|line| line["topic"] == topic.as_str()).expect("there").clone()
-    };
-    let means: Vec<_> =
-        line("h")["points"].as_array().expect("a list").iter().map(|p| p[1].clone()).collect();
-    assert_eq!(means, [json!(50.0), json!(3.0), json!(2.0), json!(7.0)]);
-    assert_eq!(line("h")["source"], "rollup/1m");
-    assert_eq!(line("g")["source"], "samples");
-    assert_eq!(line("g")["points"][0][1], 5.0);
-}
-
-#[test]
-fn a_day_uses_5m_rollups_and_falls_back_to_1m_rollups_and_samples() {
-    const MINUTE: u64 = 60_000;
-    let (_dir, broker) = start_broker(&[]);
-    let mut client = broker.connect();
-    let to = now_ms() / (5 * MINUTE) * (5 * MINUTE);
-    let rollup = |minutes_ago: u64, value: u64| json!({"ts": to - minutes_ago * MINUTE, "value": value, "min": 0, "max": 99, "count": 1});
-    let sample = |ms_ago: u64, value: u64| json!({"ts": to - ms_ago, "value": value});
-    for (minutes_ago, value) in [(1000, 200), (25, 5), (15, 3)] {
-        produce(&mut client, "rollup/5m/metrics/docker/h/cpu", &rollup(minutes_ago, value));
-    }
-    // The first of these one-minute rollups is already included in the newest five-minute rollup, so the history must
-    // not count it again. The second one must be used, because it fills a gap in the five-minute rollups. Such gaps
-    // occur when a producer restarts.
-    for (minutes_ago, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
-        produce(&mut client, "rollup/1m/metrics/docker/h/cpu", &rollup(minutes_ago, value));
-    }
-    // The first of these two samples must be ignored, because the newest one-minute rollup already covers its minute.
-    for (ms_ago, value) in [(MINUTE + 1, 50), (1000, 7)] {
-        produce(&mut client, "metrics/docker/h/cpu", &sample(ms_ago, value));
-    }
-    // The oldest data of this topic has only a one-minute rollup, as if its producer had made no five-minute rollups at
-    // that time. The history must include this data too.
-    produce(&mut client, "rollup/1m/metrics/docker/old/cpu", &rollup(1200, 80));
-    produce(&mut client, "rollup/1m/metrics/docker/old/cpu", &rollup(5, 40));
-    produce(&mut client, "rollup/5m/metrics/docker/old/cpu", &rollup(5, 60));
-    // The history must fall back to finer data where five-minute rollups are missing. To test this, `young` gets only a
-    // one-minute rollup and a sample, and `g` gets only a sample.
-    produce(&mut client, "rollup/1m/metrics/docker/young/cpu", &rollup(4, 4));
-    produce(&mut client, "metrics/docker/young/cpu", &sample(1000, 5));
-    produce(&mut client, "metrics/docker/g/cpu", &sample(2_000_000, 6));
-    let from = to - 86_400_000;
-    let series = |points: u64| {
-        let path = format!(
-            "/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points={points}"
-        );
-        let history = json(broker.http, &path);
-        let line = |line: &Value| {
-            let topic = line["topic"].as_str().expect("a text").to_owned();
-            let points = line["points"].as_array().expect("a list").iter();
-            let means: Vec<_> = points.map(|point| point[1].as_f64().expect("a number")).collect();
-            (topic, line["source"].as_str().expect("a text").to_owned(), means)
-        };
-        history["series"].as_array().expect("a list").iter().map(line).collect::<Vec<_>>()
-    };
-    let line = |topic: &str, source: &str, means: &[f64]| {
-        (format!("metrics/docker/{topic}/cpu"), source.to_owned(), means.to_owned())
-    };
-    assert_eq!(
-        series(288),
-        [
-            line("h", "rollup/5m", &[200.0, 5.0, 60.0, 3.0, 20.0, 18.5]),
-            line("old", "rollup/5m", &[80.0, 60.0]),
-            line("young", "rollup/1m", &[4.5]),
-            line("g", "samples", &[6.0]),
-        ]
-    );
-    // If the points of a chart are less than five minutes apart, they are computed from one-minute rollups.
-    assert_eq!(series(360)[0], line("h", "rollup/1m", &[60.0, 35.0, 18.5]));
-}
-
-#[test]
-fn rx_and_tx_history_combines_rollups_and_recent_samples() {
-    let (_dir, broker) = start_broker(&[]);
-    let mut client = broker.connect();
-    let to = now_ms();
-    let minute = |minutes_ago: u64| (to / 60_000 - minutes_ago) * 60_000;
-    // The older rollup (`before`) deliberately has only a total, without the received and the sent bytes. The history
-    // of these two fields must skip it, and begin with the newer rollup (`since`).
-    let before = json!({"ts": minute(50), "value": 9, "min": 9, "max": 9, "count": 60});
-    let since = json!({"ts": minute(3), "value": 7, "min": 1, "max": 9, "count": 60,
-        "rx_bytes_s": 5, "rx_bytes_s_min": 1, "rx_bytes_s_max": 6,
-        "tx_bytes_s": 2, "tx_bytes_s_min": 0, "tx_bytes_s_max": 3});
-    for record in [before, since] {
-        produce(&mut client, "rollup/1m/metrics/docker/h/web/network", &record);
-    }
-    let newest = json!({"ts": to - 1000, "value": 12, "rx_bytes_s": 8, "tx_bytes_s": 4});
-    produce(&mut client, "metrics/docker/h/web/network", &newest);
-    let from = to - 3_600_000;
-    let path = format!(
-        "/api/history?match=metrics/docker/h/web/%2B&from={from}&to={to}&points=1000&fields=value,rx_bytes_s,tx_bytes_s"
-    );
-    let history = json(broker.http, &path);
-    let series: Vec<_> =
-        history["series"].as_array().expect("a list").iter().map(field_and_values).collect();
-    assert_eq!(
-        series,
-        [
-            json!(["value", [[9.0, 9.0, 9.0], [7.0, 1.0, 9.0], [12.0, 12.0, 12.0]]]),
-            json!(["rx_bytes_s", [[5.0, 1.0, 6.0], [8.0, 8.0, 8.0]]]),
-            json!(["tx_bytes_s", [[2.0, 0.0, 3.0], [4.0, 4.0, 4.0]]]),
-        ]
-    );
-}
-
-/// Returns the field name of a time series from `/api/history`, and its points without their times.
-fn field_and_values(line: &Value) -> Value {
-    let points = line["points"].as_array().expect("a list").iter();
-    let points: Vec<_> = points.map(|point| json!([point[1], point[2], point[3]])).collect();
-    json!([line["field"], points])
 }
 
 #[test]
@@ -325,10 +218,6 @@ fn a_query_over_the_read_budget_is_marked_partial() {
     let records = json(broker.http, "/api/records?match=t&limit=1000");
     assert_eq!(records["whole"], false);
     assert!(records["omitted"].as_u64() > Some(0), "{}", records["omitted"]);
-    let from = now_ms() - 3_600_000;
-    let history = json(broker.http, &format!("/api/history?match=t&points=4&from={from}"));
-    assert_eq!(history["series"][0]["source"], "sampled");
-    assert_eq!(history["series"][0]["points"].as_array().expect("a list").len(), 1);
 }
 
 #[test]
@@ -369,6 +258,7 @@ fn invalid_requests_get_a_reason() {
         ("/api/last?match=a%23", "whole levels"),
         ("/api/last?match=a&wrong=1", "wrong"),
         ("/api/last?match=a&where=state", "FIELD=TEXT"),
+        ("/api/history?match=a", "only topics below metrics/"),
         ("/api/history?match=a&points=0", "from 1 to 1000"),
         ("/api/history?match=a&from=2&to=1", "before to"),
         ("/api/history?match=a&from=yesterday", "from"),
@@ -616,15 +506,14 @@ fn a_history_of_many_series_has_fewer_steps() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     for n in 0..300 {
-        client.send(&format!("PRODUCE|many/{n}|k|{{\"value\":1,\"a\":2}}"));
+        client.send(&format!("PRODUCE|metrics/many/{n}|k|{{\"value\":1,\"a\":2}}"));
     }
     client.expect_acks(300);
     let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
-    let path = format!("match=many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
+    let path = format!("match=metrics/many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
     let history = json(broker.http, &format!("/api/history?{path}"));
-    // A response is limited to 200,000 points. The request is for 300 topics with 4 fields each, so each of these 1,200
-    // time series gets at most 166 points. Only 600 series are returned, because the records have only 2 of the fields.
-    assert_eq!(history["step"], (to - from).div_ceil(166));
+    // A response is limited to 200,000 points, so each of the 600 lines gets at most 333.
+    assert_eq!(history["step"], (to - from).div_ceil(333));
     assert_eq!(history["series"].as_array().expect("a list").len(), 600);
 }
 
@@ -637,21 +526,13 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
     // The test includes the lowest and the highest possible timestamps, because a client may send any value and the
     // broker must still respond.
     for ts in [0, 1, now_ms(), u64::MAX - 1, u64::MAX] {
-        for topic in ["t", "rollup/1m/t", "rollup/5m/t"] {
-            produce(&mut client, topic, &json!({"ts": ts, "value": 1, "count": 1}));
-        }
+        produce(&mut client, "metrics/t", &json!({"ts": ts, "value": 1}));
     }
-    // The test stores more data than one request may read. The broker then reads only the first records of each time
-    // step. Even so, the response must not have more steps than requested (`points`).
-    let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
-    let line = format!("PRODUCE|t|k|{fill}");
-    (0..72).for_each(|_| client.send(&line));
-    client.expect_acks(72);
     for (from, to) in
         [(0, 253_402_300_799_999), (1, 253_402_300_799_999), (0, 1), (59_999, 999_999)]
     {
         for points in [1, 2, 7, 1000] {
-            let path = format!("/api/history?match=t&from={from}&to={to}&points={points}");
+            let path = format!("/api/history?match=metrics/t&from={from}&to={to}&points={points}");
             let history = json(broker.http, &path);
             let (begin, step) = (history["from"].as_u64(), history["step"].as_u64());
             let steps = (to - begin.expect("a time")).div_ceil(step.expect("a length"));
@@ -661,48 +542,6 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
             }
         }
     }
-}
-
-#[test]
-fn an_oversized_history_keeps_its_newest_values_and_is_marked_sampled() {
-    let (_dir, broker) = start_broker(&[]);
-    let mut client = broker.connect();
-    let (now, fill) = (now_ms(), "x".repeat(1_000_000));
-    let old = json!({"ts": now - 600_000, "value": 1, "fill": fill});
-    let line = format!("PRODUCE|t|k|{old}");
-    (0..72).for_each(|_| client.send(&line));
-    client.expect_acks(72);
-    produce(&mut client, "t", &json!({"ts": now - 30_000, "value": 77}));
-    let newest = json(broker.http, "/api/last?match=t");
-    let newest = newest["records"][0]["time"].as_u64().expect("a time");
-    // The query divides its period into 900 steps of 960 ms. With this much data, the broker reads only the first
-    // records of each step. So the last step is made to begin at the newest record.
-    let (from, to) = (newest - 899 * 960, newest + 960);
-    let path = format!("/api/history?match=t&points=900&from={from}&to={to}");
-    let history = json(broker.http, &path);
-    let line = &history["series"][0];
-    assert_eq!(line["source"], "sampled");
-    let points = line["points"].as_array().expect("a list");
-    assert_eq!(points.last().expect("some")[1], 77.0, "{line}");
-}
-
-#[test]
-fn samples_after_the_last_rollup_are_returned_if_the_range_ends_in_the_future() {
-    let (_dir, broker) = start_broker(&[]);
-    let mut client = broker.connect();
-    // The requested time range ends ten minutes from now, so the newest sample was stored long
-    // before the end of the range. It must be shown all the same.
-    let (now, minute) = (now_ms(), now_ms() / 60_000 * 60_000);
-    let record = json!({"ts": minute - 120_000, "value": 2, "count": 60, "unit": "percent"});
-    produce(&mut client, "rollup/1m/t", &record);
-    produce(&mut client, "t", &json!({"ts": now - 1000, "value": 7, "unit": "percent"}));
-    let to = now + 600_000;
-    let path = format!("/api/history?match=t&points=1000&from={}&to={to}", now - 600_000);
-    let history = json(broker.http, &path);
-    let line = &history["series"][0];
-    let points = line["points"].as_array().expect("a list");
-    let means: Vec<_> = points.iter().map(|point| point[1].clone()).collect();
-    assert_eq!(means, [json!(2.0), json!(7.0)], "{line}");
 }
 
 #[test]

@@ -13,7 +13,6 @@ mod faults;
 mod http;
 mod kafka_mqtt;
 mod kill9;
-mod long_term_history;
 mod membership;
 mod non_socket_connections;
 mod peer_port;

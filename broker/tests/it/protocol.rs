@@ -519,13 +519,13 @@ fn a_partition_of_another_stream_is_named_once_it_has_records() {
     assert_eq!(named(&mut client), ["0,1", "OK|0:0,1:0", "OK|0:0,1:0", "END|0|0:0,1:0"]);
     // One read has records for two streams.
     client.send("PRODUCE|logs/a||1\nPRODUCE|alerts/a||2\nPRODUCE|logs/a||3");
-    for ack in ["ACK|logs/a|0|4", "ACK|alerts/a|0|3", "ACK|logs/a|1|4"] {
+    for ack in ["ACK|logs/a|0|5", "ACK|alerts/a|0|3", "ACK|logs/a|1|5"] {
         client.expect(ack);
     }
-    let ends = "OK|0:0,1:0,3:1,4:2";
-    assert_eq!(named(&mut client), ["0,1,3,4", ends, ends, "END|3|0:0,1:0,3:1,4:2"]);
+    let ends = "OK|0:0,1:0,3:1,5:2";
+    assert_eq!(named(&mut client), ["0,1,3,5", ends, ends, "END|3|0:0,1:0,3:1,5:2"]);
     assert_eq!(client.listing("FETCH|other|0"), ["END|0|0:0,1:0"]);
-    assert_eq!(client.listing("LAST|logs/#"), ["MESSAGE|logs/a|1|4||3", "END|1"]);
+    assert_eq!(client.listing("LAST|logs/#"), ["MESSAGE|logs/a|1|5||3", "END|1"]);
     assert_eq!(client.listing("TOPICS|#"), ["TOPIC|alerts/a|1", "TOPIC|logs/a|2", "END|2"]);
 }
 
@@ -544,15 +544,15 @@ fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
         let line = consumer.line().expect("a record");
         assert!(line.starts_with(&format!("MESSAGE|logs/a|{offset}|0|a|x")), "{line:.40}");
     }
-    consumer.expect("MESSAGE|logs/a|0|4|a|new");
-    assert_eq!(consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|4\nPING|1"), "PONG|1");
-    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), "OK|0:10,1:0,4:1");
+    consumer.expect("MESSAGE|logs/a|0|5|a|new");
+    assert_eq!(consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|5\nPING|1"), "PONG|1");
+    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), "OK|0:10,1:0,5:1");
     delete_stream(&broker, "logs");
-    assert_eq!(consumer.request("ACK|logs/a|0|4\nPING|2"), "PONG|2");
+    assert_eq!(consumer.request("ACK|logs/a|0|5\nPING|2"), "PONG|2");
     producer.acked("PRODUCE|logs/a|a|back");
     consumer.expect("MESSAGE|logs/a|10|0|a|back");
     assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), "OK|0:10,1:0");
-    producer.refused("FETCH|logs/#|0|4|10|0", "bad_number");
+    producer.refused("FETCH|logs/#|0|5|10|0", "bad_number");
 }
 
 #[test]
@@ -565,7 +565,7 @@ fn a_subscriber_gets_the_records_of_more_partitions_than_one_push_reads() {
     assert_eq!(producer.request("REGISTER_PRODUCER|p"), "OK");
     (1..=40).for_each(|n| producer.acked(&format!("PRODUCE_ONCE|{n}|wide||x")));
     assert_eq!(consumer.request("SUBSCRIBE|wide"), "OK");
-    (4..44).for_each(|partition| consumer.expect(&format!("MESSAGE|wide|0|{partition}||x")));
+    (5..45).for_each(|partition| consumer.expect(&format!("MESSAGE|wide|0|{partition}||x")));
 }
 
 #[test]
@@ -576,8 +576,8 @@ fn a_waiting_fetch_finds_a_stream_that_is_created_meanwhile() {
     assert_eq!(client.request("PING|1\nFETCH|logs/#|0|*|10|300000"), "PONG|1");
     create_stream(&broker, "logs", "logs/#");
     broker.connect().acked("PRODUCE|logs/a||1");
-    client.expect("MESSAGE|logs/a|0|4||1");
-    client.expect("END|1|0:0,1:0,4:1");
+    client.expect("MESSAGE|logs/a|0|5||1");
+    client.expect("END|1|0:0,1:0,5:1");
 }
 
 #[test]
@@ -590,9 +590,9 @@ fn fetch_passes_the_offsets_that_compaction_has_removed() {
     wait_within(LONG_TIMEOUT, "the stream is compacted", || {
         client.listing("FETCH|kv|0").len() == 3
     });
-    assert_eq!(client.listing("FETCH|kv|0|4|1|0"), ["MESSAGE|kv|1|4|a|v", "END|1|4:2"]);
-    assert_eq!(client.listing("FETCH|kv|2|4|9|0"), ["MESSAGE|kv|3|4|b|v", "END|1|4:4"]);
-    assert_eq!(client.listing("FETCH|none|0|4|9|0"), ["END|0|4:4"]);
+    assert_eq!(client.listing("FETCH|kv|0|5|1|0"), ["MESSAGE|kv|1|5|a|v", "END|1|5:2"]);
+    assert_eq!(client.listing("FETCH|kv|2|5|9|0"), ["MESSAGE|kv|3|5|b|v", "END|1|5:4"]);
+    assert_eq!(client.listing("FETCH|none|0|5|9|0"), ["END|0|5:4"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests metrics with labels: OTLP in, and PromQL out. tests/e2e/test_metrics.py adds real senders.
 
+mod block_loss;
 mod duplicate_samples;
 mod limits;
 
@@ -46,6 +47,11 @@ fn export(http: SocketAddr, body: &str) -> Value {
     serde_json::from_str(&response).expect("JSON")
 }
 
+fn flush(http: SocketAddr) {
+    let (status, response) = post(http, "/api/series/flush", "");
+    assert!(status < 300, "{response}");
+}
+
 fn promql(http: SocketAddr, path: &str, query: &str) -> Value {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
     json(http, &format!("/api/v1/{path}&query={query}"))
@@ -76,8 +82,7 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     let broker = BrokerProcess::start(dir.path());
     export(broker.http, &first);
     export(broker.http, &orders_request("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
-    let topics = broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+");
-    assert!(topics[0].ends_with("|4"), "{topics:?}");
+    assert_eq!(instant_query(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [4.0]);
     let values = [ms - 1, ms, ms + 1000, ms + 2000]
         .map(|ms| instant_query(broker.http, "orders_total{town='Ipoh'}", ms));
     assert_eq!(values, [[0.0], [3.0], [7.0], [12.0]]);
@@ -99,11 +104,12 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
 
 #[test]
 fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
-    let (_dir, broker) = start_broker(&["--max-series=3", "--max-source-series=2"]);
+    // The metadata of a source is a series too.
+    let (_dir, broker) = start_broker(&["--max-series=4", "--max-source-series=2"]);
     let ms = hour_start_ms();
     for (service, ms, count, expected) in [
-        ("shop", ms, 1, "2 series (--max-source-series): orders_total of shop."),
-        ("bank", ms, 2, "3 series (--max-series): orders_total of bank."),
+        ("shop", ms, 1, "2 active series (--max-source-series): orders_total."),
+        ("bank", ms, 2, "4 active series (--max-series): orders_total."),
         ("shop", ms + 1, 1, "--max-series"),
         ("shop", ms * 5, 3, "over a day ahead"),
     ] {
@@ -148,7 +154,7 @@ fn an_invalid_or_oversized_body_is_rejected() {
             "/api/v1/write",
             "application/x-protobuf;proto=io.prometheus.write.v2.Request",
             snappy(&[]),
-            415,
+            204,
         ),
     ] {
         let actual = post_bytes(broker.http, path, kind, &body);
@@ -179,12 +185,11 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
 }
 
 #[test]
-fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_samples() {
+fn containers_have_the_names_of_both_schemes() {
     let (dir, end_ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
     let start_ms = end_ms - 3 * HOUR_MS;
     let broker = InProcessBroker::start(dir.path(), -5 * HOUR_MS.cast_signed());
     let mut client = LineClient::connect(broker.address);
-    // The samples claim an interval of a second. Those that a query of three hours does not need are omitted.
     for ms in (start_ms..=end_ms).step_by(MINUTE_MS as usize) {
         broker.set_clock(ms - 1400);
         let cpu = json!({"ts": ms - 1400, "value": 50, "usage_us": (ms - start_ms) * 500});
@@ -201,20 +206,6 @@ fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_sa
     }
     let later = instant_query(broker.http, "container_cpu_usage", end_ms + 20_000);
     assert_eq!(later, [0.0; 0], "its samples have stopped");
-    let (start, end) = ((start_ms + 10 * MINUTE_MS) / 1000, end_ms / 1000);
-    let range = format!("query_range?start={start}&end={end}&step=30");
-    let response = promql(broker.http, &range, "rate(container_cpu_time_seconds_total[15s])");
-    let values = response["data"]["result"][0]["values"].as_array().expect("values");
-    assert!(values.len() > 300 && values.iter().all(|it| it[1] == "0.5"), "{response}");
-    assert!(response["infos"][0].is_string());
-    // These samples arrive late and all at once, so the query finds none at the times at which it samples the log.
-    let late = (0..7200).map(|nth| point(start_ms + nth * 1000, nth.cast_signed(), "a"));
-    export(broker.http, &orders_request("late", 2, &late.collect::<Vec<_>>()));
-    broker.set_clock(end_ms + 1000);
-    export(broker.http, &orders_request("late", 2, &[point(start_ms + 7_200_000, 7200, "a")]));
-    let response = promql(broker.http, &range, "rate(orders_total[15s]) == 1");
-    let values = response["data"]["result"][0]["values"].as_array();
-    assert!(values.is_some_and(|it| it.len() > 200), "{response}");
     assert_eq!(
         instant_query(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms),
         [181.0]
@@ -243,23 +234,128 @@ fn late_and_future_samples_are_found() {
 }
 
 #[test]
-fn hourly_rollups_replace_samples_that_retention_has_deleted() {
-    let (_dir, broker) = start_broker(&TWO_SEGMENTS);
-    let ms = hour_start_ms();
-    let mut client = broker.connect();
-    (0..900).for_each(|_| produce(&mut client, "else", &json!("x".repeat(4000))));
-    export(broker.http, &orders_request("shop", 2, &[point(ms, 1, "a")]));
-    let topic = json(broker.http, "/api/last?match=metrics/%23")["records"][0]["topic"].clone();
-    let hours = json!({"value": [1, 2], "min": [0, 0], "max": [3600, 10800], "count": [9, 9]});
-    let monthly_rollup = json!({"ts": ms - 9 * HOUR_MS, "until": ms, "unit": "", "hours": hours});
+fn the_hourly_rollups_of_an_earlier_release_are_in_charts_and_not_in_promql() {
+    let (_dir, broker) = start_broker(&[]);
+    let (mut client, ms) = (broker.connect(), hour_start_ms() - 9 * HOUR_MS);
+    let hours = json!({"value": [1, 2], "min": [0, 0], "max": [7, 8], "count": [9, 9]});
     produce(
         &mut client,
-        &format!("rollup/30d/{}", topic.as_str().expect("a topic")),
-        &monthly_rollup,
+        "rollup/30d/metrics/shop/orders",
+        &json!({"ts": ms, "unit": "", "hours": hours}),
     );
-    wait_until("the hours are used", || {
-        instant_query(broker.http, "rate(orders_total[5m])", ms - 7 * HOUR_MS) == [2.0]
+    let history = json(
+        broker.http,
+        &format!("/api/history?match=metrics/%23&from={}&points=100", ms - 50 * HOUR_MS),
+    );
+    assert_eq!(
+        history["series"][0]["points"],
+        json!([[ms, 1.0, 0.0, 7.0], [ms + HOUR_MS, 2.0, 0.0, 8.0]])
+    );
+    assert_eq!(
+        instant_query(broker.http, "count_over_time({__name__!=''}[1d])", now_ms()),
+        [0.0; 0]
+    );
+}
+
+#[test]
+fn samples_outlive_their_records() {
+    let (dir, broker) = start_broker(&TWO_SEGMENTS);
+    let (mut client, ms) = (broker.connect(), now_ms());
+    produce(&mut client, "metrics/shop/orders", &json!({"ts": ms - 90 * 24 * HOUR_MS, "value": 7}));
+    wait_until("the record is deleted", || {
+        produce(&mut client, "metrics/shop/orders", &json!("x".repeat(500_000)));
+        json(broker.http, "/api/records?match=metrics/%23&limit=1000")["records"]
+            .as_array()
+            .is_some_and(|it| it.iter().all(|it| it["payload"].is_string()))
     });
+    broker.kill();
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    assert_eq!(instant_query(broker.http, "sum_over_time(aklight_value[91d])", ms), [7.0]);
+}
+
+#[test]
+fn one_account_cannot_use_up_the_series_of_the_others() {
+    let (dir, broker) = start_broker(&["--require-auth", "--max-series=30"]);
+    let (root, ms) = (root_key(dir.path()), now_ms());
+    let rejected = ["flood", "shop"].map(|id| {
+        let key = create_key(
+            broker.http,
+            &root,
+            &json!({"id": id, "rights": ["write metrics/#"]}).to_string(),
+        );
+        let points: Vec<_> = (0..if id == "flood" { 100 } else { 5 })
+            .map(|n| point(ms, 1, &n.to_string()))
+            .collect();
+        let (_, response) = request_with_key(
+            broker.http,
+            &key,
+            "POST /v1/metrics",
+            &orders_request(id, 2, &points),
+        );
+        serde_json::from_str::<Value>(&response).expect("JSON")["partialSuccess"].take()
+    });
+    assert!(rejected[0].to_string().contains("flood has used its quota"), "{rejected:?}");
+    assert_eq!((&rejected[0]["rejectedDataPoints"], &rejected[1]), (&json!(80), &Value::Null));
+}
+
+#[test]
+fn the_byte_rate_of_an_account_counts_what_is_stored() {
+    let (dir, broker) = start_broker(&["--require-auth"]);
+    let (root, ms) = (root_key(dir.path()), now_ms());
+    let limits = json!({"bytes_per_second": 10_000});
+    let account = json!({"id": "thin", "rights": ["write metrics/#"], "limits": limits});
+    let key = create_key(broker.http, &root, &account.to_string());
+    // The request names the instance once, and the record of each timestamp repeats it.
+    let instance =
+        json!({"key": "service.instance.id", "value": {"stringValue": "i".repeat(2000)}});
+    let points: Vec<_> = (0..400).map(|n| point(ms - n, 1, "")).collect();
+    let metric = json!({"name": "m", "gauge": {"dataPoints": points}});
+    let resource =
+        json!({"resource": {"attributes": [instance]}, "scopeMetrics": [{"metrics": [metric]}]});
+    let request = json!({"resourceMetrics": [resource]}).to_string();
+    let (status, response) = request_with_key(broker.http, &key, "POST /v1/metrics", &request);
+    assert_eq!(status, 400, "{response}");
+    assert!(response.contains("the account may store 10000 a second"), "{response}");
+}
+
+#[test]
+fn an_exponential_histogram_keeps_its_resolution() {
+    let (_dir, broker) = start_broker(&[]);
+    // At the scale 8, bucket -484 begins at 0.2697, and bucket -471 ends at 0.2801.
+    let data = r#""exponentialHistogram":{"dataPoints":[{NOW,"scale":8,"count":14,"sum":3.85,
+        "positive":{"offset":-484,"bucketCounts":[1,1,1,1,1,1,1,1,1,1,1,1,1,1]}}]}"#;
+    let ms = now_ms();
+    assert_eq!(export(broker.http, &single_metric(data, ms)), json!({}));
+    assert_eq!(
+        instant_query(broker.http, "round(1000 * histogram_quantile(0.99, m))", ms),
+        [280.0]
+    );
+}
+
+#[test]
+fn series_that_the_sender_distinguishes_stay_distinct_or_are_reported() {
+    let (_dir, broker) = start_broker(&[]);
+    let ms = now_ms();
+    let resource = |(name, size): (&str, i64)| {
+        let attributes =
+            json!([{"key": "postgresql.database.name", "value": {"stringValue": name}}]);
+        let metric = json!({"name": "size", "gauge": {"dataPoints": [point(ms, size, "")]}});
+        json!({"resource": {"attributes": attributes}, "scopeMetrics": [{"metrics": [metric]}]})
+    };
+    let request = json!({"resourceMetrics": ([("shop", 100), ("blog", 7)].map(resource))});
+    assert_eq!(export(broker.http, &request.to_string()), json!({}));
+    assert_eq!(instant_query(broker.http, "size{postgresql_database_name='blog'}", ms), [7.0]);
+
+    // Two processes without an instance id take turns. Their totals stand still.
+    let responses = [(1, 100), (2, 10), (1, 100), (2, 10)].into_iter().zip(ms..).map(
+        |((process, total), ms)| {
+            let mut point = point(ms, total, "a");
+            point["startTimeUnixNano"] = json!(process);
+            export(broker.http, &orders_request("shop", 2, &[point])).to_string()
+        },
+    );
+    let responses: Vec<_> = responses.collect();
+    assert!(responses[2].contains("service.instance.id"), "{responses:?}");
 }
 
 #[test]
@@ -269,7 +365,7 @@ fn alerts_are_rules_and_series() {
     let mut client = broker.connect();
     for (hours_ago, state) in [(9, "firing"), (6, "ok"), (3, "firing")] {
         let ts = ms - hours_ago * HOUR_MS;
-        let alert = json!({"ts": ts, "since": ts, "rule": "hot", "state": state, "topic": "metrics/a", "value": 99});
+        let alert = json!({"ts": ts, "since": ts, "rule": "hot", "state": state, "topic": "metrics/a", "value": 99, "severity": "info"});
         produce(&mut client, "alerts/hot/metrics/a", &alert);
     }
     produce(
@@ -283,7 +379,10 @@ fn alerts_are_rules_and_series() {
     assert_eq!(counts, [0, 1, 0, 1]);
     let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
     let actual = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
-    assert_eq!(actual, json!(["inactive", "firing", {"alertname": "hot", "topic": "metrics/a"}]));
+    assert_eq!(
+        actual,
+        json!(["inactive", "firing", {"alertname": "hot", "severity": "info", "topic": "metrics/a"}])
+    );
 }
 
 #[test]
@@ -304,7 +403,7 @@ fn an_alert_keeps_firing_when_only_its_newest_record_outlives_retention() {
         json(broker.http, "/streams/state")["partitions"][0]["start"] != 0
     });
     assert_eq!(json(broker.http, "/api/last?match=alerts/%23")["records"][0]["payload"], alert);
-    assert_eq!(instant_query(broker.http, "ALERTS{alertname='hot'}", ms + HOUR_MS), [1.0]);
+    assert_eq!(instant_query(broker.http, "ALERTS{alertname='hot'}", now_ms()), [1.0]);
     let rules = json(broker.http, "/api/v1/rules");
     assert_eq!(rules["data"]["groups"][0]["rules"][0]["state"], "firing");
 }
@@ -320,13 +419,6 @@ fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
         produce(&mut client, &format!("metrics/series/shop/-/m/{value}"), &payload);
     }
     assert_eq!(instant_query(broker.http, "m", ms), [1.0]);
-    for (name, objects) in [("small", 1), ("large", 10_000)] {
-        let info = json!({"ts": ms, "image": "nginx", "more": vec![json!({"": 0}); objects]});
-        produce(&mut client, &format!("info/docker/nas/{name}"), &info);
-        let cpu = json!({"ts": ms, "value": 50});
-        produce(&mut client, &format!("metrics/docker/nas/{name}/cpu"), &cpu);
-    }
-    assert_eq!(instant_query(broker.http, "container_cpu_usage{image='nginx'}", ms), [0.5]);
 }
 
 #[test]
@@ -421,7 +513,7 @@ fn every_valid_form_of_json_is_stored_exactly() {
         ),
         (
             r#""exponentialHistogram":{"dataPoints":[{NOW,"count":5,"positive":{"offset":1,"bucketCounts":["5"]}}]}"#,
-            "m_bucket{le='4'} - ignoring(le) m_bucket{le='2'}",
+            "histogram_count(m) * histogram_fraction(2, 4, m)",
             5.0,
         ),
         (
@@ -521,7 +613,7 @@ fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
 fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
     let (_dir, broker) = start_broker(&[]);
     let ms = now_ms();
-    let mut without_value = point(ms, 0, "a");
+    let mut without_value = point(ms + MINUTE_MS, 0, "a");
     without_value["flags"] = 1.into();
     for point in [point(ms + HOUR_MS, 100, "a"), without_value, point(ms + 1, 1, "a")] {
         export(broker.http, &orders_request("shop", 1, &[point]));

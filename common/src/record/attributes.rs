@@ -14,7 +14,7 @@
 //! Only Kafka shows the timestamp. So [`RecordAttributes::is_none`] ignores it, and [`RecordAttributesBuf`] has none.
 
 use super::body_reader::BodyReader;
-use super::put_varint;
+use crate::varint::put_varint;
 
 const NULL_KEY: u8 = 1;
 const NULL_PAYLOAD: u8 = 2;

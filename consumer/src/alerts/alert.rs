@@ -1,5 +1,7 @@
 //! A state change of an alert, and its text in notifications and alert events.
 
+use std::sync::Arc;
+
 use aklight_app::format::{format_duration, format_duration_in_words, format_value};
 use aklight_common::metrics::Metric;
 use aklight_common::text::{one_line, shorten};
@@ -10,6 +12,7 @@ use serde_json::json;
 use super::actions;
 use crate::notify::fields::{describe_condition, describe_equality, describe_field};
 use crate::notify::subject::{self, describe_subject};
+use crate::rules::query::AlertDetails;
 use crate::rules::state_machine::AlertInstanceState;
 use crate::rules::{
     AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, Severity, Threshold,
@@ -77,6 +80,9 @@ pub struct Alert {
     /// record of another consumer. For all other alerts, the text is built from the other fields.
     #[serde(default, skip_serializing_if = "String::is_empty", rename = "said")]
     pub custom_text: String,
+    /// The labels and annotations, if the rule is a PromQL rule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<Arc<AlertDetails>>,
 }
 
 impl Alert {
@@ -89,7 +95,7 @@ impl Alert {
             kind: change.kind,
             rule: rule.name.clone(),
             topic: topic.to_string(),
-            severity: rule.severity,
+            severity: change.details.as_ref().map_or(rule.severity, |it| it.severity()),
             value: change.value,
             unit,
             measure,
@@ -102,6 +108,16 @@ impl Alert {
             reason: change.reason.unwrap_or_default().to_owned(),
             context: String::new(),
             custom_text: String::new(),
+            details: change.details.clone(),
+        }
+    }
+
+    /// Names what the alert is about, as in `web on nas`.
+    pub(crate) fn subject(&self) -> String {
+        let Some(details) = &self.details else { return describe_subject(&self.topic) };
+        match details.labels.get("instance") {
+            "" => self.rule.clone(),
+            instance => format!("{} on {instance}", self.rule),
         }
     }
 
@@ -188,6 +204,13 @@ impl Alert {
         if let Some(sample_ms) = state.map(|state| state.sample_ms).filter(|ms| *ms > 0) {
             record["sample_ts"] = json!(sample_ms);
         }
+        if let Some(details) = &self.details {
+            (record["labels"], record["annotations"]) =
+                (json!(details.labels), json!(details.annotations));
+            if let Some(text) = &details.non_finite_value {
+                record["non_finite_value"] = json!(text);
+            }
+        }
         if let Some(by) = &actions.acknowledged_by {
             record["acknowledged_by"] = json!(by);
         }
@@ -224,6 +247,7 @@ impl Alert {
             reason: String::new(),
             context: String::new(),
             custom_text: String::new(),
+            details: None,
         }
     }
 }
@@ -241,6 +265,10 @@ impl ConditionText {
     fn new(topic: &str, condition: &Condition, kind: ChangeKind, unit: &str) -> Self {
         let ValueCondition { field, fire, window, .. } = match condition {
             Condition::Value(condition) => condition,
+            Condition::Query(_) => {
+                let [measure, unit, limit] = Default::default();
+                return Self { value_kind: ValueKind::Value, measure, unit, limit };
+            }
             Condition::Absent { after_ms } => {
                 let unit = if kind == ChangeKind::Resolved { unit } else { "s" }.to_owned();
                 let (value_kind, measure) = (ValueKind::Value, String::new());
@@ -324,17 +352,40 @@ pub fn describe(alert: &Alert) -> String {
         }
         _ => String::new(),
     };
-    let context =
-        if alert.context.is_empty() { String::new() } else { format!("; {}", alert.context) };
+    // The description has the value of the last result in which the condition held, so it is omitted at the end.
+    let details = alert.details.as_ref().filter(|_| alert.kind != ChangeKind::Resolved);
+    let context = details.and_then(|it| annotation_texts(it).nth(1));
+    let context = context.as_ref().unwrap_or(&alert.context);
+    let context = if context.is_empty() { String::new() } else { format!("; {context}") };
     truncate_line(&format!("{}{elapsed}{late}{context}", summarize(alert)))
 }
 
 /// Describes what happened in a few words, without the duration and without the container's details in `alert.context`.
 pub(crate) fn summarize(alert: &Alert) -> String {
-    let Alert { topic, limit, measure, reason, custom_text, .. } = alert;
-    let name = describe_subject(topic);
+    let Alert { limit, measure, reason, custom_text, .. } = alert;
+    let name = alert.subject();
     let value = format_value(alert.value, &alert.unit);
     let is_resolved = alert.kind == ChangeKind::Resolved;
+    if let Some(details) =
+        alert.details.as_ref().filter(|_| custom_text.is_empty() && reason.is_empty())
+    {
+        return match annotation_texts(details).next() {
+            // Many summaries are the same for all series, and the description then names the series.
+            Some(summary) if is_resolved && !summary.contains(details.labels.get("instance")) => {
+                format!("{summary} {}", details.identity())
+            }
+            Some(summary) => summary,
+            None if is_resolved => {
+                format!("{}{} is no longer in the result", alert.rule, details.identity())
+            }
+            None => format!(
+                "{}{} is {}",
+                alert.rule,
+                details.identity(),
+                details.non_finite_value.as_ref().unwrap_or(&value)
+            ),
+        };
+    }
     let measured = if measure.is_empty() { name.clone() } else { format!("{name}: {measure}") };
     match (alert.is_absence_rule, alert.value_kind) {
         _ if !custom_text.is_empty() => custom_text.clone(),
@@ -356,6 +407,15 @@ pub(crate) fn summarize(alert: &Alert) -> String {
         (false, ValueKind::Equality) if is_resolved => format!("{name}: no longer {limit}"),
         (false, ValueKind::Equality) => format!("{name}: {limit}"),
     }
+}
+
+/// Returns the texts of the annotations that rule files customarily use for notifications, the shortest kind first.
+/// Each becomes one line.
+fn annotation_texts(details: &AlertDetails) -> impl Iterator<Item = String> {
+    ["summary", "description", "message"]
+        .into_iter()
+        .map(|name| Vec::from_iter(details.annotations.get(name).split_whitespace()).join(" "))
+        .filter(|it| !it.is_empty())
 }
 
 /// Returns the rule's time window in words if the alert counts the restarts of a container. The window is read from the

@@ -210,6 +210,7 @@ pub(super) mod tests {
                 removed_ms: 14,
                 reminder_pending: true,
                 increase: example_increase(),
+                details: None,
                 mean: WindowMean::default(),
             },
         });

@@ -46,7 +46,7 @@ pub(crate) const FALLBACKS_MAX: usize = 1_000;
 pub(crate) const TOPICS_MAX: usize = 10_000;
 
 /// Where a notification about alerts is sent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "channel")]
 pub enum Destination {
     /// The consumer's standard output.

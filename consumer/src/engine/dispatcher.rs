@@ -3,7 +3,7 @@
 //! Each notification and alert event is written to the state file before it is sent: see module `alerts`.
 //!
 //! **Grouping.** A notification waits for `group_wait` before it is sent. Alerts that fire meanwhile for the same
-//! destination are added to it. The console does not wait.
+//! destination are added to it. The console does not wait. A flood becomes a summary (`floods`).
 //!
 //! **Coalescing.** A notification describes the state at the time when it is sent. If its alerts change while it waits,
 //! it changes too. An alert that fired and resolved in that time is removed from it. An alert that resolved and fires
@@ -16,6 +16,7 @@
 //! they are still known after another consumer takes over.
 
 mod event_queue;
+mod floods;
 mod suppressions;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -76,6 +77,7 @@ pub(super) struct Dispatcher {
     dead_letter_file: DeadLetterFile,
     group_wait_ms: u64,
     notifications: Vec<PendingNotification>,
+    floods: floods::Floods,
     next_notification_id: u64,
     /// The ids of the notifications that were passed to a sender task and are neither delivered nor abandoned yet.
     in_flight: HashSet<u64>,
@@ -109,6 +111,7 @@ impl Dispatcher {
             notifiers,
             dead_letter_file,
             group_wait_ms,
+            floods: floods::Floods::new(),
             in_flight: HashSet::new(),
             in_doubt: notifications.iter().filter(|it| !it.unsent).map(|it| it.id).collect(),
             notifications,
@@ -330,7 +333,11 @@ impl Dispatcher {
     ) {
         let due_ms = not_before_ms.saturating_add(self.group_wait_ms);
         for destination in self.destinations(|channel| rule.notifies(channel)) {
-            self.enqueue(evaluator, destination, alert, rule.fallback.clone(), due_ms, now_ms);
+            if self.coalesce(&destination, alert, now_ms).is_none()
+                && !self.summarize_flood(&destination, alert, &rule.fallback, (due_ms, now_ms))
+            {
+                self.enqueue(evaluator, destination, alert, rule.fallback.clone(), due_ms, now_ms);
+            }
         }
     }
 
@@ -352,6 +359,7 @@ impl Dispatcher {
             notification.destination == destination
                 && notification.fallback == fallback
                 && !notification.fell_back
+                && !self.floods.values().any(|flood| flood.notification_id == Some(notification.id))
                 && notification.due_ms > now_ms
                 // Alerts share a notification only if they are due at about the same time. So an alert that waits
                 // for the end of quiet hours is not grouped with one that is sent now.

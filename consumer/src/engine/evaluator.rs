@@ -18,6 +18,7 @@ use crate::rules::container::host_of;
 use crate::rules::container_names::ContainerNames;
 use crate::rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
 use crate::rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
+use crate::rules::query::RuleEvaluation;
 use crate::rules::runtime_rules::{RUNTIME_RULES_MAX, RuntimeRule};
 use crate::rules::state_machine::AlertInstanceState;
 use crate::rules::{
@@ -25,6 +26,7 @@ use crate::rules::{
     RuleEvaluator, StateChange, TopicSubject,
 };
 use crate::sample::{Sample, SampleError};
+use crate::series::{SeriesExpander, source_patterns};
 
 /// The maximum number of topics for which invalid payloads are counted. One warning is logged for each such topic. The
 /// limit prevents a client from filling the memory with arbitrary topics.
@@ -39,6 +41,7 @@ pub(super) struct AlertEvaluator {
     pub(super) rules: RuleEvaluator,
     pub(super) context: AlertContext,
     pub(super) names: ContainerNames,
+    pub(super) series: SeriesExpander,
     /// The time at which the consumer became able to receive samples; `None` while no broker is connected.
     /// Samples that were missing before that time cause no alert.
     pub(super) receiving_since_ms: Option<u64>,
@@ -52,11 +55,18 @@ pub(super) struct AlertEvaluator {
     forbidden: Vec<Pattern>,
     /// Why the rule that a user added last is not in effect, if it is not.
     rejection: Option<String>,
+    /// Why a result of a PromQL rule was not applied, if that has happened since the rules were loaded.
+    overflow: Option<String>,
     /// The hosts that users have removed from monitoring and that have sent no samples since.
     removed_hosts: HashSet<String>,
     units: HashMap<Topic, String>,
     invalid_payloads: HashMap<Topic, u64>,
-    logged_too_many_topics: bool,
+}
+
+/// Returns the patterns of the records that a rule needs: its own, and then those of the sources of its series.
+fn stored_patterns(rule: &Rule) -> impl Iterator<Item = Pattern> {
+    let pattern = Some(&rule.pattern).filter(|_| !rule.is_query());
+    pattern.cloned().into_iter().chain(pattern.into_iter().flat_map(source_patterns))
 }
 
 impl AlertEvaluator {
@@ -67,15 +77,16 @@ impl AlertEvaluator {
             rules,
             context: AlertContext::default(),
             names: ContainerNames::from_saved(take(&mut state.names)),
+            series: SeriesExpander::default(),
             receiving_since_ms: None,
             rules_changed: false,
             runtime_rules: take(&mut state.runtime_rules),
             forbidden: Vec::new(),
             rejection: None,
+            overflow: None,
             removed_hosts: HashSet::new(),
             units: HashMap::new(),
             invalid_payloads: HashMap::new(),
-            logged_too_many_topics: false,
         };
         evaluator.apply_rules();
         for labels in take(&mut state.labels) {
@@ -143,12 +154,7 @@ impl AlertEvaluator {
         now_ms: u64,
     ) -> Vec<AlertTransition> {
         match self.rules.evaluate(topic, sample, now_ms) {
-            EvalResult::NoRule => {}
-            EvalResult::TooManyTopics => {
-                if !std::mem::replace(&mut self.logged_too_many_topics, true) {
-                    warn!(%topic, "too many topics: rules apply only to the topics seen so far");
-                }
-            }
+            EvalResult::NoRule | EvalResult::TooManyTopics => {}
             EvalResult::Changed(transitions) => {
                 if self.units.get(topic).is_none_or(|unit| *unit != sample.unit) {
                     self.units.insert(topic.clone(), sample.unit.clone());
@@ -157,6 +163,18 @@ impl AlertEvaluator {
             }
         }
         Vec::new()
+    }
+
+    /// Applies the result of a PromQL rule.
+    pub(super) fn apply_evaluation(
+        &mut self,
+        evaluation: &RuleEvaluation,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        self.rules.apply_evaluation(evaluation, now_ms).unwrap_or_else(|error| {
+            self.overflow = Some(format!("the result of a PromQL rule was not applied: {error}"));
+            Vec::new()
+        })
     }
 
     /// Handles a record that holds no sample. Counts it if its topic is expected to have samples.
@@ -222,6 +240,7 @@ impl AlertEvaluator {
                 at_ms: now_ms,
                 late: false,
                 reason: None,
+                details: state.details.clone(),
             };
             self.build_alert(&AlertTransition::new(rule, topic, change), now_ms)
         });
@@ -302,8 +321,8 @@ impl AlertEvaluator {
     }
 
     /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
-    pub(super) fn readable_patterns(&self) -> impl Iterator<Item = &Pattern> {
-        let patterns = self.rules.rules().iter().map(|rule| &rule.pattern);
+    pub(super) fn readable_patterns(&self) -> impl Iterator<Item = Pattern> {
+        let patterns = self.rules.rules().iter().flat_map(|rule| stored_patterns(rule));
         patterns.filter(|pattern| !self.forbidden.contains(pattern))
     }
 
@@ -316,13 +335,11 @@ impl AlertEvaluator {
     /// Returns the warnings about rules that cannot fire, errors first. `channels` are the channels that are
     /// configured.
     pub(super) fn rule_warnings(&self, channels: &[Channel]) -> Vec<RuleWarning> {
-        let forbidden =
-            self.rules.rules().iter().filter(|rule| self.forbidden.contains(&rule.pattern));
-        let forbidden = forbidden.map(|rule| {
-            let Rule { name, pattern, .. } = &**rule;
-            format!(
+        let forbidden = self.rules.rules().iter().filter_map(|rule| {
+            let (name, pattern) = (&rule.name, stored_patterns(rule).take(2).find(|it| self.forbidden.contains(it))?);
+            Some(format!(
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or grant the key that permission and restart the consumer"
-            )
+            ))
         });
         let without_channel =
             self.rules.rules().iter().filter(|rule| !channels.iter().any(|it| rule.notifies(*it)));
@@ -332,6 +349,7 @@ impl AlertEvaluator {
         let errors = forbidden
             .chain(without_channel)
             .chain(self.rejection.clone())
+            .chain(self.overflow.clone())
             .map(|text| RuleWarning::new(&text, true));
         errors.chain(self.rules.warnings()).take(WARNINGS_MAX).collect()
     }
@@ -390,6 +408,8 @@ impl AlertEvaluator {
         let mut rules: Vec<_> = self.file_rules.iter().filter(is_kept).cloned().collect();
         rules.extend(added);
         self.rules.replace(rules);
+        self.series.set_rules(self.rules.rules());
         self.forbidden.clear();
+        self.overflow = None;
     }
 }

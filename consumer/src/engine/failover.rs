@@ -21,6 +21,7 @@
 //! its own notification if one was needed.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 
 use aklight_client::Message;
 use aklight_common::Topic;
@@ -30,9 +31,10 @@ use serde_json::{Value, json};
 use crate::alerts::{Alert, AlertEvent, ValueKind};
 use crate::notify::subject::describe_subject;
 use crate::removed_hosts::RemovedHosts;
+use crate::rules::query::AlertDetails;
 use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
 use crate::rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
-use crate::sample::Sample;
+use crate::sample::{SERIES_INTERVAL_MS_DEFAULT, Sample};
 use crate::status::{InheritedStatus, NotificationIds};
 
 /// The stored records from which the state of an earlier consumer is restored.
@@ -42,6 +44,8 @@ pub struct PredecessorState {
     pub infos: Vec<Message>,
     /// For each topic that a rule watches for missing samples, the topic's newest record.
     pub last_samples: Vec<Message>,
+    /// The series topics that such rules match, and that have recent samples.
+    pub series: Vec<Topic>,
     /// The newest record of each alert, from the topics below `alerts/`.
     pub alerts: Vec<Message>,
     /// The newest record of `consumers/{id}`.
@@ -83,7 +87,9 @@ impl PredecessorState {
         let intervals = expected.filter_map(|Message { topic, payload, .. }| {
             Some((topic.clone(), Sample::from_record(topic, payload).ok()?.interval_ms))
         });
-        intervals.collect()
+        intervals
+            .chain(self.series.iter().map(|topic| (topic.clone(), SERIES_INTERVAL_MS_DEFAULT)))
+            .collect()
     }
 
     /// Returns the newest record of each alert of `consumer`, with the topic of the alert's samples.
@@ -176,6 +182,8 @@ pub(super) struct AlertRecord {
     #[serde(default, rename = "told_by")]
     legacy_notified_via: Vec<Channel>,
     muted_until: Option<u64>,
+    #[serde(flatten)]
+    details: Option<Arc<AlertDetails>>,
 }
 
 impl AlertRecord {
@@ -219,6 +227,7 @@ impl AlertRecord {
             last_seen_ms: now_ms,
             interval_ms,
             value: self.value,
+            details: self.details.clone(),
             ..AlertInstanceState::default()
         }
     }
@@ -246,6 +255,7 @@ impl AlertRecord {
             value_kind: ValueKind::Value,
             reason: String::new(),
             context: String::new(),
+            details: self.details.clone(),
             custom_text: if is_pending_again {
                 format!("{}: the previous alert is over", describe_subject(&self.topic))
             } else {

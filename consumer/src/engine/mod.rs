@@ -43,6 +43,7 @@ use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, SendRequest};
 use crate::rules::container::{BROKERS, belongs_to_host};
 use crate::rules::container_names::ContainerUpdate;
+use crate::rules::query::RuleEvaluation;
 use crate::rules::{
     AlertTransition, Channel, Container, QuietHours, Rule, RuleEvaluator, RuleSet, TopicSubject,
 };
@@ -192,11 +193,26 @@ impl Engine {
             return;
         }
         let delayed = self.catch_up.on_record(*partition, *offset);
+        self.dispatcher.print(|console| console.print_record(message));
+        if let Some(samples) = self.evaluator.series.expand(topic, payload) {
+            for (topic, mut sample) in samples {
+                self.evaluator.context.record_error(&topic, sample.as_ref().ok());
+                match &mut sample {
+                    Ok(sample) => {
+                        sample.delayed |= delayed;
+                        self.evaluate(&topic, sample, now_ms);
+                    }
+                    Err(error) => self.evaluator.on_invalid_sample(&topic, error),
+                }
+            }
+            if !self.evaluator.series.has_source_rule(topic) {
+                return;
+            }
+        }
         let mut sample = Sample::from_record(topic, payload);
         if let Ok(sample) = &mut sample {
             sample.delayed |= delayed;
         }
-        self.dispatcher.print(|console| console.print_record(message, sample.as_ref().ok()));
         self.evaluator.context.record_error(topic, sample.as_ref().ok());
         match (sample, TopicSubject::from_topic(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
@@ -236,6 +252,17 @@ impl Engine {
             }
             (Err(error), _) => self.evaluator.on_invalid_sample(topic, &error),
         }
+    }
+
+    /// Processes the result of a PromQL rule.
+    pub fn on_evaluation(&mut self, evaluation: &RuleEvaluation, now_ms: u64) {
+        let transitions = self.evaluator.apply_evaluation(evaluation, now_ms);
+        self.on_transitions(&transitions, now_ms);
+    }
+
+    /// Limits the series that rules evaluate to those whose own topic or whose source's topic matches a pattern.
+    pub(crate) fn set_series_scope(&mut self, patterns: Vec<Pattern>) {
+        self.evaluator.series.scope = patterns;
     }
 
     /// Evaluates the rules for all brokers of the cluster, and ends the alerts of brokers that were removed from it.
@@ -368,7 +395,7 @@ impl Engine {
     }
 
     /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
-    pub(crate) fn readable_patterns(&self) -> impl Iterator<Item = &Pattern> {
+    pub(crate) fn readable_patterns(&self) -> impl Iterator<Item = Pattern> {
         self.evaluator.readable_patterns()
     }
 
@@ -412,6 +439,7 @@ impl Engine {
             runtime_rules: self.evaluator.runtime_rules().to_vec(),
             mutes: mute_statuses(self.dispatcher.suppressions.mutes()),
             notifications: self.dispatcher.notification_ids(),
+            rules_version: 0,
             takeovers: 0,
         }
     }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 
 use aklight_app::format::{format_time, format_value};
 use aklight_client::Message;
-use aklight_common::text::{one_line, shorten};
+use aklight_common::text::{escape_controls, one_line, shorten};
 use anstyle::{AnsiColor, Style};
 use serde_json::json;
 
@@ -53,11 +53,7 @@ impl Console {
 
     /// Prints the line of a record. `sample` is the content of the record, if the record is a sample. Records that
     /// describe containers or consumers are not printed, because they are repeated periodically.
-    pub(crate) fn print_record(
-        &mut self,
-        message: &Message,
-        sample: Option<&Sample>,
-    ) -> io::Result<()> {
+    pub(crate) fn print_record(&mut self, message: &Message) -> io::Result<()> {
         let Message { topic, offset, partition, payload, .. } = message;
         let subject = TopicSubject::from_topic(topic);
         if !self.prints_samples
@@ -66,7 +62,8 @@ impl Console {
             return Ok(());
         }
         let text = String::from_utf8_lossy(payload);
-        let sample = sample.filter(|sample| sample.number(VALUE).is_some());
+        let sample = Sample::from_record(topic, payload).ok();
+        let sample = sample.as_ref().filter(|sample| sample.number(VALUE).is_some());
         if self.output == OutputFormat::Json {
             let line = json!({
                 "type": if sample.is_some() { "sample" } else { "record" },
@@ -78,7 +75,7 @@ impl Console {
                 "unit": sample.map(|s| s.unit.as_str()),
                 "payload": if sample.is_some() { None } else { Some(text) },
             });
-            return writeln!(self.out, "{line}");
+            return writeln!(self.out, "{}", escape_controls(&line.to_string()));
         }
         let text = match sample {
             Some(sample) if matches!(subject, Some(TopicSubject::Event(_))) => {
@@ -102,7 +99,7 @@ impl Console {
             {
                 line.extend(alert);
             }
-            writeln!(self.out, "{line}")?;
+            writeln!(self.out, "{}", escape_controls(&line.to_string()))?;
         } else {
             let style = match (alert.kind, alert.severity) {
                 (ChangeKind::Resolved, _) => RESOLVED_STYLE,
@@ -127,9 +124,11 @@ impl Console {
             OutputFormat::Text => {
                 writeln!(self.out, "{WARNING_STYLE}note{WARNING_STYLE:#} {}", one_line(text))?
             }
-            OutputFormat::Json => {
-                writeln!(self.out, "{}", json!({ "type": "note", "text": text }))?
-            }
+            OutputFormat::Json => writeln!(
+                self.out,
+                "{}",
+                escape_controls(&json!({ "type": "note", "text": text }).to_string())
+            )?,
         }
         self.out.flush()
     }
@@ -198,10 +197,9 @@ mod tests {
     #[test]
     fn a_sample_is_one_short_line() {
         let message = message(br#"{"ts":1,"value":12.34,"unit":"percent"}"#);
-        let sample = Sample::parse(&message.payload).expect("a sample");
-        let line = printed(OutputFormat::Text, |c| c.print_record(&message, Some(&sample)));
+        let line = printed(OutputFormat::Text, |c| c.print_record(&message));
         assert_eq!(line, "metrics/docker/producer1/cpu 12.3 % (p0@1234)\n");
-        let line = printed(OutputFormat::Json, |c| c.print_record(&message, Some(&sample)));
+        let line = printed(OutputFormat::Json, |c| c.print_record(&message));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((json["offset"].as_u64(), json["value"].as_f64()), (Some(1234), Some(12.34)));
     }
@@ -211,8 +209,7 @@ mod tests {
         let print = |topic: &str, payload: &'static [u8]| {
             let message =
                 Message { topic: Topic::new(topic).expect("a topic"), ..message(payload) };
-            let sample = Sample::parse(payload).expect("a sample");
-            printed(OutputFormat::Text, |c| c.print_record(&message, Some(&sample)))
+            printed(OutputFormat::Text, |c| c.print_record(&message))
         };
         let die = br#"{"ts":1,"value":1,"unit":"event","event":"die","exit_code":137,"oom_killed":1,"last_cpu":[1,2]}"#;
         assert_eq!(
@@ -230,7 +227,7 @@ mod tests {
     #[test]
     fn a_payload_cannot_inject_control_characters() {
         let message = message(b"\x1b[2Jgone\r\n\xff");
-        let line = printed(OutputFormat::Text, |c| c.print_record(&message, None));
+        let line = printed(OutputFormat::Text, |c| c.print_record(&message));
         assert_eq!(
             line,
             "metrics/docker/producer1/cpu \u{fffd}[2Jgone\u{fffd}\u{fffd}\u{fffd} (p0@1234)\n"

@@ -20,17 +20,21 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use lettre::Message;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
-use lettre::transport::smtp::SMTP_PORT;
+use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::extension::ClientId;
-use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+use lettre::transport::smtp::{SMTP_PORT, SUBMISSION_PORT, SUBMISSIONS_PORT};
+use percent_encoding::percent_decode_str;
+use reqwest::Url;
 
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
-use super::http::{ROOT_CERTS_HINT, describe_certificate_error};
+use super::http::describe_certificate_error;
 use super::render::{format_lines, format_title};
 use super::secret::{RedactedString, SecretFileError, all_or_none, non_empty, read_secret};
 use super::sender::RetryPolicy;
+use super::smtp::{SmtpError, SmtpServer, TlsMode};
 use crate::alerts::Destination;
 
 type MailError = Box<dyn std::error::Error + Send + Sync>;
@@ -79,15 +83,15 @@ pub enum EmailError {
     #[error(
         "AKLIGHT_SMTP_URL is not a mail server's address: write smtps://user:password@host, smtp://user:password@host:587, or smtp://host"
     )]
-    Url(#[source] lettre::transport::smtp::Error),
+    Url,
     /// A character of the password ends the host, so a part of the password would be used as something else.
     #[error(
         "the password in AKLIGHT_SMTP_URL must be percent-encoded: write %2F for /, %3F for ? and %23 for #"
     )]
     Password,
     /// TLS cannot be set up, because there are no root certificates.
-    #[error("cannot set up TLS for the mail server: {ROOT_CERTS_HINT}")]
-    Tls(#[source] lettre::transport::smtp::Error),
+    #[error("cannot set up TLS for the mail server")]
+    Tls(#[from] aklight_outbound::TlsError),
     #[error("{variable} holds '{value}', which is not a mail address: write alerts@example.org")]
     Address { variable: &'static str, value: String },
     #[error("AKLIGHT_SMTP_HELLO is '{0}', which is not a host name: write mon.example.org")]
@@ -107,17 +111,22 @@ impl EmailArgs {
             return Ok(None);
         };
         let from = parse_mailbox("AKLIGHT_SMTP_FROM", &from)?;
-        let url = with_starttls(url)?;
-        let mut transport = AsyncSmtpTransport::<Tokio1Executor>::from_url(&url)
-            .map_err(|error| match error.is_tls() {
-                true => EmailError::Tls(error),
-                false => EmailError::Url(error),
-            })?
-            .timeout(Some(policy.connect_timeout));
-        if let Some(name) = self.ehlo_name(&url, &from)? {
-            transport = transport.hello_name(name);
+        let url = Url::parse(&url).map_err(|_| EmailError::Url)?;
+        let (tls_mode, default_port) = tls_mode_and_port(&url)?;
+        if tls_mode != TlsMode::None {
+            aklight_outbound::check_system_roots()?;
         }
-        let transport = transport.build();
+        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let server = SmtpServer {
+            host: url.host_str().ok_or(EmailError::Url)?.to_owned(),
+            port: url.port().unwrap_or(default_port),
+            tls_mode,
+            credentials: url
+                .password()
+                .map(|it| Credentials::new(decode(url.username()), decode(it))),
+            ehlo_name: self.ehlo_name(&url, &from)?,
+            connect_timeout: policy.connect_timeout,
+        };
         let mut recipients = Vec::new();
         for to in to.split(',') {
             let to = parse_mailbox("AKLIGHT_SMTP_TO", to)?;
@@ -126,44 +135,41 @@ impl EmailArgs {
             }
         }
         let timeout = policy.request_timeout * TIMEOUT_FACTOR;
-        Ok(Some(EmailClient { transport, from, recipients, timeout }))
+        Ok(Some(EmailClient { server, from, recipients, timeout }))
     }
 
-    /// Returns the EHLO name. Returns `None` if the URL contains the name (`smtp://server/name`), because lettre then
-    /// takes the name from the URL.
-    fn ehlo_name(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
+    /// Returns the EHLO name. The URL may contain it: `smtp://server/name`.
+    fn ehlo_name(&self, url: &Url, from: &Mailbox) -> Result<ClientId, EmailError> {
         if let Some(name) = non_empty(&self.smtp_hello) {
             let name = name.trim().to_owned();
             let is_printable = name.chars().all(|c| c.is_ascii_graphic());
             return if is_printable {
-                Ok(Some(ClientId::Domain(name)))
+                Ok(ClientId::Domain(name))
             } else {
                 Err(EmailError::Hello(name))
             };
         }
-        if reqwest::Url::parse(url).is_ok_and(|url| url.path().len() > 1) {
-            return Ok(None);
-        }
-        Ok(Some(choose_ehlo_name([&ClientId::default().to_string(), from.email.domain()])))
+        Ok(match url.path().trim_matches('/') {
+            "" => choose_ehlo_name([&ClientId::default().to_string(), from.email.domain()]),
+            name => ClientId::Domain(name.to_owned()),
+        })
     }
 }
 
-/// Makes STARTTLS mandatory for an `smtp://` URL that has a password and no `tls` parameter. lettre would send the
-/// password in clear text.
-fn with_starttls(text: String) -> Result<String, EmailError> {
-    // lettre reports a URL that cannot be parsed.
-    let Ok(mut url) = reqwest::Url::parse(&text) else { return Ok(text) };
+/// Returns how the URL protects the connection, and the port that applies if it names none.
+fn tls_mode_and_port(url: &Url) -> Result<(TlsMode, u16), EmailError> {
     if [Some(url.path()), url.query(), url.fragment()].iter().flatten().any(|it| it.contains('@')) {
         return Err(EmailError::Password);
     }
-    let has_tls = url.scheme() != "smtp" || url.query_pairs().any(|(name, _)| name == "tls");
-    if url.password().is_some() && !has_tls {
-        // The parameter would otherwise change the default port to 587. A URL with a password has a host, so setting
-        // its port cannot fail.
-        let _ = url.set_port(url.port().or(Some(SMTP_PORT)));
-        url.query_pairs_mut().append_pair("tls", "required");
-    }
-    Ok(url.into())
+    let tls = url.query_pairs().find(|(name, _)| name == "tls").map(|(_, value)| value);
+    Ok(match (url.scheme(), tls.as_deref()) {
+        ("smtps", _) => (TlsMode::Implicit, SUBMISSIONS_PORT),
+        ("smtp", Some("required")) => (TlsMode::Required, SUBMISSION_PORT),
+        ("smtp", Some("opportunistic")) => (TlsMode::Opportunistic, SUBMISSION_PORT),
+        ("smtp", None) if url.password().is_some() => (TlsMode::Required, SMTP_PORT),
+        ("smtp", None) => (TlsMode::None, SMTP_PORT),
+        _ => return Err(EmailError::Url),
+    })
 }
 
 /// Returns the first FQDN in `names`, or 127.0.0.1 if there is none.
@@ -189,7 +195,7 @@ fn parse_mailbox(variable: &'static str, text: &str) -> Result<Mailbox, EmailErr
 /// A mail server, the sender's address and the recipients.
 #[derive(Clone)]
 pub struct EmailClient {
-    transport: AsyncSmtpTransport<Tokio1Executor>,
+    server: SmtpServer,
     from: Mailbox,
     recipients: Vec<Mailbox>,
     timeout: Duration,
@@ -212,9 +218,8 @@ impl EmailClient {
         let mail = self.build_email(outgoing).map_err(|error| DeliveryError::Permanent {
             reason: format!("the mail cannot be created: {error}"),
         })?;
-        // The whole send gets a timeout here, because the transport's own timeout covers only connecting.
-        match tokio::time::timeout(self.timeout, self.transport.send(mail)).await {
-            Ok(Ok(_)) => Ok(DeliveryReceipt { sid: None, confirmed: false }),
+        match tokio::time::timeout(self.timeout, Box::pin(self.server.send(&mail))).await {
+            Ok(Ok(())) => Ok(DeliveryReceipt { sid: None, confirmed: false }),
             Ok(Err(error)) => Err(classify_error(&error)),
             Err(_) => Err(timeout_error()),
         }
@@ -252,10 +257,13 @@ fn timeout_error() -> DeliveryError {
     DeliveryError::Unknown { reason: "the mail server does not respond in time".to_owned() }
 }
 
-fn classify_error(error: &lettre::transport::smtp::Error) -> DeliveryError {
-    let source = std::error::Error::source(error);
+fn classify_error(error: &SmtpError) -> DeliveryError {
+    let protocol = if let SmtpError::Protocol(error) = error { Some(error) } else { None };
+    let is = |kind: fn(&lettre::transport::smtp::Error) -> bool| protocol.is_some_and(kind);
+    let source = protocol.and_then(std::error::Error::source);
     let cause = source.map_or_else(|| error.to_string(), ToString::to_string);
-    let cause = error.status().map_or(cause.clone(), |code| format!("{code} {cause}"));
+    let status = protocol.and_then(|error| error.status());
+    let cause = status.map_or(cause.clone(), |code| format!("{code} {cause}"));
     if let Some(reason) = describe_certificate_error("the mail server", &cause) {
         DeliveryError::Permanent { reason }
     } else if cause.contains("corrupt message") {
@@ -264,20 +272,20 @@ fn classify_error(error: &lettre::transport::smtp::Error) -> DeliveryError {
             "the mail server does not begin with TLS on this port ({cause}): write smtp://user:password@host:port, which uses STARTTLS, instead of smtps://"
         );
         DeliveryError::Permanent { reason }
-    } else if error.is_client() && cause.contains("STARTTLS") {
+    } else if matches!(error, SmtpError::NoStarttls) {
         let reason = format!(
             "the mail server cannot be used: {cause}. Use its port for STARTTLS (587), or smtps:// (465). With ?tls=opportunistic, the mail and the password are sent in clear text"
         );
         DeliveryError::Permanent { reason }
-    } else if error.is_client() {
+    } else if is(|it| it.is_client()) {
         // A client error means that the mail server lacks a feature that the user's settings require.
         DeliveryError::Permanent { reason: format!("the mail server cannot be used: {cause}") }
-    } else if error.is_permanent() {
+    } else if is(|it| it.is_permanent()) {
         DeliveryError::Permanent { reason: format!("the mail server refuses the mail: {cause}") }
-    } else if error.is_transient() {
+    } else if is(|it| it.is_transient()) {
         let reason = format!("the mail server refuses the mail for now: {cause}");
         DeliveryError::Transient { reason, retry_after: None, is_outage: false }
-    } else if error.is_timeout() {
+    } else if is(|it| it.is_timeout()) {
         timeout_error()
     } else {
         let reason = format!("the mail server cannot be reached ({cause})");
@@ -317,13 +325,15 @@ mod tests {
         }
         let from = "AKLight <alerts@example.org>".parse().expect("an address");
         let mut args = args("", "", "");
-        let in_url = args.ehlo_name("smtp://mail/mon.example.org", &from).expect("valid");
-        assert_eq!(in_url, None, "lettre uses the name in the URL");
+        let name = |args: &EmailArgs, url| args.ehlo_name(&Url::parse(url).expect("a URL"), &from);
+        assert_eq!(
+            name(&args, "smtp://mail/a.example.org").expect("valid").to_string(),
+            "a.example.org"
+        );
         args.smtp_hello = Some("mon.example.org".to_owned());
-        let hello = args.ehlo_name("smtp://mail", &from).expect("valid");
-        assert_eq!(hello, Some(ClientId::Domain("mon.example.org".to_owned())));
+        assert_eq!(name(&args, "smtp://mail").expect("valid").to_string(), "mon.example.org");
         args.smtp_hello = Some("x\r\nRCPT TO:<a@b.c>".to_owned());
-        assert!(args.ehlo_name("smtp://mail", &from).is_err());
+        assert!(name(&args, "smtp://mail").is_err());
     }
 
     #[tokio::test]

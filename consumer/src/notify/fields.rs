@@ -76,6 +76,7 @@ pub fn describe_equality(field: &str, is_equal: bool, expected: &str) -> String 
     match (field, flag) {
         ("failed", Some(holds)) => format!("{}failed", not(holds)),
         ("oom_killed", Some(holds)) => format!("{}OOM-killed", not(holds)),
+        ("fs_read_only", Some(holds)) => format!("{}read-only", not(holds)),
         ("health" | "state", _) => format!("{}{expected}", not(is_equal)),
         _ => format!("{} {}{expected}", describe_field(field).0, not(is_equal)),
     }
@@ -93,7 +94,7 @@ pub fn describe_condition(field: &str, description: &str, is_resolved: bool) -> 
     match (field, description) {
         ("failed", FAILED) => Some(or_resolved(FAILED)),
         ("oom_killed", "OOM-killed") => Some(or_resolved("was OOM-killed")),
-        ("health" | "state", description) => {
+        ("health" | "state" | "fs_read_only", description) => {
             Some(format!("is {}{description}", if is_resolved { "no longer " } else { "" }))
         }
         _ => None,

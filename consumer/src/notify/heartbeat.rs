@@ -41,7 +41,7 @@ impl HeartbeatArgs {
         let url = read_secret("the heartbeat URL", &self.heartbeat_url, &self.heartbeat_url_file)?;
         let Some(url) = url else { return Ok(None) };
         let url = parse_url(url.expose()).ok_or(HeartbeatError::Url)?;
-        Ok(Some(HeartbeatClient { http: build_client(policy)?, url }))
+        Ok(Some(HeartbeatClient { http: build_client(url.as_str(), policy)?, url }))
     }
 }
 

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+pub(super) use aklight_outbound::root_cause;
+use aklight_outbound::{TlsError, TlsSettings, check_system_roots, http_client};
 use reqwest::Url;
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use serde::de::DeserializeOwned;
@@ -16,36 +18,38 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 /// when it lists 200 messages of 1,600 characters each.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// The hint that is added to an error message if the host's root certificates may be missing.
-pub(super) const ROOT_CERTS_HINT: &str = "are the system's root certificates installed (ca-certificates)? If SSL_CERT_FILE or SSL_CERT_DIR is set, can it be read?";
-
 #[derive(Debug, thiserror::Error)]
-#[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
-pub struct HttpClientError(#[source] reqwest::Error);
+#[error("cannot set up HTTPS")]
+pub enum HttpClientError {
+    Tls(#[from] TlsError),
+    Client(#[from] reqwest::Error),
+}
 
 /// Parses a URL with the scheme `http` or `https`.
 pub(super) fn parse_url(text: &str) -> Option<Url> {
     Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"))
 }
 
-/// Creates an HTTP client that has timeouts and does not follow redirects.
-pub(super) fn build_client(policy: &RetryPolicy) -> Result<reqwest::Client, HttpClientError> {
-    reqwest::Client::builder()
-        .connect_timeout(policy.connect_timeout)
-        .timeout(policy.request_timeout)
-        .redirect(reqwest::redirect::Policy::none())
-        .build()
-        .map_err(HttpClientError)
+/// Creates an HTTP client for `url` that has timeouts and does not follow redirects.
+pub(super) fn build_client(
+    url: &str,
+    policy: &RetryPolicy,
+) -> Result<reqwest::Client, HttpClientError> {
+    if url.starts_with("https:") {
+        check_system_roots()?;
+    }
+    Ok(http_client(&TlsSettings::default(), policy.connect_timeout, policy.request_timeout)?
+        .build()?)
 }
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
 /// Callers treat an untrusted certificate as a permanent failure.
 pub(super) fn describe_certificate_error(service: &str, cause: &str) -> Option<String> {
-    // The error is recognized by the message text that rustls produces, because neither lettre nor reqwest
-    // exposes the error types of rustls.
+    // The error is recognized by the message text that rustls produces, because reqwest does not expose the error
+    // types of rustls.
     let (_, reason) = cause.split_once("invalid peer certificate: ")?;
     Some(format!(
-        "{service} presents an untrusted certificate ({reason}): if a private CA signed it, name the CA's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
+        "{service} presents an untrusted certificate ({reason}): name the PEM file of its CA, or the certificate itself if it is self-signed, in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
     ))
 }
 
@@ -61,15 +65,6 @@ pub(super) async fn read_json<T: DeserializeOwned>(
         body.extend_from_slice(&chunk);
     }
     serde_json::from_slice(&body).map_err(|error| error.to_string())
-}
-
-/// Returns the innermost cause, because "connection refused" says more than "error sending request".
-pub(super) fn root_cause(error: &reqwest::Error) -> String {
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    if std::ptr::addr_eq(cause, error) { "no cause given".to_owned() } else { cause.to_string() }
 }
 
 /// Returns the delay from `Retry-After`. The header holds seconds or a date. A date is compared with the `Date` header

@@ -22,6 +22,7 @@ pub mod render;
 mod sanitize;
 mod secret;
 pub mod sender;
+mod smtp;
 pub(crate) mod sparkline;
 pub mod subject;
 mod truncate;

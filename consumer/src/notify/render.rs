@@ -12,7 +12,6 @@ use serde_json::json;
 
 use super::delivery::OutgoingMessage;
 use super::sanitize::{escape_chat, escape_whatsapp};
-use super::subject::describe_subject;
 use super::truncate::{LengthUnit, truncate_parts};
 use crate::alerts::{Alert, PendingNotification, describe, summarize};
 use crate::rules::{ChangeKind, Severity, TopicSubject};
@@ -107,8 +106,7 @@ pub(crate) fn format_title(notification: &PendingNotification) -> String {
     let (count, summary) = if let [alert] = alerts[..] {
         (String::new(), summarize(alert))
     } else {
-        let summary: BTreeSet<_> =
-            alerts.iter().map(|alert| describe_subject(&alert.topic)).collect();
+        let summary: BTreeSet<_> = alerts.iter().map(|alert| alert.subject()).collect();
         let summary: Vec<_> = summary.into_iter().collect();
         (format!("{} alerts: ", alerts.len()), summary.join(", "))
     };

@@ -5,6 +5,7 @@
 use aklight_common::metrics::Metric;
 use aklight_common::topic::unescape;
 use aklight_common::{Topic, series};
+use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
 
 use crate::rules::TopicSubject;
 use crate::rules::container::{BROKERS, host_of};
@@ -19,6 +20,14 @@ pub fn describe_subject(topic: &str) -> String {
     }
     if let Some(id) = topic.strip_prefix("brokers/").and_then(|rest| rest.strip_suffix("/disk")) {
         return format!("the disk error flag of broker {}", text(id));
+    }
+    if let Some(levels) =
+        topic.strip_prefix(ALERT_TOPIC_PREFIX).map(|rest| rest.split('/').collect::<Vec<_>>())
+        && let [_, job, instance, _] = levels[..]
+    {
+        let present: Vec<_> =
+            [job, instance].into_iter().filter(|level| *level != "-").map(text).collect();
+        return if present.is_empty() { "query".to_owned() } else { present.join(" on ") };
     }
     let Ok(parsed) = Topic::new(topic) else { return topic.to_owned() };
     match (TopicSubject::from_topic(&parsed), host_of(topic)) {

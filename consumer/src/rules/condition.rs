@@ -25,6 +25,8 @@ const INCREASE_BUCKETS: u64 = 64;
 pub enum Condition {
     /// A field of the sample matches a predicate.
     Value(ValueCondition),
+    /// A series is in the result of a PromQL query. The condition gets 1 if it is, and 0 if it is not.
+    Query(ValueCondition),
     /// No sample arrived.
     Absent {
         /// The time without a sample after which the rule fires, in milliseconds.

@@ -7,10 +7,12 @@
 //! describes the container arrives (`info/docker/…`), and removed with the container. When a rule or a container is
 //! removed, its alerts end, and the removal is given as the reason.
 //!
-//! At most [`TOPICS_MAX`] topics are evaluated. Records of further topics are not evaluated, and this is reported once.
-//! Labels are kept for at most [`CONTAINERS_MAX`] containers.
+//! At most [`TOPICS_MAX`] topics are evaluated, and labels are kept for at most [`CONTAINERS_MAX`] containers. Each
+//! source has a [`quota`] of both.
 
 mod inhibition;
+mod queries;
+pub(crate) mod quota;
 mod removed_containers;
 mod staleness;
 pub mod warnings;
@@ -103,6 +105,8 @@ pub struct RuleEvaluator {
     containers: BTreeMap<Container, ContainerRules>,
     topics: BTreeMap<Topic, Vec<(Arc<Rule>, AlertInstanceState)>>,
     duplicate_ids: DuplicateIdDetector,
+    topic_quota: quota::SourceQuota,
+    label_quota: quota::SourceQuota,
     /// The alert states of rules that were removed, each with its topic and its rule. The next call of `tick` ends
     /// these alerts.
     orphaned: Vec<(Topic, Arc<Rule>, AlertInstanceState)>,
@@ -113,7 +117,7 @@ pub enum EvalResult {
     /// The changes that the sample caused. The list is often empty.
     Changed(Vec<AlertTransition>),
     NoRule,
-    /// The sample was not evaluated, because its topic is new and the maximum number of topics is reached.
+    /// The sample was not evaluated, because its topic is new and its source has used its quota.
     TooManyTopics,
 }
 
@@ -142,7 +146,10 @@ impl RuleEvaluator {
             if states.is_empty() {
                 return EvalResult::NoRule;
             }
-            if self.topics.len() >= TOPICS_MAX {
+            let (sources, usage) =
+                (quota::sources_of(topic.as_str()), (self.topics.len(), TOPICS_MAX));
+            let existing = self.topics.keys().flat_map(|it| quota::sources_of(it.as_str()));
+            if !self.topic_quota.admit(sources, usage, existing, now_ms) {
                 return EvalResult::TooManyTopics;
             }
             self.topics.insert(topic.clone(), states);
@@ -167,7 +174,7 @@ impl RuleEvaluator {
     /// Checks every topic for alerts that change just because time has passed, for example because its samples have
     /// stopped. Also ends the alerts of rules that were removed.
     pub(crate) fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
-        let mut transitions = Vec::new();
+        let mut transitions = self.report_refusals(now_ms);
         for (topic, rule, state) in std::mem::take(&mut self.orphaned) {
             let change = cancel_alert(&state, RULE_REMOVED, now_ms);
             transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
@@ -212,7 +219,12 @@ impl RuleEvaluator {
         }
         let existing = self.containers.get(&container);
         let is_unchanged = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
-        if is_unchanged || (existing.is_none() && self.containers.len() >= CONTAINERS_MAX) {
+        let (source, usage) =
+            (std::iter::once(&*container.producer), (self.containers.len(), CONTAINERS_MAX));
+        let producers = self.containers.keys().map(|it| &*it.producer);
+        if is_unchanged
+            || (existing.is_none() && !self.label_quota.admit(source, usage, producers, now_ms))
+        {
             return (Vec::new(), Vec::new());
         }
         let mut settings = labels::parse(&container, &labels);
@@ -491,6 +503,11 @@ impl RuleEvaluator {
     fn new_states(&self, topic: &Topic) -> Vec<(Arc<Rule>, AlertInstanceState)> {
         if INTERNAL_PREFIXES.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
             return Vec::new();
+        }
+        let is_query_of_topic =
+            |rule: &&Arc<Rule>| rule.is_query() && rule.pattern.matches(topic.as_str());
+        if let Some(rule) = self.rules.iter().find(is_query_of_topic) {
+            return vec![(Arc::clone(rule), AlertInstanceState::default())];
         }
         let entry = match super::TopicSubject::from_topic(topic) {
             Some(super::TopicSubject::Sample(container, _)) => self.containers.get(&container),

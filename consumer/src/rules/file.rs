@@ -11,18 +11,20 @@ use std::path::Path;
 
 use aklight_app::settings::nearest;
 use aklight_common::Pattern;
+use aklight_protocol::rule_groups::NAME_BYTES_MAX;
 use aklight_protocol::wire::command::check_client_id;
 use toml::de::{DeTable, DeValue};
 
 use super::condition::{Condition, ValueCondition, WindowFunction};
 use super::error::{ErrorCollector, suggest};
+use super::query::{INTERVAL_MS_MIN, QueryRule, RuleGroup};
 use super::quiet_hours::{self, QuietHours};
 use super::values::{by_name, overlap_error, parse_duration_ms, parse_predicate};
 use super::{Channel, Rule, RuleErrors, RuleSet, Severity};
 use crate::sample::VALUE;
 
 /// The keys that a rule may have in a rules file.
-pub const KEYS: [&str; 15] = [
+pub const KEYS: [&str; 18] = [
     "name",
     "enabled",
     "match",
@@ -35,6 +37,9 @@ pub const KEYS: [&str; 15] = [
     "average",
     "repeat",
     "absent",
+    "expr",
+    "interval",
+    "summary",
     "severity",
     "notify",
     "fallback",
@@ -58,8 +63,11 @@ const KEY_ALIASES: [(&str, &str); 11] = [
     ("level", "severity"),
 ];
 
-/// The maximum length of a rule's name in bytes. It leaves space for the rest of the topic `alerts/{rule}/{topic}`.
-const NAME_BYTES_MAX: usize = 64;
+/// The default time between two evaluations of a rule with `expr`, in milliseconds. It is the usual scrape interval.
+const INTERVAL_MS_DEFAULT: u64 = 15_000;
+
+/// The name of the file of the built-in rules.
+const DEFAULTS_FILE: &str = "(built in)";
 
 /// The maximum number of rules in a file. Each sample is evaluated by all rules that match. Users who need more rules
 /// should use wildcards.
@@ -71,22 +79,63 @@ pub const DEFAULTS: &str = include_str!("../../../config/rules.toml");
 /// The built-in rules.
 #[must_use]
 pub fn defaults() -> RuleSet {
-    parse(Path::new("config/rules.toml"), DEFAULTS)
+    parse(Path::new(DEFAULTS_FILE), DEFAULTS)
         .unwrap_or_else(|errors| unreachable!("a test reads the same file: {errors}"))
+}
+
+impl RuleGroup {
+    /// Whether the group is that of a built-in rule.
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.file == DEFAULTS_FILE
+    }
 }
 
 impl RuleSet {
     /// Adds the built-in rules to the rules of a file. A rule of the file replaces the built-in rule of the same name.
     #[must_use]
     pub fn with_defaults(self) -> Self {
-        let Self { mut list, disabled, quiet_hours: quiet } = self;
+        let Self { mut list, mut groups, disabled, quiet_hours } = self;
+        let built_in = defaults();
+        let is_kept =
+            |name: &String| !disabled.contains(name) && list.iter().all(|rule| rule.name != *name);
+        groups.extend(built_in.groups.into_iter().filter(|group| is_kept(&group.name)));
         let mut merged: Vec<Rule> = Vec::new();
-        for built_in in defaults().list.into_iter().filter(|rule| !disabled.contains(&rule.name)) {
+        for built_in in built_in.list.into_iter().filter(|rule| !disabled.contains(&rule.name)) {
             let index = list.iter().position(|rule| rule.name == built_in.name);
             merged.push(index.map_or(built_in, |index| list.remove(index)));
         }
         merged.extend(list);
-        Self { list: merged, disabled, quiet_hours: quiet }
+        Self { list: merged, groups, disabled, quiet_hours }
+    }
+
+    /// Adds the rules of a further file.
+    ///
+    /// # Errors
+    /// If both have quiet hours, or a threshold rule of the same name.
+    pub(crate) fn merge(&mut self, other: Self) -> Result<(), String> {
+        if self.quiet_hours.is_some() && other.quiet_hours.is_some() {
+            return Err("an earlier file has [quiet] too: keep one of them".to_owned());
+        }
+        let (queries, thresholds): (Vec<_>, Vec<_>) =
+            other.list.into_iter().partition(Rule::is_query);
+        if let Some(rule) =
+            thresholds.iter().find(|new| self.list.iter().any(|it| it.name == new.name))
+        {
+            return Err(format!(
+                "an earlier file has a rule called '{}' too: give each its own name",
+                rule.name
+            ));
+        }
+        self.list.extend(thresholds);
+        // The groups are added anew, because the ids of their rules depend on the earlier ones.
+        let first = self.list.len();
+        other.groups.into_iter().for_each(|group| self.add_group(group));
+        for (added, rule) in self.list[first..].iter_mut().zip(queries) {
+            *added = Rule { pattern: added.pattern.clone(), ..rule };
+        }
+        self.disabled.extend(other.disabled);
+        self.quiet_hours = self.quiet_hours.take().or(other.quiet_hours);
+        Ok(())
     }
 }
 
@@ -104,7 +153,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     if !syntax_errors.is_empty() {
         return errors.finish(file, RuleSet::default());
     }
-    let mut rules = Vec::new();
+    let (mut rules, mut groups) = (Vec::new(), Vec::new());
     let mut disabled = BTreeSet::new();
     let mut quiet = None;
     for (key, value) in table.get_ref() {
@@ -119,7 +168,11 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                     if parser.is_disabled() {
                         disabled.extend(parser.disabled_name());
                     } else {
-                        rules.extend(parser.parse_rule().map(|rule| (rule, entry.span().start)));
+                        let Some((rule, group)) = parser.parse_rule() else { continue };
+                        rules.push((rule, entry.span().start));
+                        groups.extend(
+                            group.map(|it| RuleGroup { file: file.display().to_string(), ..it }),
+                        );
                     }
                 }
             }
@@ -142,7 +195,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     }
     check_rule_set(&rules, &mut errors);
     let list = rules.into_iter().map(|(rule, _)| rule).collect();
-    errors.finish(file, RuleSet { list, disabled, quiet_hours: quiet })
+    errors.finish(file, RuleSet { list, groups, disabled, quiet_hours: quiet })
 }
 
 /// Checks for errors that concern several rules: too many rules, and duplicate names.
@@ -188,8 +241,8 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
     /// Returns the name of a rule that is disabled. Its TOML table may hold a complete rule, or just the name of a
     /// built-in rule.
     fn disabled_name(&mut self) -> Option<String> {
-        if self.table.contains_key("match") {
-            return self.parse_rule().map(|rule| rule.name);
+        if self.table.contains_key("match") || self.table.contains_key("expr") {
+            return self.parse_rule().map(|(rule, _)| rule.name);
         }
         self.check_keys(&KEYS, suggest_key);
         self.required("a rule", "name", "name = \"cpu-high\"", |name| {
@@ -204,29 +257,67 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         })
     }
 
-    fn parse_rule(&mut self) -> Option<Rule> {
+    /// Returns the rule, and its group if it is a PromQL rule.
+    fn parse_rule(&mut self) -> Option<(Rule, Option<RuleGroup>)> {
         self.check_keys(&KEYS, suggest_key);
         let name = self.required("a rule", "name", "name = \"cpu-high\"", check_name);
-        let pattern =
-            self.required("a rule", "match", "match = \"metrics/docker/+/cpu\"", |text| {
-                Pattern::new(text).map_err(|error| format!("'{text}' is not a pattern: {error}"))
-            });
-        let condition = self.parse_condition();
-        let repeat_ms = self.optional("repeat", parse_duration_ms);
         let severity =
             self.optional("severity", |text| by_name(&Severity::BY_NAME, "severity", text));
+        let severity = severity.unwrap_or(Severity::Warning);
+        let (pattern, condition, group) = if self.table.contains_key("expr") {
+            let mut rules = RuleSet::default();
+            self.parse_query(name.as_deref().unwrap_or_default(), severity)
+                .into_iter()
+                .for_each(|it| rules.add_group(it));
+            let (pattern, condition) =
+                rules.list.pop().map(|rule| (rule.pattern, rule.condition)).unzip();
+            (pattern, condition, rules.groups.pop())
+        } else {
+            self.refuse_keys(&["interval", "summary"], "applies only to a rule with 'expr'");
+            let pattern =
+                self.required("a rule", "match", "match = \"metrics/docker/+/cpu\"", |text| {
+                    Pattern::new(text)
+                        .map_err(|error| format!("'{text}' is not a pattern: {error}"))
+                });
+            (pattern, self.parse_condition(), None)
+        };
+        let repeat_ms = self.optional("repeat", parse_duration_ms);
         let channels = "[\"console\", \"whatsapp\"]";
         let notify = self.parse_names("notify", channels, "channel", &Channel::BY_NAME);
         let fallback = self.parse_names("fallback", "[\"email\"]", "channel", &Channel::BY_NAME);
-        Some(Rule {
-            name: name?,
-            pattern: pattern?,
-            condition: condition?,
-            repeat_ms,
-            severity: severity.unwrap_or(Severity::Warning),
-            notify,
-            fallback: fallback.unwrap_or_default(),
+        let (name, pattern, condition, fallback) =
+            (name?, pattern?, condition?, fallback.unwrap_or_default());
+        Some((Rule { name, pattern, condition, repeat_ms, severity, notify, fallback }, group))
+    }
+
+    /// Reads the keys of a PromQL rule, which is the only rule of its group.
+    fn parse_query(&mut self, name: &str, severity: Severity) -> Option<RuleGroup> {
+        let threshold_keys = ["match", "field", "fire", "clear", "increase", "average", "absent"];
+        self.refuse_keys(&threshold_keys, "does not apply to a rule with 'expr'");
+        let interval_ms = self.optional("interval", |text| match parse_duration_ms(text)? {
+            ..INTERVAL_MS_MIN => Err("the interval must be at least 1s".to_owned()),
+            ms => Ok(ms),
+        });
+        let [for_ms, clear_for_ms] =
+            ["for", "clear_for"].map(|key| self.optional(key, parse_duration_ms).unwrap_or(0));
+        let mut rule = self.optional("expr", |expr| QueryRule::new(name, true, expr))?;
+        (rule.definition.for_ms, rule.definition.keep_firing_for_ms) = (for_ms, clear_for_ms);
+        rule.set_label("severity", severity.as_str()).ok()?;
+        self.optional("summary", |text| rule.set_annotation("summary", text));
+        let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
+        Some(RuleGroup {
+            name: name.to_owned(),
+            interval_ms,
+            rules: vec![rule],
+            ..RuleGroup::default()
         })
+    }
+
+    /// Reports each of these keys that the table has.
+    fn refuse_keys(&mut self, keys: &[&str], reason: &str) {
+        for key in keys.iter().filter(|key| self.table.contains_key(**key)) {
+            self.error_at(key, format!("'{key}' {reason}: leave it out"));
+        }
     }
 
     fn parse_quiet_hours(&mut self) -> Option<QuietHours> {
@@ -261,14 +352,8 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 None
             }
             (false, true) => {
-                for key in ["clear", "for", "clear_for", "increase", "average", "field"] {
-                    if self.table.contains_key(key) {
-                        let text = format!(
-                            "'{key}' applies only to 'fire', and this rule has 'absent': leave it out"
-                        );
-                        self.error_at(key, text);
-                    }
-                }
+                let keys = ["clear", "for", "clear_for", "increase", "average", "field"];
+                self.refuse_keys(&keys, "applies only to 'fire', and this rule has 'absent'");
                 let after_ms = self.optional("absent", parse_duration_ms)?;
                 Some(Condition::Absent { after_ms })
             }

@@ -105,6 +105,7 @@ pub fn aspect<'a>(rule: &'a Rule, topic: &'a Topic) -> Option<&'a str> {
         Condition::Absent { .. } => Some(ABSENT),
         Condition::Value(condition) if metric == STATE && condition.field == HEALTH => Some(HEALTH),
         Condition::Value(_) => Some(metric),
+        Condition::Query(_) => None,
     }
 }
 
@@ -173,7 +174,8 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
         };
         return Err(format!("{aspect} has no field '{field}': {hint}"));
     }
-    if text.trim().eq_ignore_ascii_case("off") {
+    // These are the spellings of false in YAML 1.1. Some versions of Compose replace one with another.
+    if ["off", "false", "no", "n"].iter().any(|word| text.trim().eq_ignore_ascii_case(word)) {
         return Ok(None);
     }
     let with_label_text = |error: String| format!("'{text}': {error}");
@@ -225,8 +227,6 @@ fn state_condition(aspect: &str, inline: &InlineRule) -> Result<Condition, Strin
         let hint = match (aspect, word.as_str()) {
             // Users often write "stopped", but the container engine calls that state "exited".
             (STATE, "stopped") => "did you mean 'exited'?".to_owned(),
-            // Some YAML parsers read `off` without quotes as `false`.
-            (_, "false") => "did you mean \"off\"? Put it in quotes".to_owned(),
             _ => suggest(word, valid),
         };
         return Err(format!("there is no {aspect} '{word}': {hint}"));
@@ -265,7 +265,7 @@ mod tests {
         let Rule { name, pattern, condition, repeat_ms, .. } = &parsed.rules[0];
         let condition = match condition {
             Condition::Absent { after_ms } => format!("absent {after_ms}"),
-            Condition::Value(m) => format!(
+            Condition::Value(m) | Condition::Query(m) => format!(
                 "{} {} for {} clear {} hold {} in {:?}",
                 m.field, m.fire, m.for_ms, m.clear, m.clear_for_ms, m.window
             ),
@@ -346,11 +346,6 @@ mod tests {
                 "unhealty",
                 "'unhealty': there is no health 'unhealty': did you mean 'unhealthy'?",
             ),
-            (
-                "health",
-                "false",
-                "'false': there is no health 'false': did you mean \"off\"? Put it in quotes",
-            ),
             ("state", "stopped", "'stopped': there is no state 'stopped': did you mean 'exited'?"),
             (
                 "state",
@@ -391,7 +386,10 @@ mod tests {
     fn off_disables_general_rules_and_severity_and_notify_apply_to_all() {
         let parsed = parse_one("health", "off");
         assert_eq!((parsed.rules.len(), parsed.overridden.contains("health")), (0, true));
-        assert!(parse_one("state", " OFF").overridden.contains("state"));
+        for text in [" OFF", "False", "false", "no", "N"] {
+            let parsed = parse_one("pids", text);
+            assert!(parsed.overridden.contains("pids") && parsed.rules.is_empty(), "{text}");
+        }
         let container = Container::new("p", "web");
         let labels = [("memory", "> 90"), ("severity", "info"), ("notify", "webhook, email")];
         let labels =

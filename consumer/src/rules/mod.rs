@@ -6,7 +6,10 @@
 //! alert instance (a rule and a topic). `evaluator` keeps the state of every instance and passes samples to the state
 //! machines. `quiet_hours` defines the quiet hours.
 //!
-//! Invariants: the names of rules are unique, and contain no slash and no wildcard, because they are parts of topics.
+//! A PromQL rule ([`query`]) is evaluated by a broker, and its results go to the same state machines. Such rules may
+//! also come from a [rule file of Prometheus](prometheus_file).
+//!
+//! Invariants: a name and a topic belong to one rule. Names contain no slash and no wildcard, because they are parts of topics.
 //! No value meets both the `fire` condition and the `clear` condition of a rule.
 //!
 //! This module does not send notifications (see module `notify`) or store the state (see module `alerts`).
@@ -20,9 +23,12 @@ pub(crate) mod evaluator;
 pub mod file;
 mod inline_rule;
 pub(crate) mod labels;
+pub mod prometheus_file;
+pub mod query;
 mod quiet_hours;
 pub(crate) mod runtime_rules;
 pub mod state_machine;
+mod template;
 mod threshold;
 mod values;
 
@@ -48,6 +54,8 @@ pub(crate) use threshold::{Comparison, Threshold};
 pub struct RuleSet {
     /// The rules.
     pub list: Vec<Rule>,
+    /// The groups of PromQL rules. Their alerting rules are also in `list`.
+    pub groups: Vec<query::RuleGroup>,
     /// The names of rules that are disabled.
     pub disabled: BTreeSet<String>,
     /// The quiet hours: the time of day during which notifications about alerts are suppressed.
@@ -115,11 +123,16 @@ impl Rule {
         matches!(self.condition, Condition::Absent { .. })
     }
 
+    /// Whether this is a PromQL rule. Its pattern then matches the topics of its alerts, in which nothing is stored.
+    pub fn is_query(&self) -> bool {
+        matches!(self.condition, Condition::Query(_))
+    }
+
     /// Returns the field that the rule compares, if it compares one.
     pub(crate) fn field(&self) -> Option<&str> {
         match &self.condition {
             Condition::Value(condition) => Some(&condition.field),
-            Condition::Absent { .. } => None,
+            Condition::Absent { .. } | Condition::Query(_) => None,
         }
     }
 

@@ -42,9 +42,12 @@
 //!
 //! Invariant: a rule fires only when the value has been beyond the limit in all samples for at least `for`.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::condition::{CounterIncrease, FieldValue, ValueCondition, WindowFunction, WindowMean};
+use super::query::{AlertDetails, RuleEvaluation};
 use super::{Condition, Rule};
 use crate::sample::Sample;
 
@@ -123,7 +126,8 @@ pub struct AlertInstanceState {
     #[serde(skip)]
     pub skipped: u32,
     /// Counts the samples of a related topic, such as the container's `state`. Each sample of this topic resets the
-    /// count, so a high count suggests that this topic is no longer measured.
+    /// count, so a high count suggests that this topic is no longer measured. For a PromQL rule, it counts the results
+    /// since the last one with this series.
     #[serde(skip)]
     pub missed: u32,
     /// The value that the rule compared last. This is the value of the newest sample, unless the rule compares an
@@ -153,6 +157,9 @@ pub struct AlertInstanceState {
     /// The mean, for rules that compare a mean. It is not stored, so it is computed anew after a restart.
     #[serde(skip)]
     pub mean: WindowMean,
+    /// For a PromQL rule, the labels and annotations from the last result with this series.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<Arc<AlertDetails>>,
 }
 
 impl AlertInstanceState {
@@ -309,7 +316,7 @@ pub enum NotifyScope {
 }
 
 /// A change of an alert's state, or a reminder that the alert is still firing.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct StateChange {
     /// The kind of the change.
     pub kind: ChangeKind,
@@ -326,6 +333,8 @@ pub struct StateChange {
     pub late: bool,
     /// The reason for the change, if the sample does not show it.
     pub reason: Option<&'static str>,
+    /// The labels and annotations, if the rule is a PromQL rule.
+    pub details: Option<Arc<AlertDetails>>,
 }
 
 /// The data of one sample that is needed to evaluate one rule.
@@ -360,6 +369,7 @@ impl<'a> RuleInput<'a> {
         let at_ms = sample.at_ms.unwrap_or(now_ms).min(u64::MAX / 4);
         let (value, field_value) = match &rule.condition {
             Condition::Absent { .. } => (sample.value, None),
+            Condition::Query(_) => return None,
             Condition::Value(value_condition) => match value_condition.field_value(sample)? {
                 FieldValue::Number(number) => (number, Some(FieldValue::Number(number))),
                 word @ FieldValue::Text(_) => (sample.value, Some(word)),
@@ -390,7 +400,10 @@ pub fn on_sample(
     // (`delayed`), it is the time of the measurement instead of the current time.
     let event_ms = if delayed { at_ms.min(now_ms) } else { now_ms };
     let (kind, started_ms) = match (&rule.condition, field_value) {
-        (Condition::Value(value_condition), Some(mut field_value)) => {
+        (
+            Condition::Value(value_condition) | Condition::Query(value_condition),
+            Some(mut field_value),
+        ) => {
             let reordered_ms = before.sample_ms.saturating_sub(at_ms);
             if reordered_ms > 0 && (late || reordered_ms <= REORDER_MS_MAX) {
                 // This sample changes nothing, because a newer one was evaluated already.
@@ -439,6 +452,34 @@ pub fn on_sample(
     (after, change)
 }
 
+/// Evaluates a PromQL rule for one alert. `active` has its value and its details if its series is in the result.
+pub(crate) fn on_query_result(
+    rule: &Rule,
+    before: &AlertInstanceState,
+    evaluation: &RuleEvaluation,
+    active: Option<&(f64, Arc<AlertDetails>)>,
+    now_ms: u64,
+) -> (AlertInstanceState, Option<StateChange>) {
+    let details = active.map(|active| Arc::clone(&active.1)).or_else(|| before.details.clone());
+    let input = RuleInput {
+        at_ms: evaluation.at_ms,
+        late: false,
+        // The time of an evaluation is up to an interval ago, and a restart repeats it. Neither is a jump of a clock.
+        delayed: true,
+        interval_ms: evaluation.interval_ms,
+        irregular: false,
+        is_counter: false,
+        value: active.map_or(before.value, |active| active.0),
+        field_value: Some(FieldValue::Number(active.is_some().into())),
+    };
+    let (mut after, change) =
+        on_sample(rule, &AlertInstanceState { details, ..before.clone() }, input, now_ms);
+    // `keep_firing_for` means what it does in Prometheus, so it is not extended for a recurring problem.
+    after.ended_ms = 0;
+    after.missed = if active.is_some() { 0 } else { before.missed.saturating_add(1) };
+    (after, change)
+}
+
 /// Returns the final change when a rule stops applying to a topic, because the rule was removed or the samples have
 /// stopped. The change is `Resolved` if an alert is firing, or if users have not yet been notified that it ended.
 /// Otherwise it is `Cancelled` if an alert was pending.
@@ -464,6 +505,7 @@ pub(crate) fn end_alert(
         at_ms: now_ms,
         late: false,
         reason: Some(reason),
+        details: state.details.clone(),
     })
 }
 
@@ -520,7 +562,7 @@ pub fn on_tick(
             };
             (ChangeKind::Reminder, scope, since_ms)
         }
-        (Condition::Value(_), _) => return unchanged(),
+        (Condition::Value(_) | Condition::Query(_), _) => return unchanged(),
     };
     let mut after = AlertInstanceState { reminder_pending: false, ..before.clone() };
     let notified_ms = match (kind, scope, before.phase) {
@@ -536,8 +578,16 @@ pub fn on_tick(
     after.phase = AlertPhase::Firing { since_ms, notified_ms };
     after.firing_notified |= kind == ChangeKind::Fired;
     let (value, since_ms) = (before.reported_value(rule, now_ms), Some(since_ms));
-    let change =
-        StateChange { kind, scope, value, since_ms, at_ms: now_ms, late: false, reason: None };
+    let change = StateChange {
+        kind,
+        scope,
+        value,
+        since_ms,
+        at_ms: now_ms,
+        late: false,
+        reason: None,
+        details: before.details.clone(),
+    };
     (after, Some(change))
 }
 
@@ -673,7 +723,16 @@ fn state_change(
     late: bool,
 ) -> Option<StateChange> {
     let (kind, scope) = route_change(before, after, kind, late)?;
-    Some(StateChange { kind, scope, value: after.value, since_ms, at_ms, late, reason: None })
+    Some(StateChange {
+        kind,
+        scope,
+        value: after.value,
+        since_ms,
+        at_ms,
+        late,
+        reason: None,
+        details: after.details.clone(),
+    })
 }
 
 /// Decides which channels are notified of the change that a sample caused. Also updates
@@ -708,5 +767,37 @@ fn route_change(
             let kind = if firing { ChangeKind::Fired } else { ChangeKind::Resolved };
             Some((kind, NotifyScope::AllButConsole))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::path::Path;
+
+    use super::*;
+    use crate::rules::prometheus_file;
+
+    #[test]
+    fn an_evaluation_that_a_restart_repeats_does_not_move_the_start_of_an_alert() {
+        let text = "groups: [{name: g, rules: [{alert: A, expr: x, for: 2m}]}]";
+        let rules = prometheus_file::parse(Path::new("r.yml"), text).expect("valid");
+        let (mut state, active) = (AlertInstanceState::default(), (1.0, Arc::default()));
+        let is_firing =
+            [(60, 62), (60, 100), (120, 122), (120, 170), (180, 182)].map(|(at, now)| {
+                let evaluation = RuleEvaluation {
+                    rule_id: String::new(),
+                    at_ms: at * 1000,
+                    interval_ms: 60_000,
+                    active: BTreeMap::new(),
+                };
+                (state, _) =
+                    on_query_result(&rules.list[0], &state, &evaluation, Some(&active), now * 1000);
+                state.is_firing()
+            });
+        assert_eq!(
+            (is_firing, state.since_ms(182_000)),
+            ([false, false, false, false, true], Some(60_000))
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use aklight_client::{Client, ClientError, Consumer, FetchRequest};
-use aklight_common::{Offset, Pattern};
+use aklight_common::{Offset, Pattern, series};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::bail;
 use tokio::sync::{oneshot, watch};
@@ -13,6 +13,8 @@ use tracing::{error, info, warn};
 use super::MainLoop;
 use crate::lease::{LeaseStatus, TAKEOVER_TIMEOUT};
 use crate::rules::container::BROKERS;
+use crate::rules::evaluator::warnings::WARNINGS_MAX;
+use crate::series::source_patterns;
 use crate::status::ConsumerStatus;
 use crate::takeover::read_predecessor_state;
 
@@ -46,7 +48,7 @@ impl MainLoop {
         self.holds_lease() && !self.engine.is_full()
     }
 
-    fn holds_lease(&self) -> bool {
+    pub(super) fn holds_lease(&self) -> bool {
         match self.lease_status() {
             LeaseStatus::Active { until_ms, .. } => self.clock.monotonic_ms() < until_ms,
             LeaseStatus::Unknown | LeaseStatus::Standby => false,
@@ -56,7 +58,13 @@ impl MainLoop {
     /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
     /// intervals, and at once if the mutes or the runtime rules have changed.
     pub(super) fn report_status(&mut self) {
-        let status = ConsumerStatus { takeovers: self.takeovers, ..self.engine.status() };
+        let mut status = ConsumerStatus { takeovers: self.takeovers, ..self.engine.status() };
+        if let Some(runner) = &self.group_runner {
+            status.rules_version = runner.version();
+            status.rule_warnings.extend(runner.warnings());
+            status.rule_warnings.sort_by_key(|warning| !warning.is_error);
+            status.rule_warnings.truncate(WARNINGS_MAX);
+        }
         let uptime = self.uptime();
         let is_due = self.logged_status.as_ref().is_none_or(|(logged, logged_at)| {
             !logged.has_same_summary(&status)
@@ -85,13 +93,17 @@ impl MainLoop {
     /// lease records are always included, because they show that the subscription works.
     pub(super) fn subscription_patterns(&self) -> Vec<Pattern> {
         let mut patterns = self.args.patterns.clone();
-        let rule_patterns = self.engine.readable_patterns().cloned();
+        let rule_patterns = self.engine.readable_patterns();
         // The samples of brokers are not stored, and a key need not have permission to read their topics.
         let rule_patterns = rule_patterns.filter(|pattern| {
             !self.args.has_custom_patterns() && !pattern.as_str().starts_with(BROKERS)
         });
         let lease = Pattern::new(&format!("consumers/{}", self.args.id)).ok();
-        for needed in rule_patterns.chain(lease.filter(|_| self.args.persistent)) {
+        let named_series =
+            self.args.patterns.iter().filter(|it| series::parts(it.as_str()).is_some());
+        let sources =
+            named_series.filter_map(|pattern| source_patterns(pattern).into_iter().next());
+        for needed in rule_patterns.chain(sources).chain(lease.filter(|_| self.args.persistent)) {
             if !patterns.iter().any(|pattern| pattern.covers(&needed)) {
                 patterns.push(needed);
             }
@@ -177,6 +189,7 @@ impl MainLoop {
             }
             _ => {}
         }
+        self.update_group_runner();
         let can_evaluate = self.can_evaluate();
         if can_evaluate != std::mem::replace(&mut self.is_evaluating, can_evaluate) && is_subscribed
         {

@@ -3,6 +3,10 @@
 
 use std::path::Path;
 
+use aklight_client::QuerySample;
+use aklight_common::labels::Labels;
+use aklight_consumer::backtest::Backtest;
+use aklight_consumer::rules::prometheus_file;
 use aklight_consumer::rules::state_machine::{
     AlertInstanceState, AlertPhase, RuleInput, on_sample, on_tick,
 };
@@ -503,7 +507,7 @@ proptest! {
             let change = evaluate_number(&rule, &mut state, value, now_ms);
             run_from_ms = if value > 80.0 { run_from_ms.or(Some(now_ms)) } else { None };
             let held = run_from_ms.is_some_and(|from| now_ms - from >= 5000);
-            let fired = change.is_some_and(|c| c.kind == ChangeKind::Fired);
+            let fired = change.as_ref().is_some_and(|c| c.kind == ChangeKind::Fired);
             prop_assert_eq!(fired, held && !was_firing);
             let resolved = change.is_some_and(|c| c.kind == ChangeKind::Resolved);
             prop_assert_eq!(resolved, was_firing && value < 70.0);
@@ -618,4 +622,66 @@ fn quiet_hours_are_read_with_the_rules() {
 #[test]
 fn an_empty_file_has_no_rules() {
     assert_eq!(file::parse(Path::new("x"), "# none\n"), Ok(RuleSet::default()));
+}
+
+#[test]
+fn all_errors_of_a_prometheus_rule_file_are_reported_with_their_position() {
+    let text = "\
+groups:
+- name: g
+  interval: 5 minutes
+  rules:
+  - alert: A
+    expr: rate(x)
+  - alert: B
+    expr: x
+    annotations:
+      summary: '{{ query \"up\" }}'
+  - record: c
+    expr: 1
+    for: 1m
+- name: g
+";
+    let errors =
+        |text| prometheus_file::parse(Path::new("r.yml"), text).expect_err("errors").to_string();
+    let found = errors(text);
+    let expected = [
+        "r.yml:3:13: '5 minutes' is not a duration",
+        "r.yml:6:11: ",
+        "r.yml:10:16: summary: the function 'query' is not supported",
+        "r.yml:12:11: a recording rule has no 'for'",
+        "r.yml:14:9: each group of a file needs a name of its own",
+    ];
+    assert_eq!(found.lines().count(), expected.len(), "{found}");
+    assert!(found.lines().zip(expected).all(|(line, start)| line.starts_with(start)), "{found}");
+    let found = errors("groups:\n- name: g\n  rule: []\n");
+    assert!(found.starts_with("r.yml:3:3: ") && found.contains("unknown field `rule`"), "{found}");
+}
+
+#[test]
+fn a_promql_alert_waits_for_its_for_and_keep_firing_for() {
+    let text = "groups: [{name: g, rules: [{alert: A, expr: x, for: 2m, keep_firing_for: 2m}]}]";
+    let rules = prometheus_file::parse(Path::new("r.yml"), text).expect("valid");
+    let (group, mut backtest) = (rules.groups[0].clone(), Backtest::new(rules));
+    // Each character is a minute, in which the series is in the result or not. The second alert ends as soon as the first.
+    let changes: String = (1..)
+        .zip("xx.xxx.x...xxx...".chars())
+        .map(|(minute, present)| {
+            let sample =
+                QuerySample { labels: Labels::new([("a", "b")]), ms: 0, value: f64::NAN.into() };
+            let result = Vec::from_iter((present == 'x').then_some(sample));
+            let evaluation =
+                group.rules[0].evaluate(&group, minute * 60_000, &result).expect("few");
+            let alerts = backtest.process_evaluation(&evaluation).expect("few");
+            alerts.first().map_or(".", |it| &it.alert.state()[..1])
+        })
+        .collect();
+    assert_eq!(changes, ".....f....o..f..o");
+}
+
+#[test]
+fn a_rule_file_may_have_what_promtool_accepts() {
+    let text = "groups: [{name: g, limit: -1, rules: [{record: a, expr: x, for: 0s}]}]\n---\n";
+    let rules = prometheus_file::parse(Path::new("r.yml"), text).expect("valid");
+    assert_eq!((rules.groups[0].limit, rules.groups[0].rules.len()), (0, 1));
 }

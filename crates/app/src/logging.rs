@@ -12,6 +12,8 @@
 //! Invariant: [`LogArgs::init`] starts no thread, because the producer forks after it. Log files and their rotation are
 //! not supported, because service managers and container engines handle them better.
 
+mod repeats;
+
 use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
@@ -19,7 +21,11 @@ use std::io::{self, IsTerminal, Write};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_common::text::is_control_char;
 use clap::ValueEnum;
+use parking_lot::Mutex;
+use repeats::RepeatLimiter;
+use tracing::{Level, Metadata};
 use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -73,7 +79,10 @@ impl LogArgs {
             .unwrap_or_else(|_| Targets::new().with_default(LevelFilter::INFO));
         let builder = tracing_subscriber::fmt()
             .with_max_level(LevelFilter::TRACE)
-            .with_writer(|| LineWriter)
+            .with_writer(LogOutput {
+                repeats: Mutex::new(RepeatLimiter::new()),
+                clock: SystemClock::new(),
+            })
             // Failures to write a log line are not reported. The report would go to stderr too, and would end the
             // process if stderr is closed.
             .log_internal_errors(false)
@@ -94,13 +103,40 @@ impl LogArgs {
 
 /// Standard error, with one line per event. Line breaks inside an event, such as in the name of a client or in a label,
 /// are escaped.
-struct LineWriter;
+struct LogOutput {
+    repeats: Mutex<RepeatLimiter>,
+    clock: SystemClock,
+}
 
-impl Write for LineWriter {
+struct LineWriter<'a> {
+    output: &'a LogOutput,
+    module: String,
+    is_problem: bool,
+}
+
+impl<'a> MakeWriter<'a> for LogOutput {
+    type Writer = LineWriter<'a>;
+
+    fn make_writer(&'a self) -> LineWriter<'a> {
+        LineWriter { output: self, module: String::new(), is_problem: false }
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> LineWriter<'a> {
+        LineWriter {
+            output: self,
+            module: event.target().to_owned(),
+            is_problem: *event.level() <= Level::WARN,
+        }
+    }
+}
+
+impl Write for LineWriter<'_> {
     /// Writes one event. The caller always passes a whole event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        io::stderr().write_all(escape_line_breaks(&text).as_bytes())?;
+        let (line, now_ms) = (escape_line_breaks(&text), self.output.clock.monotonic_ms());
+        let lines = self.output.repeats.lock().filter(&line, &self.module, self.is_problem, now_ms);
+        io::stderr().write_all(lines.as_bytes())?;
         Ok(event.len())
     }
 

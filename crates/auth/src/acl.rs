@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use aklight_common::Pattern;
 use aklight_common::matcher::TopicMatcher;
+use aklight_protocol::jobs;
 use aklight_protocol::wire::command::check_client_id;
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +34,9 @@ const ROLES: [(&str, &[&str]); 4] = [
             "read #",
             "read $SYS/#",
             "read $queue/#",
+            "read $jobs/#",
             "write #",
+            "write $jobs/#",
             "write $queue/#",
             "work #",
             "admin #",
@@ -48,7 +51,15 @@ const ROLES: [(&str, &[&str]); 4] = [
     ),
     (
         "consumer",
-        &["read #", "write alerts/#", "write consumers/#", "write deliveries/#", "consumer *"],
+        &[
+            "read #",
+            "read $SYS/metrics/#",
+            "write alerts/#",
+            "write consumers/#",
+            "write deliveries/#",
+            "write metrics/series/~rules/#",
+            "consumer *",
+        ],
     ),
 ];
 
@@ -230,7 +241,50 @@ impl Acl {
 
     /// Builds the ACL of the account `name` from its grants.
     pub(crate) fn from_grants(name: &str, grants: &[PermissionGrant]) -> Self {
-        let entries: Vec<_> = grants.iter().flat_map(PermissionGrant::entries).collect();
+        let mut entries: Vec<_> = grants.iter().flat_map(PermissionGrant::entries).collect();
+        // An account that may submit jobs has topics of its own for their results.
+        if granted_patterns(&entries, Permission::Write).any(|it| it.matches(jobs::COMMANDS))
+            && let Ok(own) = Pattern::new(&format!("{}/{name}/#", jobs::PRIVATE))
+        {
+            entries.extend(
+                [Permission::Read, Permission::Write].map(|it| AclEntry::Topics(it, own.clone())),
+            );
+        }
+        Self::from_entries(format!("{name}:"), entries)
+    }
+
+    /// Returns the permissions on topics that both ACLs have. The ids that may be used stay those of `self`.
+    pub(crate) fn restricted_to(&self, other: &Self) -> Self {
+        let Some(other) = &other.0 else { return self.clone() };
+        let is_topics = |entry: &&AclEntry| matches!(entry, AclEntry::Topics(..));
+        let allowed = other.entries.iter().filter(is_topics);
+        let Some(own) = &self.0 else {
+            let jobs = AclEntry::Producer(IdPattern("jobs.*".to_owned()));
+            return Self::from_entries(
+                other.own_id_prefix.clone(),
+                allowed.cloned().chain([jobs]).collect(),
+            );
+        };
+        let mut entries: Vec<_> = own
+            .entries
+            .iter()
+            .filter(|it| matches!(it, AclEntry::Producer(_) | AclEntry::Consumer(_)))
+            .cloned()
+            .collect();
+        entries.extend(
+            own.is_administrator.then(|| AclEntry::Producer(IdPattern("jobs.*".to_owned()))),
+        );
+        for permission in Permission::ALL {
+            for pattern in granted_patterns(&other.entries, permission) {
+                let common = granted_patterns(&own.entries, permission)
+                    .filter_map(|it| it.intersection(pattern));
+                entries.extend(common.map(|it| AclEntry::Topics(permission, it)));
+            }
+        }
+        Self::from_entries(own.own_id_prefix.clone(), entries)
+    }
+
+    fn from_entries(own_id_prefix: String, entries: Vec<AclEntry>) -> Self {
         let matchers =
             |permission| granted_patterns(&entries, permission).map(TopicMatcher::new).collect();
         let (reads, writes) = (matchers(Permission::Read), matchers(Permission::Write));
@@ -238,7 +292,6 @@ impl Acl {
         let is_administrator = "admin"
             .parse()
             .is_ok_and(|role: PermissionGrant| role.entries().iter().all(is_granted));
-        let own_id_prefix = format!("{name}:");
         Self(Some(Arc::new(CompiledAcl {
             entries,
             own_id_prefix,
@@ -431,6 +484,30 @@ mod tests {
         assert!(readable("secret/a").is_empty() && readable("$SYS/#").is_empty());
         assert!(!acl_from(&["viewer"]).can_read(b"$SYS/audit"));
         assert!(acl_from(&["admin"]).can_read(b"$SYS/audit"));
+    }
+
+    #[test]
+    fn a_restricted_acl_has_only_what_both_accounts_have() {
+        let server = Acl::from_grants(
+            "server",
+            &["read #", "write a/#", "read $jobs/#", "producer jobs.*"].map(grant),
+        );
+        let both = server.restricted_to(&acl_from(&["read a/#", "read $queue/#", "write #"]));
+        for (topic, expected) in [
+            ("a/1", (true, true)),
+            ("b", (false, false)),
+            ("$queue/q", (false, false)),
+            ("$jobs/shop/staged", (true, false)),
+            ("$jobs/ada/staged", (false, false)),
+        ] {
+            assert_eq!(
+                (both.can_read(topic.as_bytes()), both.can_write(topic.as_bytes())),
+                expected,
+                "{topic}"
+            );
+        }
+        assert!(!both.can_produce_as("shop:1") && both.can_produce_as("jobs.a-0123456789abcdef"));
+        assert!(!acl_from(&["viewer"]).can_write(b"$jobs/shop/staged"));
     }
 
     #[test]

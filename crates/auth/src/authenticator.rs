@@ -24,7 +24,7 @@ use crate::error::AuthError;
 use crate::password::PasswordHasher;
 use crate::principal::Principal;
 use crate::rate_limit::{AccountLimiters, KeyedRateLimiter, network};
-use crate::secret::ClusterSecrets;
+use crate::secret::{ClusterSecrets, SHORT_SECRET_CHARS};
 use crate::sigv4::RequestSignature;
 use crate::state::{AuthSnapshot, AuthState, Identity, TokenInfo};
 use crate::token::{Claims, TokenPurpose};
@@ -131,6 +131,7 @@ impl Authenticator {
                 has_secret,
                 audit: AuditLog::new(clock.clone()),
                 limiters: AccountLimiters::new(clock.clone()),
+                quota_refusals: Default::default(),
                 hasher: PasswordHasher::new(),
                 clock,
             }),
@@ -172,10 +173,13 @@ impl Authenticator {
     /// # Errors
     /// When the broker has not loaded the accounts yet.
     pub fn acl_of(&self, name: &str) -> Result<Option<Acl>, AuthError> {
-        if name == ROOT {
-            return Ok(Some(Acl::UNLIMITED));
-        }
-        Ok(self.state.snapshot().directory()?.account(name).map(|account| account.acl().clone()))
+        self.state.snapshot().acl_of(name)
+    }
+
+    /// Returns the accounts that this broker has refused for a quota in the last five minutes, each with the resource.
+    #[must_use]
+    pub fn exceeded_quotas(&self) -> Vec<(String, crate::SharedResource)> {
+        self.state.quota_refusals.recent(self.state.clock.monotonic_ms())
     }
 
     /// Waits until there are entries for the audit log, and takes them.
@@ -214,7 +218,20 @@ impl Authenticator {
             state: self.state.clone(),
             address: request.from,
             identity: None,
+            restriction: None,
         }))
+    }
+
+    /// Returns a principal with all permissions, with which the broker collects its own metrics. It must never act for a
+    /// client.
+    #[must_use]
+    pub fn broker_principal(&self) -> Principal {
+        Principal {
+            state: self.state.clone(),
+            address: std::net::Ipv4Addr::LOCALHOST.into(),
+            identity: None,
+            restriction: None,
+        }
     }
 
     fn identify(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
@@ -255,7 +272,8 @@ impl Authenticator {
 
     fn new_principal(&self, identity: Identity, address: IpAddr) -> Result<Principal, AuthError> {
         let identity = Some(Arc::new(identity));
-        let principal = Principal { state: self.state.clone(), address, identity };
+        let principal =
+            Principal { state: self.state.clone(), address, identity, restriction: None };
         principal.acl().map(|_| principal)
     }
 
@@ -402,8 +420,10 @@ fn key_identity(
         key.map(|key| key.generation)
     };
     let mut secrets = snapshot.secrets.all().iter();
-    let secret =
-        secrets.find(|secret| matches(&secret.key_secret(id, generation.unwrap_or_default())));
+    let secret = secrets.find(|secret| {
+        let derived = secret.key_secret(id, generation.unwrap_or_default());
+        matches(&derived) || matches(&derived[..SHORT_SECRET_CHARS])
+    });
     let (secret, generation) = secret.zip(generation).ok_or_else(|| {
         AuthError::unauthorized("the key is wrong, was deleted, or belongs to another cluster")
     })?;

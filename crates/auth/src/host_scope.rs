@@ -4,7 +4,7 @@
 //! `NAME` for StatsD, `NAME:PORT` for a local exporter, and `CONTAINER@NAME:PORT` for a container.
 
 use aklight_common::Pattern;
-use aklight_common::series::{self, MetricFamily, Series, SeriesDescription};
+use aklight_common::series::{self, SeriesRecord};
 
 use crate::ids::is_random_part;
 
@@ -36,6 +36,7 @@ impl HostScope {
             format!("metrics/docker/{name}/#"),
             format!("info/docker/{name}/+"),
             format!("events/docker/{name}/+"),
+            // The producers of earlier releases still send these.
             format!("rollup/1m/metrics/docker/{name}/#"),
             format!("rollup/5m/metrics/docker/{name}/#"),
         ];
@@ -47,23 +48,22 @@ impl HostScope {
         id.rsplit_once('.').is_some_and(|(name, random)| name == self.0 && is_random_part(random))
     }
 
-    /// Whether a topic shows that it is a series of this host.
+    /// Whether a topic shows that it holds series of this host.
     pub(crate) fn has_series_topic(&self, topic: &[u8]) -> bool {
-        let parts = std::str::from_utf8(topic).ok().and_then(series::parts);
-        parts.is_some_and(|[_, instance, ..]| self.has_instance(instance))
+        let source = std::str::from_utf8(topic)
+            .ok()
+            .filter(|it| !it.starts_with(series::RULES_PREFIX))
+            .and_then(series::source);
+        source
+            .and_then(|it| it.split_once('/'))
+            .is_some_and(|(_, instance)| self.has_instance(instance))
     }
 
-    /// Whether the labels in a payload are those of this host, and `topic` is the topic of these labels.
+    /// Whether the series in a payload are those of this host, and `topic` is the topic of these series.
     pub(crate) fn has_series_record(&self, topic: &str, payload: &[u8]) -> bool {
-        let Some(SeriesDescription { metric, r#type, unit, labels }) =
-            SeriesDescription::from_record(topic, payload)
-        else {
-            return false;
-        };
-        let family = MetricFamily { name: &metric, kind: r#type, unit: &unit };
-        let pairs = labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        labels.get("instance").is_some_and(|instance| self.has_instance(instance))
-            && Series::new(family, pairs.collect()).is_ok_and(|series| series.topic() == topic)
+        topic.starts_with(series::PREFIX)
+            && SeriesRecord::parse(topic, payload)
+                .is_some_and(|it| self.has_instance(&it.header.instance))
     }
 
     fn has_instance(&self, instance: &str) -> bool {

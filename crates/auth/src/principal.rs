@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::Pattern;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::account::{ANONYMOUS, Account, AccountLimits};
@@ -27,6 +28,14 @@ pub struct Principal {
     pub(crate) address: IpAddr,
     /// The identity that the client has proven. `None` for an anonymous client when authentication is off.
     pub(crate) identity: Option<Arc<Identity>>,
+    pub(crate) restriction: Option<Arc<AccountRestriction>>,
+}
+
+/// The account for which a principal works, as a jobs server does for the owner of a job.
+pub(crate) struct AccountRestriction {
+    account: String,
+    /// The ACLs of the principal and of the account when they were last intersected, and the result.
+    cached: Mutex<[Acl; 3]>,
 }
 
 impl Principal {
@@ -59,7 +68,40 @@ impl Principal {
         if self.identity.is_none() {
             return Ok(Acl::UNLIMITED);
         }
-        Ok(self.with_account(|account| account.acl().clone())?.unwrap_or(Acl::UNLIMITED))
+        let own = self.with_account(|account| account.acl().clone())?.unwrap_or(Acl::UNLIMITED);
+        match &self.restriction {
+            Some(restriction) => self.restrict(own, restriction),
+            None => Ok(own),
+        }
+    }
+
+    /// Returns a principal that has only those permissions on topics that `account` has too. Anybody may do that.
+    ///
+    /// # Errors
+    /// When the account does not exist.
+    pub fn restricted_to(self, account: Option<&str>) -> Result<Self, AuthError> {
+        let restriction = account.map(|it| {
+            Arc::new(AccountRestriction { account: it.to_owned(), cached: Mutex::default() })
+        });
+        let principal = Self { restriction, ..self };
+        principal.acl().map(|_| principal)
+    }
+
+    fn restrict(
+        &self,
+        own: Acl,
+        AccountRestriction { account, cached }: &AccountRestriction,
+    ) -> Result<Acl, AuthError> {
+        let other = self.state.snapshot.borrow().acl_of(account)?;
+        let other = other.ok_or_else(|| {
+            AuthError::Unauthorized(format!("the account {account} does not exist"))
+        })?;
+        let mut cached = cached.lock();
+        if !cached[0].is_same(&own) || !cached[1].is_same(&other) {
+            let intersection = own.restricted_to(&other);
+            *cached = [own, other, intersection];
+        }
+        Ok(cached[2].clone())
     }
 
     fn with_account<T>(&self, f: impl FnOnce(&Arc<Account>) -> T) -> Result<Option<T>, AuthError> {
@@ -84,7 +126,10 @@ impl Principal {
             Ok(acl) if allows(&acl) => return Ok(acl),
             Ok(_) => AuthError::Forbidden(format!(
                 "{} may not {action}: ask an administrator for the permission '{required}'",
-                self.name()
+                self.restriction.as_ref().map_or_else(
+                    || self.name().to_owned(),
+                    |it| format!("{} (through {})", it.account, self.name())
+                )
             )),
             Err(error) => error,
         };
@@ -133,19 +178,23 @@ impl Principal {
         self.state.limiters.get(self.account_name()?, self.limits())
     }
 
-    /// Counts a connection towards the limit of the principal's account.
+    /// Counts a connection towards the limit of the principal's account, and towards its quota of the `limit`
+    /// connections of a `port`, such as `mqtt`.
     ///
     /// # Errors
-    /// When the account has reached its limit of connections to this broker.
-    pub fn connect(&self) -> Result<ConnectionGuard, AuthError> {
-        let max = self.limits().connections;
-        self.state.limiters.connect(self.name(), max).ok_or_else(|| {
-            let text = format!(
-                "{} has reached its limit of {} connections to this broker: close one, or use another broker",
-                self.name(),
-                max.map_or(0, u32::from)
-            );
-            self.deny("connect", AuthError::RateLimited { text, retry_after: Duration::from_secs(1) })
+    /// When the account has reached one of the two.
+    pub fn connect(&self, port: &'static str, limit: usize) -> Result<ConnectionGuard, AuthError> {
+        let max = self.limits().connections.map_or(u64::MAX, |max| max.get().into());
+        let refuse = |text| AuthError::RateLimited { text, retry_after: Duration::from_secs(1) };
+        self.state.limiters.connect(self.name(), (port, limit), |count, usage| {
+            if count >= max {
+                let text = format!(
+                    "{} has reached its limit of {max} connections to this broker: close one, or use another broker",
+                    self.name()
+                );
+                return Err(self.deny("connect", refuse(text)));
+            }
+            self.check_quota(crate::SharedResource::Connections, usage, 1).map_err(refuse)
         })
     }
 

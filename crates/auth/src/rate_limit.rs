@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
+use aklight_common::quota::QuotaUsage;
 use governor::clock::Clock;
 use governor::middleware::NoOpMiddleware;
 use governor::state::keyed::HashMapStateStore;
@@ -104,7 +105,8 @@ pub(crate) struct AccountLimiters {
     connections: Arc<ConnectionCounts>,
 }
 
-type ConnectionCounts = Mutex<HashMap<String, u32>>;
+/// The connections of each account, by port.
+type ConnectionCounts = Mutex<HashMap<String, HashMap<&'static str, u64>>>;
 
 impl AccountLimiters {
     pub(crate) fn new(clock: SharedClock) -> Self {
@@ -130,15 +132,21 @@ impl AccountLimiters {
         Some(limiter)
     }
 
-    /// Counts a connection of an account. Returns `None` if the account has `max` connections already.
-    pub(crate) fn connect(&self, name: &str, max: Option<NonZeroU32>) -> Option<ConnectionGuard> {
-        let mut connections = self.connections.lock();
-        let count = connections.entry(name.to_owned()).or_default();
-        if max.is_some_and(|max| *count >= max.get()) {
-            return None;
-        }
-        *count += 1;
-        Some(ConnectionGuard { counts: self.connections.clone(), name: name.to_owned() })
+    /// Counts a connection of an account to a port, if `check` allows it. `check` gets the number of the account's
+    /// connections to all ports, and the usage of this port, which has `limit` connections.
+    pub(crate) fn connect<E>(
+        &self,
+        name: &str,
+        (port, limit): (&'static str, usize),
+        check: impl FnOnce(u64, QuotaUsage) -> Result<(), E>,
+    ) -> Result<ConnectionGuard, E> {
+        let mut counts = self.connections.lock();
+        let used = counts.values().filter_map(|ports| ports.get(port)).sum();
+        let ports = counts.entry(name.to_owned()).or_default();
+        let own = ports.get(port).copied().unwrap_or(0);
+        check(ports.values().sum(), QuotaUsage { own, used, limit: limit as u64 })?;
+        ports.insert(port, own + 1);
+        Ok(ConnectionGuard { counts: self.connections.clone(), name: name.to_owned(), port })
     }
 }
 
@@ -146,14 +154,16 @@ impl AccountLimiters {
 pub struct ConnectionGuard {
     counts: Arc<ConnectionCounts>,
     name: String,
+    port: &'static str,
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut counts = self.counts.lock();
-        match counts.get_mut(&self.name) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => drop(counts.remove(&self.name)),
+        let Some(ports) = counts.get_mut(&self.name) else { return };
+        ports.entry(self.port).and_modify(|count| *count -= 1);
+        if ports.values().all(|count| *count == 0) {
+            counts.remove(&self.name);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The cluster's secret, from which all keys are derived.
 //!
 //! The file has one or two lines. Each line is a secret: 32 random bytes in base64, as `openssl rand -base64 32` prints
-//! them. The first secret is used foreverything new. The second only verifies existing credentials, so that a secret
+//! them. The first secret is used for everything new. The second only verifies existing credentials, so that a secret
 //! can be rotated without downtime.
 //!
 //! HKDF-SHA256 (RFC 5869) derives a separate key for each purpose. The labels below are part of the format: if one
@@ -26,6 +26,10 @@ const SALT: &[u8] = b"aklight cluster secret 1";
 
 /// The length of a key's secret in bytes. 30 bytes are 40 characters in base64, the length of an AWS secret access key.
 const KEY_SECRET_BYTES: usize = 30;
+
+/// The first this many characters of a key's secret are a valid secret too, for devices that cannot store a long
+/// password. They hold 132 bits.
+pub const SHORT_SECRET_CHARS: usize = 22;
 
 /// The length of a secret's id in bytes. The id only has to distinguish two secrets.
 const ID_BYTES: usize = 9;

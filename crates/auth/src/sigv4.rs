@@ -8,6 +8,8 @@
 //!
 //! Not supported: signatures in the query (presigned URLs), and bodies that are signed in chunks.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::{digest, hmac};
 use jiff::civil::DateTime;
@@ -54,6 +56,8 @@ pub struct RequestSignature {
     time: u64,
     /// The candidate strings to sign. There are three, because clients encode the query in different ways.
     strings_to_sign: [String; 3],
+    /// The signature as it would be for the broker's public URL, and whether that form was verified.
+    public: Option<(Box<Self>, AtomicBool)>,
     hex: String,
 }
 
@@ -105,7 +109,25 @@ impl RequestSignature {
             format!("{SIGV4_SCHEME}\n{timestamp}\n{scope}\n{}", sha256(canonical.as_bytes()))
         });
         let hex = field("Signature")?.to_owned();
-        Ok(Self { id: id.to_owned(), scope: scope.to_owned(), time, strings_to_sign, hex })
+        Ok(Self {
+            id: id.to_owned(),
+            scope: scope.to_owned(),
+            time,
+            strings_to_sign,
+            public: None,
+            hex,
+        })
+    }
+
+    /// Also accepts `public`: the signature of the request as it was before a proxy changed its host and its path.
+    #[must_use]
+    pub fn or_public(self, public: Self) -> Self {
+        Self { public: Some((Box::new(public), false.into())), ..self }
+    }
+
+    /// Whether the form of [`Self::or_public`] was verified.
+    pub fn is_public(&self) -> bool {
+        self.public.as_ref().is_some_and(|(_, is_verified)| is_verified.load(Ordering::Relaxed))
     }
 
     /// Checks that the request was signed at about `now` (Unix seconds).
@@ -121,6 +143,12 @@ impl RequestSignature {
 
     /// Whether the request was signed with this secret.
     pub(crate) fn verify(&self, secret: &str) -> bool {
+        if let Some((public, is_verified)) = &self.public
+            && public.verify(secret)
+        {
+            is_verified.store(true, Ordering::Relaxed);
+            return true;
+        }
         let sign = |key: &[u8], text: &str| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
         };
@@ -141,7 +169,7 @@ impl SignedRequest<'_> {
         values.collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the canonical path. It is encoded a second time forevery service but S3. Unlike AWS, this function does
+    /// Returns the canonical path. It is encoded a second time for every service but S3. Unlike AWS, this function does
     /// not remove `..` and `//`, because the signature would then also match the path of another topic.
     fn canonical_path(&self, service: &str) -> String {
         match service {

@@ -7,6 +7,7 @@ use aklight_common::clock::SharedClock;
 use tokio::sync::watch;
 
 use crate::account::{Account, ROOT};
+use crate::acl::Acl;
 use crate::audit::AuditLog;
 use crate::directory::AccountDirectory;
 use crate::error::AuthError;
@@ -30,6 +31,7 @@ pub(crate) struct AuthState {
     pub(crate) clock: SharedClock,
     pub(crate) audit: AuditLog,
     pub(crate) limiters: AccountLimiters,
+    pub(crate) quota_refusals: crate::quota::QuotaRefusals,
     pub(crate) hasher: PasswordHasher,
 }
 
@@ -71,6 +73,14 @@ impl AuthSnapshot {
                 "this broker is starting and has not loaded its accounts yet: try again".to_owned(),
             )
         })
+    }
+
+    /// Returns the ACL of an account, or `None` if there is no such account.
+    pub(crate) fn acl_of(&self, name: &str) -> Result<Option<Acl>, AuthError> {
+        if name == ROOT {
+            return Ok(Some(Acl::UNLIMITED));
+        }
+        Ok(self.directory()?.account(name).map(|account| account.acl().clone()))
     }
 
     /// Checks that an identity is still valid. Returns its account, or `None` for `root`, which has no stored account.

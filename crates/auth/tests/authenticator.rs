@@ -323,10 +323,10 @@ async fn account_limits_are_shared_by_all_its_connections() {
     assert!(
         matches!(rejected, Err(AuthError::RateLimited { retry_after: wait, .. }) if wait == Duration::from_millis(500))
     );
-    let open = [one.connect(), other.connect()];
-    assert!(open.iter().all(Result::is_ok) && one.connect().is_err());
+    let open = [one.connect("line", 100), other.connect("line", 100)];
+    assert!(open.iter().all(Result::is_ok) && one.connect("line", 100).is_err());
     drop(open);
-    assert!(one.connect().is_ok() && broker.root().try_request(u64::MAX).is_ok());
+    assert!(one.connect("line", 100).is_ok() && broker.root().try_request(u64::MAX).is_ok());
 }
 
 #[tokio::test]

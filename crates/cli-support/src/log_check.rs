@@ -9,7 +9,7 @@
 //! missing entries were acknowledged, they are lost. The comparison need not report this, because the loss was already
 //! reported when that log was read.
 //!
-//! The `.base` files of a partition are checked against the checksums in its checkpoint. They are not compared, because
+//! The `.base` files and the blocks of a partition are checked against the checksums in its checkpoint. They are not compared, because
 //! each replica compacts and purges by itself.
 //!
 //! Nothing is written or locked, so the brokers may run during the check. A log that a broker is creating or deleting
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use aklight_common::RaftIndex;
 use aklight_common::clock::SystemClock;
 use aklight_log::{Disk, EntryDigest, EntryScanner, RealDisk, VerifyReport};
-use aklight_store::inspect::{BaseReport, LogInventory, verify_base};
+use aklight_store::inspect::{FileReport, LogInventory, verify_files};
 use aklight_store::transport::committed_index;
 use anyhow::{Context, bail};
 
@@ -42,7 +42,9 @@ pub struct CheckStats {
     pub batches: u64,
     /// The number of records in the batches and in the `.base` files.
     pub records: u64,
-    /// The size of the batches and the `.base` files, in bytes.
+    /// The number of samples in the blocks.
+    pub samples: u64,
+    /// The size of the batches, the `.base` files and the blocks, in bytes.
     pub bytes: u64,
     /// The number of entries that were compared with those of other directories.
     pub compared: u64,
@@ -68,6 +70,7 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
             stats.logs += 1;
             stats.batches += verified.entries;
             stats.records += verified.records + base.records;
+            stats.samples += base.samples;
             stats.bytes += verified.bounds.bytes + base.bytes;
             verified.problems.iter().for_each(|problem| findings.add(problem.to_string()));
             for (file, problem) in base.problems {
@@ -111,10 +114,10 @@ fn is_deleted(log_dir: &Path) -> bool {
 }
 
 /// Checks a log and its `.base` files. Returns `None` if they are incomplete because their stream was deleted.
-pub fn verify_log(log_dir: &Path) -> anyhow::Result<Option<(VerifyReport, BaseReport)>> {
+pub fn verify_log(log_dir: &Path) -> anyhow::Result<Option<(VerifyReport, FileReport)>> {
     let verify = || {
         let log = aklight_log::verify(&RealDisk, log_dir)?;
-        let base = verify_base(&RealDisk::shared(), log_dir).with_context(|| {
+        let base = verify_files(&RealDisk::shared(), log_dir).with_context(|| {
             format!("the checkpoint in {} cannot be decoded", log_dir.display())
         })?;
         anyhow::Ok((log, base))

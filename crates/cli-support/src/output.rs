@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 
 use aklight_client::Message;
-use aklight_common::text::is_control_char;
+use aklight_common::text::{escape_controls, is_control_char};
 use anstream::AutoStream;
 use anstyle::{AnsiColor, Style};
 use clap::{Args, ValueEnum};
@@ -93,6 +93,8 @@ impl Output {
 
     /// Prints a line.
     pub fn line(&mut self, line: &str) -> Result<(), OutputError> {
+        // JSON itself escapes only the control characters of ASCII. A table has colors.
+        let line = if self.format == Format::Json { escape_controls(line) } else { line.into() };
         writeln!(self.stream, "{line}")?;
         Ok(())
     }
@@ -141,6 +143,18 @@ impl Output {
             }
         }
     }
+}
+
+/// Copies rows of CSV or JSON to standard output. For a terminal, control characters are escaped.
+pub fn print_rows(mut rows: impl io::BufRead) -> Result<(), OutputError> {
+    let mut out = io::stdout().lock();
+    if !io::IsTerminal::is_terminal(&out) {
+        return Ok(io::copy(&mut rows, &mut out).map(drop)?);
+    }
+    for line in rows.split(b'\n') {
+        writeln!(out, "{}", escape_controls(&String::from_utf8_lossy(&line?)))?;
+    }
+    Ok(())
 }
 
 /// Returns a record as JSON. Keys and payloads are strings if they are valid UTF-8, and arrays of bytes otherwise.

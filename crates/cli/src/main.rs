@@ -207,7 +207,10 @@ fn main() -> ExitCode {
     run(command, &log).unwrap_or_else(|error| match error.downcast_ref() {
         Some(OutputError::Closed) => ExitCode::from(EXIT_SUCCESS),
         _ => {
-            anstream::eprintln!("aklight: {error:#}");
+            anstream::eprintln!(
+                "aklight: {}",
+                aklight_common::text::escape_controls(&format!("{error:#}"))
+            );
             if login::is_login_error(&error) {
                 anstream::eprintln!("{}", login::LOGIN_HINT);
             }

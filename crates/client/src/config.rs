@@ -76,6 +76,8 @@ pub struct ClientConfig {
     pub prefixes_id: bool,
     /// Where the client finds its login key and the certificate authorities that it trusts.
     pub login: Login,
+    /// An account. The client gets only the permissions on topics that this account has too.
+    pub restriction: Option<String>,
     /// The backoff between connection attempts.
     pub backoff: Backoff,
     /// The connect timeout.
@@ -112,6 +114,7 @@ impl ClientConfig {
             id: id.to_owned(),
             prefixes_id: false,
             login: Login::default(),
+            restriction: None,
             backoff: Backoff::default(),
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             handshake_timeout: HANDSHAKE_TIMEOUT_DEFAULT,
@@ -137,7 +140,8 @@ impl ClientConfig {
     ) -> Result<Handshake, LoginError> {
         let mut auth = Vec::new();
         if let Some(key) = credentials.key_for(peer)? {
-            Command::Auth { token: key.as_bytes() }.encode(&mut auth);
+            Command::Auth { token: key.as_bytes(), restriction: self.restriction.as_deref() }
+                .encode(&mut auth);
         }
         let key_id = credentials.key_id().filter(|_| self.prefixes_id);
         Ok(Handshake { auth, id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default() })

@@ -9,7 +9,7 @@ use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, PatternError};
 use aklight_protocol::jobs::{
     COMMANDS, COMMITS, Job, JobAction, JobCommand, JobStatus, JobsServerLease, KEY, RunCommit,
-    SERVER, STAGED, STATUS,
+    SERVER, STATUS,
 };
 use aklight_protocol::wire::ErrorCode;
 use serde::de::DeserializeOwned;
@@ -69,6 +69,31 @@ impl JobJournal {
     pub async fn write(&self, topic: &str, record: &(impl Serialize + Sync)) -> Result<Position> {
         let stored = self.pool.produce(topic, KEY, &serde_json::to_vec(record)?).await?;
         Ok((stored.partition.0, stored.offset.0))
+    }
+
+    /// Stores the status of a job, with the current time. Other accounts can read it, so the error of a job that has an
+    /// owner is staged.
+    pub async fn write_status(&self, mut status: JobStatus) -> Result<()> {
+        status.staged_error.clear();
+        if let (Some(owner), Some(error)) = (&status.job.owner, &mut status.error)
+            && !error.starts_with(JobStatus::SERVERS_DIED)
+        {
+            status.staged_error = self.stage(&status.job, error.as_bytes()).await?;
+            *error =
+                format!("`aklight job status` shows the error to {owner} and to administrators");
+        }
+        status.ts = self.pool.time_ms().await?;
+        self.write(&status.job.status_topic(), &status).await.map(drop)
+    }
+
+    /// Returns a status with its staged error, if the client may read that.
+    pub async fn with_error(&self, mut status: JobStatus) -> JobStatus {
+        if !status.staged_error.is_empty()
+            && let Ok(error) = self.read_staged(&status.job, &status.staged_error).await
+        {
+            status.error = Some(String::from_utf8_lossy(&error).into_owned());
+        }
+        status
     }
 
     /// Returns the newest record of each matching topic, with its offset.
@@ -153,7 +178,7 @@ impl JobJournal {
     /// Stores `commit` as the result of its run, unless the run already has a commit. Returns the commit that is
     /// stored, which may be one that another process wrote earlier.
     pub async fn commit(&self, job: &Job, commit: &RunCommit) -> Result<RunCommit> {
-        let (producer, topic) = (format!("jobs.{}", job.id), job.commit_topic());
+        let (producer, topic) = (job.producer_id(), job.commit_topic());
         let payload = serde_json::to_vec(commit)?;
         let payloads = [&payload[..]];
         let stored =
@@ -166,27 +191,27 @@ impl JobJournal {
 
     /// Stores a run's output in the log, split into chunks, and returns the positions of the chunks. The chunks have no
     /// effect until a commit lists them.
-    pub async fn stage(&self, bytes: &[u8]) -> Result<Vec<Position>> {
+    pub async fn stage(&self, job: &Job, bytes: &[u8]) -> Result<Vec<Position>> {
         let mut chunks = Vec::new();
         for chunk in bytes.chunks(CHUNK_BYTES) {
-            let stored = self.pool.produce(STAGED, b"", chunk).await?;
+            let stored = self.pool.produce(&job.staged_topic(), b"", chunk).await?;
             chunks.push((stored.partition.0, stored.offset.0));
         }
         Ok(chunks)
     }
 
     /// Reads the chunks that `stage` stored at these positions, and returns their bytes joined together.
-    pub async fn read_staged(&self, chunks: &[Position]) -> Result<Vec<u8>> {
+    pub async fn read_staged(&self, job: &Job, chunks: &[Position]) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for chunk in chunks {
-            self.read_into(&mut bytes, STAGED, *chunk).await?;
+            self.read_into(&mut bytes, &job.staged_topic(), *chunk).await?;
         }
         Ok(bytes)
     }
 
     async fn read_into(&self, bytes: &mut Vec<u8>, topic: &str, position: Position) -> Result<()> {
         let request = fetch_request(topic, position, 1, 0)?;
-        let write = |buffer: &mut Vec<u8>, _: &str, payload: &[u8]| buffer.extend(payload);
+        let write = |buffer: &mut Vec<u8>, _, _: &str, payload: &[u8]| buffer.extend(payload);
         match self.pool.fetch_into(&request, request.offset.next(), write).await {
             Ok((payload, _)) if !payload.is_empty() => bytes.extend(payload),
             Err(error) if !is_out_of_range(&error) && !is_deleted_partition(&error) => {

@@ -40,6 +40,7 @@ mod dialer;
 mod dns_cache;
 mod error;
 mod failover;
+mod history;
 #[doc(hidden)]
 pub mod job_journal;
 mod login;
@@ -63,11 +64,12 @@ pub use aklight_protocol::api::{
     CleanupPolicy, ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, NewStream,
     PositionView, StreamPartitionView, StreamSettings, StreamView, SubscriptionView,
 };
-pub use aklight_protocol::wire::{ErrorCode, WireError};
+pub use aklight_protocol::wire::{ErrorCode, HistoryScope, WireError};
 pub use config::{Backoff, ClientBuilder, ClientConfig};
 pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
 pub use error::ClientError;
+pub use history::{HistoryRequest, QuerySample};
 #[cfg(feature = "clap")]
 pub use login::args::LoginArgs;
 pub use login::{Login, LoginError};

@@ -19,6 +19,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use aklight_protocol::wire::WireError;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
 use super::socket::error_text;
@@ -97,6 +99,21 @@ impl Login {
     #[must_use]
     pub fn or_ca_pem(self, pem: String) -> Self {
         Self { ca_source: self.ca_source.or(Some(CaSource::Pem(pem))), ..self }
+    }
+
+    /// Returns the account that the key or the token names, or `None` if there is none or it cannot be read.
+    #[must_use]
+    pub fn account(&self) -> Option<String> {
+        let credentials = self.read().ok()?;
+        credentials.key_id().map(str::to_owned).or_else(|| {
+            let claims =
+                BASE64_URL_SAFE_NO_PAD.decode(credentials.key?.0.split('.').nth(1)?).ok()?;
+            Some(
+                serde_json::from_slice::<serde_json::Value>(&claims).ok()?["sub"]
+                    .as_str()?
+                    .to_owned(),
+            )
+        })
     }
 
     /// Reads the key and the certificates for one connection.

@@ -4,25 +4,26 @@
 //! broker, up to a maximum number of attempts. A pool that has never reached a broker does not retry, because the
 //! address is then probably wrong.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aklight_common::limits::SEQUENCE_WINDOW;
-use aklight_common::{Offset, PartitionOffsets, Pattern};
+use aklight_common::{Offset, PartitionOffsets, Pattern, Topic};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use parking_lot::Mutex;
 
 use super::{
-    Backoff, Client, ClientConfig, ClientError, FetchRequest, FetchResponse, Message,
-    PartitionInfo, RecordMetadata, TopicCount,
+    Backoff, Client, ClientConfig, ClientError, FetchRequest, FetchResponse, HistoryRequest,
+    Message, PartitionInfo, QuerySample, RecordMetadata, TopicCount,
 };
 
 /// The backoff between retries. It is short, because brokers elect a new leader in about a second.
 const BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(20), max: Duration::from_millis(350) };
 
-/// The maximum number of retries of a request. The delays add up to about 20 s.
+/// The default for the number of retries of a request. The delays add up to about 20 s.
 const RETRIES_MAX: u32 = 80;
 
 /// The maximum number of idle connections.
@@ -35,6 +36,7 @@ pub struct ConnectionPool(Arc<PoolState>);
 #[derive(Debug)]
 struct PoolState {
     config: ClientConfig,
+    retries_max: u32,
     idle: Mutex<Vec<Client>>,
     /// The number of failed attempts. It selects the broker that a new connection tries first.
     failures: AtomicUsize,
@@ -67,8 +69,30 @@ impl ConnectionPool {
     /// Creates a pool. No connection is opened yet.
     #[must_use]
     pub fn new(config: ClientConfig) -> Self {
+        Self::with_retries(config, RETRIES_MAX)
+    }
+
+    /// Creates a pool that retries a request at most `retries_max` times, each time at the next broker.
+    #[must_use]
+    pub fn with_retries(config: ClientConfig, retries_max: u32) -> Self {
         let (idle, failures, has_connected) = Default::default();
-        Self(Arc::new(PoolState { config, idle, failures, has_connected }))
+        Self(Arc::new(PoolState { config, retries_max, idle, failures, has_connected }))
+    }
+
+    /// Returns a pool with the same login, and with only those permissions on topics that `account` has too.
+    #[must_use]
+    pub fn restricted_to(&self, account: &str) -> Self {
+        let config =
+            ClientConfig { restriction: Some(account.to_owned()), ..self.0.config.clone() };
+        let pool = Self::with_retries(config, self.0.retries_max);
+        pool.0.has_connected.store(self.0.has_connected.load(Ordering::Relaxed), Ordering::Relaxed);
+        pool
+    }
+
+    /// Returns the account of [`Self::restricted_to`].
+    #[must_use]
+    pub fn restriction(&self) -> Option<&str> {
+        self.0.config.restriction.as_deref()
     }
 
     /// Waits until every partition has a leader, and returns the partitions. Every acknowledged record is then before
@@ -124,20 +148,20 @@ impl ConnectionPool {
     }
 
     /// Fetches records of one partition into a buffer, without an allocation per record. `write` is called with the
-    /// buffer, the topic and the payload of each record before the offset `end`. The log must reach up to `end`.
+    /// buffer, and the offset, the topic and the payload of each record before `end`. The log must reach up to `end`.
     /// Returns the buffer, and the offset at which the next request continues.
     pub async fn fetch_into(
         &self,
         request: &FetchRequest,
         end: Offset,
-        write: impl Fn(&mut Vec<u8>, &str, &[u8]) + Sync,
+        write: impl Fn(&mut Vec<u8>, Offset, &str, &[u8]) + Sync,
     ) -> Result<(Vec<u8>, Offset), ClientError> {
         with_retry!(self, client => {
             let mut buffer = Vec::new();
             let mut on_line = |reply: Reply<'_>| {
                 let Reply::Message { topic, offset, payload, .. } = reply else { return false };
                 if offset < end {
-                    write(&mut buffer, topic, &payload);
+                    write(&mut buffer, offset, topic, &payload);
                 }
                 true
             };
@@ -146,6 +170,43 @@ impl ConnectionPool {
                 _ => Err(ErrorCode::Unavailable.with_message("the broker's replica is lagging").into()),
             }
         })
+    }
+
+    /// Like [`Client::query`].
+    pub async fn query(
+        &self,
+        promql: &str,
+        times: RangeInclusive<u64>,
+        step_ms: u64,
+    ) -> Result<Vec<QuerySample>, ClientError> {
+        with_retry!(self, client => client.query(promql, times.clone(), step_ms).await)
+    }
+
+    /// Like [`Client::history`].
+    pub async fn history(
+        &self,
+        request: &HistoryRequest,
+    ) -> Result<Vec<(Topic, u64, Vec<u8>)>, ClientError> {
+        with_retry!(self, client => client.history(request).await)
+    }
+
+    /// Reads one page of rows into a buffer. `write` is called with the buffer, the topic and the payload of each row.
+    /// Returns the buffer, and the request for the next page if there may be one.
+    pub async fn history_into(
+        &self,
+        request: &HistoryRequest,
+        write: impl Fn(&mut Vec<u8>, &str, &[u8]) + Sync,
+    ) -> Result<(Vec<u8>, Option<HistoryRequest>), ClientError> {
+        with_retry!(self, client => {
+            let mut buffer = Vec::new();
+            let next = client.history_page(request, &mut |topic, _, payload| write(&mut buffer, topic, payload)).await?;
+            Ok((buffer, next))
+        })
+    }
+
+    /// Like [`Client::days`].
+    pub async fn days(&self) -> Result<Vec<RangeInclusive<u64>>, ClientError> {
+        with_retry!(self, client => client.days().await)
     }
 
     /// Stores a record. If the request is retried, the record may be stored more than once.
@@ -217,7 +278,7 @@ impl ConnectionPool {
     /// Waits before the next attempt, or returns the error if the request must not be retried.
     async fn back_off(&self, error: ClientError, attempt: u32) -> Result<(), ClientError> {
         let has_connected = self.0.has_connected.load(Ordering::Relaxed);
-        if !error.is_retryable() || !has_connected || attempt >= RETRIES_MAX {
+        if !error.is_retryable() || !has_connected || attempt >= self.0.retries_max {
             return Err(error);
         }
         tracing::debug!(%error, "retrying a request");

@@ -8,11 +8,11 @@ use std::error::Error;
 use std::io;
 use std::sync::Arc;
 
-use aklight_common::tls::{AUTHORITY_NAME, BROKER_NAME};
+use aklight_common::tls::{AUTHORITY_NAME, BROKER_NAME, CertificateVerifier};
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{CertificateError, ClientConfig, RootCertStore};
+use rustls::{CertificateError, ClientConfig};
 
 /// The TLS settings of a client: the certificate authorities that it trusts.
 #[derive(Debug, Clone)]
@@ -40,19 +40,14 @@ impl TlsConfig {
         certificates: impl IntoIterator<Item = CertificateDer<'static>>,
         empty_error: &str,
     ) -> Result<Self, String> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates);
+        let verifier = Arc::new(CertificateVerifier::new(certificates.into_iter().collect()));
+        let roots = verifier.roots();
         if roots.is_empty() {
             return Err(empty_error.to_owned());
         }
         let is_cluster_ca = (roots.roots.iter())
             .any(|root| memchr::memmem::find(&root.subject, AUTHORITY_NAME.as_bytes()).is_some());
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let mut config = verifier.client_config().with_no_client_auth();
         // Each connection builds a new configuration, so a saved TLS session would never be resumed.
         config.resumption = Resumption::disabled();
         Ok(Self { config: Arc::new(config), is_cluster_ca })

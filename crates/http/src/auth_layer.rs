@@ -26,7 +26,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use tokio::time::timeout;
 
-use super::credential::{self, Authorization};
+use super::credential::{self, Authorization, SignedForPublicUrl};
 use super::limits::{ConnectionContext, RequestClass};
 use super::problem::Problem;
 use super::{SharedState, body, csrf, sqs};
@@ -80,7 +80,7 @@ pub(super) async fn authorize(
         }
         Err(problem) => {
             drop(timeout(DISCARD_TIMEOUT, body::discard(body)).await);
-            sqs::error_response(&parts.headers, problem)
+            sqs::error_response(&parts, problem)
         }
     };
     conn.release_body();
@@ -99,7 +99,8 @@ impl AuthLayer {
         parts: &mut Parts,
         body: &mut Body,
     ) -> Result<(), Problem> {
-        let accepts_forms = self.action.starts_with("POST /messages/");
+        let accepts_forms = self.action.starts_with("POST /messages/")
+            || sqs::has_path(parts) && !sqs::is_json_protocol(parts);
         let origin_check = self.state.origin_policy.check(&parts.headers);
         let origin_check = origin_check
             .and_then(|()| if accepts_forms { csrf::check_form(&parts.headers) } else { Ok(()) });
@@ -110,11 +111,14 @@ impl AuthLayer {
         if self.policy == RoutePolicy::Login {
             return body::read(body).await.map(drop);
         }
-        let principal = self.authenticate(conn, parts, body).await?;
+        let (principal, public) = self.authenticate(conn, parts, body).await?;
+        if let Some(public) = public {
+            parts.extensions.insert(public);
+        }
         self.check_permission(&principal)?;
         let limits = &self.state.limits;
         limits.assign_pool(self.class, conn)?;
-        conn.mark_authenticated(&principal, &limits.authenticated)?;
+        conn.mark_authenticated(&principal, limits)?;
         principal.try_request(limits.read_body(self.class, conn, body).await?.len() as u64)?;
         if parts.method == Method::GET {
             // The body of a GET is dropped, so that it stops counting towards the limit on buffered bodies. No handler
@@ -131,7 +135,7 @@ impl AuthLayer {
         conn: &ConnectionContext,
         parts: &Parts,
         body: &mut Body,
-    ) -> Result<Principal, Problem> {
+    ) -> Result<(Principal, Option<SignedForPublicUrl>), Problem> {
         let (state, peer_ip, action) = (&self.state, conn.peer_ip(), &*self.action);
         if state.authenticator.allows_anonymous() {
             let credential = match Authorization::from_headers(&parts.headers) {
@@ -139,7 +143,7 @@ impl AuthLayer {
                 _ => Credential::None,
             };
             let request = AuthRequest { credential, from: peer_ip, action };
-            return Ok(state.authenticate(&request).await?);
+            return Ok((state.authenticate(&request).await?, None));
         }
         let audit_failure =
             |auth_error: &AuthError| state.authenticator.record_denial(peer_ip, action, auth_error);
@@ -156,12 +160,20 @@ impl AuthLayer {
             (Some(Authorization::Bearer(text)), _) => Credential::parse(text),
             (Some(Authorization::Signed(fields)), _) => {
                 let bytes = state.limits.read_body(self.class, conn, body).await?;
-                signature = credential::parse_signature(fields, parts, &bytes)
-                    .inspect_err(audit_failure)?;
+                signature = credential::parse_signature(
+                    fields,
+                    parts,
+                    &bytes,
+                    state.config.public_url.as_deref(),
+                )
+                .inspect_err(audit_failure)?;
                 Credential::Signed(&signature)
             }
         };
-        Ok(state.authenticate(&AuthRequest { credential, from: peer_ip, action }).await?)
+        let principal =
+            state.authenticate(&AuthRequest { credential, from: peer_ip, action }).await?;
+        let is_public = matches!(credential, Credential::Signed(it) if it.is_public());
+        Ok((principal, is_public.then_some(SignedForPublicUrl)))
     }
 
     fn check_permission(&self, principal: &Principal) -> Result<(), AuthError> {

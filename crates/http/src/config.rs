@@ -1,6 +1,6 @@
 //! The settings of the HTTP server.
 
-use clap::ValueEnum;
+pub use aklight_store::history::container_metrics::MetricNamingScheme;
 
 /// The HTTP server's configuration.
 #[derive(Debug, Clone, Default)]
@@ -12,10 +12,6 @@ pub struct HttpConfig {
     pub cli_command: String,
     /// The naming scheme for the metrics of containers.
     pub metric_names: MetricNamingScheme,
-    /// The maximum number of time series that OTLP and remote write may create (`--max-series`).
-    pub series_max: usize,
-    /// The maximum number of time series with the same `job` and `instance` labels (`--max-source-series`).
-    pub source_series_max: usize,
     /// The external URL of the web UI (`--public-url`).
     pub public_url: Option<String>,
     /// Whether the broker runs with `--insecure`.
@@ -26,14 +22,4 @@ pub struct HttpConfig {
     pub has_own_certificate: bool,
     /// Whether `/readyz` requires a working consumer even if none is known (`--expect-consumer`).
     pub expects_consumer: bool,
-}
-
-/// Which names `/metrics` uses for container metrics.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum MetricNamingScheme {
-    /// OpenTelemetry's names: container_cpu_usage, container_memory_usage_bytes, …
-    #[default]
-    Otel,
-    /// cAdvisor's names: container_cpu_usage_seconds_total, …, for dashboards made for it
-    Cadvisor,
 }

@@ -66,6 +66,7 @@ pub(super) fn parse_signature(
     fields: &str,
     parts: &Parts,
     body: &[u8],
+    public_url: Option<&str>,
 ) -> Result<RequestSignature, AuthError> {
     // A header value that is not UTF-8 is replaced by U+FFFD. If it were left out, an attacker could add such a value
     // to a signed header without breaking the signature.
@@ -74,8 +75,22 @@ pub(super) fn parse_signature(
         parts.headers.iter().map(|(name, value)| (name.as_str(), text(value.as_bytes()))).collect();
     let (method, path) = (parts.method.as_str(), parts.uri.path());
     let query = parts.uri.query().unwrap_or_default();
-    RequestSignature::parse(fields, &SignedRequest { method, path, query, headers: &headers, body })
+    let request = SignedRequest { method, path, query, headers: &headers, body };
+    let signature = RequestSignature::parse(fields, &request)?;
+    let Some((_, public)) = public_url.and_then(|url| url.split_once("://")) else {
+        return Ok(signature);
+    };
+    let (host, prefix) = public.split_at(public.find('/').unwrap_or(public.len()));
+    let path = &format!("{}{path}", prefix.trim_end_matches('/'));
+    let replace_host = |&(name, value)| (name, if name == "host" { host } else { value });
+    let headers: &Vec<_> = &headers.iter().map(replace_host).collect();
+    Ok(signature
+        .or_public(RequestSignature::parse(fields, &SignedRequest { path, headers, ..request })?))
 }
+
+/// Marks a request that was signed for the broker's public URL.
+#[derive(Clone, Copy)]
+pub(super) struct SignedForPublicUrl;
 
 /// Returns the session of a request that has both the cookie and the header. A starting broker does not know the
 /// cookie's name yet. If a request has any AKLight cookie, such a broker tells the browser to try again, because status

@@ -27,19 +27,13 @@
 //! The checks apply to logins, and to GET requests too. A browser adds the cookie of a session to the requests of every
 //! page on the same host, whatever its port, so `SameSite=Strict` alone does not keep other local programs out.
 
-use std::net::IpAddr;
-
 use aklight_common::tls::BROKER_NAME;
+use aklight_net::is_private_host;
 use axum::http::{HeaderMap, header};
 
 use super::body::header_text;
 use super::problem::Problem;
 use super::{HttpConfig, StoreCell};
-
-/// The domains that nobody can register. They are the reserved domains of RFC 6761, RFC 6762 and RFC 8375, ICANN's
-/// `.internal`, and `.lan` and `.home`, which routers use and the public DNS does not have.
-const PRIVATE_DOMAINS: [&str; 6] =
-    [".localhost", ".local", ".home.arpa", ".internal", ".lan", ".home"];
 
 /// The origins and host names from which requests are accepted.
 pub(super) struct OriginPolicy {
@@ -100,12 +94,9 @@ impl OriginPolicy {
     /// Returns whether the host name belongs to a broker of this cluster, or is one that no attacker can register in
     /// the public DNS, such as an IP address or a name without a dot.
     fn is_trusted_host(&self, name: &str) -> bool {
-        let lowercase = name.to_ascii_lowercase();
         let is_own = |own: &str| host_name(own).eq_ignore_ascii_case(name);
-        !name.contains('.')
-            || name.parse::<IpAddr>().is_ok()
-            || PRIVATE_DOMAINS.iter().any(|domain| lowercase.ends_with(domain))
-            || lowercase == BROKER_NAME
+        is_private_host(name)
+            || name.eq_ignore_ascii_case(BROKER_NAME)
             || self.public_host.as_deref().is_some_and(is_own)
             || self.is_listed(name)
             || (self.store_cell.get())

@@ -3,8 +3,8 @@
 //!
 //! - `/livez`, `/readyz`, `/debug/events`: `health`
 //! - `/metrics`: `metrics`
-//! - `/v1/metrics`, `/api/v1/write`: metrics from OpenTelemetry and Prometheus: `ingest`
-//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`: `container_metrics`
+//! - `/v1/metrics`, `/api/v1/write`: metrics from OpenTelemetry and Prometheus: `ingest`. OTLP also arrives over `grpc`
+//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and users' actions on alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`
@@ -27,9 +27,9 @@ mod auth_layer;
 mod body;
 mod cluster;
 mod config;
-mod container_metrics;
 mod credential;
 mod csrf;
+mod grpc;
 mod health;
 mod ingest;
 mod limits;
@@ -61,13 +61,14 @@ use api::ApiLimits;
 pub use auth_layer::RoutePolicy;
 use axum::Router;
 use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::http::header::HOST;
 use axum::http::request::Parts;
 pub use config::{HttpConfig, MetricNamingScheme};
 use csrf::OriginPolicy;
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
+use hyper::server::conn::{http1, http2};
 use hyper::service::{Service as _, service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use ingest::IngestState;
 pub use limits::{CONNECTIONS_MAX, MESSAGING_MAX};
@@ -77,9 +78,13 @@ use metrics::MetricsState;
 use problem::Problem;
 pub use routes::{Route, routes};
 use sqs::SqsState;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpListener;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+
+/// The first bytes of an HTTP/2 connection (RFC 9113, section 3.4).
+const HTTP2_PREFIX: &[u8] = b"PRI";
 
 /// The broker's store, once it has started. Until then the cell is empty, because the HTTP server starts
 /// before the store.
@@ -168,7 +173,7 @@ impl HttpServer {
             streams: SseState::default(),
             response_budget: Arc::default(),
             metrics: MetricsState::new(&telemetry.stats, config.metric_names),
-            ingest: IngestState::new(&config),
+            ingest: IngestState::default(),
             sqs: SqsState::default(),
             events: telemetry.events,
             store_cell: store,
@@ -200,6 +205,8 @@ pub async fn serve(
         // The caller enforces the shutdown timeout.
         drain_timeout: Duration::MAX,
     };
+    // HTTP/2 is for gRPC clients, which offer nothing else. Browsers need several requests at once, and get HTTP/1.1.
+    let acceptor = acceptor.with_alpn(&["http/1.1", "http/1.0", "h2"]);
     accept_loop.run(HttpHandler { acceptor, server }).await;
 }
 
@@ -227,14 +234,17 @@ impl ConnectionHandler for HttpHandler {
     }
 
     fn report_accept_error(&self, error: io::Error) {
-        tracing::debug!(%error, "an HTTP connection cannot be accepted");
+        self.server
+            .state
+            .events
+            .warn("accept", format!("a connection cannot be accepted: {error}"));
     }
 }
 
 /// Serves one HTTP client over a reader and a writer, until either side ends the connection.
 ///
 /// # Errors
-/// When the connection breaks or lasts too long, or the client does not speak HTTP/1.
+/// When the connection breaks or lasts too long, or the client does not speak HTTP.
 pub async fn serve_connection(
     reader: impl AsyncRead + Unpin,
     writer: impl AsyncWrite + Unpin,
@@ -247,9 +257,45 @@ pub async fn serve_connection(
     let (conn, routes) = (socket.conn.clone(), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(conn.clone()));
-        let response = routes.call(request);
-        async move { Ok::<_, Infallible>(problem::standardize(response.await?).await) }
+        // HTTP/2 has the host in the URI.
+        if let Some(host) = request.uri().authority().and_then(|it| it.as_str().parse().ok()) {
+            request.headers_mut().entry(HOST).or_insert(host);
+        }
+        let (is_grpc, response) = (grpc::is_grpc(request.headers()), routes.call(request));
+        async move {
+            let response = problem::standardize(response.await?).await;
+            Ok::<_, Infallible>(if is_grpc {
+                grpc::convert_error(response).await
+            } else {
+                response
+            })
+        }
     });
+    // Larger reads bypass this buffer.
+    let mut socket = BufReader::with_capacity(HTTP2_PREFIX.len(), socket);
+    let Some(start) = server
+        .shutdown
+        .run_until_cancelled(timeout(limits::HEADER_TIMEOUT, socket.fill_buf()))
+        .await
+    else {
+        return Ok(());
+    };
+    if start?? == HTTP2_PREFIX {
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        // The limits of a connection assume one request at a time.
+        builder.max_concurrent_streams(1).max_header_list_size(limits::HEADER_BYTES_MAX as u32);
+        let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
+        // Pings could keep a connection open without any request. gRPC clients reconnect after a graceful shutdown.
+        if let Some(Ok(result)) = server
+            .shutdown
+            .run_until_cancelled(timeout(limits::HEADER_TIMEOUT, connection.as_mut()))
+            .await
+        {
+            return result.map_err(io::Error::other);
+        }
+        connection.as_mut().graceful_shutdown();
+        return timeout(limits::MAX_LIFETIME, connection).await?.map_err(io::Error::other);
+    }
     let mut builder = http1::Builder::new();
     // `max_buf_size` also limits how much of an event stream hyper buffers for a client that does not read.
     builder.max_buf_size(limits::HEADER_BYTES_MAX).max_header_size(limits::HEADER_BYTES_MAX);

@@ -29,8 +29,8 @@ use std::time::Duration;
 
 use aklight_auth::{AuthError, ConnectionGuard, Principal};
 use aklight_common::clock::SharedClock;
-use aklight_net::account_semaphore::{AccountPermit, AccountSemaphore};
 use aklight_net::connection_limit::{ActivityTracker, ConnectionLimiter, ConnectionPermit};
+use aklight_store::account_semaphore::{AccountPermit, AccountSemaphore};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::response::{IntoResponse, Response};
 use parking_lot::Mutex;
@@ -137,15 +137,18 @@ impl ConnectionContext {
     pub(super) fn mark_authenticated(
         &self,
         principal: &Principal,
-        authenticated: &Arc<ConnectionLimiter>,
+        limits: &ConcurrencyLimits,
     ) -> Result<(), AuthError> {
         let Some(name) = principal.account_name() else { return Ok(()) };
         let mut account = self.permits.account.lock();
         if account.as_ref().is_none_or(|(account, _)| account != name) {
-            *account = Some((name.to_owned(), principal.connect()?));
+            *account = Some((
+                name.to_owned(),
+                principal.connect("http", AUTHENTICATED_MAX + limits.messaging.limit())?,
+            ));
         }
         if self.is_unauthenticated() {
-            self.move_to(authenticated, &self.permits.authenticated);
+            self.move_to(&limits.authenticated, &self.permits.authenticated);
         }
         Ok(())
     }
@@ -216,7 +219,7 @@ const _: () = {
 pub(super) struct ConcurrencyLimits {
     pools: [Arc<ConnectionLimiter>; CONCURRENCY_MAX.len()],
     account_interactive: AccountSemaphore,
-    pub(super) authenticated: Arc<ConnectionLimiter>,
+    authenticated: Arc<ConnectionLimiter>,
     messaging: Arc<ConnectionLimiter>,
     long_bodies: Arc<ConnectionLimiter>,
     pre_auth_bodies: Arc<ConnectionLimiter>,
@@ -350,7 +353,7 @@ impl ConcurrencyLimits {
 /// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
 /// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
 /// its client reads nothing for this long.
-const MAX_LIFETIME: Duration = Duration::from_secs(60);
+pub(super) const MAX_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A connection that fails when it has lasted too long, or when the broker evicts it.
 pub(crate) struct LimitedConnection<S> {

@@ -18,7 +18,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 use utoipa::OpenApi;
 
-use super::api::{actions, custom_metrics, forget, history, last, live, records};
+use super::api::{actions, custom_metrics, forget, history, last, live, records, series};
 use super::auth::{accounts, login, oauth, sessions};
 use super::auth_layer::{self, AuthLayer, RoutePolicy};
 use super::ingest::{otlp, remote_write};
@@ -87,6 +87,12 @@ fn metrics_routes() -> Vec<Route> {
     let (reader, writer) = (RoutePolicy::AnyTopic(Read), RoutePolicy::AnyTopic(Write));
     vec![
         post!("/v1/metrics", writer, otlp::export).with_class(Messages),
+        post!(
+            "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
+            writer,
+            otlp::export_grpc
+        )
+        .with_class(Messages),
         post!("/api/v1/write", writer, remote_write::write).with_class(Messages),
         get!("/api/v1/query", reader, query::instant).with_class(Promql),
         post!("/api/v1/query", reader, query::instant_form).with_class(Promql),
@@ -102,6 +108,7 @@ fn metrics_routes() -> Vec<Route> {
         post!("/api/v1/metadata", reader, labels::metadata_form).with_class(Promql),
         get!("/api/v1/rules", reader, rules::rules).with_class(Promql),
         post!("/api/v1/rules", reader, rules::rules_form).with_class(Promql),
+        get!("/api/v1/alerts", reader, rules::alerts).with_class(Promql),
         get!("/api/v1/status/buildinfo", reader, query::build_info).with_class(Promql),
     ]
 }
@@ -144,6 +151,7 @@ fn messaging_routes() -> Vec<Route> {
         post!("/messages/messages/queue/{name}/{receipt}/hold", worker, queue_messages::extend)
             .with_class(Messages),
         post!("/", queue_user, sqs::handler).with_class(Messages),
+        post!("/123456789012/{queue}", queue_user, sqs::queue_handler).with_class(Messages),
     ]
 }
 
@@ -166,6 +174,8 @@ fn broker_routes() -> Vec<Route> {
         get!("/metrics", AnyTopic(Read), metrics::handler).with_class(Scrapes),
         get!("/api/last", AnyTopic(Read), last::handler).with_class(Interactive),
         get!("/api/history", AnyTopic(Read), history::handler).with_class(Interactive),
+        get!("/api/series", AnyTopic(Read), series::list).with_class(Interactive),
+        post!("/api/series/flush", admin, series::flush).with_class(ClusterChanges),
         get!("/api/records", AnyTopic(Read), records::handler).with_class(Interactive),
         get!("/api/live", AnyTopic(Read), live::handler).with_class(Interactive),
         post!("/api/alerts/actions", AllTopics(Write, actions::TOPIC), actions::handler)

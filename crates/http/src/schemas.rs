@@ -56,23 +56,8 @@ struct Series {
     field: String,
     #[schema(required)]
     unit: Option<String>,
-    #[schema(inline)]
-    source: HistoryResolution,
     /// For each step: its start time, and the mean, minimum and maximum.
     points: Vec<(u64, f64, f64, f64)>,
-}
-
-#[derive(ToSchema)]
-#[schema(rename_all = "lowercase")]
-enum HistoryResolution {
-    Samples,
-    #[schema(rename = "rollup/1m")]
-    Minutes,
-    #[schema(rename = "rollup/5m")]
-    FiveMinutes,
-    #[schema(rename = "rollup/30d")]
-    Hours,
-    Sampled,
 }
 
 /// A number, or an object with a value. `ts` is its time in Unix milliseconds; the default is now.

@@ -39,7 +39,7 @@ pub struct ServerArgs {
     /// The directory in which jobs may read and write files; workers must have it at the same path [default: none]
     #[arg(long, env = "AKLIGHT_FILES", value_name = "DIR", value_parser = existing_dir)]
     files: Option<PathBuf>,
-    /// Accept workers at this address, as in 10.0.0.5:7060. It has no authentication: use a private network
+    /// Accept workers at this address, as in 10.0.0.5:7060
     #[arg(long, env = "AKLIGHT_JOBS_LISTEN", value_name = "ADDRESS:PORT")]
     pub listen: Option<SocketAddr>,
     /// The name or address at which workers reach this host [default: that of --listen, or the host name]

@@ -11,6 +11,9 @@ use datafusion::error::DataFusionError;
 /// The marker in the text of an error that will go away when the brokers or workers are available again.
 pub const TEMPORARY: &str = "temporary failure";
 
+/// The marker in the text of an error about a record that does not fit its table.
+pub const INVALID_RECORD: &str = "there is an invalid record";
+
 /// Returns the text of an error from the brokers. If a retry may succeed, the text includes `TEMPORARY`.
 pub fn broker_error_text(error: &ClientError) -> String {
     match error {
@@ -53,7 +56,8 @@ pub fn execution_error(error: anyhow::Error) -> DataFusionError {
 
 /// Whether the text of an error says that it is temporary.
 pub fn is_temporary(text: &str) -> bool {
-    text.contains(TEMPORARY)
+    // The error about a record quotes the record, which may hold any text.
+    text.contains(TEMPORARY) && !text.contains(INVALID_RECORD)
 }
 
 /// Returns the message in an error from Ballista, which formats the error of a task with `Debug`, as in

@@ -55,7 +55,8 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
         OffsetWindow { from: PartitionOffsets::default(), to },
         SystemClock::new().wall_us() / 1_000,
     );
-    let input = RunContext { dir: &job.dir, window, now_ms, progress: Arc::default() };
+    let input =
+        RunContext { dir: &job.dir, window, now_ms, progress: Arc::default(), invalid: None };
     let rows =
         engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;
     let mut out = BufWriter::with_capacity(64 << 10, Stdout);

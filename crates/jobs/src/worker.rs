@@ -1,12 +1,12 @@
 //! A worker: Ballista's executor, which follows the active jobs server.
 //!
-//! The worker learns the server's address from the lease in the log. Ballista's executor serves one scheduler for the
+//! The worker learns the server's address and certificate from the log. Ballista's executor serves one scheduler for the
 //! life of its process. So the worker re-executes itself when another server takes over, or when the
 //! scheduler has declared the worker lost.
 #![expect(clippy::disallowed_methods, reason = "manages its work directory, and restarts itself")]
 
 use std::fs::{self, File};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,19 +15,28 @@ use std::time::Duration;
 use aklight_app::{file_mode, port_reservation};
 use aklight_client::ConnectionPool;
 use aklight_client::job_journal::JobJournal;
-use aklight_protocol::jobs::JobsServerLease;
+use aklight_protocol::jobs::WORKER_IDENTITY;
 use anyhow::{Context, Result};
+use arrow_flight::flight_service_server::FlightServiceServer;
 use ballista_core::config::TaskSchedulingPolicy;
+use ballista_core::extension::SessionConfigExt;
+use ballista_core::utils::default_config_producer;
+use ballista_executor::ArrowFlightServerProvider;
 use ballista_executor::executor_process::{ExecutorProcessConfig, start_executor_process};
+use ballista_executor::flight_service::BallistaFlightService;
+use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use crate::args::{WorkerArgs, shutdown_signal};
 use crate::programs::ProgramCodec;
-use crate::workers::{HEARTBEAT_INTERVAL_S, MESSAGE_BYTES_MAX};
+use crate::workers::{HEARTBEAT_INTERVAL_S, MESSAGE_BYTES_MAX, WorkerIdentity};
 use crate::{engine, failure};
 
 /// How often the worker reads the lease, the record that names the active jobs server.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Where Ballista opens its plain port for tasks. The TLS port with the same number may be at 127.0.0.1.
+const PLAIN_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// Runs until the process receives a shutdown signal.
 pub async fn run(args: &WorkerArgs) -> Result<()> {
@@ -57,13 +66,18 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
 
 /// Works for one server, until another server takes over or the server deregisters this worker.
 async fn serve(args: &WorkerArgs, journal: &JobJournal, dir: &Path) -> Result<()> {
-    let (instance, address) = wait_for_server(journal, None).await;
-    tracing::info!(server = address, "joining a jobs server");
+    let identity = wait_for_server(journal, None).await;
+    tracing::info!(server = identity.scheduler, "joining a jobs server");
     let executor = async {
-        let config = executor_config(args, &address, dir).await?;
-        anyhow::Ok(start_executor_process(Arc::new(config)).await?)
+        let (config, local_ip) = executor_config(args, &identity, dir).await?;
+        let config = Arc::new(config);
+        let listener = TcpListener::bind((local_ip, config.grpc_port)).await?;
+        tokio::select! {
+            result = identity.forward(listener, (PLAIN_ADDRESS, config.grpc_port).into()) => result,
+            result = start_executor_process(config.clone()) => Ok(result?),
+        }
     };
-    let next = wait_for_server(journal, Some(&instance));
+    let next = wait_for_server(journal, Some(&identity.instance));
     tokio::pin!(next);
     tokio::select! {
         _ = &mut next => return Ok(()),
@@ -77,17 +91,21 @@ async fn serve(args: &WorkerArgs, journal: &JobJournal, dir: &Path) -> Result<()
     Ok(())
 }
 
-/// Waits until the active server accepts workers and its instance id differs from `current`. Returns the server's
-/// instance id and address.
-async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> (String, String) {
+/// Waits until the active server accepts workers and its instance id differs from `current`.
+async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> WorkerIdentity {
     let mut last_logged = String::new();
     loop {
         let status = match journal.active_lease().await {
-            Ok(Some(JobsServerLease { instance, .. })) if current == Some(&instance) => {
-                String::new()
-            }
-            Ok(Some(JobsServerLease { instance, scheduler: Some(address), .. })) => {
-                return (instance, address);
+            Ok(Some(lease)) if current == Some(&lease.instance) => String::new(),
+            Ok(Some(lease)) if lease.scheduler.is_some() => {
+                match journal.latest::<WorkerIdentity>(WORKER_IDENTITY).await.map(|mut it| it.pop())
+                {
+                    Ok(Some((_, identity))) if identity.instance == lease.instance => {
+                        return identity;
+                    }
+                    Ok(_) => "waiting for the certificate of the jobs server".to_owned(),
+                    Err(error) => error.to_string(),
+                }
             }
             Ok(Some(_)) => {
                 "the jobs server does not accept workers: start it with --listen".to_owned()
@@ -103,13 +121,16 @@ async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> (String
     }
 }
 
+/// Returns the settings of the executor, and the address at which the server and other workers reach it.
 async fn executor_config(
     args: &WorkerArgs,
-    server: &str,
+    identity: &WorkerIdentity,
     dir: &Path,
-) -> Result<ExecutorProcessConfig> {
-    let server =
-        tokio::net::lookup_host(server).await?.next().context("cannot resolve the host name")?;
+) -> Result<(ExecutorProcessConfig, IpAddr)> {
+    let server = tokio::net::lookup_host(&identity.scheduler)
+        .await?
+        .next()
+        .context("cannot resolve the host name")?;
     let local_ip = local_address(server)?;
     let host = |address: IpAddr| {
         if address.is_ipv6() { format!("[{address}]") } else { address.to_string() }
@@ -122,9 +143,13 @@ async fn executor_config(
     let runtime = move |_: &_| {
         engine::runtime(pool.clone(), Arc::default()).with_temp_file_path(&spills).build_arc()
     };
-    Ok(ExecutorProcessConfig {
+    let tls = identity.client_override();
+    let session = move || {
+        default_config_producer().with_ballista_override_create_grpc_client_endpoint(tls.clone())
+    };
+    let config = ExecutorProcessConfig {
         executor_id: format!("{}#{:08x}", args.shared.name(), rand::random::<u32>()),
-        bind_host: host(local_ip),
+        bind_host: PLAIN_ADDRESS.to_string(),
         external_host: Some(host(local_ip)),
         port,
         grpc_port,
@@ -137,8 +162,30 @@ async fn executor_config(
         grpc_max_encoding_message_size: MESSAGE_BYTES_MAX,
         executor_heartbeat_interval_seconds: HEARTBEAT_INTERVAL_S,
         override_runtime_producer: Some(Arc::new(runtime)),
-        override_physical_codec: Some(ProgramCodec::new_shared(args.shared.programs())),
+        override_physical_codec: Some(ProgramCodec::new_shared(
+            args.shared.programs(),
+            identity.task_token,
+        )),
+        override_config_producer: Some(Arc::new(session)),
+        override_create_grpc_client_endpoint: Some(identity.client_override()),
+        override_arrow_flight_service: Some(flight_server(
+            identity.clone(),
+            (local_ip, port).into(),
+        )),
         ..ExecutorProcessConfig::default()
+    };
+    Ok((config, local_ip))
+}
+
+/// Returns the server from which other processes fetch the rows of this worker's tasks.
+fn flight_server(identity: WorkerIdentity, address: SocketAddr) -> Arc<ArrowFlightServerProvider> {
+    Arc::new(move |dir, _, mut shutdown, config| {
+        let service = FlightServiceServer::new(BallistaFlightService::new(dir));
+        let service = service.max_encoding_message_size(MESSAGE_BYTES_MAX as usize);
+        let server = identity.server(&config);
+        tokio::spawn(async move {
+            Ok(server?.add_service(service).serve_with_shutdown(address, shutdown.recv()).await?)
+        })
     })
 }
 

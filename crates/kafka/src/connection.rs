@@ -30,7 +30,7 @@ use super::login::{self, begin_response, decode, send};
 use super::produce::{self, PendingProduce, ProduceRequest};
 use super::produce_cache::ProduceCache;
 use super::server::{KafkaClient, KafkaServer, LARGE_BYTES};
-use super::{admin, configs, groups, offsets, topics};
+use super::{admin, configs, groups, offsets, oversized, topics};
 
 /// The maximum length of a request in bytes. Clients send at most 1 MiB by default.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
@@ -49,6 +49,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 enum QueuedRequest {
     /// Produce requests whose records are being stored.
     Produced(PendingProduce),
+    /// The response to a request that was too large.
+    Refused(Vec<u8>),
     /// Any other request. If it is large, the permit counts it against the memory limit of all Kafka connections.
     Other(Bytes, Option<OwnedSemaphorePermit>),
 }
@@ -140,7 +142,22 @@ impl RequestReader {
         if frames.is_empty() {
             // An idle connection keeps no memory for frames.
             frames.shrink_to_fit();
-            let frame = input.next().await?;
+            let frame = match input.next().await {
+                Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+                    let (length, frame) = input.oversized_frame();
+                    let limit =
+                        client.server.shared.stall_timeout * (length / REQUEST_BYTES_MAX) as u32;
+                    let refusing =
+                        Box::pin(timeout(limit, oversized::refuse(frame, REQUEST_BYTES_MAX)));
+                    let response = refusing.await??.ok_or(error)?;
+                    let (slot, permit) = reserve_slot(queue, memory, response.len()).await?;
+                    slot.send((QueuedRequest::Refused(response), permit));
+                    client.server.shared.store.stats().commands_refused.inc();
+                    *unthrottled = (1, length as u64);
+                    return Ok(());
+                }
+                frame => frame?,
+            };
             let mut bytes = frame.bytes.len();
             frames.push_back(frame);
             while bytes < LARGE_BYTES
@@ -253,6 +270,10 @@ async fn write_responses(
                     output.send().await?;
                 }
                 result?;
+            }
+            QueuedRequest::Refused(response) => {
+                output.bytes.extend(response);
+                output.send().await?;
             }
             // This broker cannot reach a quorum. Closing the connection makes the client try another broker.
             QueuedRequest::Other(..) if !client.handle.has_quorum() => break,

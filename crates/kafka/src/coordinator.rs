@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use aklight_common::quota::QuotaUsage;
 use aklight_net::framed::millis;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -12,8 +13,7 @@ use tokio::time::Instant;
 
 use super::consumer_group::ConsumerGroup;
 
-/// The memory that the members of all groups may take, in bytes. The members of a single account may take at most three
-/// quarters of it.
+/// The memory that the members of all groups may take, in bytes.
 const BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct GroupCoordinator {
@@ -78,9 +78,9 @@ impl GroupCoordinator {
         result
     }
 
-    /// Removes the groups without members. Returns whether this account may use `bytes` more memory.
-    pub(super) fn has_capacity(&self, account: &str, bytes: usize) -> bool {
-        let (now_ms, mut used, mut own) = (millis(self.started.elapsed()), bytes, bytes);
+    /// Removes the groups without members. Returns the memory of an account's members, and of all members.
+    pub(super) fn usage(&self, account: &str) -> QuotaUsage {
+        let (now_ms, mut used, mut own) = (millis(self.started.elapsed()), 0, 0);
         if let Some(term) = &mut *self.term.lock() {
             term.groups.retain(|_, group| {
                 group.tick(now_ms);
@@ -91,7 +91,7 @@ impl GroupCoordinator {
                 !group.members.is_empty()
             });
         }
-        used <= BYTES_MAX && own <= BYTES_MAX / 4 * 3
+        QuotaUsage { own: own as u64, used: used as u64, limit: BYTES_MAX as u64 }
     }
 }
 
@@ -126,8 +126,7 @@ mod tests {
     async fn one_account_cannot_use_all_memory() {
         let coordinator = GroupCoordinator::new();
         coordinator.with_group((1, "g"), || saved(100 << 20), |_, _| ());
-        assert!(!coordinator.has_capacity("shop", 1));
-        assert!(coordinator.has_capacity("garden", 1));
-        assert!(!coordinator.has_capacity("garden", 30 << 20));
+        assert_eq!(coordinator.usage("shop").remaining(), 0);
+        assert!((1..30 << 20).contains(&coordinator.usage("garden").remaining()));
     }
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use aklight_auth::SharedResource;
 use aklight_net::framed::millis;
 pub(super) use aklight_store::client_formats::KAFKA_OFFSETS as OFFSETS;
 use aklight_store::client_formats::{KAFKA_MEMBERS as MEMBERS, kafka_members_renewal_ms};
@@ -72,8 +73,12 @@ impl KafkaClient {
 
     /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client retry.
     fn check_capacity(&self, bytes: usize) -> Result<(), ErrorCode> {
-        let has_capacity = bytes == 0
-            || self.server.coordinator.has_capacity(self.handle.principal().name(), bytes);
+        let (principal, bytes) = (self.handle.principal(), bytes as u64);
+        let has_capacity = bytes == 0 || {
+            let usage = self.server.coordinator.usage(principal.name());
+            principal.check_quota(SharedResource::GroupMembers, usage, bytes).is_ok()
+                && usage.used + bytes <= usage.limit
+        };
         if has_capacity { Ok(()) } else { Err(COORDINATOR_NOT_AVAILABLE) }
     }
 

@@ -32,6 +32,7 @@ mod first_sequence;
 mod groups;
 mod login;
 mod offsets;
+mod oversized;
 mod produce;
 mod produce_cache;
 mod server;

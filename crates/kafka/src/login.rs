@@ -59,7 +59,18 @@ pub(super) async fn authenticate(
 ) -> io::Result<((StoreHandle, ConnectionGuard), Option<Frame>)> {
     let to_io_error = |auth_error| io::Error::new(io::ErrorKind::PermissionDenied, auth_error);
     loop {
-        let frame = input.next().await?;
+        let without_sasl =
+            || shared.authenticate(peer_ip, "send a Kafka request without SASL", None);
+        let frame = match input.next().await {
+            // The frame stays unread, so that the connection can refuse it with a response.
+            Err(error)
+                if error.kind() == io::ErrorKind::FileTooLarge
+                    && shared.store.authenticator().allows_anonymous() =>
+            {
+                return Ok((without_sasl().await.map_err(to_io_error)?, None));
+            }
+            frame => frame?,
+        };
         let (header, request) = decode(&frame.bytes)?;
         let mut out = begin_response(header);
         match request {
@@ -96,11 +107,7 @@ pub(super) async fn authenticate(
                 send(output, out).await?;
                 return Ok((authenticated.map_err(to_io_error)?, None));
             }
-            _ => {
-                let authenticated =
-                    shared.authenticate(peer_ip, "send a Kafka request without SASL", None).await;
-                return Ok((authenticated.map_err(to_io_error)?, Some(frame)));
-            }
+            _ => return Ok((without_sasl().await.map_err(to_io_error)?, Some(frame))),
         }
         send(output, out).await?;
     }

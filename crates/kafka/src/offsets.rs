@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::{PartitionId, Pattern};
-use aklight_net::account_semaphore::AccountPermit;
+use aklight_store::account_semaphore::AccountPermit;
 use aklight_store::{ClientState, run_blocking};
 
 use super::codec::request::{MemberIdentity, OffsetCommitPartition, TopicList};

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use aklight_common::BrokerId;
-use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_net::framed::FramedServerState;
 use aklight_net::{ClientLimits, host_of};
+use aklight_store::account_semaphore::AccountSemaphore;
 use aklight_store::{Store, StoreHandle};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -55,7 +55,7 @@ impl KafkaServer {
     #[must_use]
     pub fn new(store: Arc<Store>, limits: ClientLimits, advertised: Vec<String>) -> Arc<Self> {
         Arc::new(Self {
-            shared: FramedServerState::new(store, limits),
+            shared: FramedServerState::new(store, "kafka", limits),
             coordinator: GroupCoordinator::new(),
             fetch_budget: Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)),
             other_budget: Arc::new(Semaphore::new(OTHER_BUDGET_BYTES)),

@@ -4,6 +4,7 @@
 //! length. An error in the middle ends the reply, and the client receives an ERR instead of the END.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use aklight_common::limits::{FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
@@ -210,6 +211,13 @@ pub(crate) fn message<'a>(
     }
 }
 
+/// LAST reads the records of this many topics ahead, if they have at most `LAST_SMALL_BYTES`. That takes up to 10 MB.
+const LAST_WINDOW_TOPICS: usize = 16_384;
+const LAST_SMALL_BYTES: usize = 512;
+
+/// LAST lets other tasks run after it has read this many records.
+const LAST_STEP_TOPICS: usize = 256;
+
 /// Handles a LAST, which reads the newest record of each topic.
 ///
 /// # Errors
@@ -221,15 +229,52 @@ pub(crate) async fn last(
 ) -> Result<(), CommandError> {
     store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await;
     let mut count = 0;
-    for latest in store.latest_yielding(pattern).await? {
-        let mut send = |partition, offset, record: &Record<'_>| {
-            let attributes =
-                if out.shows_headers() { record.attributes } else { RecordAttributes::NONE };
-            out.push(&message(partition, offset, &Record { attributes, ..*record }));
-        };
-        count += store.read_latest(std::slice::from_ref(&latest), &mut send)?;
-        out.flush_when_large().await?;
-        tokio::task::yield_now().await;
+    let shows_headers = out.shows_headers();
+    let attributes_of = |record: &Record<'_>| match shows_headers {
+        true => record.attributes.to_buf(),
+        false => RecordAttributes::NONE.to_buf(),
+    };
+    let mut topics = store.latest_yielding(pattern).await?.into_iter().peekable();
+    while topics.peek().is_some() {
+        // The response has the order of the names, but reading in that order would decode a batch for each record.
+        let mut window: Vec<_> = topics.by_ref().take(LAST_WINDOW_TOPICS).collect();
+        window.sort_unstable_by_key(|latest| (latest.partition, latest.offset));
+        let mut small = HashMap::new();
+        for step in window.chunks(LAST_STEP_TOPICS) {
+            store.read_latest(step, &mut |partition, offset, record| {
+                if record.key.len() + record.payload.len() + record.attributes.size()
+                    <= LAST_SMALL_BYTES
+                {
+                    let parts =
+                        (record.key.to_vec(), record.payload.to_vec(), attributes_of(record));
+                    small.insert((partition, offset), parts);
+                }
+            })?;
+            tokio::task::yield_now().await;
+        }
+        window.sort_unstable_by(|one, other| one.topic.cmp(&other.topic));
+        for latest in window {
+            if let Some((key, payload, attributes)) =
+                small.remove(&(latest.partition, latest.offset))
+            {
+                let record = Record {
+                    attributes: attributes.get(),
+                    ..Record::new(&latest.topic, &key, &payload)
+                };
+                out.push(&message(latest.partition, latest.offset, &record));
+                count += 1;
+            } else {
+                count += store.read_latest(&[latest], &mut |partition, offset, record| {
+                    out.push(&message(
+                        partition,
+                        offset,
+                        &Record { attributes: attributes_of(record).get(), ..*record },
+                    ));
+                })?;
+                tokio::task::yield_now().await;
+            }
+            out.flush_when_large().await?;
+        }
     }
     out.push(&Reply::End { count, next: None });
     Ok(())

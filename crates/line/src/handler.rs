@@ -386,6 +386,12 @@ impl CommandHandler {
             Command::Receive { .. } | Command::Return { .. } | Command::Hold { .. } => {
                 Box::pin(self.worker.handle(command, &mut self.out)).await?;
             }
+            Command::Query { .. }
+            | Command::History { .. }
+            | Command::Days
+            | Command::Digest { .. } => {
+                Box::pin(super::history::handle(&self.store, command, &mut self.out)).await?;
+            }
             Command::Cluster => fetch::cluster(&self.store, &mut self.out).await,
             Command::Ping { token } => {
                 self.store.wait_for_ack(self.last_ack).await?;
@@ -482,6 +488,6 @@ fn unknown_outcome() -> WireError {
         .with_message("this record may or may not be stored: repeat it with PRODUCE_ONCE")
 }
 
-fn parse_pattern(pattern: &str) -> Result<Pattern, WireError> {
+pub(super) fn parse_pattern(pattern: &str) -> Result<Pattern, WireError> {
     Pattern::new(pattern).map_err(|error| ErrorCode::BadPattern.with_message(&error.to_string()))
 }

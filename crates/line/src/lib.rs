@@ -25,6 +25,7 @@
 mod errors;
 mod fetch;
 mod handler;
+mod history;
 mod in_flight;
 mod listener;
 mod login;

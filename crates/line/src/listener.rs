@@ -207,7 +207,7 @@ async fn log_in(
     permit.set_busy(false);
     let login = tokio::select! {
         biased;
-        login = login::authenticate(&server.store, permit.peer_ip(), &mut reader, &mut writer) => login?,
+        login = login::authenticate(&server.store, server.limits.connections_max, permit.peer_ip(), &mut reader, &mut writer) => login?,
         () = permit.evicted().cancelled() => return Ok(None),
         () = server.store.stopping().cancelled() => return Ok(None),
     };

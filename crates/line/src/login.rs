@@ -37,6 +37,7 @@ pub(super) struct AuthenticatedClient {
 /// Afterwards, `reader` begins with the bytes that followed the `AUTH` line.
 pub(super) async fn authenticate(
     store: &Store,
+    connections_max: usize,
     peer_ip: IpAddr,
     reader: &mut BoxedReader,
     writer: &mut BoxedWriter,
@@ -45,8 +46,14 @@ pub(super) async fn authenticate(
     if let Ok(principal) = store.authenticator().try_authenticate(&anonymous) {
         return Ok(Some(AuthenticatedClient { principal, _connection_guard: None }));
     }
-    let mut login =
-        LoginExchange { store, peer_ip, writer, buffer: Vec::new(), remaining: BYTES_MAX };
+    let mut login = LoginExchange {
+        store,
+        connections_max,
+        peer_ip,
+        writer,
+        buffer: Vec::new(),
+        remaining: BYTES_MAX,
+    };
     let Ok(client) = timeout(LOGIN_TIMEOUT, login.run(reader)).await else { return Ok(None) };
     if !login.buffer.is_empty() {
         let rest = std::mem::replace(reader, Box::new(tokio::io::empty()));
@@ -57,6 +64,7 @@ pub(super) async fn authenticate(
 
 struct LoginExchange<'a> {
     store: &'a Store,
+    connections_max: usize,
     peer_ip: IpAddr,
     writer: &'a mut BoxedWriter,
     buffer: Vec<u8>,
@@ -72,7 +80,9 @@ impl LoginExchange<'_> {
                 return self.send(&Reply::Err(error)).await.map(|()| None);
             }
             match Command::decode(&line) {
-                Ok(Command::Auth { token }) => return self.auth(token).await,
+                Ok(Command::Auth { token, restriction }) => {
+                    return self.auth(token, restriction).await;
+                }
                 Ok(Command::Quit) => return self.send(&Reply::Bye).await.map(|()| None),
                 // The line is valid, so its first field is the name of a command and cannot be a secret.
                 Ok(_) => {
@@ -106,11 +116,19 @@ impl LoginExchange<'_> {
         }
     }
 
-    async fn auth(&mut self, token: &[u8]) -> io::Result<Option<AuthenticatedClient>> {
+    async fn auth(
+        &mut self,
+        token: &[u8],
+        restriction: Option<&str>,
+    ) -> io::Result<Option<AuthenticatedClient>> {
         let credential = Credential::parse(std::str::from_utf8(token).unwrap_or_default());
         let request = AuthRequest { credential, from: self.peer_ip, action: "AUTH" };
         let client = self.store.authenticate(&request).await.and_then(|principal| {
-            Ok(AuthenticatedClient { _connection_guard: Some(principal.connect()?), principal })
+            let principal = principal.restricted_to(restriction)?;
+            Ok(AuthenticatedClient {
+                _connection_guard: Some(principal.connect("line", self.connections_max)?),
+                principal,
+            })
         });
         match client {
             Ok(client) => self.send(&Reply::Ok).await.map(|()| Some(client)),

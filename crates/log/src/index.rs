@@ -29,7 +29,8 @@ mod topics;
 use std::ops::Range;
 use std::path::Path;
 
-use aklight_common::record::{PART_BYTES, put_varint};
+use aklight_common::record::PART_BYTES;
+use aklight_common::varint::{VarintReader, put_varint};
 use aklight_common::{Offset, RaftIndex, Term};
 use bytes::Bytes;
 pub(crate) use sparse::SparseIndex;
@@ -38,7 +39,6 @@ use topics::{Postings, TopicIndex};
 use crate::format::{Batch, BatchKind, HEADER_BYTES};
 use crate::open_report::Corruption;
 use crate::scan::BatchStart;
-use crate::varint::VarintReader;
 
 /// The minimum length of a block in bytes. A block is the part of a segment that one index entry describes. At this
 /// size, a block can be scanned with one disk read, and is a thousand times larger than its index entry.
@@ -170,7 +170,7 @@ impl ChunkEntry {
     #[expect(clippy::option_option, reason = "invalid input, or no chunk")]
     #[inline]
     fn decode(block_position: u64, reader: &mut VarintReader<'_>) -> Option<Option<Self>> {
-        let mut number = || reader.next();
+        let mut number = || reader.unsigned();
         let to_u32 = |number: u64| u32::try_from(number).ok();
         let len = to_u32(number()?)?;
         if len == 0 {
@@ -527,29 +527,29 @@ impl SegmentIndex {
             return None;
         }
         let mut reader = VarintReader::new(payload);
-        let version = reader.next()?;
+        let version = reader.unsigned()?;
         if !(VERSION..=VERSION_WITH_CHUNKS).contains(&version) {
             return None;
         }
         let mut summary = SegmentSummary {
-            first_index: RaftIndex(reader.next()?),
-            next_index: RaftIndex(reader.next()?),
-            base_offset: Offset(reader.next()?),
-            end_offset: Offset(reader.next()?),
-            last_term: Term(reader.next()?),
-            last_position: reader.next()?,
-            size: reader.next()?,
+            first_index: RaftIndex(reader.unsigned()?),
+            next_index: RaftIndex(reader.unsigned()?),
+            base_offset: Offset(reader.unsigned()?),
+            end_offset: Offset(reader.unsigned()?),
+            last_term: Term(reader.unsigned()?),
+            last_position: reader.unsigned()?,
+            size: reader.unsigned()?,
             ..SegmentSummary::default()
         };
-        let time_us_max = reader.next()?;
-        let count = usize::try_from(reader.next()?).ok()?;
-        let mut blocks = Vec::with_capacity(count.min(reader.remaining()));
+        let time_us_max = reader.unsigned()?;
+        let count = usize::try_from(reader.unsigned()?).ok()?;
+        let mut blocks = Vec::with_capacity(count.min(reader.remaining().len()));
         for _ in 0..count {
             let mut block = IndexBlock {
-                position: reader.next()?,
-                index: RaftIndex(reader.next()?),
-                base_offset: Offset(reader.next()?),
-                time_us_max: reader.next()?,
+                position: reader.unsigned()?,
+                index: RaftIndex(reader.unsigned()?),
+                base_offset: Offset(reader.unsigned()?),
+                time_us_max: reader.unsigned()?,
                 chunk: None,
             };
             if version == VERSION_WITH_CHUNKS {
@@ -561,7 +561,7 @@ impl SegmentIndex {
         summary.time_us_max = time_us_max;
         let topics = TopicIndex::decode(bytes, &mut reader)?;
         let mut corruptions = Vec::new();
-        for _ in 0..reader.next()? {
+        for _ in 0..reader.unsigned()? {
             corruptions.push(Corruption::decode(&mut reader)?);
         }
         reader.is_empty().then_some(Self { summary, blocks, topics, corruptions })

@@ -4,8 +4,8 @@
 //! most recently used ones and reads others from their files. If a segment has no matching index file, the
 //! index is built from the segment.
 //!
-//! A query over a day reads a few batches from each of a hundred segments. Loading their indexes took half of the
-//! query's time. So a search by time also caches the segment's [`SparseIndex`], a much smaller version of the index.
+//! A search by time reads a few batches from each of many segments, and loading their indexes would take half of its
+//! time. So it also caches the segment's [`SparseIndex`], a much smaller version of the index.
 //!
 //! The caches of all logs of a process also share a budget (see `cache_budget`).
 

@@ -62,7 +62,6 @@ mod segment;
 mod state;
 mod tail_cache;
 mod timer;
-mod varint;
 mod verify;
 mod watermarks;
 mod writer;

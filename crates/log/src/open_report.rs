@@ -4,11 +4,10 @@
 
 use std::path::{Path, PathBuf};
 
-use aklight_common::record::put_varint;
+use aklight_common::varint::{VarintReader, put_length_prefixed, put_varint};
 use aklight_common::{Offset, RaftIndex, Term};
 
 use crate::scan::BatchStart;
-use crate::varint::{VarintReader, put_length_prefixed};
 
 /// A range of the log that can no longer be read, although it may have been acknowledged.
 ///
@@ -73,14 +72,14 @@ impl Corruption {
 
     pub(crate) fn decode(reader: &mut VarintReader<'_>) -> Option<Self> {
         Some(Self {
-            segment: reader.next_str()?.into(),
-            file: reader.next_str()?.into(),
-            position: reader.next()?,
-            bytes: reader.next()?,
-            from: Offset(reader.next()?),
-            resume: Offset(reader.next()?),
-            from_index: RaftIndex(reader.next()?),
-            resume_index: RaftIndex(reader.next()?),
+            segment: reader.text()?.into(),
+            file: reader.text()?.into(),
+            position: reader.unsigned()?,
+            bytes: reader.unsigned()?,
+            from: Offset(reader.unsigned()?),
+            resume: Offset(reader.unsigned()?),
+            from_index: RaftIndex(reader.unsigned()?),
+            resume_index: RaftIndex(reader.unsigned()?),
         })
     }
 

@@ -33,10 +33,6 @@ pub struct TimestampRange {
 /// segment is counted, because the index has only the totals for the whole segment.
 const COUNT_READ_BYTES: usize = 1 << 20;
 
-/// The number of bytes that a scan reads from a segment before it loads the segment's index, if the scan was begun with
-/// `start_short_scan`. Reading this many bytes takes about as long as loading an index.
-const UNINDEXED_BYTES: u64 = 128 << 10;
-
 /// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches which blocks of
 /// the current segment contain a matching topic. For a single topic, the index has this list ready. For several topics,
 /// the list is expensive to build, and helps only if some blocks can be skipped. So it is built only when the search
@@ -47,8 +43,6 @@ pub struct TopicSearch<'a> {
     only_topic: Option<&'a str>,
     is_sparse: bool,
     cached: Option<CachedBlocks>,
-    /// Before this offset, the search does not use the index and treats every block as a possible match.
-    indexed_from: Offset,
 }
 
 /// A cached list of one segment's blocks that contain a matching topic. It covers the offsets before `upto`, and is
@@ -73,14 +67,7 @@ impl<'a> TopicSearch<'a> {
         shared: Arc<SharedLog>,
         filter: &'a (dyn Fn(&str) -> bool + Sync),
     ) -> Self {
-        Self {
-            shared,
-            filter,
-            only_topic: None,
-            is_sparse: false,
-            cached: None,
-            indexed_from: Offset(0),
-        }
+        Self { shared, filter, only_topic: None, is_sparse: false, cached: None }
     }
 
     /// Limits the search to one topic, which is looked up in the index. No other topic is checked.
@@ -89,22 +76,10 @@ impl<'a> TopicSearch<'a> {
         Self { only_topic: Some(topic), ..self }
     }
 
-    /// Returns the offset at which to begin a short scan from the time `time_us`. It may be up to one index block
-    /// before the result of [`Log::offset_at_time`](crate::Log::offset_at_time). To avoid loading an index, `next` may
-    /// then treat the first blocks of the scan as matches, whatever their topics.
-    pub fn start_short_scan(&mut self, from: Offset, time_us: u64) -> Offset {
-        let start = self.shared.search_time(from, time_us, |_, _| None);
-        self.indexed_from = self.shared.unindexed_scan_end(start).unwrap_or(start);
-        start
-    }
-
     /// Returns the first offset in `from..to` that may hold a record with a matching topic, or `to` if there is none.
     /// The log before `to` must not change during the scan.
     pub fn next(&mut self, from: Offset, to: Offset) -> Offset {
-        let Self { shared, filter, only_topic, is_sparse, cached, indexed_from } = self;
-        if from < *indexed_from {
-            return from;
-        }
+        let Self { shared, filter, only_topic, is_sparse, cached } = self;
         shared.find_offset(from, to, &mut |segment, index, offset| {
             if only_topic.is_none() && !*is_sparse {
                 let found = index.next_with_topics(offset, *filter);
@@ -186,21 +161,6 @@ impl SharedLog {
     }
 
     pub(crate) fn offset_at_time(&self, from: Offset, time_us: u64) -> Offset {
-        self.search_time(from, time_us, |segment, block| {
-            let batch =
-                self.first_in_block(segment, block, |batch| has_record_since(batch, time_us));
-            Some(first_record_at(&batch.ok()??, time_us))
-        })
-    }
-
-    /// Finds the block with the first record at or after `time_us`. Returns the offset that `within` finds in the
-    /// block, or else the block's first offset.
-    fn search_time(
-        &self,
-        from: Offset,
-        time_us: u64,
-        within: impl Fn(&Segment, IndexBlock) -> Option<Offset>,
-    ) -> Offset {
         let start = from.max(self.state.read().start_offset());
         for segment in self.segments_from(start) {
             if segment.summary().time_us_max < time_us {
@@ -209,7 +169,13 @@ impl SharedLog {
             let Some(block) = self.block_of_time(&segment, time_us) else {
                 return segment.base_offset.max(start);
             };
-            return within(&segment, block).unwrap_or(block.base_offset).max(start);
+            let batch =
+                self.first_in_block(&segment, block, |batch| has_record_since(batch, time_us));
+            return batch
+                .ok()
+                .flatten()
+                .map_or(block.base_offset, |batch| first_record_at(&batch, time_us))
+                .max(start);
         }
         let state = self.state.read();
         let candidates = state.tail.iter().filter(|batch| batch.header.end_offset() > start);
@@ -222,15 +188,6 @@ impl SharedLog {
             return index.block_of_time(time_us);
         }
         self.indexes.sparse_index(&*self.disk, segment).ok()?.block_of_time(time_us)
-    }
-
-    /// Returns how far a scan that begins at `offset` should read without the segment's index, because loading the
-    /// index would take longer. Returns `None` if the index is already cached, or if the segment's sparse index is not
-    /// cached.
-    fn unindexed_scan_end(&self, offset: Offset) -> Option<Offset> {
-        let sparse = self.indexes.sparse_index_only(self.segments_from(offset).first()?)?;
-        let end = sparse.block_of_offset(offset)?.position + UNINDEXED_BYTES;
-        Some(sparse.block_of_position(end)?.base_offset)
     }
 
     /// Calls `lookup` with a segment's index. Returns `None` if the index cannot be read.

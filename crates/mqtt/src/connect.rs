@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{AuthError, ConnectionGuard};
-use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::record::Record;
 use aklight_net::framed::{FrameReader, FrameWriter, LOGIN_TIMEOUT, millis};
 use aklight_store::{StoreError, StoreHandle, Will};
@@ -27,9 +26,6 @@ use super::server::MqttServer;
 use super::session::Session;
 use super::session_owner::OwnedSession;
 use super::{headers, topic_names};
-
-/// The maximum length of a packet after CONNECT, in bytes. It equals the limit for a record in every protocol.
-pub(super) const PACKET_BYTES_MAX: usize = LINE_BYTES_MAX;
 
 /// The maximum length of a client id in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 512;
@@ -110,7 +106,7 @@ async fn accept(
         }
         other => StoreError::from(other).into(),
     })?;
-    input.set_authenticated(PACKET_BYTES_MAX);
+    input.set_authenticated(server.config.packet_bytes_max);
     let client_id = if is_id_empty {
         format!("{:016x}", rand::random::<u64>())
     } else {
@@ -128,16 +124,16 @@ async fn accept(
     let mut put_number =
         |id, number| put_property(&mut connack_properties, id, PropertyValue::Number(number));
     put_number(RECEIVE_MAXIMUM, RECEIVE_MAX as u32);
-    put_number(MAXIMUM_PACKET_SIZE, PACKET_BYTES_MAX as u32);
+    put_number(MAXIMUM_PACKET_SIZE, server.config.packet_bytes_max as u32);
     put_number(TOPIC_ALIAS_MAXIMUM, ALIASES_MAX);
     if ttl_ms / 1000 < expiry.into() {
         put_number(SESSION_EXPIRY, (ttl_ms / 1000) as u32);
     }
     if encoder.is_v5
-        && server.keep_alive_max > 0
-        && !(1..=server.keep_alive_max).contains(&keep_alive)
+        && server.config.keep_alive_max > 0
+        && !(1..=server.config.keep_alive_max).contains(&keep_alive)
     {
-        keep_alive = server.keep_alive_max;
+        keep_alive = server.config.keep_alive_max;
         put_number(SERVER_KEEP_ALIVE, keep_alive.into());
     }
     if is_id_empty {

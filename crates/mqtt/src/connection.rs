@@ -27,7 +27,7 @@ use super::codec::packet::{
     self, Message, PINGRESP, PUBREL, Packet, SUBACK, TopicFilters, UNSUBACK,
 };
 use super::codec::reply::PacketEncoder;
-use super::connect::{self, AcceptedClient, PACKET_BYTES_MAX};
+use super::connect::{self, AcceptedClient};
 use super::delivery::MessageSender;
 use super::publish::{PendingPublishes, Publisher};
 use super::reason::{
@@ -38,14 +38,11 @@ use super::server::MqttServer;
 use super::session::{Delivery, DeliverySource, PendingRetained, Session, Subscription};
 use super::session_owner::OwnedSession;
 use super::shared_subscription::{GroupMembership, MemberStatus, SharedMember};
+use super::statistics;
 use super::topic_names::{FilterKind, parse_filter};
 
 /// The backoff while the fences of a new stream are not known. Writing them takes a few round trips.
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-
-/// No packet is read while the output buffer holds at least this many bytes. A single message of the largest size stays
-/// below this limit.
-const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 
 /// How often a connection saves its changed session, and checks the other members of its shared subscriptions.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -118,6 +115,8 @@ struct MqttConnection {
     safe_bytes: usize,
     /// Whether a save has failed. The session in memory then has changes that the client has not seen.
     is_unsaved: bool,
+    /// When the topics below `$SYS/broker/` are published next, if the client may have subscribed to one.
+    statistics_at: Option<Instant>,
 }
 
 /// Serves one client.
@@ -161,6 +160,7 @@ impl MqttConnection {
             _ => None,
         };
         let groups = session.subscriptions.keys().filter_map(group).collect();
+        let has_statistics = session.subscriptions.keys().any(|filter| filter.starts_with("$SYS/"));
         Ok(Box::new(Self {
             server,
             handle,
@@ -177,6 +177,7 @@ impl MqttConnection {
             keep_alive_timeout,
             safe_bytes: 0,
             is_unsaved: false,
+            statistics_at: Some(Instant::now()).filter(|_| has_statistics),
         }))
     }
 
@@ -198,9 +199,12 @@ impl MqttConnection {
                 self.session.has_changed && self.owner.ttl_ms > 0 || !self.groups.is_empty();
             let wake_at = keep_alive_deadline
                 .into_iter()
+                .chain(self.statistics_at.filter(|_| self.output.bytes.is_empty()))
                 .chain(ticks.then(|| last_tick + TICK_INTERVAL))
                 .min();
             let unsent_bytes = self.output.bytes.len();
+            // A client that does not read gets no more responses. One message of the largest size stays below this.
+            let can_read = unsent_bytes < 2 * self.server.config.packet_bytes_max;
             let has_work = self.groups.iter().any(|group| group.needs_update)
                 || self.sender.can_deliver(&self.session, &self.encoder, &self.output.bytes);
             let has_groups = !self.groups.is_empty();
@@ -209,7 +213,7 @@ impl MqttConnection {
             };
             let mut frame = None;
             tokio::select! {
-                read = self.input.next(), if unsent_bytes < OUTPUT_BYTES_MAX => match read {
+                read = self.input.next(), if can_read => match read {
                     Ok(read) => frame = Some(read),
                     Err(error) => return from_read_error(error),
                 },
@@ -261,7 +265,13 @@ impl MqttConnection {
             self.server.shared.store.stats().records_pushed.inc_by(count);
             self.collect_finished();
         }
-        Ok(self.save().await?)
+        self.save().await?;
+        if self.statistics_at.is_some_and(|at| at <= Instant::now()) {
+            let out = (&mut self.encoder, &mut self.output.bytes);
+            let is_subscribed = statistics::publish(&self.server, &self.handle, &self.session, out);
+            self.statistics_at = is_subscribed.then(|| Instant::now() + statistics::INTERVAL);
+        }
+        Ok(())
     }
 
     /// Processes a packet and the packets that arrived with it, and stores their messages.
@@ -397,6 +407,9 @@ impl MqttConnection {
             }
             let next = PartitionOffsets::default();
             self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &next);
+        }
+        if filter.starts_with("$SYS/") {
+            self.statistics_at = Some(Instant::now());
         }
         let qos = subscription.qos();
         self.session.subscriptions.insert(filter.to_owned(), Box::new(subscription));

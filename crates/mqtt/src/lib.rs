@@ -8,7 +8,8 @@
 //!                                └─ shared_subscription   `$share/` groups
 //! ```
 //!
-//! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream.
+//! [`serve`] accepts clients on TCP ports, also with a `websocket`. [`serve_connection`] serves one client over any byte
+//! stream.
 //!
 //! A `session` holds positions in the log, and never a message. It is saved in the cluster's metadata, so the client
 //! can continue at any broker. One task serves a connection. `docs/guides/mqtt.md` describes the server for users.
@@ -26,19 +27,30 @@ mod server;
 mod session;
 mod session_owner;
 mod shared_subscription;
+mod statistics;
 mod subscriptions;
 mod topic_names;
+mod websocket;
 
 use std::sync::Arc;
 
 use aklight_net::client_listener::ClientListener;
 use aklight_net::framed;
 pub use connection::serve_connection;
-pub use server::MqttServer;
+pub use server::{MqttConfig, MqttServer};
 
 /// Accepts MQTT clients until the broker shuts down.
 pub async fn serve(listener: ClientListener, server: Arc<MqttServer>) {
     let store = server.shared.store.clone();
-    let serve = move |connection, _| serve_connection(connection, server.clone());
+    let serve = move |connection, _| {
+        let server = server.clone();
+        async move {
+            let stopping = server.shared.store.stopping();
+            let detected =
+                stopping.run_until_cancelled(websocket::detect(connection, &server)).await;
+            let Some(connection) = detected.transpose()? else { return Ok(()) };
+            serve_connection(connection, server).await
+        }
+    };
     framed::serve(listener, store, "mqtt", serve).await;
 }

@@ -4,20 +4,32 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use aklight_net::ClientLimits;
-use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_net::framed::FramedServerState;
 use aklight_store::Store;
+use aklight_store::account_semaphore::AccountSemaphore;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The number of searches for the retained or newest records of a wildcard that run at once. One account gets one.
 const SEARCHES_MAX: usize = 2;
 
+/// The settings of the server.
+#[derive(Debug, Clone, Default)]
+pub struct MqttConfig {
+    /// The longest keep-alive that a client of MQTT 5 may use, in seconds, or 0 if there is no limit.
+    pub keep_alive_max: u16,
+    /// The maximum length of a packet after CONNECT, in bytes.
+    pub packet_bytes_max: usize,
+    /// The origins of pages on other hosts that may open a WebSocket, or `*`.
+    pub origins: Vec<String>,
+}
+
 /// The state that all MQTT connections share.
 pub struct MqttServer {
     pub(super) shared: FramedServerState,
-    /// The longest keep-alive that a client of MQTT 5 may use, in seconds, or 0 if there is no limit.
-    pub(super) keep_alive_max: u16,
+    pub(super) config: MqttConfig,
+    pub(super) started: Instant,
     pub(super) searches: AccountSemaphore,
     /// The newest connection of each session on this broker.
     connections: Mutex<HashMap<Arc<str>, Arc<TakeoverSignals>>>,
@@ -37,12 +49,22 @@ pub(super) struct SessionLock {
 }
 
 impl MqttServer {
-    /// Creates the server. `keep_alive_max` is `--mqtt-max-keepalive`.
+    /// Creates the server.
     #[must_use]
-    pub fn new(store: Arc<Store>, limits: ClientLimits, keep_alive_max: u16) -> Arc<Self> {
-        let shared = FramedServerState::new(store, limits);
+    pub fn new(store: Arc<Store>, limits: ClientLimits, config: MqttConfig) -> Arc<Self> {
+        let shared = FramedServerState::new(store, "mqtt", limits);
         let searches = AccountSemaphore::new(SEARCHES_MAX, 1);
-        Arc::new(Self { shared, keep_alive_max, searches, connections: Mutex::default() })
+        Arc::new(Self {
+            shared,
+            config,
+            started: Instant::now(),
+            searches,
+            connections: Mutex::default(),
+        })
+    }
+
+    pub(super) fn connection_count(&self) -> usize {
+        self.connections.lock().len()
     }
 
     /// Ends the previous connection of a session on this broker, and waits until it has saved the session.

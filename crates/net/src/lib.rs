@@ -7,11 +7,10 @@
 //! - [`framed`] reads and writes the length-prefixed frames of Kafka and MQTT. [`socket_writer`] distinguishes a client
 //!   that reads slowly from one that has stopped.
 //! - [`fanout_cache`] encodes a record once for all of its subscribers.
-//! - [`response_budget`] bounds the memory of unread responses, and [`account_semaphore`] the number of expensive
-//!   operations of an account. [`malloc_trim`] returns the memory of closed connections to the system.
+//! - [`response_budget`] bounds the memory of unread responses. [`malloc_trim`] returns the memory of closed
+//!   connections to the system.
 
 pub mod accept;
-pub mod account_semaphore;
 pub mod client_listener;
 pub mod connection_limit;
 pub mod fanout_cache;
@@ -41,4 +40,16 @@ pub fn host_of(address: &str) -> &str {
         _ => address,
     };
     host.trim_matches(['[', ']'])
+}
+
+/// Whether no attacker can register a host name in the public DNS: it is an IP address, has no dot, or is in a reserved
+/// domain. Those are the domains of RFC 6761, RFC 6762 and RFC 8375, ICANN's `.internal`, and `.lan` and `.home`, which
+/// routers use.
+pub fn is_private_host(name: &str) -> bool {
+    const PRIVATE_DOMAINS: [&str; 6] =
+        [".localhost", ".local", ".home.arpa", ".internal", ".lan", ".home"];
+    let lowercase = name.to_ascii_lowercase();
+    !name.contains('.')
+        || name.parse::<std::net::IpAddr>().is_ok()
+        || PRIVATE_DOMAINS.iter().any(|domain| lowercase.ends_with(domain))
 }

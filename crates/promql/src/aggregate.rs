@@ -3,10 +3,14 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use aklight_common::labels::Labels;
+use aklight_common::sample::{Value, format_float};
+
 use crate::ast::Grouping;
-use crate::data::{Error, Labels, ResultSeries};
-use crate::functions::{SeriesAccountingFn, check_label_name, values_at};
-use crate::statistics::rank_order;
+use crate::data::{Annotations, Error, ResultSeries};
+use crate::functions::{SeriesAccountingFn, check_label_name, check_length, values_at};
+use crate::histogram_functions::describe;
+use crate::statistics::{IGNORED_HISTOGRAMS, Statistic, rank_order};
 
 fn group_series(
     vector: Vec<ResultSeries>,
@@ -19,21 +23,25 @@ fn group_series(
     groups
 }
 
-/// Groups the series, and combines each group into one series, as `sum by (job)` does. `function` computes one value of
-/// the result from the index of a time step and the group's values at that step.
+/// Groups the series, and combines each group into one series, as `sum by (job)` does. `parameters` holds the
+/// statistic's parameter for each time step.
 pub fn reduce(
     vector: Vec<ResultSeries>,
     grouping: &Grouping,
-    function: impl Fn(usize, &mut [f64]) -> f64,
+    statistic: Statistic,
+    parameters: &[f64],
+    annotations: &mut Annotations,
 ) -> Vec<ResultSeries> {
-    let mut present = Vec::new();
+    let mut floats = Vec::new();
     let series = |(labels, vector): (Labels, Vec<ResultSeries>)| {
-        let value = |step| {
-            present.clear();
-            present.extend(values_at(&vector, step));
-            (!present.is_empty()).then(|| function(step, &mut present))
+        let value = |(step, parameter): (usize, &f64)| {
+            let values = values_at(&vector, step);
+            if !statistic.accepts_histograms() && values.clone().any(|it| it.float().is_none()) {
+                annotations.info(IGNORED_HISTOGRAMS);
+            }
+            statistic.evaluate(values, *parameter, &mut floats, annotations)
         };
-        ResultSeries { labels, values: (0..vector[0].values.len()).map(value).collect() }
+        ResultSeries { labels, values: parameters.iter().enumerate().map(value).collect() }
     };
     group_series(vector, grouping).into_iter().map(series).collect()
 }
@@ -41,29 +49,48 @@ pub fn reduce(
 /// Evaluates PromQL's `topk` and `bottomk`, which keep the highest or lowest values of each group of series. `counts`
 /// holds `k` for each time step.
 pub fn top_k(
-    vector: Vec<ResultSeries>,
+    mut vector: Vec<ResultSeries>,
     grouping: &Grouping,
     counts: &[f64],
     is_top: bool,
-) -> Vec<ResultSeries> {
+    annotations: &mut Annotations,
+) -> Result<Vec<ResultSeries>, Error> {
+    if !counts.iter().all(|count| *count < i64::MAX as f64) {
+        return Err(Error::Failed(
+            "the first argument of topk and bottomk must be a number of series".to_owned(),
+        ));
+    }
+    if remove_histograms(&mut vector) {
+        annotations.info(IGNORED_HISTOGRAMS);
+    }
     let mut selected = Vec::new();
     for mut vector in group_series(vector, grouping).into_values() {
         for (step, count) in counts.iter().enumerate() {
             let values = vector.iter_mut().map(|series| &mut series.values[step]);
-            let mut present: Vec<_> = values.filter_map(|slot| Some(((*slot)?, slot))).collect();
+            let mut present: Vec<_> =
+                values.filter_map(|slot| Some((slot.as_ref()?.float()?, slot))).collect();
             present.sort_by(|a, b| rank_order(a.0, b.0, is_top));
             present.into_iter().skip(*count as usize).for_each(|(_, slot)| *slot = None);
         }
         sort(&mut vector, is_top);
         selected.append(&mut vector);
     }
-    selected
+    Ok(selected)
 }
 
-/// Sorts series by their value at the first time step. The order matters only for an instant query, because the result
-/// of a range query is sorted by labels afterwards.
+/// Removes the values that are histograms. Returns whether there were any.
+fn remove_histograms(vector: &mut [ResultSeries]) -> bool {
+    let values = vector.iter_mut().flat_map(|series| &mut series.values);
+    values.filter_map(|slot| slot.take_if(|value| value.float().is_none())).count() > 0
+}
+
+/// Sorts series by their value at the first time step, and removes histograms. The order matters only for an instant
+/// query, because the result of a range query is sorted by labels afterwards.
 pub fn sort(vector: &mut [ResultSeries], is_descending: bool) {
-    let first = |series: &ResultSeries| series.values[0].unwrap_or(f64::NAN);
+    remove_histograms(vector);
+    let first = |series: &ResultSeries| {
+        series.values[0].as_ref().and_then(Value::float).unwrap_or(f64::NAN)
+    };
     vector.sort_by(|a, b| rank_order(first(a), first(b), is_descending));
 }
 
@@ -77,32 +104,29 @@ pub fn count_values(
 ) -> Result<Vec<ResultSeries>, Error> {
     check_label_name(label)?;
     // The counts are found by group and then by value, so that long labels are not compared for each sample.
-    let mut groups = BTreeMap::<Labels, BTreeMap<String, Vec<Option<f64>>>>::new();
+    let mut groups = BTreeMap::<Labels, BTreeMap<String, ResultSeries>>::new();
     for series in vector {
-        let mut labels = grouping.key(&series.labels);
-        labels.remove(label);
+        let labels = grouping.key(&series.labels).with(label, "");
         let by_value = groups.entry(labels.clone()).or_default();
         for (step, value) in series.values.iter().enumerate() {
-            let Some(value) = value else { continue };
-            let text = value.to_string().replace("-inf", "-Inf").replace("inf", "+Inf");
+            let text = match value {
+                Some(Value::Float(value)) => format_float(*value),
+                Some(Value::Histogram(histogram)) => describe(histogram),
+                None => continue,
+            };
             let counts = match by_value.entry(text) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(new) => {
-                    labels.insert(label.to_owned(), new.key().clone());
+                    check_length(new.key().len())?;
+                    let labels = labels.with(label, new.key());
                     charge(&labels)?;
-                    new.insert(vec![None; series.values.len()])
+                    new.insert(ResultSeries { labels, values: vec![None; series.values.len()] })
                 }
             };
-            *counts[step].get_or_insert(0.0) += 1.0;
+            let count = &mut counts.values[step];
+            *count =
+                Some(Value::Float(count.as_ref().and_then(Value::float).unwrap_or_default() + 1.0));
         }
     }
-    let mut vector = Vec::new();
-    for (labels, by_value) in groups {
-        for (text, values) in by_value {
-            let mut labels = labels.clone();
-            labels.insert(label.to_owned(), text);
-            vector.push(ResultSeries { labels, values });
-        }
-    }
-    Ok(vector)
+    Ok(groups.into_values().flat_map(BTreeMap::into_values).collect())
 }

@@ -2,42 +2,56 @@
 
 use std::fmt;
 
-use crate::data::{Labels, NAME};
+use aklight_common::labels::{Labels, NAME};
+
 use crate::functions::Function;
 use crate::matcher::Matcher;
+use crate::statistics::Statistic;
 
 #[derive(Debug)]
 pub enum Expr {
     Number(f64),
     Text(String),
-    Selector {
-        matchers: Vec<Matcher>,
-        offset_ms: i64,
-    },
+    Selector(Vec<Matcher>, TimeModifiers),
     /// A range vector selector, such as `x[5m]`. It yields the raw samples within that range.
-    Range {
-        matchers: Vec<Matcher>,
-        range_ms: i64,
-        offset_ms: i64,
-    },
-    /// A subquery, such as `expression[5m:1m]`. It evaluates `inner` at regular intervals within a range.
-    Subquery {
-        inner: Box<Expr>,
-        range_ms: i64,
-        step_ms: i64,
-        offset_ms: i64,
-    },
+    Range(Vec<Matcher>, DurationExpr, TimeModifiers),
+    /// A subquery, such as `expression[5m:1m]`, with its range and its step. It evaluates the expression at regular
+    /// intervals within the range.
+    Subquery(Box<Expr>, [DurationExpr; 2], TimeModifiers),
+    Negation(Box<Expr>),
     Call(Function, Vec<Expr>),
     /// An aggregation, such as `topk(3, x)`. The list holds its parameter (here 3), if it has one, and then the vector.
     Aggregate(Aggregation, Grouping, Vec<Expr>),
     Binary(Box<BinaryExpr>),
 }
 
+/// The modifiers `offset` and `@`.
+#[derive(Debug, Default)]
+pub struct TimeModifiers {
+    pub offset: Option<DurationExpr>,
+    pub at: Option<AtTime>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum AtTime {
+    Ms(i64),
+    Start,
+    End,
+}
+
+/// A duration in seconds, which may depend on the steps of the query.
+#[derive(Debug)]
+pub enum DurationExpr {
+    Seconds(f64),
+    Step,
+    Range,
+    Binary(fn(f64, f64) -> f64, Box<[DurationExpr; 2]>),
+}
+
 #[derive(Debug, Clone, Copy)]
 pub enum Aggregation {
     /// Reduces the values of a group to one.
-    Reduce(fn(&[f64]) -> f64),
-    Quantile,
+    Reduce(Statistic),
     /// Keeps the highest values of a group (`topk`) or, if `is_top` is false, the lowest (`bottomk`).
     TopK {
         is_top: bool,
@@ -56,6 +70,8 @@ pub enum Grouping {
 #[derive(Debug)]
 pub struct BinaryExpr {
     pub operator: Operator,
+    /// The operator as it is written, in lower case.
+    pub symbol: String,
     pub left: Expr,
     pub right: Expr,
     /// Whether a comparison has the modifier `bool`, and so returns 0 or 1 instead of filtering the values.
@@ -77,6 +93,10 @@ pub struct GroupModifier {
 pub enum Operator {
     Arithmetic(fn(f64, f64) -> f64),
     Comparison(fn(&f64, &f64) -> bool),
+    /// `</` or, if `keeps_lower` is false, `>/`: removes the observations of a histogram on one side of a value.
+    Trim {
+        keeps_lower: bool,
+    },
     And,
     Or,
     Unless,
@@ -87,7 +107,8 @@ impl Expr {
         match self {
             Self::Number(_) => ValueType::Scalar,
             Self::Text(_) => ValueType::Text,
-            Self::Range { .. } | Self::Subquery { .. } => ValueType::Range,
+            Self::Range(..) | Self::Subquery(..) => ValueType::Range,
+            Self::Negation(inner) => inner.kind(),
             Self::Call(Function::Time | Function::Scalar | Function::Pi, _) => ValueType::Scalar,
             Self::Binary(it) if it.left.kind() == ValueType::Scalar => it.right.kind(),
             _ => ValueType::Vector,
@@ -103,12 +124,10 @@ impl Expr {
 impl Grouping {
     /// Returns the labels by which a series is grouped or matched.
     pub fn key(&self, labels: &Labels) -> Labels {
-        let is_included = |name: &String| match self {
-            Self::Only(names) => names.contains(name),
-            Self::Without(names) => name != NAME && !names.contains(name),
-        };
-        let included = labels.iter().filter(|(name, _)| is_included(name));
-        included.map(|(name, value)| (name.clone(), value.clone())).collect()
+        labels.filter(|name| match self {
+            Self::Only(names) => names.iter().any(|it| it == name),
+            Self::Without(names) => name != NAME && names.iter().all(|it| it != name),
+        })
     }
 }
 

@@ -6,10 +6,16 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use aklight_common::histogram::{Histogram, ResetHint};
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::sample::Value;
+use foldhash::HashMap;
+
 use crate::ast::Grouping::{Only, Without};
 use crate::ast::{BinaryExpr, Operator};
-use crate::data::{Error, Labels, NAME, ResultSeries, label_value, set_label};
+use crate::data::{Annotations, Error, ResultSeries};
 use crate::functions::SeriesAccountingFn;
+use crate::histogram_functions::{add, trim};
 
 /// The series of one operand that agree in the labels by which the operands are matched. `by_step` records for each
 /// time step which of these series has a value.
@@ -26,21 +32,57 @@ enum StepMatch {
 }
 
 impl BinaryExpr {
-    /// Applies the operator to two numbers. A comparison without the modifier `bool` is a filter: it returns `value` if
+    /// Applies the operator to two values. A comparison without the modifier `bool` is a filter: it returns `value` if
     /// it is true, and `None` otherwise.
-    pub fn apply(&self, left: f64, right: f64, value: f64) -> Option<f64> {
-        match self.operator {
-            Operator::Arithmetic(function) => Some(function(left, right)),
-            Operator::Comparison(compare) if self.is_bool => Some(compare(&left, &right).into()),
-            Operator::Comparison(compare) => compare(&left, &right).then_some(value),
-            Operator::And | Operator::Or | Operator::Unless => None,
+    pub fn apply(
+        &self,
+        [left, right, value]: [&Value; 3],
+        annotations: &mut Annotations,
+    ) -> Option<Value> {
+        use Value::{Float, Histogram};
+        let filter = |is_true: bool| match self.is_bool {
+            true => Some(Float(is_true.into())),
+            false => is_true.then(|| value.clone()),
+        };
+        match (self.operator, left, right) {
+            (Operator::Arithmetic(function), Float(a), Float(b)) => {
+                return Some(Float(function(*a, *b)));
+            }
+            (Operator::Comparison(compare), Float(a), Float(b)) => return filter(compare(a, b)),
+            (Operator::Trim { keeps_lower }, Histogram(a), Float(b)) => {
+                return Some(trim(a, *b, keeps_lower).into());
+            }
+            _ => {}
+        }
+        match (self.symbol.as_str(), left, right) {
+            ("*", Histogram(a), Float(b)) | ("*", Float(b), Histogram(a)) => {
+                Some(scale(a, *b, |it| it * b).into())
+            }
+            ("/", Histogram(a), Float(b)) => {
+                let mut quotient = scale(a, *b, |it| it / b);
+                if *b == 0.0 {
+                    (quotient.positive, quotient.negative) = Default::default();
+                }
+                Some(quotient.into())
+            }
+            ("+", Histogram(a), Histogram(b)) => add(a, b, 1.0, annotations).map(Value::from),
+            ("-", Histogram(a), Histogram(b)) => add(a, b, -1.0, annotations).map(Value::from),
+            ("==", Histogram(a), Histogram(b)) => filter(a.is_equal(b)),
+            ("!=", Histogram(a), Histogram(b)) => filter(!a.is_equal(b)),
+            (symbol, ..) => {
+                annotations.info(&format!(
+                    "samples were left out, because {symbol} is not defined for their types"
+                ));
+                None
+            }
         }
     }
 
     /// Removes the metric's name, unless the operator only filters.
-    fn drop_name(&self, labels: &mut Labels) {
-        if self.is_bool || matches!(self.operator, Operator::Arithmetic(_)) {
-            labels.remove(NAME);
+    fn drop_name(&self, labels: &Labels) -> Labels {
+        match self.is_bool || matches!(self.operator, Operator::Arithmetic(_)) {
+            true => labels.with(NAME, ""),
+            false => labels.clone(),
         }
     }
 
@@ -50,13 +92,14 @@ impl BinaryExpr {
         mut vector: Vec<ResultSeries>,
         scalar: &[f64],
         is_scalar_left: bool,
+        annotations: &mut Annotations,
     ) -> Vec<ResultSeries> {
         for series in &mut vector {
-            self.drop_name(&mut series.labels);
+            series.labels = self.drop_name(&series.labels);
             for (slot, &scalar) in series.values.iter_mut().zip(scalar) {
-                *slot = slot.and_then(|value| match is_scalar_left {
-                    true => self.apply(scalar, value, value),
-                    false => self.apply(value, scalar, value),
+                *slot = slot.as_ref().and_then(|value| match is_scalar_left {
+                    true => self.apply([&scalar.into(), value, value], annotations),
+                    false => self.apply([value, &scalar.into(), value], annotations),
                 });
             }
         }
@@ -66,9 +109,9 @@ impl BinaryExpr {
     /// Applies the operator to two vectors, as in `x / y`.
     pub fn with_vectors(
         &self,
-        left: Vec<ResultSeries>,
-        right: Vec<ResultSeries>,
+        [left, right]: [Vec<ResultSeries>; 2],
         charge: impl SeriesAccountingFn,
+        annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
         match (self.operator, &self.group_modifier) {
             (Operator::And, _) => Ok(self.filter(left, &right, true)),
@@ -77,13 +120,15 @@ impl BinaryExpr {
                 let right_only = self.filter(right, &left, false);
                 Ok(left.into_iter().chain(right_only).collect())
             }
-            (_, Some(modifier)) if !modifier.is_left => self.join(&right, &left, true, charge),
-            _ => self.join(&left, &right, false, charge),
+            (_, Some(modifier)) if !modifier.is_left => {
+                self.join(&right, &left, true, charge, annotations)
+            }
+            _ => self.join(&left, &right, false, charge, annotations),
         }
     }
 
-    fn match_groups<'a>(&self, vector: &'a [ResultSeries]) -> BTreeMap<Labels, MatchGroup<'a>> {
-        let mut groups = BTreeMap::new();
+    fn match_groups<'a>(&self, vector: &'a [ResultSeries]) -> HashMap<Labels, MatchGroup<'a>> {
+        let mut groups = HashMap::default();
         for series in vector {
             let new = || MatchGroup {
                 vector: Vec::new(),
@@ -130,8 +175,21 @@ impl BinaryExpr {
         one_side: &[ResultSeries],
         is_swapped: bool,
         mut charge: impl SeriesAccountingFn,
+        annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
         let (one_side, mut joined) = (self.match_groups(one_side), Vec::new());
+        for (matching, group) in
+            self.group_modifier.is_none().then(|| self.match_groups(vector)).into_iter().flatten()
+        {
+            let mut steps = one_side
+                .get(&matching)
+                .into_iter()
+                .flat_map(|other| other.by_step.iter().zip(&group.by_step));
+            if steps.any(|(other, own)| *other != StepMatch::NoMatch && *own == StepMatch::Several)
+            {
+                return Err(duplicate_series_error(&matching, true));
+            }
+        }
         for series in vector {
             let matching = self.matching.key(&series.labels);
             let Some(match_group) = one_side.get(&matching) else { continue };
@@ -141,13 +199,13 @@ impl BinaryExpr {
             {
                 let (value, index) = match (value, step_match) {
                     (None, _) | (_, StepMatch::NoMatch) => continue,
-                    (Some(value), StepMatch::One(index)) => (*value, *index as usize),
+                    (Some(value), StepMatch::One(index)) => (value, *index as usize),
                     (Some(_), StepMatch::Several) => {
                         return Err(duplicate_series_error(&matching, is_swapped));
                     }
                 };
                 let matched = match_group.vector[index];
-                let other = matched.values[step].unwrap_or(f64::NAN);
+                let Some(other) = &matched.values[step] else { continue };
                 let (left, right) = if is_swapped { (other, value) } else { (value, other) };
                 let result = match results.entry(index) {
                     Entry::Occupied(entry) => entry.into_mut(),
@@ -157,7 +215,7 @@ impl BinaryExpr {
                         new.insert(ResultSeries { labels, values: vec![None; series.values.len()] })
                     }
                 };
-                result.values[step] = self.apply(left, right, left);
+                result.values[step] = self.apply([left, right, left], annotations);
             }
             joined.extend(results.into_values());
         }
@@ -166,25 +224,27 @@ impl BinaryExpr {
 
     /// Returns the labels of the series that results from combining two matching series.
     fn result_labels(&self, many_side: &Labels, matched: &Labels) -> Labels {
-        let mut labels = many_side.clone();
-        self.drop_name(&mut labels);
+        let labels = self.drop_name(many_side);
         match (&self.group_modifier, &self.matching) {
-            (Some(modifier), _) => {
-                modifier
-                    .include
-                    .iter()
-                    .for_each(|name| set_label(&mut labels, name, label_value(matched, name)));
-            }
-            (None, Only(names)) => labels.retain(|name, _| names.contains(name)),
-            (None, Without(names)) => labels.retain(|name, _| !names.contains(name)),
+            (Some(modifier), _) => modifier
+                .include
+                .iter()
+                .fold(labels, |labels, name| labels.with(name, matched.get(name))),
+            (None, Only(names)) => labels.filter(|name| names.iter().any(|it| it == name)),
+            (None, Without(names)) => labels.filter(|name| names.iter().all(|it| it != name)),
         }
-        labels
     }
+}
+
+/// Applies a multiplication or division by `factor` to a histogram. A negative factor makes it a gauge.
+pub fn scale(histogram: &Histogram, factor: f64, function: impl Fn(f64) -> f64) -> Histogram {
+    let reset_hint = if factor < 0.0 { ResetHint::Gauge } else { histogram.reset_hint };
+    Histogram { reset_hint, ..histogram.clone().map(function) }
 }
 
 fn duplicate_series_error(labels: &Labels, is_left: bool) -> Error {
     let side = if is_left { "left" } else { "right" };
     Error::Failed(format!(
-        "several series on the {side} side of an operator match {labels:?}: aggregate that side, or match on more labels"
+        "several series on the {side} side of an operator match {labels:?}: aggregate that side, match on more labels, or use group_left or group_right"
     ))
 }

@@ -1,8 +1,18 @@
-//! The input and output types of the evaluator: labels, samples, steps, result series and errors.
+//! The input and output types of the evaluator: samples, steps, result series and errors.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use aklight_common::labels::Labels;
+use aklight_common::sample::{ChunkInfo, Value};
 
 use crate::matcher::Matcher;
+
+/// The lookback delta: the maximum age of a sample that an instant selector returns. Same default as Prometheus.
+pub const LOOKBACK_MS: i64 = 300_000;
+
+/// The maximum number of warnings, and of infos, in a result. Prometheus has the same limit.
+const ANNOTATIONS_MAX: usize = 10;
 
 /// The maximum number of time steps in a query. Prometheus has the same limit, and Grafana stays within it.
 const STEPS_MAX: i64 = 11_000;
@@ -28,32 +38,12 @@ pub enum Error {
 }
 
 /// A value at a time.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
     /// Unix milliseconds.
     pub ms: i64,
     /// The value.
-    pub value: f64,
-    /// The querier may downsample a series to one sample per interval. This is that interval in
-    /// milliseconds, or 0 if the querier returns every sample. If it is not 0, the lookback delta is extended, and
-    /// `rate` may also use the previous sample.
-    pub spacing_ms: u32,
-    /// Whether this is a staleness marker, which has no value.
-    pub is_stale: bool,
-}
-
-impl Sample {
-    /// Creates an ordinary sample.
-    #[must_use]
-    pub const fn new(ms: i64, value: f64) -> Self {
-        Self { ms, value, spacing_ms: 0, is_stale: false }
-    }
-
-    /// Creates a staleness marker.
-    #[must_use]
-    pub const fn stale(ms: i64) -> Self {
-        Self { is_stale: true, ..Self::new(ms, f64::NAN) }
-    }
+    pub value: Value,
 }
 
 /// The samples that have the same labels.
@@ -61,7 +51,7 @@ impl Sample {
 pub struct Series {
     /// The labels, including `__name__`, which holds the name of the metric.
     pub labels: Labels,
-    /// The samples. A querier may return them in any order. If several have the same time, the first is used.
+    /// The samples, ordered by time.
     pub samples: Vec<Sample>,
 }
 
@@ -114,10 +104,9 @@ impl EvalSteps {
         self.first_ms + (self.count - 1) * self.step_ms
     }
 
-    /// Returns the time between two steps, or `None` if there is only one.
-    #[must_use]
-    pub fn step_ms(self) -> Option<i64> {
-        (self.count > 1).then_some(self.step_ms)
+    /// Returns the time between two steps. It is 0 in an instant query.
+    pub(crate) const fn step_ms(self) -> i64 {
+        self.step_ms
     }
 
     /// Returns the time of each step.
@@ -132,48 +121,91 @@ impl EvalSteps {
     pub(crate) const fn earlier_by(self, ms: i64) -> Self {
         Self { first_ms: self.first_ms - ms, ..self }
     }
-}
 
-/// Which samples a query depends on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequiredSamples {
-    /// The last sample before each step.
-    Last,
-    /// Downsampled data is enough, as for `rate` ([`Sample::spacing_ms`]).
-    Downsampled,
-    /// Every sample, as for `max_over_time`.
-    All,
+    /// Returns as many steps, all at the time `ms`.
+    pub(crate) const fn pinned_to(self, ms: i64) -> Self {
+        Self { first_ms: ms, step_ms: 0, ..self }
+    }
 }
 
 /// The evaluator's request for samples from a [`Querier`].
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct SelectRequest<'a> {
     /// A series is selected if it satisfies all of these.
     pub matchers: &'a [Matcher],
-    /// The times at which the samples are used. No sample after the last step is needed.
-    pub steps: EvalSteps,
-    /// The time of the earliest sample that is needed.
-    pub from_ms: i64,
-    /// Which samples are needed.
-    pub hints: RequiredSamples,
+    /// The times of the samples that are needed, in Unix milliseconds.
+    pub range: RangeInclusive<i64>,
+    /// Whether only the last sample of each series in that range is needed.
+    pub is_last_only: bool,
 }
 
-/// A source of samples.
-pub trait Querier {
-    /// Returns the series that `request` selects. The querier may return more samples than were requested. It may also
-    /// return several series with the same labels, which the evaluator then merges.
-    ///
-    /// # Errors
-    /// The error ends the query.
-    fn select(&mut self, request: &SelectRequest<'_>) -> Result<Vec<Series>, Error>;
+/// The samples of one series, in chunks that are decoded only if they are needed.
+pub trait SeriesChunks {
+    /// Describes the chunks. They are ordered by time, and do not overlap.
+    fn infos(&self) -> &[ChunkInfo];
 
-    /// Called for each node and each series that the evaluator computes, so that the querier can end a query early.
+    /// Appends the samples of a chunk, ordered by time. No two have the same time.
     ///
     /// # Errors
     /// The error ends the query.
-    fn check_time(&self) -> Result<(), Error> {
+    fn decode(&self, index: usize, out: &mut Vec<Sample>) -> Result<(), Error>;
+
+    /// Returns for how long an instant selector returns a sample. It is at most [`LOOKBACK_MS`].
+    fn lookback_ms(&self) -> i64 {
+        LOOKBACK_MS
+    }
+}
+
+/// A series whose samples are in memory.
+#[derive(Debug)]
+pub struct DecodedChunk {
+    info: Option<ChunkInfo>,
+    samples: Vec<Sample>,
+}
+
+impl DecodedChunk {
+    /// Creates a series from samples in any order. If several have the same time, the first is used.
+    #[must_use]
+    pub fn new(mut samples: Vec<Sample>) -> Self {
+        samples.sort_by_key(|sample| sample.ms);
+        samples.dedup_by_key(|sample| sample.ms);
+        let info = |(first, last): (&Sample, &Sample)| ChunkInfo {
+            first_ms: first.ms,
+            last_ms: last.ms,
+            summary: None,
+        };
+        Self { info: samples.first().zip(samples.last()).map(info), samples }
+    }
+}
+
+impl SeriesChunks for DecodedChunk {
+    fn infos(&self) -> &[ChunkInfo] {
+        self.info.as_slice()
+    }
+
+    fn decode(&self, _: usize, out: &mut Vec<Sample>) -> Result<(), Error> {
+        out.extend_from_slice(&self.samples);
         Ok(())
     }
+}
+
+/// The function to which a [`Querier`] passes each series.
+pub type SeriesVisitor<'a> = &'a mut dyn FnMut(Labels, &dyn SeriesChunks) -> Result<(), Error>;
+
+/// A source of samples. It also limits the memory and the time of a query.
+pub trait Querier {
+    /// Passes the series that `request` selects to `visit`, each set of labels once. A series may have more samples
+    /// than were requested.
+    ///
+    /// # Errors
+    /// The error ends the query.
+    fn select(&self, request: &SelectRequest<'_>, visit: SeriesVisitor<'_>) -> Result<(), Error>;
+
+    /// Adds to the memory that the query has taken, in bytes. The evaluator calls it regularly, also with 0.
+    ///
+    /// # Errors
+    /// When the query has used up its memory or its time. The error ends the query.
+    fn charge(&self, bytes: usize) -> Result<(), Error>;
 }
 
 /// A computed series.
@@ -182,38 +214,43 @@ pub struct ResultSeries {
     /// The labels.
     pub labels: Labels,
     /// The value at each step, if the series has one there.
-    pub values: Vec<Option<f64>>,
+    pub values: Vec<Option<Value>>,
 }
 
-/// The result of a query.
+/// The result of an instant query.
 #[derive(Debug, Clone, PartialEq)]
 pub enum QueryResult {
-    /// A number, represented as a series without labels.
-    Scalar(ResultSeries),
-    /// An instant vector: a set of series. Each of them has a value at one or more time steps.
-    Vector(Vec<ResultSeries>),
+    /// A number.
+    Scalar(f64),
+    /// An instant vector: the labels and the value of each series.
+    Vector(Vec<(Labels, Value)>),
     /// A range vector, such as `up[5m]`.
     Range(Vec<Series>),
     /// A string.
     Text(String),
 }
 
-/// The label that holds the name of a metric.
-pub const NAME: &str = "__name__";
+/// Notes about a result, such as that samples of the wrong type were left out.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Annotations {
+    /// Reasons why the result is probably not what was intended.
+    pub warnings: BTreeSet<String>,
+    /// Less serious notes.
+    pub infos: BTreeSet<String>,
+}
 
-/// The names and the values of labels. No value is empty: such a label is omitted.
-pub type Labels = BTreeMap<String, String>;
+impl Annotations {
+    pub(crate) fn warn(&mut self, text: &str) {
+        add_limited(&mut self.warnings, text);
+    }
 
-/// Sets a label, or removes it if the value is empty.
-pub(crate) fn set_label(labels: &mut Labels, name: &str, value: &str) {
-    if value.is_empty() {
-        labels.remove(name);
-    } else {
-        labels.insert(name.to_owned(), value.to_owned());
+    pub(crate) fn info(&mut self, text: &str) {
+        add_limited(&mut self.infos, text);
     }
 }
 
-/// Returns the value of a label, which is empty if there is no such label.
-pub(crate) fn label_value<'a>(labels: &'a Labels, name: &str) -> &'a str {
-    labels.get(name).map_or("", String::as_str)
+fn add_limited(texts: &mut BTreeSet<String>, text: &str) {
+    if texts.len() < ANNOTATIONS_MAX && !texts.contains(text) {
+        texts.insert(text.to_owned());
+    }
 }

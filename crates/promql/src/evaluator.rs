@@ -1,121 +1,153 @@
-//! Evaluates the syntax tree of a query, and limits its memory and work.
+//! Evaluates the syntax tree of a query.
 //!
 //! Invariant: in every vector that [`Evaluator::vector`] returns, each series has a value, and no two series have the
 //! same labels.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::hash_map::Entry;
 
-use crate::ast::{Aggregation, BinaryExpr, Expr, Grouping, ValueType};
-use crate::data::{
-    Error, EvalSteps, Labels, NAME, Querier, QueryResult, RequiredSamples, ResultSeries, Sample,
-    SelectRequest, Series, set_label,
+use aklight_common::histogram::{Histogram, ResetHint};
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::sample::Value;
+use foldhash::HashMap;
+
+use crate::aggregate;
+use crate::ast::{
+    Aggregation, AtTime, BinaryExpr, DurationExpr, Expr, Grouping, TimeModifiers, ValueType,
 };
-use crate::functions::{self, Function, map, values_at};
+use crate::binary::scale;
+use crate::cursor::{CursorBuffers, SeriesCursor};
+use crate::data::{
+    Annotations, DecodedChunk, Error, EvalSteps, LOOKBACK_MS, MS_MAX, Querier, QueryResult,
+    ResultSeries, Sample, SelectRequest, Series, SeriesVisitor,
+};
+use crate::functions::{self, Function, map, map_floats, values_at};
+use crate::histogram_functions::{self, Estimate};
 use crate::matcher::Matcher;
-use crate::range_functions::{LOOKBACK_MS, RangeFunction, SampleWindow, latest_sample_at, seconds};
-use crate::{aggregate, statistics};
+use crate::range_functions::{RangeFunction, Window, seconds};
+use crate::statistics::{Statistic, out_of_range};
 
-/// The maximum size in bytes of all series that a query computes. It is enough for 1,000 series of 8,000 time steps.
-const BYTES_MAX: usize = 128 << 20;
+/// The memory that a series takes besides its labels and its values, in bytes.
+const SERIES_BYTES: usize = 96;
 
-/// The approximate memory of a label, besides its name and its value.
-const LABEL_BYTES: usize = 96;
+/// The querier may end the query each time that a function has read this many samples.
+const READS_PER_CHECK: usize = 100_000;
 
-/// The maximum number of samples that functions such as `rate` may read in one query, summed over all time steps.
-/// Reading that many takes a few seconds.
-const SAMPLE_READS_MAX: usize = 1_000_000_000;
+/// The names of counters end in one of these, by the conventions of Prometheus.
+const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_sum", "_count", "_bucket"];
 
-struct Evaluator<'a> {
-    querier: &'a mut dyn Querier,
-    bytes: usize,
-    reads: usize,
-}
-
-/// An evaluated range vector, such as `x[5m]`. `ends` holds the time at which the range ends for each step of the
-/// query.
-struct RangeVector {
-    series: Vec<Series>,
-    ends: EvalSteps,
-    range_ms: i64,
-}
-
-pub fn evaluate(
-    expr: &Expr,
-    steps: EvalSteps,
-    querier: &mut dyn Querier,
-) -> Result<QueryResult, Error> {
-    let mut evaluator = Evaluator { querier, bytes: 0, reads: 0 };
-    Ok(match expr.kind() {
-        ValueType::Text => QueryResult::Text(expr.text().to_owned()),
-        ValueType::Scalar => QueryResult::Scalar(unlabelled(evaluator.scalar(expr, steps)?)),
-        ValueType::Vector => QueryResult::Vector(evaluator.vector(expr, steps)?),
-        ValueType::Range => {
-            let RangeVector { mut series, ends, range_ms } =
-                evaluator.range_vector(expr, steps, RequiredSamples::All)?;
-            let span = ends.first_ms() - range_ms..=ends.first_ms();
-            series.iter_mut().for_each(|it| it.samples.retain(|sample| span.contains(&sample.ms)));
-            series.retain(|it| !it.samples.is_empty());
-            QueryResult::Range(series)
-        }
-    })
+pub struct Evaluator<'a> {
+    pub querier: &'a dyn Querier,
+    /// The steps of the whole query. A subquery has others.
+    pub query_steps: EvalSteps,
+    pub annotations: &'a mut Annotations,
 }
 
 fn unlabelled(values: Vec<f64>) -> ResultSeries {
-    ResultSeries { labels: Labels::new(), values: values.into_iter().map(Some).collect() }
+    ResultSeries {
+        labels: Labels::default(),
+        values: values.into_iter().map(|it| Some(it.into())).collect(),
+    }
 }
 
 /// Removes the series that have no value, and merges series with the same labels. Fails if two such series have a value
 /// at the same time step.
 fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Error> {
-    let mut by_labels = BTreeMap::new();
-    for (index, result) in results.into_iter().enumerate() {
-        if result.values.iter().all(Option::is_none) {
-            continue;
-        }
-        let mut existing = match by_labels.entry(result.labels) {
-            Entry::Occupied(existing) => existing,
+    let (mut merged, mut indexes) =
+        (Vec::<ResultSeries>::with_capacity(results.len()), HashMap::default());
+    for result in results.into_iter().filter(|it| it.values.iter().any(Option::is_some)) {
+        let existing = match indexes.entry(result.labels.clone()) {
+            Entry::Occupied(index) => &mut merged[*index.get()],
             Entry::Vacant(new) => {
-                new.insert((index, result.values));
+                new.insert(merged.len());
+                merged.push(result);
                 continue;
             }
         };
-        let mut pairs = existing.get_mut().1.iter_mut().zip(result.values);
+        let mut pairs = existing.values.iter_mut().zip(result.values);
         if pairs
             .any(|(existing, value)| value.is_some_and(|value| existing.replace(value).is_some()))
         {
             return Err(Error::Failed(format!(
-                "several series of the result have the labels {:?}: aggregate them, or use group_left or group_right",
-                existing.key()
+                "several series of the result have the labels {}: aggregate them, or use group_left or group_right",
+                result.labels
             )));
         }
     }
-    let mut results: Vec<_> = by_labels.into_iter().collect();
-    results.sort_unstable_by_key(|(_, (index, _))| *index);
-    Ok(results.into_iter().map(|(labels, (_, values))| ResultSeries { labels, values }).collect())
+    Ok(merged)
+}
+
+/// Adds the size of a new series to the query's memory use. Fails if the query has used up its memory or its time.
+fn charge(querier: &dyn Querier, labels: &Labels, steps: EvalSteps) -> Result<(), Error> {
+    querier
+        .charge(SERIES_BYTES + labels.encoded().len() + steps.count() * size_of::<Option<Value>>())
+}
+
+/// A subquery may repeat or skip samples, so their hints about the previous sample do not hold in its result.
+fn without_reset_hint(value: Value) -> Value {
+    match value
+        .histogram()
+        .filter(|it| matches!(it.reset_hint, ResetHint::Reset | ResetHint::NotReset))
+    {
+        Some(histogram) => Histogram { reset_hint: ResetHint::Unknown, ..histogram.clone() }.into(),
+        None => value,
+    }
+}
+
+fn histogram_bytes(series: &ResultSeries) -> usize {
+    series.values.iter().flatten().filter_map(Value::histogram).map(Histogram::memory_bytes).sum()
 }
 
 impl Evaluator<'_> {
-    /// Adds the size of a new series to the query's memory use. Fails if the query has used up its memory or its time.
-    fn charge(&mut self, labels: &Labels, steps: EvalSteps) -> Result<(), Error> {
-        let labels = labels.iter().map(|(name, value)| LABEL_BYTES + name.len() + value.len());
-        self.bytes += labels.sum::<usize>() + steps.count() * size_of::<Option<f64>>();
-        if self.bytes > BYTES_MAX {
-            let text = "the query needs too much memory: select fewer series, or use a longer step";
-            return Err(Error::Failed(text.to_owned()));
+    /// Evaluates a query that has one step.
+    pub fn instant(&mut self, expr: &Expr) -> Result<QueryResult, Error> {
+        let (querier, steps) = (self.querier, self.query_steps);
+        Ok(match expr.kind() {
+            ValueType::Text => QueryResult::Text(expr.text().to_owned()),
+            ValueType::Scalar => QueryResult::Scalar(self.scalar(expr, steps)?[0]),
+            ValueType::Vector => {
+                let vector = self.vector(expr, steps)?.into_iter();
+                QueryResult::Vector(
+                    vector.filter_map(|mut it| Some((it.labels, it.values.pop()??))).collect(),
+                )
+            }
+            ValueType::Range => {
+                let ((ends, range_ms), mut series) = (self.windows(expr, steps)?, Vec::new());
+                self.visit_range(expr, ends, range_ms, &mut |labels, chunks| {
+                    // New buffers make each series count against the memory limit.
+                    let mut buffers = CursorBuffers::default();
+                    let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
+                    let samples =
+                        cursor.window(ends.first_ms() - range_ms, ends.first_ms())?.to_vec();
+                    series.extend((!samples.is_empty()).then_some(Series { labels, samples }));
+                    Ok(())
+                })?;
+                series.sort_by(|one, other| one.labels.cmp(&other.labels));
+                QueryResult::Range(series)
+            }
+        })
+    }
+
+    /// Evaluates a scalar or a vector at all steps of the query.
+    pub fn range(&mut self, expr: &Expr) -> Result<Vec<ResultSeries>, Error> {
+        match expr.kind() {
+            ValueType::Scalar => Ok(vec![unlabelled(self.scalar(expr, self.query_steps)?)]),
+            ValueType::Vector => self.vector(expr, self.query_steps),
+            kind => {
+                Err(Error::Invalid(format!("{kind} has no values over time: use an instant query")))
+            }
         }
-        self.querier.check_time()
     }
 
     fn scalar(&mut self, expr: &Expr, steps: EvalSteps) -> Result<Vec<f64>, Error> {
-        self.charge(&Labels::new(), steps)?;
+        charge(self.querier, &Labels::default(), steps)?;
         Ok(match expr {
             Expr::Number(number) => vec![*number; steps.count()],
+            Expr::Negation(inner) => self.scalar(inner, steps)?.into_iter().map(|it| -it).collect(),
             Expr::Call(Function::Pi, _) => vec![std::f64::consts::PI; steps.count()],
             Expr::Call(Function::Scalar, args) => {
                 let results = self.vector(&args[0], steps)?;
                 let single_value = |step| {
-                    let mut values = values_at(&results, step);
+                    let mut values = values_at(&results, step).filter_map(Value::float);
                     values.next().filter(|_| values.next().is_none()).unwrap_or(f64::NAN)
                 };
                 (0..steps.count()).map(single_value).collect()
@@ -123,7 +155,13 @@ impl Evaluator<'_> {
             Expr::Binary(it) => {
                 let pairs =
                     self.scalar(&it.left, steps)?.into_iter().zip(self.scalar(&it.right, steps)?);
-                pairs.map(|(left, right)| it.apply(left, right, left).unwrap_or(f64::NAN)).collect()
+                let apply = |(left, right): (f64, f64)| {
+                    let [left, right] = [left, right].map(Value::Float);
+                    it.apply([&left, &right, &left], self.annotations)
+                        .and_then(|it| it.float())
+                        .unwrap_or(f64::NAN)
+                };
+                pairs.map(apply).collect()
             }
             // The only other scalar is `time()`.
             _ => steps.times().map(seconds).collect(),
@@ -132,11 +170,15 @@ impl Evaluator<'_> {
 
     fn vector(&mut self, expr: &Expr, steps: EvalSteps) -> Result<Vec<ResultSeries>, Error> {
         // Each node counts as one series, because functions such as `absent` create one.
-        self.charge(&Labels::new(), steps)?;
+        charge(self.querier, &Labels::default(), steps)?;
         let results = merge_duplicates(match expr {
-            Expr::Selector { matchers, offset_ms } => {
-                self.select_instant(matchers, steps.earlier_by(*offset_ms), |sample| sample.value)?
+            Expr::Selector(matchers, modifiers) => {
+                self.select(matchers, modifiers, steps, |sample| sample.value)?
             }
+            Expr::Negation(inner) => map(self.vector(inner, steps)?, |_, value| match value {
+                Value::Float(value) => Some(Value::Float(-value)),
+                Value::Histogram(histogram) => Some(scale(&histogram, -1.0, |it| -it).into()),
+            }),
             Expr::Call(function, args) => self.call(*function, args, steps)?,
             Expr::Aggregate(aggregation, grouping, args) => {
                 self.aggregate(*aggregation, grouping, args, steps)?
@@ -145,88 +187,125 @@ impl Evaluator<'_> {
             // The parser allows no other node where a vector is needed.
             _ => Vec::new(),
         })?;
-        self.querier.check_time()?;
+        self.querier.charge(0)?;
         Ok(results)
     }
 
-    /// Returns the series of a selector, sorted by their labels. Their samples are sorted by time.
-    fn select(&mut self, request: &SelectRequest<'_>) -> Result<Vec<Series>, Error> {
-        let mut joined = BTreeMap::<_, Vec<_>>::new();
-        for Series { labels, mut samples } in self.querier.select(request)? {
-            joined.entry(labels).or_default().append(&mut samples);
+    fn duration_ms(&self, duration: &DurationExpr, min_ms: i64) -> Result<i64, Error> {
+        fn evaluate(duration: &DurationExpr, steps: EvalSteps) -> f64 {
+            match duration {
+                DurationExpr::Seconds(seconds) => *seconds,
+                DurationExpr::Step => seconds(steps.step_ms()),
+                DurationExpr::Range => seconds(steps.last_ms() - steps.first_ms()),
+                DurationExpr::Binary(function, args) => {
+                    function(evaluate(&args[0], steps), evaluate(&args[1], steps))
+                }
+            }
         }
-        let sorted = |(labels, mut samples): (Labels, Vec<Sample>)| {
-            samples.sort_by_key(|sample| sample.ms);
-            samples.dedup_by_key(|sample| sample.ms);
-            Series { labels, samples }
-        };
-        Ok(joined.into_iter().map(sorted).collect())
+        let ms = (evaluate(duration, self.query_steps) * 1000.0).round();
+        if !(min_ms as f64..=MS_MAX as f64).contains(&ms) {
+            return Err(Error::Invalid(format!(
+                "a duration of {} seconds is out of range",
+                ms / 1000.0
+            )));
+        }
+        Ok(ms as i64)
     }
 
-    fn select_instant(
+    /// Returns the times at which a selector with these modifiers is evaluated.
+    fn modified_steps(
+        &self,
+        modifiers: &TimeModifiers,
+        steps: EvalSteps,
+    ) -> Result<EvalSteps, Error> {
+        let steps = match modifiers.at {
+            Some(AtTime::Ms(ms)) => steps.pinned_to(ms),
+            Some(AtTime::Start) => steps.pinned_to(self.query_steps.first_ms()),
+            Some(AtTime::End) => steps.pinned_to(self.query_steps.last_ms()),
+            None => steps,
+        };
+        let offset_ms = modifiers
+            .offset
+            .as_ref()
+            .map(|offset| self.duration_ms(offset, -MS_MAX))
+            .transpose()?;
+        Ok(steps.earlier_by(offset_ms.unwrap_or_default()))
+    }
+
+    /// Evaluates an instant selector. `value` selects what is returned of each sample.
+    fn select(
         &mut self,
         matchers: &[Matcher],
+        modifiers: &TimeModifiers,
         steps: EvalSteps,
-        value: fn(&Sample) -> f64,
+        value: fn(Sample) -> Value,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let from_ms = steps.first_ms() - LOOKBACK_MS;
-        let series =
-            self.select(&SelectRequest { matchers, steps, from_ms, hints: RequiredSamples::Last })?;
-        let result = |Series { labels, samples }| {
-            self.charge(&labels, steps)?;
-            let values =
-                steps.times().map(|ms| latest_sample_at(&samples, ms).map(value)).collect();
-            Ok(ResultSeries { labels, values })
-        };
-        series.into_iter().map(result).collect()
+        let (querier, steps) = (self.querier, self.modified_steps(modifiers, steps)?);
+        let (range, is_last_only) = (
+            steps.first_ms() - LOOKBACK_MS + 1..=steps.last_ms(),
+            steps.first_ms() == steps.last_ms(),
+        );
+        let (mut results, mut buffers) = (Vec::new(), CursorBuffers::default());
+        querier.select(
+            &SelectRequest { matchers, range, is_last_only },
+            &mut |labels, chunks| {
+                charge(querier, &labels, steps)?;
+                let (mut cursor, mut values) = (
+                    SeriesCursor::new(chunks, querier, &mut buffers),
+                    Vec::with_capacity(steps.count()),
+                );
+                for ms in steps.times() {
+                    values.push(cursor.latest(ms)?.map(value));
+                }
+                let series = ResultSeries { labels, values };
+                querier.charge(histogram_bytes(&series)).map(|()| results.push(series))
+            },
+        )?;
+        Ok(results)
     }
 
-    fn range_vector(
+    /// Returns the end of a range vector's window at each step, and the length of the windows.
+    fn windows(&self, expr: &Expr, steps: EvalSteps) -> Result<(EvalSteps, i64), Error> {
+        match expr {
+            Expr::Range(_, range, modifiers) | Expr::Subquery(_, [range, _], modifiers) => {
+                Ok((self.modified_steps(modifiers, steps)?, self.duration_ms(range, 1)?))
+            }
+            // The parser allows no other node where a range vector is needed.
+            _ => Ok((steps, 1)),
+        }
+    }
+
+    /// Passes each series of a range vector to `visit`, with the samples of all its windows.
+    fn visit_range(
         &mut self,
         expr: &Expr,
-        steps: EvalSteps,
-        hints: RequiredSamples,
-    ) -> Result<RangeVector, Error> {
-        let (Expr::Range { range_ms, offset_ms, .. } | Expr::Subquery { range_ms, offset_ms, .. }) =
-            *expr
-        else {
-            return Ok(RangeVector { series: Vec::new(), ends: steps, range_ms: 1 });
-        };
-        let ends = steps.earlier_by(offset_ms);
-        let from_ms = ends.first_ms() - range_ms;
-        let mut series = match expr {
-            Expr::Range { matchers, .. } => {
-                self.select(&SelectRequest { matchers, steps: ends, from_ms, hints })?
+        ends: EvalSteps,
+        range_ms: i64,
+        visit: SeriesVisitor<'_>,
+    ) -> Result<(), Error> {
+        let range = ends.first_ms() - range_ms + 1..=ends.last_ms();
+        match expr {
+            Expr::Range(matchers, ..) => {
+                self.querier.select(&SelectRequest { matchers, range, is_last_only: false }, visit)
             }
-            Expr::Subquery { inner, step_ms, .. } => {
-                self.subquery(inner, from_ms, ends.last_ms(), *step_ms)?
+            Expr::Subquery(inner, [_, step], _) => {
+                let step_ms = self.duration_ms(step, 1)?;
+                let first_ms = range.start() + (-range.start()).rem_euclid(step_ms);
+                if first_ms > *range.end() {
+                    return Ok(());
+                }
+                let steps = EvalSteps::for_subquery(first_ms, *range.end(), step_ms)?;
+                self.vector(inner, steps)?.into_iter().try_for_each(
+                    |ResultSeries { labels, values }| {
+                        let samples = steps.times().zip(values).filter_map(|(ms, value)| {
+                            Some(Sample { ms, value: without_reset_hint(value?) })
+                        });
+                        visit(labels, &DecodedChunk::new(samples.collect()))
+                    },
+                )
             }
-            _ => Vec::new(),
-        };
-        series.iter_mut().for_each(|it| it.samples.retain(|sample| !sample.is_stale));
-        Ok(RangeVector { series, ends, range_ms })
-    }
-
-    /// Evaluates the subquery `inner` at each multiple of `step_ms` from `from_ms` to `to_ms`. Returns the results as
-    /// samples.
-    fn subquery(
-        &mut self,
-        inner: &Expr,
-        from_ms: i64,
-        to_ms: i64,
-        step_ms: i64,
-    ) -> Result<Vec<Series>, Error> {
-        let first_ms = from_ms + (-from_ms).rem_euclid(step_ms);
-        if first_ms > to_ms {
-            return Ok(Vec::new());
+            _ => Ok(()),
         }
-        let steps = EvalSteps::for_subquery(first_ms, to_ms, step_ms)?;
-        let series = |ResultSeries { labels, values }| {
-            let samples =
-                steps.times().zip(values).filter_map(|(ms, it)| Some(Sample::new(ms, it?)));
-            Series { labels, samples: samples.collect() }
-        };
-        Ok(self.vector(inner, steps)?.into_iter().map(series).collect())
     }
 
     fn call_over_time(
@@ -238,27 +317,55 @@ impl Evaluator<'_> {
         let range_arg = usize::from(args[0].kind() != ValueType::Range);
         let parameters =
             self.scalar(args.get(1 - range_arg).unwrap_or(&Expr::Number(0.0)), steps)?;
-        let RangeVector { series, ends, range_ms } =
-            self.range_vector(&args[range_arg], steps, function.hints())?;
-        let mut results = Vec::new();
-        for Series { mut labels, samples } in series {
-            self.charge(&labels, steps)?;
-            if !matches!(function, RangeFunction::Last) {
-                labels.remove(NAME);
-            }
-            let mut values = Vec::with_capacity(steps.count());
-            for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
-                let window = SampleWindow::new(&samples, end_ms, range_ms);
-                self.reads += function.cost(&window);
-                if self.reads > SAMPLE_READS_MAX {
-                    let text = "the query takes too long: use a shorter range, or a longer step";
-                    return Err(Error::Failed(text.to_owned()));
-                }
-                values.push(function.evaluate(&window, *parameter, now_ms));
-            }
-            results.push(ResultSeries { labels, values });
+        if matches!(function, RangeFunction::Statistic(Statistic::Quantile)) {
+            self.check_quantiles(&parameters);
         }
+        let (querier, (ends, range_ms)) = (self.querier, self.windows(&args[range_arg], steps)?);
+        let (mut results, mut buffers, mut floats) =
+            (Vec::new(), CursorBuffers::default(), Vec::new());
+        let (mut annotations, mut reads) = (Annotations::default(), 0);
+        self.visit_range(&args[range_arg], ends, range_ms, &mut |labels, chunks| {
+            charge(querier, &labels, steps)?;
+            let (mut cursor, mut values) = (SeriesCursor::new(chunks, querier, &mut buffers), Vec::with_capacity(steps.count()));
+            let uses_summaries = function.accepts_summary() && cursor.has_summaries(range_ms);
+            for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
+                let window = Window { start_ms: end_ms - range_ms, end_ms, now_ms };
+                let summary = if uses_summaries { cursor.summary(window.start_ms, end_ms)? } else { None };
+                let (value, read) = match summary {
+                    Some(summary) => (function.of_summary(&summary, window).map(Value::Float), summary.count as usize),
+                    None => {
+                        let samples = cursor.window(window.start_ms, end_ms)?;
+                        (function.evaluate(samples, window, *parameter, &mut floats, &mut annotations), samples.len())
+                    }
+                };
+                values.push(value);
+                reads += read;
+                if reads >= READS_PER_CHECK {
+                    reads = 0;
+                    querier.charge(0)?;
+                }
+            }
+            let name = labels.get(NAME);
+            if matches!(function, RangeFunction::Delta { is_counter: true, .. })
+                && !name.is_empty()
+                && !COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+                && values.iter().flatten().any(|value| value.float().is_some())
+            {
+                annotations.info(&format!("{name} may not be a counter: its name does not end in _total, _sum, _count or _bucket"));
+            }
+            let keeps_name = matches!(function, RangeFunction::First | RangeFunction::Last);
+            let series = ResultSeries { labels: if keeps_name { labels } else { labels.with(NAME, "") }, values };
+            querier.charge(histogram_bytes(&series)).map(|()| results.push(series))
+        })?;
+        annotations.warnings.iter().for_each(|text| self.annotations.warn(text));
+        annotations.infos.iter().for_each(|text| self.annotations.info(text));
         Ok(results)
+    }
+
+    fn check_quantiles(&mut self, quantiles: &[f64]) {
+        if let Some(phi) = quantiles.iter().find(|phi| out_of_range(**phi).is_some()) {
+            self.annotations.warn(&format!("a quantile must be from 0 to 1, but it is {phi}"));
+        }
     }
 
     fn call(
@@ -267,27 +374,22 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let times = || steps.times().map(seconds).collect::<Vec<_>>();
+        let (querier, times) = (self.querier, || steps.times().map(seconds).collect::<Vec<_>>());
         let mut results = match (function, args) {
-            (Function::OverTime(function), _) => {
-                return self.call_over_time(function, args, steps);
-            }
+            (Function::OverTime(function), _) => return self.call_over_time(function, args, steps),
             (Function::Vector, [scalar]) => {
                 return Ok(vec![unlabelled(self.scalar(scalar, steps)?)]);
             }
-            (Function::Timestamp, [Expr::Selector { matchers, offset_ms }]) => {
+            (Function::Timestamp, [Expr::Selector(matchers, modifiers)]) => {
                 let results =
-                    self.select_instant(matchers, steps.earlier_by(*offset_ms), |it| {
-                        seconds(it.ms)
-                    })?;
+                    self.select(matchers, modifiers, steps, |it| seconds(it.ms).into())?;
                 return Ok(map(results, |_, time| Some(time)));
             }
             (Function::AbsentOverTime, _) => {
-                self.call_over_time(RangeFunction::Present, args, steps)?
+                self.call_over_time(RangeFunction::Statistic(Statistic::Present), args, steps)?
             }
-            (Function::HistogramQuantile, [_, vector]) | (_, [vector, ..]) => {
-                self.vector(vector, steps)?
-            }
+            (Function::HistogramQuantile | Function::HistogramFraction, [.., vector])
+            | (_, [vector, ..]) => self.vector(vector, steps)?,
             (_, []) => vec![unlabelled(times())],
         };
         let scalars = args.iter().filter(|arg| arg.kind() == ValueType::Scalar);
@@ -298,25 +400,53 @@ impl Evaluator<'_> {
         let string_args: Vec<_> = args.iter().skip(1).map(Expr::text).collect();
         Ok(match function {
             Function::Math { apply, .. } => {
-                map(results, |step, value| apply(value, &[scalar(0, step), scalar(1, step)]))
+                map_floats(results, |step, value| apply(value, &[scalar(0, step), scalar(1, step)]))
             }
-            Function::Round => map(results, |step, it| Some(functions::round(it, scalar(0, step)))),
-            Function::Date(part) => map(results, |_, time| Some(functions::date(part, time))),
+            Function::Round => {
+                map_floats(results, |step, it| Some(functions::round(it, scalar(0, step))))
+            }
+            Function::Date(part) => {
+                map_floats(results, |_, time| Some(functions::date(part, time)))
+            }
+            Function::OfHistogram(apply) => {
+                map(results, |_, value| Some(apply(value.histogram()?).into()))
+            }
             Function::Timestamp => {
                 let times = times();
-                map(results, |step, _| Some(times[step]))
+                map(results, |step, _| Some(times[step].into()))
             }
             Function::Absent | Function::AbsentOverTime => vec![absent(&args[0], &results, steps)],
-            Function::HistogramQuantile => functions::histogram_quantile(&scalars[0], results),
+            Function::HistogramQuantile => {
+                self.check_quantiles(&scalars[0]);
+                let estimates: Vec<_> =
+                    scalars[0].iter().copied().map(Estimate::Quantile).collect();
+                histogram_functions::estimate(&estimates, results, self.annotations)
+            }
+            Function::HistogramFraction => {
+                let estimates = (0..steps.count())
+                    .map(|step| Estimate::Fraction(scalar(0, step), scalar(1, step)));
+                histogram_functions::estimate(
+                    &estimates.collect::<Vec<_>>(),
+                    results,
+                    self.annotations,
+                )
+            }
             Function::LabelJoin => {
-                functions::label_join(&mut results, &string_args, |it| self.charge(it, steps))?;
+                functions::label_join(&mut results, &string_args, |it| charge(querier, it, steps))?;
                 results
             }
             Function::LabelReplace => {
-                functions::label_replace(&mut results, &string_args, |it| self.charge(it, steps))?;
+                functions::label_replace(&mut results, &string_args, |it| {
+                    charge(querier, it, steps)
+                })?;
                 results
             }
             Function::Sort { is_descending } => {
+                if self.query_steps.count() > 1 {
+                    self.annotations.warn(
+                        "sorting has no effect in a range query, whose result is ordered by labels",
+                    );
+                }
                 aggregate::sort(&mut results, is_descending);
                 results
             }
@@ -331,26 +461,23 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let results = self.vector(&args[args.len() - 1], steps)?;
-        Ok(match aggregation {
-            Aggregation::Reduce(function) => {
-                aggregate::reduce(results, grouping, |_, it| function(it))
-            }
-            Aggregation::Quantile => {
-                let quantiles = self.scalar(&args[0], steps)?;
-                aggregate::reduce(results, grouping, |step, it| {
-                    statistics::quantile(quantiles[step], it)
-                })
+        let (querier, results) = (self.querier, self.vector(&args[args.len() - 1], steps)?);
+        let parameter = args.first().filter(|arg| arg.kind() == ValueType::Scalar);
+        let parameters = self.scalar(parameter.unwrap_or(&Expr::Number(0.0)), steps)?;
+        match aggregation {
+            Aggregation::Reduce(statistic) => {
+                self.check_quantiles(&parameters);
+                Ok(aggregate::reduce(results, grouping, statistic, &parameters, self.annotations))
             }
             Aggregation::TopK { is_top } => {
-                aggregate::top_k(results, grouping, &self.scalar(&args[0], steps)?, is_top)
+                aggregate::top_k(results, grouping, &parameters, is_top, self.annotations)
             }
             Aggregation::CountValues => {
                 aggregate::count_values(results, grouping, args[0].text(), |it| {
-                    self.charge(it, steps)
-                })?
+                    charge(querier, it, steps)
+                })
             }
-        })
+        }
     }
 
     fn binary(
@@ -358,32 +485,33 @@ impl Evaluator<'_> {
         binary: &BinaryExpr,
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let BinaryExpr { left, right, .. } = binary;
+        let (BinaryExpr { left, right, .. }, querier) = (binary, self.querier);
         if left.kind() == ValueType::Scalar {
-            let results = self.vector(right, steps)?;
-            return Ok(binary.with_scalar(results, &self.scalar(left, steps)?, true));
+            let (results, scalar) = (self.vector(right, steps)?, self.scalar(left, steps)?);
+            return Ok(binary.with_scalar(results, &scalar, true, self.annotations));
         }
         let results = self.vector(left, steps)?;
         if right.kind() == ValueType::Scalar {
-            return Ok(binary.with_scalar(results, &self.scalar(right, steps)?, false));
+            let scalar = self.scalar(right, steps)?;
+            return Ok(binary.with_scalar(results, &scalar, false, self.annotations));
         }
-        binary
-            .with_vectors(results, self.vector(right, steps)?, |labels| self.charge(labels, steps))
+        let operands = [results, self.vector(right, steps)?];
+        binary.with_vectors(operands, |labels| charge(querier, labels, steps), self.annotations)
     }
 }
 
 /// Evaluates PromQL's `absent`: returns a series that is 1 at each time step at which none of `results` has a value.
 /// The series gets the labels that the selector `expr` tests with `=`.
 fn absent(expr: &Expr, results: &[ResultSeries], steps: EvalSteps) -> ResultSeries {
-    let mut labels = Labels::new();
-    if let Expr::Selector { matchers, .. } | Expr::Range { matchers, .. } = expr {
+    let mut labels = Labels::default();
+    if let Expr::Selector(matchers, _) | Expr::Range(matchers, ..) = expr {
         for matcher in matchers.iter().filter(|it| it.name != NAME) {
             if matchers.iter().filter(|other| other.name == matcher.name).count() == 1 {
-                set_label(&mut labels, &matcher.name, matcher.written_value().unwrap_or_default());
+                labels = labels.with(&matcher.name, matcher.written_value().unwrap_or_default());
             }
         }
     }
-    let values =
-        (0..steps.count()).map(|step| values_at(results, step).next().is_none().then_some(1.0));
+    let values = (0..steps.count())
+        .map(|step| values_at(results, step).next().is_none().then_some(Value::Float(1.0)));
     ResultSeries { labels, values: values.collect() }
 }

@@ -1,16 +1,18 @@
 //! Looks up PromQL's functions by name, and implements those that take an instant vector.
 
-use std::collections::BTreeMap;
-
+use aklight_common::histogram::Histogram;
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::sample::Value;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use crate::ast::ValueType;
-use crate::data::{Error, Labels, NAME, ResultSeries, label_value, set_label};
+use crate::data::{Error, ResultSeries};
+use crate::histogram_functions::variance;
 use crate::matcher::compile_anchored;
 use crate::range_functions::RangeFunction;
-use crate::statistics;
+use crate::statistics::Statistic;
 
 /// The maximum length of a label that a function builds. Nested calls could otherwise grow it exponentially.
 const LABEL_BYTES_MAX: usize = 16 << 10;
@@ -38,6 +40,9 @@ pub enum Function {
     Date(fn(DateTime) -> i16),
     Absent,
     AbsentOverTime,
+    /// A number that is computed from each native histogram, such as `histogram_count`.
+    OfHistogram(fn(&Histogram) -> f64),
+    HistogramFraction,
     HistogramQuantile,
     LabelJoin,
     LabelReplace,
@@ -63,6 +68,20 @@ impl Function {
             "log2" => math(0, |x, _| Some(x.log2())),
             "log10" => math(0, |x, _| Some(x.log10())),
             "sqrt" => math(0, |x, _| Some(x.sqrt())),
+            "sin" => math(0, |x, _| Some(x.sin())),
+            "cos" => math(0, |x, _| Some(x.cos())),
+            "tan" => math(0, |x, _| Some(x.tan())),
+            "asin" => math(0, |x, _| Some(x.asin())),
+            "acos" => math(0, |x, _| Some(x.acos())),
+            "atan" => math(0, |x, _| Some(x.atan())),
+            "sinh" => math(0, |x, _| Some(x.sinh())),
+            "cosh" => math(0, |x, _| Some(x.cosh())),
+            "tanh" => math(0, |x, _| Some(x.tanh())),
+            "asinh" => math(0, |x, _| Some(x.asinh())),
+            "acosh" => math(0, |x, _| Some(x.acosh())),
+            "atanh" => math(0, |x, _| Some(x.atanh())),
+            "deg" => math(0, |x, _| Some(x.to_degrees())),
+            "rad" => math(0, |x, _| Some(x.to_radians())),
             "sgn" => math(0, |x, _| Some(if x == 0.0 { x } else { x.signum() })),
             "clamp_min" => math(1, |x, it| Some(clamp(x, it[0], f64::INFINITY))),
             "clamp_max" => math(1, |x, it| Some(clamp(x, f64::NEG_INFINITY, it[0]))),
@@ -80,6 +99,12 @@ impl Function {
             "year" => Self::Date(DateTime::year),
             "absent" => Self::Absent,
             "absent_over_time" => Self::AbsentOverTime,
+            "histogram_count" => Self::OfHistogram(|it| it.count),
+            "histogram_sum" => Self::OfHistogram(|it| it.sum),
+            "histogram_avg" => Self::OfHistogram(|it| it.sum / it.count),
+            "histogram_stdvar" => Self::OfHistogram(variance),
+            "histogram_stddev" => Self::OfHistogram(|it| variance(it).sqrt()),
+            "histogram_fraction" => Self::HistogramFraction,
             "histogram_quantile" => Self::HistogramQuantile,
             "label_join" => Self::LabelJoin,
             "label_replace" => Self::LabelReplace,
@@ -101,16 +126,21 @@ impl Function {
         let types = match self {
             Self::Round => return (vec![Vector, Scalar], 1),
             Self::Date(_) => return (vec![Vector], 0),
-            Self::OverTime(RangeFunction::Quantile) => vec![Scalar, Range],
+            Self::OverTime(RangeFunction::Statistic(Statistic::Quantile)) => vec![Scalar, Range],
             Self::OverTime(RangeFunction::PredictLinear) => vec![Range, Scalar],
             Self::OverTime(_) | Self::AbsentOverTime => vec![Range],
             Self::Math { scalars, .. } => [vec![Vector], vec![Scalar; scalars]].concat(),
             Self::HistogramQuantile => vec![Scalar, Vector],
+            Self::HistogramFraction => vec![Scalar, Scalar, Vector],
             Self::LabelJoin => [vec![Vector], vec![Text; arg_count.max(3) - 1]].concat(),
             Self::LabelReplace => vec![Vector, Text, Text, Text, Text],
             Self::Pi | Self::Time => vec![],
             Self::Vector => vec![Scalar],
-            Self::Absent | Self::Scalar | Self::Sort { .. } | Self::Timestamp => vec![Vector],
+            Self::Absent
+            | Self::OfHistogram(_)
+            | Self::Scalar
+            | Self::Sort { .. }
+            | Self::Timestamp => vec![Vector],
         };
         let required = types.len();
         (types, required)
@@ -141,20 +171,28 @@ pub fn date(part: fn(DateTime) -> i16, seconds: f64) -> f64 {
 /// Replaces each value by the result of `function`, which also gets the step index. Drops the metric name.
 pub fn map(
     mut vector: Vec<ResultSeries>,
-    function: impl Fn(usize, f64) -> Option<f64>,
+    mut function: impl FnMut(usize, Value) -> Option<Value>,
 ) -> Vec<ResultSeries> {
     for series in &mut vector {
-        series.labels.remove(NAME);
+        series.labels = series.labels.with(NAME, "");
         for (step, value) in series.values.iter_mut().enumerate() {
-            *value = value.and_then(|value| function(step, value));
+            *value = value.take().and_then(|value| function(step, value));
         }
     }
     vector
 }
 
+/// Like [`map`], for a function of numbers. Histograms are removed.
+pub fn map_floats(
+    vector: Vec<ResultSeries>,
+    function: impl Fn(usize, f64) -> Option<f64>,
+) -> Vec<ResultSeries> {
+    map(vector, |step, value| function(step, value.float()?).map(Value::Float))
+}
+
 /// Returns the values that the series have at a step.
-pub fn values_at(vector: &[ResultSeries], step: usize) -> impl Iterator<Item = f64> {
-    vector.iter().filter_map(move |series| series.values[step])
+pub fn values_at(vector: &[ResultSeries], step: usize) -> impl Iterator<Item = &Value> + Clone {
+    vector.iter().filter_map(move |series| series.values[step].as_ref())
 }
 
 /// Evaluates PromQL's `label_replace`, which sets a label if another label matches a regular expression. `args` holds
@@ -169,7 +207,7 @@ pub fn label_replace(
     let regex = compile_anchored(regex).map_err(Error::Failed)?;
     let groups = replacement.matches('$').count();
     relabel(vector, target, charge, |labels| {
-        let text = label_value(labels, source);
+        let text = labels.get(source);
         if regex_bytes * text.len() > MATCH_COST_MAX {
             let reason =
                 "the regular expression is too long for such a long label: shorten one of them";
@@ -192,7 +230,7 @@ pub fn label_join(
 ) -> Result<(), Error> {
     let [target, separator, sources @ ..] = args else { return Ok(()) };
     relabel(vector, target, charge, |labels| {
-        let parts: Vec<_> = sources.iter().map(|name| label_value(labels, name)).collect();
+        let parts: Vec<_> = sources.iter().map(|name| labels.get(name)).collect();
         check_length(parts.iter().map(|part| part.len() + separator.len()).sum())?;
         Ok(Some(parts.join(separator)))
     })
@@ -207,49 +245,25 @@ fn relabel(
     check_label_name(target)?;
     for series in vector {
         if let Some(value) = value(&series.labels)? {
-            set_label(&mut series.labels, target, &value);
+            series.labels = series.labels.with(target, &value);
         }
         charge(&series.labels)?;
     }
     Ok(())
 }
 
-fn check_length(bytes: usize) -> Result<(), Error> {
+pub fn check_length(bytes: usize) -> Result<(), Error> {
     if bytes > LABEL_BYTES_MAX {
         return Err(Error::Failed("the new labels are too long".to_owned()));
     }
     Ok(())
 }
 
-/// Checks that a label name has only ASCII letters, digits and underscores, and does not begin with a digit.
+/// Checks the name of a label that a query creates. As in Prometheus 3, it may have any characters.
 pub fn check_label_name(name: &str) -> Result<(), Error> {
-    let is_valid = name.starts_with(|c: char| !c.is_ascii_digit())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    if is_valid {
-        Ok(())
+    if name.is_empty() {
+        Err(Error::Failed("the name of a label must not be empty".to_owned()))
     } else {
-        Err(Error::Failed(format!("{name:?} is not a valid label name")))
+        Ok(())
     }
-}
-
-/// Evaluates PromQL's `histogram_quantile`. Each input series is a bucket whose upper bound is in the label `le`.
-/// Series without a valid `le` are ignored. `quantiles` holds the requested quantile (0 to 1) for each time step.
-pub fn histogram_quantile(quantiles: &[f64], vector: Vec<ResultSeries>) -> Vec<ResultSeries> {
-    let mut histograms = BTreeMap::<_, Vec<_>>::new();
-    for ResultSeries { mut labels, values } in vector {
-        if let Some(bound) = labels.remove("le").and_then(|bound| bound.parse::<f64>().ok()) {
-            histograms.entry(labels).or_default().push((bound, values));
-        }
-    }
-    let vector = histograms.into_iter().map(|(mut labels, buckets)| {
-        labels.remove(NAME);
-        let value = |(step, quantile): (usize, &f64)| {
-            let present =
-                buckets.iter().filter_map(|(bound, counts)| Some((*bound, counts[step]?)));
-            let mut present: Vec<_> = present.collect();
-            (!present.is_empty()).then(|| statistics::histogram_quantile(*quantile, &mut present))
-        };
-        ResultSeries { labels, values: quantiles.iter().enumerate().map(value).collect() }
-    });
-    vector.collect()
 }

@@ -3,9 +3,9 @@
 use crate::data::MS_MAX;
 
 /// The operators and punctuation marks. Longer ones come first, so that `<=` is not read as `<`.
-const SYMBOLS: [&str; 24] = [
-    "==", "!=", "<=", ">=", "=~", "!~", "<", ">", "=", "+", "-", "*", "/", "%", "^", "(", ")", "{",
-    "}", "[", "]", ",", ":", "@",
+const SYMBOLS: [&str; 26] = [
+    "</", ">/", "==", "!=", "<=", ">=", "=~", "!~", "<", ">", "=", "+", "-", "*", "/", "%", "^",
+    "(", ")", "{", "}", "[", "]", ",", ":", "@",
 ];
 
 /// The units of a duration in milliseconds. `ms` comes before `m`, so that it is not read as `m`.
@@ -23,9 +23,8 @@ const UNITS: [(&str, i64); 7] = [
 pub enum Token<'a> {
     /// A name or a keyword.
     Identifier(&'a str),
+    /// A number, or a duration such as `5m` in seconds.
     Number(f64),
-    /// A duration such as `5m`, converted to milliseconds.
-    Duration(i64),
     Text(String),
     Symbol(&'static str),
     End,
@@ -77,17 +76,19 @@ fn lex_number(rest: &str) -> Result<(Token<'static>, usize), String> {
     let ends = |c: char| {
         let is_exponent = matches!((previous, c), ('e' | 'E', '+' | '-')) && !is_hex;
         previous = c;
-        !(c.is_ascii_alphanumeric() || c == '.' || is_exponent)
+        !(c.is_ascii_alphanumeric() || c == '.' || c == '_' || is_exponent)
     };
     let text = &rest[..rest.find(ends).unwrap_or(rest.len())];
-    let number = match is_hex {
-        true => u64::from_str_radix(&text[2..], 16).ok().map(|number| number as f64),
-        false => text.parse().ok(),
+    let digits = text.replace('_', "");
+    let integer = |digits, radix| u64::from_str_radix(digits, radix).ok().map(|it| it as f64);
+    let number = match digits.strip_prefix('0') {
+        Some(digits) if is_hex => integer(&digits[1..], 16),
+        octal => octal.and_then(|digits| integer(digits, 8)).or_else(|| digits.parse().ok()),
     };
-    let token = number.map(Token::Number).or_else(|| duration_ms(text).map(Token::Duration));
-    let token =
-        token.ok_or_else(|| format!("{text} is not a number, or a duration such as 1h30m"))?;
-    Ok((token, text.len()))
+    let number = number.or_else(|| Some(duration_ms(text)? as f64 / 1000.0));
+    let number =
+        number.ok_or_else(|| format!("{text} is not a number, or a duration such as 1h30m"))?;
+    Ok((Token::Number(number), text.len()))
 }
 
 /// Parses a duration such as `5m` or `1h30m`, and returns its milliseconds.
@@ -106,28 +107,33 @@ pub fn duration_ms(mut text: &str) -> Option<i64> {
 
 /// Reads the string at the beginning of `rest`. Returns it with its length. The escapes are those of Go.
 fn lex_string(rest: &str, quote: char) -> Result<(Token<'static>, usize), String> {
-    let (mut text, mut chars) = (String::new(), rest[1..].chars());
+    let (mut bytes, mut chars) = (Vec::new(), rest[1..].chars());
     loop {
-        text.push(match chars.next().ok_or("this string has no closing quote")? {
-            c if c == quote => return Ok((Token::Text(text), rest.len() - chars.as_str().len())),
-            '\\' if quote != '`' => lex_escape(&mut chars)
+        match chars.next().ok_or("this string has no closing quote")? {
+            c if c == quote => break,
+            '\\' if quote != '`' => lex_escape(&mut chars, &mut bytes)
                 .ok_or("this string has an unknown escape: write \\\\ for a backslash")?,
-            c => c,
-        });
+            c => bytes.extend(c.encode_utf8(&mut [0; 4]).bytes()),
+        }
     }
+    let text = String::from_utf8(bytes).map_err(|_| "this string is not valid UTF-8")?;
+    Ok((Token::Text(text), rest.len() - chars.as_str().len()))
 }
 
-fn lex_escape(chars: &mut std::str::Chars<'_>) -> Option<char> {
-    let digits = match chars.next()? {
-        c @ ('\\' | '"' | '\'') => return Some(c),
-        'n' => return Some('\n'),
-        'r' => return Some('\r'),
-        't' => return Some('\t'),
-        'x' => 2,
-        'u' => 4,
-        'U' => 8,
-        _ => return None,
+fn lex_escape(chars: &mut std::str::Chars<'_>, out: &mut Vec<u8>) -> Option<()> {
+    let first = chars.next()?;
+    let mut code = |start, digits, radix| {
+        (0..digits)
+            .try_fold(start, |code: u32, _| Some(code * radix + chars.next()?.to_digit(radix)?))
     };
-    let code = (0..digits).try_fold(0, |code, _| Some(code << 4 | chars.next()?.to_digit(16)?));
-    char::from_u32(code?)
+    match first {
+        'x' => out.push(code(0, 2, 16)? as u8),
+        '0'..='3' => out.push(code(first.to_digit(8)?, 2, 8)? as u8),
+        'u' | 'U' => {
+            let c = char::from_u32(code(0, if first == 'u' { 4 } else { 8 }, 16)?)?;
+            out.extend(c.encode_utf8(&mut [0; 4]).bytes());
+        }
+        _ => out.push(b"\x07\x08\x0c\n\r\t\x0b\\\"'"["abfnrtv\\\"'".find(first)?]),
+    }
+    Some(())
 }

@@ -2,40 +2,50 @@
 //! ([`Querier`]).
 //!
 //! ```text
-//! text ─▶ lexer ─▶ parser ─▶ Query ─▶ evaluator ─┬─ range_functions  selectors, functions over time
-//!                                                ├─ functions        instant vector functions
-//!                                                ├─ aggregate        sum by (…), topk, …
-//!                                                └─ binary           operators, and vector matching
+//! text ─▶ lexer ─▶ parser ─▶ Query ─▶ evaluator ─┬─ cursor               the samples of a series at each step
+//!                                                ├─ range_functions      functions over time
+//!                                                ├─ functions            instant vector functions
+//!                                                ├─ histogram_functions  quantiles and fractions
+//!                                                ├─ aggregate            sum by (…), topk, …
+//!                                                └─ binary               operators, and vector matching
 //! ```
 //!
-//! The evaluator computes each node of a query for all steps at once. So a selector is read once, and labels are
-//! matched once for a series and not once for each step.
+//! The evaluator computes each node of a query for all steps at once, and reads one series at a time. So a selector is
+//! read once, and labels are matched once for a series and not once for each step.
 //!
-//! The reference is Prometheus 2.42, and `test_metrics.py` compares the results with it. The `@` modifier, native
-//! histograms, `holt_winters` and the trigonometric functions are not supported.
+//! The reference is Prometheus 3 without feature flags. `tests/it/promqltest.rs` runs its test scripts.
 //!
-//! Invariant: the memory and the stack that a query takes are limited, whatever its text is. The [`Querier`] limits the
-//! query's running time.
+//! Invariant: the stack that a query takes is limited, whatever its text is. The [`Querier`] limits its memory and its
+//! running time.
 
 mod aggregate;
 mod ast;
 mod binary;
+mod cursor;
 mod data;
 mod evaluator;
 mod functions;
+mod histogram_functions;
 mod lexer;
 mod matcher;
 mod parser;
 mod range_functions;
 mod statistics;
 
-use ast::{Expr, ValueType};
+use std::collections::BTreeSet;
+
+use aklight_common::labels::NAME;
+use ast::{Expr, TimeModifiers, ValueType};
 pub use data::{
-    Error, EvalSteps, Labels, NAME, Querier, QueryResult, RequiredSamples, ResultSeries, Sample,
-    SelectRequest, Series,
+    Annotations, DecodedChunk, Error, EvalSteps, LOOKBACK_MS, Querier, QueryResult, ResultSeries,
+    Sample, SelectRequest, Series, SeriesChunks, SeriesVisitor,
 };
+use evaluator::Evaluator;
 pub use lexer::duration_ms;
 pub use matcher::Matcher;
+
+/// The maximum length of a query in bytes. It keeps every label that a query can create within the limit of `Labels`.
+const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// A query whose syntax and types are valid.
 #[derive(Debug)]
@@ -47,6 +57,11 @@ impl Query {
     /// # Errors
     /// [`Error::Invalid`], with the position and the reason.
     pub fn parse(text: &str) -> Result<Self, Error> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(Error::Invalid(format!(
+                "a query must have at most {TEXT_BYTES_MAX} bytes"
+            )));
+        }
         parser::parse(text).map(Self)
     }
 
@@ -54,17 +69,50 @@ impl Query {
     #[must_use]
     pub fn into_matchers(self) -> Option<Vec<Matcher>> {
         match self.0 {
-            Expr::Selector { matchers, offset_ms: 0 } => Some(matchers),
+            Expr::Selector(matchers, TimeModifiers { offset: None, at: None }) => Some(matchers),
             _ => None,
         }
+    }
+
+    /// Returns the names of the metrics that the query selects by their exact name.
+    #[must_use]
+    pub fn metric_names(&self) -> BTreeSet<String> {
+        let (mut names, mut unvisited) = (BTreeSet::new(), vec![&self.0]);
+        while let Some(expr) = unvisited.pop() {
+            match expr {
+                Expr::Number(_) | Expr::Text(_) => {}
+                Expr::Selector(matchers, _) | Expr::Range(matchers, ..) => {
+                    let of_name = matchers.iter().filter(|it| it.name == NAME);
+                    names.extend(of_name.filter_map(|it| it.only_value().map(str::to_owned)));
+                }
+                Expr::Subquery(inner, ..) | Expr::Negation(inner) => unvisited.push(inner),
+                Expr::Call(_, arguments) | Expr::Aggregate(.., arguments) => {
+                    unvisited.extend(arguments)
+                }
+                Expr::Binary(binary) => unvisited.extend([&binary.left, &binary.right]),
+            }
+        }
+        names
+    }
+
+    /// Whether the result is a scalar or an instant vector, as a range query and a rule require.
+    #[must_use]
+    pub fn has_values_over_time(&self) -> bool {
+        matches!(self.0.kind(), ValueType::Scalar | ValueType::Vector)
     }
 
     /// Evaluates an instant query at `ms`, in Unix milliseconds.
     ///
     /// # Errors
     /// When the query cannot be evaluated for this data, exceeds a limit, or the querier fails.
-    pub fn instant_query(&self, ms: i64, querier: &mut dyn Querier) -> Result<QueryResult, Error> {
-        evaluator::evaluate(&self.0, EvalSteps::new(ms, ms, 1)?, querier)
+    pub fn instant_query(
+        &self,
+        ms: i64,
+        querier: &dyn Querier,
+        annotations: &mut Annotations,
+    ) -> Result<QueryResult, Error> {
+        Evaluator { querier, query_steps: EvalSteps::new(ms, ms, 1)?.pinned_to(ms), annotations }
+            .instant(&self.0)
     }
 
     /// Evaluates a range query. The series are sorted by their labels.
@@ -74,24 +122,10 @@ impl Query {
     pub fn range_query(
         &self,
         steps: EvalSteps,
-        querier: &mut dyn Querier,
+        querier: &dyn Querier,
+        annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let kind = self.0.kind();
-        let result = match kind {
-            ValueType::Scalar | ValueType::Vector => {
-                Some(evaluator::evaluate(&self.0, steps, querier)?)
-            }
-            ValueType::Range | ValueType::Text => None,
-        };
-        let mut vector = match result {
-            Some(QueryResult::Scalar(series)) => vec![series],
-            Some(QueryResult::Vector(vector)) => vector,
-            _ => {
-                return Err(Error::Invalid(format!(
-                    "{kind} has no values over time: use an instant query"
-                )));
-            }
-        };
+        let mut vector = Evaluator { querier, query_steps: steps, annotations }.range(&self.0)?;
         vector.sort_by(|one, other| one.labels.cmp(&other.labels));
         Ok(vector)
     }

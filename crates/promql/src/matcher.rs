@@ -1,8 +1,7 @@
 //! A label matcher, such as `job=~"web.*"`. A missing label counts as an empty one.
 
+use aklight_common::labels::Labels;
 use regex_lite::{Regex, RegexBuilder};
-
-use crate::data::{Labels, label_value};
 
 /// The size limit of a compiled regular expression is this number of bytes plus `REGEX_GROWTH` times the length of its
 /// text. So a repetition such as `a{100000}` cannot make a short query expensive.
@@ -72,14 +71,14 @@ impl Matcher {
     /// Whether a series with these labels satisfies the matcher.
     #[must_use]
     pub fn matches(&self, labels: &Labels) -> bool {
-        self.accepts(label_value(labels, &self.name))
+        self.accepts(labels.get(&self.name))
     }
 }
 
 /// Compiles a regular expression that must match a whole value.
 pub(crate) fn compile_anchored(text: &str) -> Result<Regex, String> {
     let bytes_max = REGEX_BYTES_MIN + REGEX_GROWTH * text.len();
-    let regex = RegexBuilder::new(&format!("^(?:{text})$")).size_limit(bytes_max).build();
+    let regex = RegexBuilder::new(&format!("^(?s:{text})$")).size_limit(bytes_max).build();
     let regex = regex.map_err(|error| format!("the regular expression is not valid: {error}"))?;
     if regex.captures_len() > GROUPS_MAX + 1 {
         return Err(format!(

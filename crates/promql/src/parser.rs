@@ -1,11 +1,16 @@
 //! Builds the syntax tree of a query by precedence climbing, and checks its types.
 
-use crate::ast::{Aggregation, BinaryExpr, Expr, GroupModifier, Grouping, Operator, ValueType};
-use crate::data::{Error, NAME};
+use aklight_common::labels::NAME;
+
+use crate::ast::{
+    Aggregation, AtTime, BinaryExpr, DurationExpr, Expr, GroupModifier, Grouping, Operator,
+    TimeModifiers, ValueType,
+};
+use crate::data::{Error, MS_MAX};
 use crate::functions::Function;
 use crate::lexer::{Token, tokenize};
 use crate::matcher::Matcher;
-use crate::statistics;
+use crate::statistics::Statistic;
 
 /// The maximum number of operands in a query. It also limits the depth of the recursion, here and in the evaluator. For
 /// comparison, the longest query of Grafana's dashboard "Node Exporter Full" has fewer than 30.
@@ -19,7 +24,10 @@ const MATCHERS_MAX: usize = 200;
 const NAMES_MAX: usize = 200;
 
 /// The evaluation interval of a subquery that specifies none, as in `x[5m:]`. It is the default of Prometheus.
-const DEFAULT_SUBQUERY_STEP_MS: i64 = 60_000;
+const DEFAULT_SUBQUERY_STEP_SECONDS: f64 = 60.0;
+
+/// The precedence of `+` and `-`, the lowest among the arithmetic operators.
+const SUM_PRECEDENCE: u8 = 4;
 
 /// The precedence of `^`, which binds more tightly than a unary operator and is right-associative.
 const POWER_PRECEDENCE: u8 = 6;
@@ -51,7 +59,7 @@ fn parse_error(text: &str, pos: usize, reason: &str) -> Error {
 
 /// Returns the operator that a token stands for, with its precedence.
 fn lookup_operator(token: &Token<'_>) -> Option<(Operator, u8)> {
-    use Operator::{And, Arithmetic, Comparison, Or, Unless};
+    use Operator::{And, Arithmetic, Comparison, Or, Trim, Unless};
     let (Token::Symbol(text) | Token::Identifier(text)) = token else { return None };
     Some(match text.to_ascii_lowercase().as_str() {
         "or" => (Or, 1),
@@ -63,8 +71,11 @@ fn lookup_operator(token: &Token<'_>) -> Option<(Operator, u8)> {
         "<=" => (Comparison(f64::le), 3),
         ">" => (Comparison(f64::gt), 3),
         ">=" => (Comparison(f64::ge), 3),
-        "+" => (Arithmetic(|a, b| a + b), 4),
-        "-" => (Arithmetic(|a, b| a - b), 4),
+        "</" => (Trim { keeps_lower: true }, 3),
+        ">/" => (Trim { keeps_lower: false }, 3),
+        "+" => (Arithmetic(|a, b| a + b), SUM_PRECEDENCE),
+        "-" => (Arithmetic(|a, b| a - b), SUM_PRECEDENCE),
+        "atan2" => (Arithmetic(f64::atan2), 5),
         "*" => (Arithmetic(|a, b| a * b), 5),
         "/" => (Arithmetic(|a, b| a / b), 5),
         "%" => (Arithmetic(|a, b| a % b), 5),
@@ -79,10 +90,10 @@ fn lookup_aggregation(name: &str) -> Option<(Aggregation, &'static [ValueType])>
     Some(match name.to_ascii_lowercase().as_str() {
         "topk" => (Aggregation::TopK { is_top: true }, &[Scalar, Vector]),
         "bottomk" => (Aggregation::TopK { is_top: false }, &[Scalar, Vector]),
-        "quantile" => (Aggregation::Quantile, &[Scalar, Vector]),
+        "quantile" => (Aggregation::Reduce(Statistic::Quantile), &[Scalar, Vector]),
         "count_values" => (Aggregation::CountValues, &[Text, Vector]),
-        "group" => (Aggregation::Reduce(|_| 1.0), &[Vector]),
-        name => (Aggregation::Reduce(statistics::from_name(name)?), &[Vector]),
+        "group" => (Aggregation::Reduce(Statistic::Present), &[Vector]),
+        name => (Aggregation::Reduce(Statistic::from_name(name)?), &[Vector]),
     })
 }
 
@@ -121,6 +132,8 @@ impl<'a> Parser<'a> {
             lookup_operator(self.peek()).filter(|(_, precedence)| *precedence >= min_precedence)
         {
             let pos = self.next;
+            let (Token::Symbol(symbol) | Token::Identifier(symbol)) = self.peek() else { break };
+            let symbol = symbol.to_ascii_lowercase();
             self.next += 1;
             let is_bool = self.eat("bool");
             let matching = self.parse_grouping("on", "ignoring")?;
@@ -133,7 +146,8 @@ impl<'a> Parser<'a> {
             })?;
             let has_matching = matching.is_some();
             let matching = matching.unwrap_or(Grouping::Without(Vec::new()));
-            let binary = BinaryExpr { operator, left, right, is_bool, matching, group_modifier };
+            let binary =
+                BinaryExpr { operator, symbol, left, right, is_bool, matching, group_modifier };
             if let Some(reason) = type_error(&binary, has_matching) {
                 return self.fail(pos, reason);
             }
@@ -163,17 +177,18 @@ impl<'a> Parser<'a> {
 
     fn parse_label_list(&mut self) -> Result<Vec<String>, Error> {
         let pos = self.next;
-        let names =
-            self.parse_list(["(", ")"], |parser| parser.parse_label().map(str::to_owned))?;
+        let names = self.parse_list(["(", ")"], Self::parse_label)?;
         if names.len() > NAMES_MAX {
             return self.fail(pos, &format!("a list must have at most {NAMES_MAX} labels"));
         }
         Ok(names)
     }
 
-    fn parse_label(&mut self) -> Result<&'a str, Error> {
-        let Token::Identifier(name) = *self.peek() else {
-            return self.expected("the name of a label");
+    fn parse_label(&mut self) -> Result<String, Error> {
+        let name = match self.peek() {
+            Token::Identifier(name) => (*name).to_owned(),
+            Token::Text(name) if !name.is_empty() => name.clone(),
+            _ => return self.expected("the name of a label"),
         };
         self.next += 1;
         Ok(name)
@@ -233,13 +248,7 @@ impl<'a> Parser<'a> {
         if !matches!(right.kind(), ValueType::Scalar | ValueType::Vector) {
             return self.fail(pos, "a unary operator needs a scalar or an instant vector");
         }
-        if !is_negative {
-            return Ok(right);
-        }
-        let (operator, left) = (Operator::Arithmetic(|_, value| -value), Expr::Number(0.0));
-        let (is_bool, matching, group_modifier) = (false, Grouping::Without(Vec::new()), None);
-        let binary = BinaryExpr { operator, left, right, is_bool, matching, group_modifier };
-        Ok(Expr::Binary(Box::new(binary)))
+        Ok(if is_negative { Expr::Negation(Box::new(right)) } else { right })
     }
 
     /// Parses an operand that begins with a word: a number, an aggregation, a call or a selector.
@@ -295,11 +304,14 @@ impl<'a> Parser<'a> {
         } else {
             Vec::new()
         };
+        if name.is_some() && matchers.iter().any(|matcher| matcher.name == NAME) {
+            return self.fail(pos, "the name of the metric is given twice");
+        }
         matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name).ok()));
         if matchers.iter().all(|matcher| matcher.accepts("")) {
             return self.fail(pos, "a selector needs a name, or a label that must not be empty");
         }
-        Ok(Expr::Selector { matchers, offset_ms: 0 })
+        Ok(Expr::Selector(matchers, TimeModifiers::default()))
     }
 
     fn parse_matcher(&mut self) -> Result<Matcher, Error> {
@@ -310,14 +322,18 @@ impl<'a> Parser<'a> {
                 &format!("a query must have at most {MATCHERS_MAX} label matchers"),
             );
         }
+        let is_quoted = matches!(self.peek(), Token::Text(_));
         let name = self.parse_label()?;
+        if is_quoted && (self.is_next(",") || self.is_next("}")) {
+            return Matcher::new(NAME, "=", &name).or_else(|reason| self.fail(self.next, &reason));
+        }
         let Some(symbol) = ["=", "!=", "=~", "!~"].into_iter().find(|symbol| self.eat(symbol))
         else {
             return self.expected("=, !=, =~ or !~");
         };
         let Token::Text(value) = self.peek() else { return self.expected("a value in quotes") };
         let matcher =
-            Matcher::new(name, symbol, value).or_else(|reason| self.fail(self.next, &reason))?;
+            Matcher::new(&name, symbol, value).or_else(|reason| self.fail(self.next, &reason))?;
         self.next += 1;
         Ok(matcher)
     }
@@ -328,50 +344,131 @@ impl<'a> Parser<'a> {
             let pos = self.next;
             if self.eat("[") {
                 expr = self.parse_range(pos, expr)?;
-            } else if self.eat("offset") {
-                let (Expr::Selector { offset_ms, .. }
-                | Expr::Range { offset_ms, .. }
-                | Expr::Subquery { offset_ms, .. }) = &mut expr
-                else {
-                    return self.fail(pos, "offset must follow a selector or a range");
-                };
-                *offset_ms =
-                    if self.eat("-") { -self.parse_duration(0)? } else { self.parse_duration(0)? };
-            } else if self.is_next("@") {
-                return self.fail(pos, "AKLight does not have the @ modifier: use offset");
-            } else {
+                continue;
+            }
+            let is_offset = self.eat("offset");
+            if !is_offset && !self.eat("@") {
                 return Ok(expr);
+            }
+            let (Expr::Selector(_, modifiers)
+            | Expr::Range(.., modifiers)
+            | Expr::Subquery(.., modifiers)) = &mut expr
+            else {
+                return self.fail(pos, "offset and @ must follow a selector or a range");
+            };
+            let is_repeated = match is_offset {
+                true => modifiers.offset.replace(self.parse_duration_operand(false)?).is_some(),
+                false => modifiers.at.replace(self.parse_at()?).is_some(),
+            };
+            if is_repeated {
+                return self.fail(pos, "this modifier is given twice");
             }
         }
     }
 
+    fn parse_at(&mut self) -> Result<AtTime, Error> {
+        for (name, time) in [("start", AtTime::Start), ("end", AtTime::End)] {
+            if self.eat(name) {
+                return self.expect("(").and_then(|()| self.expect(")")).map(|()| time);
+            }
+        }
+        let sign = if !self.eat("+") && self.eat("-") { -1000.0 } else { 1000.0 };
+        match *self.peek() {
+            Token::Number(seconds) if seconds * 1000.0 <= MS_MAX as f64 => {
+                self.next += 1;
+                Ok(AtTime::Ms((sign * seconds).round() as i64))
+            }
+            _ => self.expected("Unix seconds, start() or end()"),
+        }
+    }
+
     fn parse_range(&mut self, pos: usize, expr: Expr) -> Result<Expr, Error> {
-        let range_ms = self.parse_duration(1)?;
-        let step_ms = match self.eat(":") {
-            true if self.is_next("]") => Some(DEFAULT_SUBQUERY_STEP_MS),
-            true => Some(self.parse_duration(1)?),
+        let range = self.parse_positive_duration()?;
+        let step = match self.eat(":") {
+            true if self.is_next("]") => Some(DurationExpr::Seconds(DEFAULT_SUBQUERY_STEP_SECONDS)),
+            true => Some(self.parse_positive_duration()?),
             false => None,
         };
         self.expect("]")?;
-        match (expr, step_ms) {
-            (Expr::Selector { matchers, offset_ms: 0 }, None) => {
-                Ok(Expr::Range { matchers, range_ms, offset_ms: 0 })
-            }
-            (inner, Some(step_ms)) if inner.kind() == ValueType::Vector => {
-                Ok(Expr::Subquery { inner: Box::new(inner), range_ms, step_ms, offset_ms: 0 })
+        match (expr, step) {
+            (
+                Expr::Selector(matchers, modifiers @ TimeModifiers { offset: None, at: None }),
+                None,
+            ) => Ok(Expr::Range(matchers, range, modifiers)),
+            (inner, Some(step)) if inner.kind() == ValueType::Vector => {
+                Ok(Expr::Subquery(Box::new(inner), [range, step], TimeModifiers::default()))
             }
             _ => self.fail(pos, "[5m] must follow a selector, and [5m:1m] an instant vector"),
         }
     }
 
-    fn parse_duration(&mut self, min_ms: i64) -> Result<i64, Error> {
-        match *self.peek() {
-            Token::Duration(ms) if ms >= min_ms => {
-                self.next += 1;
-                Ok(ms)
-            }
-            _ => self.expected("a duration such as 5m"),
+    fn parse_positive_duration(&mut self) -> Result<DurationExpr, Error> {
+        let pos = self.next;
+        match self.parse_duration(SUM_PRECEDENCE)? {
+            DurationExpr::Seconds(0.0) => self.fail(pos, "a duration must be above 0"),
+            duration => Ok(duration),
         }
+    }
+
+    /// Parses durations that are joined by arithmetic operators of at least this precedence.
+    fn parse_duration(&mut self, min_precedence: u8) -> Result<DurationExpr, Error> {
+        let mut left = self.parse_duration_operand(true)?;
+        while let Some((Operator::Arithmetic(function), precedence)) =
+            lookup_operator(self.peek()).filter(|(_, precedence)| *precedence >= min_precedence)
+        {
+            self.next += 1;
+            self.count_operand()?;
+            let right =
+                self.parse_duration(precedence + u8::from(precedence != POWER_PRECEDENCE))?;
+            left = DurationExpr::Binary(function, Box::new([left, right]));
+        }
+        Ok(left)
+    }
+
+    /// Parses a duration without an operator. In an expression, a sign applies to a whole power. Directly after
+    /// `offset` it does not, because a following `^` belongs to the query.
+    fn parse_duration_operand(&mut self, is_in_expression: bool) -> Result<DurationExpr, Error> {
+        if let Token::Number(seconds) = *self.peek() {
+            self.next += 1;
+            return Ok(DurationExpr::Seconds(seconds));
+        }
+        self.count_operand()?;
+        if let Some((_, sign)) = [("+", 1.0), ("-", -1.0)].into_iter().find(|it| self.eat(it.0)) {
+            let operand = if is_in_expression {
+                self.parse_duration(POWER_PRECEDENCE)
+            } else {
+                self.parse_duration_operand(false)
+            };
+            return Ok(DurationExpr::Binary(
+                |a, b| a * b,
+                Box::new([DurationExpr::Seconds(sign), operand?]),
+            ));
+        }
+        let (pos, name) =
+            (self.next, ["step", "range", "min_of", "max_of"].into_iter().find(|it| self.eat(it)));
+        if !self.is_next("(") {
+            return self.expected("a duration such as 5m");
+        }
+        let mut args = self
+            .parse_list(["(", ")"], |parser| parser.parse_duration(SUM_PRECEDENCE))?
+            .into_iter();
+        Ok(match (name, args.next(), args.next(), args.next()) {
+            (None, Some(inner), None, _) => inner,
+            (Some("step"), None, ..) => DurationExpr::Step,
+            (Some("range"), None, ..) => DurationExpr::Range,
+            (Some("min_of"), Some(a), Some(b), None) => {
+                DurationExpr::Binary(f64::min, Box::new([a, b]))
+            }
+            (Some("max_of"), Some(a), Some(b), None) => {
+                DurationExpr::Binary(f64::max, Box::new([a, b]))
+            }
+            _ => {
+                return self.fail(
+                    pos,
+                    "expected a duration, step(), range(), min_of(a, b) or max_of(a, b)",
+                );
+            }
+        })
     }
 }
 
@@ -388,6 +485,8 @@ fn type_error(binary: &BinaryExpr, has_matching: bool) -> Option<&'static str> {
         "a comparison of two scalars needs bool, as in 1 > bool 2"
     } else if (is_set || has_matching) && kinds != [ValueType::Vector; 2] {
         "and, or, unless, on and ignoring need instant vectors on both sides"
+    } else if matches!(binary.operator, Operator::Trim { .. }) && kinds == [ValueType::Scalar; 2] {
+        "</ and >/ need a histogram on the left side"
     } else if is_set && binary.group_modifier.is_some() {
         "and, or and unless take no group_left or group_right"
     } else {

@@ -1,30 +1,106 @@
-//! Functions of a list of numbers, for aggregations over series and over time. A list is never empty.
+//! Functions of a list of values, for aggregations over series and over time.
 
 use std::cmp::Ordering;
 
-/// Looks up a statistic by name. For example, `sum` gives the function that both `sum(…)` and `sum_over_time(…)` use.
-pub fn from_name(name: &str) -> Option<fn(&[f64]) -> f64> {
-    Some(match name {
-        "sum" => sum,
-        "avg" => mean,
-        "count" => |values| values.len() as f64,
-        // `f64::min` and `f64::max` return NaN only if all values are NaN, as PromQL requires.
-        "min" => |values| values.iter().copied().fold(f64::NAN, f64::min),
-        "max" => |values| values.iter().copied().fold(f64::NAN, f64::max),
-        "stdvar" => variance,
-        "stddev" => |values| variance(values).sqrt(),
-        _ => return None,
-    })
+use aklight_common::histogram::{Histogram, ResetHint};
+use aklight_common::sample::{CompensatedSum, Summary, Value};
+
+use crate::data::Annotations;
+use crate::histogram_functions::add;
+
+pub const IGNORED_HISTOGRAMS: &str = "histograms were left out, because the function needs numbers";
+pub const MIXED_TYPES: &str =
+    "a result was left out, because it would combine numbers and histograms";
+
+/// A function that both an aggregation such as `sum(…)` and a function such as `sum_over_time(…)` apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Statistic {
+    Sum,
+    Mean,
+    Count,
+    Present,
+    Min,
+    Max,
+    Variance,
+    Deviation,
+    Quantile,
 }
 
-fn sum(values: &[f64]) -> f64 {
-    values.iter().sum()
+impl Statistic {
+    pub fn from_name(name: &str) -> Option<Self> {
+        Some(match name {
+            "sum" => Self::Sum,
+            "avg" => Self::Mean,
+            "count" => Self::Count,
+            "min" => Self::Min,
+            "max" => Self::Max,
+            "stdvar" => Self::Variance,
+            "stddev" => Self::Deviation,
+            "quantile" => Self::Quantile,
+            _ => return None,
+        })
+    }
+
+    pub const fn accepts_histograms(self) -> bool {
+        matches!(self, Self::Sum | Self::Mean | Self::Count | Self::Present)
+    }
+
+    /// Computes the statistic, unless there are no values of a type that it accepts. `floats` is a reusable buffer.
+    pub fn evaluate<'a>(
+        self,
+        values: impl Iterator<Item = &'a Value> + Clone,
+        parameter: f64,
+        floats: &mut Vec<f64>,
+        annotations: &mut Annotations,
+    ) -> Option<Value> {
+        floats.clear();
+        let count = values.clone().inspect(|value| floats.extend(value.float())).count();
+        Some(Value::Float(match self {
+            Self::Count if count > 0 => count as f64,
+            Self::Present if count > 0 => 1.0,
+            Self::Sum | Self::Mean if count > floats.len() => {
+                if !floats.is_empty() {
+                    annotations.warn(MIXED_TYPES);
+                    return None;
+                }
+                let divisor = if self == Self::Mean { count as f64 } else { 1.0 };
+                return sum_histograms(values.filter_map(Value::histogram), divisor, annotations)
+                    .map(Value::from);
+            }
+            _ if floats.is_empty() => return None,
+            Self::Sum => sum(floats.iter().copied()),
+            Self::Mean => mean(floats),
+            // `f64::min` and `f64::max` return NaN only if all values are NaN, as PromQL requires.
+            Self::Min => floats.iter().copied().fold(f64::NAN, f64::min),
+            Self::Max => floats.iter().copied().fold(f64::NAN, f64::max),
+            Self::Variance => variance(floats),
+            Self::Deviation => variance(floats).sqrt(),
+            Self::Quantile | Self::Count | Self::Present => quantile(parameter, floats),
+        }))
+    }
+
+    /// Returns the function that computes the statistic from a summary, if a summary is enough.
+    pub fn of_summary(self) -> Option<fn(&Summary) -> f64> {
+        Some(match self {
+            Self::Sum => |it| it.sum,
+            Self::Mean => |it| it.sum / it.count as f64,
+            Self::Count => |it| it.count as f64,
+            Self::Present => |_| 1.0,
+            Self::Min => |it| it.min,
+            Self::Max => |it| it.max,
+            Self::Variance | Self::Deviation | Self::Quantile => return None,
+        })
+    }
+}
+
+pub fn sum(values: impl Iterator<Item = f64>) -> f64 {
+    values.collect::<CompensatedSum>().value()
 }
 
 fn mean(values: &[f64]) -> f64 {
-    let (sum, count) = (sum(values), values.len() as f64);
+    let (total, count) = (sum(values.iter().copied()), values.len() as f64);
     // The sum of large values may overflow although their mean does not.
-    if sum.is_finite() { sum / count } else { values.iter().map(|value| value / count).sum() }
+    if total.is_finite() { total / count } else { sum(values.iter().map(|value| value / count)) }
 }
 
 fn variance(values: &[f64]) -> f64 {
@@ -32,8 +108,37 @@ fn variance(values: &[f64]) -> f64 {
     // only the mean would not guarantee this, because the mean is rounded.
     let count = values.len() as f64;
     let deviations = || values.iter().map(|value| value - values[0]);
-    let mean = deviations().sum::<f64>() / count;
-    deviations().map(|deviation| (deviation - mean).powi(2)).sum::<f64>() / count
+    let mean = sum(deviations()) / count;
+    sum(deviations().map(|deviation| (deviation - mean).powi(2))) / count
+}
+
+/// Returns the sum of histograms, divided by `divisor`. Returns `None` if they are not compatible.
+fn sum_histograms<'a>(
+    histograms: impl Iterator<Item = &'a Histogram> + Clone,
+    divisor: f64,
+    annotations: &mut Annotations,
+) -> Option<Histogram> {
+    let has_hint = |hint| histograms.clone().any(|it| it.reset_hint == hint);
+    if has_hint(ResetHint::Reset) && has_hint(ResetHint::NotReset) {
+        annotations.warn("histograms were added although only some of them are counter resets");
+    }
+    let first = histograms.clone().next()?.clone();
+    let layout =
+        histograms.clone().skip(1).try_fold(first, |sum, it| add(&sum, it, 1.0, annotations))?;
+    // Each count is added again with compensation, now that the buckets of the result are known.
+    let mut result = layout.map(|_| 0.0);
+    let mut columns = vec![Vec::new(); result.amounts_mut().count()];
+    for histogram in histograms {
+        let mut aligned = result.add(histogram, 1.0)?;
+        columns
+            .iter_mut()
+            .zip(aligned.amounts_mut())
+            .for_each(|(column, amount)| column.push(*amount));
+    }
+    for (amount, column) in result.amounts_mut().zip(&columns) {
+        *amount = if divisor == 1.0 { sum(column.iter().copied()) } else { mean(column) };
+    }
+    Some(result)
 }
 
 /// Orders numbers from low to high, with NaN first.
@@ -48,51 +153,16 @@ pub fn rank_order(a: f64, b: f64, is_descending: bool) -> Ordering {
 
 /// Returns PromQL's result for an invalid quantile `phi`: -Inf below 0, +Inf above 1, and NaN for NaN. Returns `None`
 /// if `phi` is valid.
-fn out_of_range(phi: f64) -> Option<f64> {
+pub fn out_of_range(phi: f64) -> Option<f64> {
     (!(0.0..=1.0).contains(&phi)).then_some(phi * f64::INFINITY)
 }
 
 /// Returns the quantile, interpolated between the two nearest values.
-pub fn quantile(phi: f64, values: &mut [f64]) -> f64 {
+fn quantile(phi: f64, values: &mut [f64]) -> f64 {
     out_of_range(phi).unwrap_or_else(|| {
         values.sort_unstable_by(|a, b| ascending(*a, *b));
         let rank = phi * (values.len() - 1) as f64;
         let (below, weight) = (rank as usize, rank.fract());
         values[below] * (1.0 - weight) + values[(below + 1).min(values.len() - 1)] * weight
     })
-}
-
-/// Estimates a quantile of a histogram. Each bucket is its upper bound, and the count of all observations up to that
-/// bound. Observations are assumed to be spread evenly within a bucket.
-pub fn histogram_quantile(phi: f64, buckets: &mut Vec<(f64, f64)>) -> f64 {
-    if let Some(result) = out_of_range(phi) {
-        return result;
-    }
-    buckets.sort_unstable_by(|a, b| ascending(a.0, b.0));
-    // `le="1"` and `le="1.0"` are the same bucket.
-    buckets.dedup_by(|next, previous| {
-        let is_same = next.0 == previous.0;
-        previous.1 += if is_same { next.1 } else { 0.0 };
-        is_same
-    });
-    // A bucket includes all lower buckets, so its count should not be smaller than theirs. It can be smaller if the
-    // counts were read at different times, and is then raised.
-    for index in 1..buckets.len() {
-        if buckets[index].1 < buckets[index - 1].1 {
-            buckets[index].1 = buckets[index - 1].1;
-        }
-    }
-    let [.., (highest, _), (f64::INFINITY, total)] = buckets[..] else { return f64::NAN };
-    if total == 0.0 {
-        return f64::NAN;
-    }
-    let (rank, finite) = (phi * total, &buckets[..buckets.len() - 1]);
-    let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else { return highest };
-    let (upper, count) = finite[index];
-    let (lower, below) = match index.checked_sub(1) {
-        Some(previous) => finite[previous],
-        None if upper <= 0.0 => return upper,
-        None => (0.0, 0.0),
-    };
-    lower + (upper - lower) * ((rank - below) / (count - below))
 }

@@ -13,8 +13,8 @@ use aklight_common::record::{
 use aklight_common::{BrokerId, Offset, PartitionId};
 use aklight_protocol::wire::escape::{escape_into, unescape};
 use aklight_protocol::wire::{
-    Command, ErrorCode, Line, LineDecoder, MessageLineEncoder, ProduceOptions, ProducerMode, Reply,
-    WireError,
+    Command, ErrorCode, HistoryScope, Line, LineDecoder, MessageLineEncoder, ProduceOptions,
+    ProducerMode, Reply, WireError,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -38,7 +38,7 @@ struct ProtocolValues {
     attributes: RecordAttributesBuf,
 }
 
-const COMMANDS: usize = 23;
+const COMMANDS: usize = 27;
 const REPLIES: usize = 14;
 
 fn level() -> impl Strategy<Value = String> {
@@ -139,7 +139,7 @@ fn command(values: &ProtocolValues) -> Command<'_> {
     let (offset, partition) = (Offset(values.a), PartitionId(values.partition));
     let (key, payload, token) = ((&*values.key).into(), (&*values.payload).into(), &*values.token);
     match values.variant {
-        0 => Command::Auth { token },
+        0 => Command::Auth { token, restriction: None },
         1 => {
             let mode = if values.flag { ProducerMode::Cumulative } else { ProducerMode::PerRecord };
             Command::RegisterProducer { id, mode }
@@ -189,6 +189,24 @@ fn command(values: &ProtocolValues) -> Command<'_> {
             visibility_timeout_ms: any_u32 % VISIBILITY_TIMEOUT_MS_MAX,
         },
         21 => Command::Since { ms: values.a },
+        22 => Command::Query {
+            times: values.a.min(values.b)..=values.a.max(values.b),
+            step_ms: values.b.max(1),
+            promql: key,
+        },
+        23 => {
+            let ends =
+                values.positions.iter().map(|(p, o)| (PartitionId(*p), Offset(*o))).collect();
+            let scope = if values.flag { HistoryScope::Last } else { HistoryScope::Before(ends) };
+            Command::History {
+                pattern,
+                times: 0..=values.a,
+                scope,
+                after: values.flag.then_some((topic, values.b)),
+            }
+        }
+        24 => Command::Days,
+        25 => Command::Digest { times: 0..=values.a },
         _ => Command::Quit,
     }
 }

@@ -35,7 +35,7 @@ pub use message::{QueueTopic, SendOptions, moved_headers, original, size};
 pub use queue::{MessageSlice, Queue};
 pub use range::{ClockReading, MessageMove};
 pub use select::MessageSelector;
-pub use table::QueueTable;
+pub use table::{CHECKPOINT_BYTES_MAX, DEDUP_BYTES, QUEUES_MAX, QueueTable};
 
 #[cfg(test)]
 mod tests;

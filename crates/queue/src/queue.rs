@@ -19,6 +19,9 @@ use crate::range_index::{QueueLimits, RangeIndex};
 /// The maximum number of ranges in one [`QueueEvent`]. Further ranges go into the next event.
 const RANGES_MAX: usize = 4096;
 
+/// The estimated size in bytes of a range of messages in a snapshot. The real size is 25 to 60 bytes.
+const RANGE_BYTES: usize = 48;
+
 const TIMEOUT_REASON: &str = "the visibility timeout passed";
 
 /// A queue and its unacknowledged messages.
@@ -118,6 +121,18 @@ impl Queue {
     #[must_use]
     pub const fn changed(&self) -> u64 {
         self.meta.changed
+    }
+
+    /// Returns the size of the unacknowledged messages.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.ranges.bytes
+    }
+
+    /// Returns the estimated size of the queue in a snapshot.
+    #[must_use]
+    pub fn checkpoint_bytes(&self) -> usize {
+        self.ranges.by_id.len() * RANGE_BYTES + self.failures.bytes + self.settings.labels_bytes()
     }
 
     /// Returns a summary of the queue for display to users.
@@ -320,6 +335,14 @@ impl Queue {
                 let predicate =
                     |receipt| can_change_visibility(receipt, *visibility_timeout_ms, *any_attempt);
                 messages.iter().map(|r| count(r, &predicate(*r)) == r.count).collect()
+            }
+            QueueEvent::Move { messages, .. } => {
+                let receipt = |&IdRange(id, count)| Receipt { id, count, attempt: 0 };
+                messages
+                    .iter()
+                    .map(receipt)
+                    .map(|r| count(&r, &MessageMeta::is_moving) == r.count)
+                    .collect()
             }
             QueueEvent::Settings { settings, .. } => vec![*settings == *self.settings],
             _ => Vec::new(),

@@ -16,17 +16,14 @@ use crate::queue::{Queue, QueueCheckpoint};
 use crate::range::ClockReading;
 
 /// The maximum number of queues in a partition. The leader checks each of them before it writes events.
-const QUEUES_MAX: usize = 4096;
+pub const QUEUES_MAX: usize = 4096;
 
 /// Sending is rejected when a snapshot of the table would have about this many bytes. A snapshot must fit into one
 /// message between brokers, which has at most 72 MiB.
-const CHECKPOINT_BYTES_MAX: usize = 52 << 20;
-
-/// The estimated size in bytes of a range of messages in a snapshot. The real size is 25 to 60 bytes.
-const RANGE_BYTES: usize = 48;
+pub const CHECKPOINT_BYTES_MAX: usize = 52 << 20;
 
 /// The size in bytes of a deduplication id in a snapshot.
-const DEDUP_BYTES: usize = 36;
+pub const DEDUP_BYTES: usize = 36;
 
 /// The queues of one partition, by name.
 #[derive(Debug, Default)]
@@ -168,15 +165,15 @@ impl QueueTable {
     }
 
     fn checkpoint_bytes(&self, now: ClockReading) -> usize {
-        let estimate = |queue: &Queue| {
-            queue.ranges.by_id.len() * RANGE_BYTES
-                + queue.failures.bytes
-                + queue.settings().labels_bytes()
-        };
-        // Expired deduplication ids are not counted. Only a new record removes them, so counting them could block
-        // sending forever.
-        let ids = self.dedup.unexpired_count(now.log_ms);
-        self.iter().map(estimate).sum::<usize>() + ids * DEDUP_BYTES
+        self.iter().map(Queue::checkpoint_bytes).sum::<usize>()
+            + self.dedup_count(now) * DEDUP_BYTES
+    }
+
+    /// Returns the number of deduplication ids. Expired ones are not counted: only a new record removes them, so counting
+    /// them could block sending forever.
+    #[must_use]
+    pub fn dedup_count(&self, now: ClockReading) -> usize {
+        self.dedup.unexpired_count(now.log_ms)
     }
 
     /// Encodes the table for a checkpoint. The result is empty if the partition has never had a queue.

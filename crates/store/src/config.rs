@@ -7,6 +7,7 @@ use aklight_common::BrokerId;
 use aklight_log::{LogOptions, Retention};
 
 use crate::replication::Peer;
+use crate::series::SeriesConfig;
 
 /// The number of partitions of a new cluster, unless another number is configured.
 pub const PARTITIONS_DEFAULT: u32 = 2;
@@ -37,4 +38,6 @@ pub struct StoreConfig {
     pub disk_bytes: Option<u64>,
     /// The memory for records that wait to be written, in bytes.
     pub inflight_bytes_max: usize,
+    /// The retention and the limits of the series stores.
+    pub series: SeriesConfig,
 }

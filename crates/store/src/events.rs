@@ -91,6 +91,8 @@ impl EventLog {
     fn push(&self, level: EventLevel, kind: &'static str, text: String) {
         let event = BrokerEvent { at_ms: self.clock.wall_ms(), level, kind, text };
         let mut buffer = self.buffer.lock();
+        // A repeated problem must not evict the events that led to it.
+        buffer.pop_back_if(|last| level != EventLevel::Info && last.text == event.text);
         if buffer.len() == EVENT_CAPACITY {
             buffer.pop_front();
         }

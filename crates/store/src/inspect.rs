@@ -9,11 +9,12 @@ use aklight_common::PartitionId;
 use aklight_common::clock::SharedClock;
 use aklight_log::{Disk, read_checkpoint};
 
-use crate::base::{BaseDir, BaseManifest, PartitionBase};
+use crate::base::{BaseDir, PartitionBase};
 use crate::data_dir::{partition_of_dir, read_saved_streams};
 use crate::metadata::read_streams;
-use crate::partition::base_manifest;
-use crate::replication::state_of_checkpoint;
+use crate::partition::series::block_file;
+use crate::partition::{base_manifest, series_manifest};
+use crate::replication::{SnapshotFile, state_of_checkpoint};
 use crate::streams::StreamTable;
 
 /// Which logs a data directory must have. A log is identified by the name of its directory.
@@ -52,53 +53,74 @@ impl LogInventory {
     }
 }
 
-/// The result of checking the `.base` files of a partition.
+/// The result of checking the `.base` files and the blocks of a partition.
 #[derive(Debug, Default)]
-pub struct BaseReport {
+pub struct FileReport {
     /// The number of records in the intact files.
     pub records: u64,
+    /// The number of samples in the intact blocks.
+    pub samples: u64,
     /// The size of the intact files, in bytes.
     pub bytes: u64,
     /// Each other file, with the rest of a sentence that says what is wrong with it.
     pub problems: Vec<(PathBuf, String)>,
 }
 
-/// Verifies the checksum of each `.base` file that the checkpoint of the log in `dir` names. An unreadable checkpoint
-/// names no file, and is reported by [`aklight_log::verify()`].
+/// Verifies the checksum of each `.base` file and each block that the checkpoint of the log in `dir` names. An unreadable
+/// checkpoint names no file, and is reported by [`aklight_log::verify()`].
 ///
 /// # Errors
 /// When the checkpoint is intact, but is not that of a partition. Trying again does not help.
-pub fn verify_base(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<BaseReport> {
-    let mut report = BaseReport::default();
+pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> {
+    let mut report = FileReport::default();
     if dir.file_name().and_then(|name| partition_of_dir(name.to_str()?)).is_none() {
         return Ok(report);
     }
-    let read_manifest = || match read_checkpoint(&**disk, dir) {
-        Ok(Some((_, checkpoint))) => base_manifest(state_of_checkpoint(&checkpoint)?),
-        _ => Ok(BaseManifest::default()),
+    let read_manifests = || match read_checkpoint(&**disk, dir) {
+        Ok(Some((_, checkpoint))) => {
+            let state = state_of_checkpoint(&checkpoint)?;
+            io::Result::Ok((base_manifest(state)?, series_manifest(state)?.blocks))
+        }
+        _ => Ok(Default::default()),
     };
-    let base = PartitionBase::open(
-        &BaseDir { disk: disk.clone(), path: dir.to_owned() },
-        read_manifest()?,
-    );
-    for file in &base.files {
+    let (base, blocks) = read_manifests()?;
+    let check = |file: &SnapshotFile| match file.verify(&**disk, dir) {
+        Ok(true) => Ok(file.bytes),
+        Ok(false) => Err("is corrupt".to_owned()),
+        Err(error) => Err(format!("cannot be read ({error})")),
+    };
+    // A file is reported only if the checkpoint still names it, because compaction may have replaced it in the meantime.
+    for file in
+        &PartitionBase::open(&BaseDir { disk: disk.clone(), path: dir.to_owned() }, base).files
+    {
         let (stored, named) = (file.stored, file.stored.to_snapshot_file());
-        let problem = match named.verify(&**disk, dir) {
-            Ok(true) => {
-                report.records += file.records();
-                report.bytes += stored.bytes;
-                continue;
+        match check(&named) {
+            Ok(bytes) => {
+                (report.records, report.bytes) =
+                    (report.records + file.records(), report.bytes + bytes)
             }
-            Ok(false) => "is corrupt".to_owned(),
-            Err(error) => format!("cannot be read ({error})"),
-        };
-        // Compaction may have replaced the file in the meantime.
-        if read_manifest()?.files.contains(&stored) {
-            let range =
-                format!("from offset {} up to offset {} (exclusive)", stored.first, stored.end);
-            report
-                .problems
-                .push((dir.join(named.name), format!("{problem}: it holds records {range}")));
+            Err(problem) if read_manifests()?.0.files.contains(&stored) => {
+                let range =
+                    format!("from offset {} up to offset {} (exclusive)", stored.first, stored.end);
+                report
+                    .problems
+                    .push((dir.join(named.name), format!("{problem}: it holds records {range}")));
+            }
+            Err(_) => {}
+        }
+    }
+    for block in &blocks {
+        match check(&block_file(block)) {
+            Ok(bytes) => {
+                (report.samples, report.bytes) =
+                    (report.samples + block.samples, report.bytes + bytes)
+            }
+            Err(problem) if read_manifests()?.1.contains(block) => {
+                let text =
+                    format!("{problem}: it holds {} samples of {}", block.samples, block.date());
+                report.problems.push((dir.join(block.file_name()), text));
+            }
+            Err(_) => {}
         }
     }
     Ok(report)

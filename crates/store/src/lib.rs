@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! writes       handle ─▶ writer ─▶ partition (order, high watermark) ─▶ replication (Raft, the log)
-//! reads        handle ─▶ read (records of the log, live or past), history (values over time, for charts)
+//! reads        handle ─▶ read (records of the log, live or past), history (PromQL, charts and rows of samples)
+//! samples      series (each replica derives a series store from its log)
 //! queues       handle ─▶ queues (the leader assigns messages, and logs the queue events)
 //! the cluster  metadata (consumers, offsets, brokers), cluster (bootstrap, heartbeats, replica repair),
 //!              control (membership, leader placement)
@@ -13,9 +14,10 @@
 //! disk, clock and network that it is given.
 //!
 //! Modules import each other in one direction only. In this list, a module may import those to its left:
-//! {replication, streams} → base → partition → {read, metadata} → queues → {cluster, retention} → store → writer →
+//! {replication, streams} → base → partition → {read, metadata} → {queues, quotas, series} → {cluster, retention} → store → writer →
 //! {control, history} → {handle, node}.
 
+pub mod account_semaphore;
 mod base;
 mod blocking;
 pub mod client_formats;
@@ -33,9 +35,11 @@ mod node;
 mod partition;
 mod peer_message;
 mod queues;
+mod quotas;
 mod read;
 mod replication;
 mod retention;
+mod series;
 pub mod stats;
 mod store;
 mod streams;
@@ -63,6 +67,8 @@ pub use partition::retained::RETAIN_HEADER;
 pub use partition::sequences::GAPLESS_SUFFIX;
 pub use partition::{AppendOutcome, AppendResult};
 pub use queues::{DeliveredMessage, DeliveredMessages};
+pub use series::SeriesConfig;
+pub use series::decode::TIME_WINDOW_MS;
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};
 pub use streams::{PARTITIONS_MAX, SEGMENT_BYTES_MIN};
 pub use telemetry::Telemetry;

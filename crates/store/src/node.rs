@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::account_semaphore::AccountSemaphore;
 use crate::base::{BaseDir, BaseFile};
 use crate::blocking::BlockingExecutor;
 use crate::cluster::{
@@ -45,6 +46,7 @@ use crate::metadata::{
     BrokerInfo, ConsumerExpiry, MetadataError, MetadataStateMachine, MetadataStore,
 };
 use crate::partition::scrub::Scrubber;
+use crate::partition::series::SharedSeriesState;
 use crate::partition::{
     Partition, PartitionContext, PartitionStateMachine, Partitions, base_manifest, compression,
 };
@@ -54,6 +56,8 @@ use crate::replication::{
     ReplicatedStateMachine, committed_hint, spawn_blocking_io, state_of_checkpoint,
 };
 use crate::retention::RetentionTask;
+use crate::series::SeriesTasks;
+use crate::series::limits::SeriesLimiter;
 use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
 use crate::streams::{StreamDefaults, StreamTable};
@@ -81,6 +85,10 @@ const POLLS_PER_WARNING: u32 = 50;
 /// At most this many queue workers may long-poll a leader on another broker. Each keeps a request open, and a
 /// connection between brokers carries only 1,024 requests at a time. Further workers wait at this broker.
 const REMOTE_POLLS_MAX: usize = 1000;
+
+/// The number of queries that read the series stores at a time. If there were more, users who reload a dashboard would
+/// slow down producers. One account may have all but one of them.
+const QUERIES_MAX: usize = 3;
 
 /// Why a broker does not start.
 #[derive(Debug, thiserror::Error)]
@@ -205,6 +213,7 @@ struct NodeContext {
     timestamps: Arc<TimestampGenerator>,
     open_permits: Semaphore,
     shared_quota_bytes: Arc<AtomicI64>,
+    series: Arc<SharedSeriesState>,
     commits: Arc<watch::Sender<u64>>,
     actors: TaskTracker,
     stop_actors: CancellationToken,
@@ -241,6 +250,7 @@ impl Node {
             timestamps,
             open_permits: Semaphore::new(GROUPS_AT_ONCE),
             shared_quota_bytes: Arc::new(i64::MAX.into()),
+            series: SharedSeriesState::new(stats.series.skipped_samples.clone()),
             commits: Arc::default(),
             actors: TaskTracker::new(),
             stop_actors: CancellationToken::new(),
@@ -659,6 +669,7 @@ impl NodeContext {
                 streams: streams.clone(),
                 dir: base_dir.clone(),
                 shared_quota_bytes: self.shared_quota_bytes.clone(),
+                series: self.series.clone(),
             }));
             if let Some(group) =
                 self.start_group(group_id, log, state_machine.clone(), &bootstrap).await?
@@ -695,6 +706,10 @@ impl NodeContext {
         let inflight_bytes_max = self.config.inflight_bytes_max;
         Arc::new(Store {
             watches: WatchRegistry::new(partitions.clone()),
+            series_limiter: Arc::new(SeriesLimiter::new(self.config.series)),
+            write_quotas: Default::default(),
+            recent_metadata: Default::default(),
+            queries: AccountSemaphore::new(QUERIES_MAX, QUERIES_MAX - 1),
             partitions,
             metadata,
             authenticator: self.environment.authenticator.clone(),
@@ -761,6 +776,15 @@ impl NodeContext {
             stats: stats.clone(),
         };
         store.spawn_until_stopped(scrub.run());
+        let series = SeriesTasks {
+            partitions: partitions.clone(),
+            shared: self.series.clone(),
+            limiter: store.series_limiter.clone(),
+            config: self.config.series,
+            events: events.clone(),
+            stats: stats.clone(),
+        };
+        tasks.push(tokio::spawn(series.run(stopping.clone())));
         let reserve_bytes = self.config.log.reserve_bytes;
         let retention = RetentionTask {
             partitions: partitions.clone(),

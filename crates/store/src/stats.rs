@@ -25,6 +25,8 @@ pub struct Stats {
     pub slow_clients_disconnected: Counter,
     /// The number of bytes that records may take on the disk, or 0 if there is no limit.
     pub disk_bytes_max: Gauge,
+    /// The free space on the disk of the data directory, in bytes.
+    pub disk_free_bytes: Gauge,
     /// The partitions whose replica on this broker neither sends nor expects heartbeats.
     pub quiescent_partitions: Gauge,
     /// The time at which the last scrub pass ended, in seconds since the Unix epoch. It is 0 until the first pass has
@@ -34,6 +36,66 @@ pub struct Stats {
     pub scrub_read: Counter,
     /// Sealed segments that were found corrupt.
     pub scrub_corrupt: Counter,
+    /// The series stores of all partitions.
+    pub series: SeriesStats,
+}
+
+/// The counters and gauges of the series stores.
+#[derive(Debug, Clone, Default)]
+pub struct SeriesStats {
+    /// The series that have had a sample within an hour.
+    pub active: Gauge,
+    /// The size of all blocks in bytes.
+    pub block_bytes: Gauge,
+    /// The size that all blocks may have, or 0 if there is no limit.
+    pub block_bytes_max: Gauge,
+    /// The samples in all blocks.
+    pub block_samples: Gauge,
+    /// The total length of the days that have a block.
+    pub history_seconds: Gauge,
+    /// The blocks that are missing or corrupt, and not repaired yet.
+    pub corrupt_blocks: Gauge,
+    /// Samples of OTLP and remote write that were refused.
+    pub refused_samples: Counter,
+    /// Samples in stored records that are not valid.
+    pub skipped_samples: Counter,
+}
+
+impl SeriesStats {
+    fn register(&self, registry: &mut Registry) {
+        for (name, help, gauge) in [
+            ("active", "Series that have had a sample within an hour", &self.active),
+            ("block_bytes", "Bytes of all blocks", &self.block_bytes),
+            (
+                "block_limit_bytes",
+                "Bytes that blocks may take before the oldest day is deleted; 0 without a limit",
+                &self.block_bytes_max,
+            ),
+            ("block_samples", "Samples in all blocks", &self.block_samples),
+            (
+                "history_seconds",
+                "Total length of the days that have a block",
+                &self.history_seconds,
+            ),
+            (
+                "corrupt_blocks",
+                "Blocks that are missing or corrupt, and not repaired yet",
+                &self.corrupt_blocks,
+            ),
+        ] {
+            registry.register(name, help, gauge.clone());
+        }
+        registry.register(
+            "refused_samples",
+            "Samples of OTLP and remote write that were refused",
+            self.refused_samples.clone(),
+        );
+        registry.register(
+            "skipped_samples",
+            "Samples in stored records that are not valid",
+            self.skipped_samples.clone(),
+        );
+    }
 }
 
 impl Stats {
@@ -96,7 +158,13 @@ impl Stats {
             "Idle partitions whose replica on this broker neither sends nor expects heartbeats",
             self.quiescent_partitions.clone(),
         );
+        registry.register(
+            "disk_free_bytes",
+            "Free space on the disk of the data directory",
+            self.disk_free_bytes.clone(),
+        );
         registry.register("connections", "Connections open now", self.connections.clone());
+        self.series.register(registry.sub_registry_with_prefix("series"));
     }
 }
 

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::account_semaphore::AccountSemaphore;
 use crate::blocking::BlockingExecutor;
 use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault, short_name};
 use crate::events::EventLog;
@@ -20,6 +21,7 @@ use crate::partition::Partitions;
 use crate::read::lag::LagCache;
 use crate::read::pattern_watch::WatchRegistry;
 use crate::replication::{Peers, RaftGroup};
+use crate::series::limits::SeriesLimiter;
 use crate::stats::{Stats, WritePathCounts};
 use crate::timestamp::TimestampGenerator;
 
@@ -40,6 +42,11 @@ pub struct Store {
     /// Limits how many queue workers of this broker long-poll a leader on another broker.
     pub(crate) remote_polls: Semaphore,
     pub(crate) watches: Arc<WatchRegistry>,
+    pub(crate) series_limiter: Arc<SeriesLimiter>,
+    pub(crate) write_quotas: crate::quotas::WriteQuotas,
+    pub(crate) recent_metadata: crate::series::RecentMetadata,
+    /// Limits how many queries read the series stores at a time.
+    pub(crate) queries: AccountSemaphore,
     /// The number of partitions for which this broker has file descriptors.
     pub(crate) partitions_max: AtomicUsize,
     /// The `StateOwner::token` of each open connection that may use a client's saved state. If a state names a

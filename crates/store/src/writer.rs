@@ -2,6 +2,7 @@
 //! for each partition, and passes the batches to the partitions.
 
 pub mod audit;
+mod job_owner;
 mod rerouting;
 mod routing;
 
@@ -22,9 +23,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::error::StoreError;
 use crate::metadata::{FORMAT_HEADERS, FORMAT_QUEUES};
 use crate::partition::retained::{RETAIN_HEADER, RETAINED_COPIES_TOPIC, retained_bytes};
+use crate::partition::series::{is_sample_topic, may_have_samples};
 use crate::partition::{
     AppendOutcome, AppendResult, PRODUCE_TIMEOUT, PendingBatch, ProduceError, newest_retained,
 };
+use crate::quotas;
 use crate::store::{Store, permits};
 
 /// How long a client waits for a record or an acknowledgement to become durable. This is a little longer than the
@@ -95,6 +98,7 @@ pub struct BatchWriter {
     // The client that sent the records, or `None` if the broker itself writes them.
     principal: Option<Principal>,
     has_account: bool,
+    is_series_checked: bool,
     // The principal's ACL. It is looked up once for the records that arrive together.
     acl: Acl,
     router: RecordRouter,
@@ -127,8 +131,11 @@ struct OpenBatch {
     body: RecordBatchBuilder,
     sequenced: u32,
     has_messages: bool,
-    // Checked once for each batch.
-    topic_limit_reached: bool,
+    has_samples: bool,
+    dedup_ids: u64,
+    // The topics that this batch adds to the partition. It is `None` unless the partition has many topics, which is checked
+    // once for each batch.
+    new_topics: Option<foldhash::HashSet<String>>,
 }
 
 impl BatchWriter {
@@ -138,6 +145,7 @@ impl BatchWriter {
             store,
             has_account: principal.as_ref().and_then(Principal::account_name).is_some(),
             principal,
+            is_series_checked: false,
             acl: Acl::UNLIMITED,
             batches: Vec::new(),
             retained_bytes_left: None,
@@ -321,6 +329,8 @@ impl BatchWriter {
             queue.bytes_left = queue.bytes_left.saturating_sub(size(record).into());
             let index = self.batch_index(partition);
             self.batches[index].has_messages = true;
+            self.batches[index].dedup_ids +=
+                u64::from(SendOptions::from_attributes(record.attributes).dedup.is_some());
         }
         self.queue = Some(queue);
         added
@@ -351,7 +361,12 @@ impl BatchWriter {
             return Err(StoreError::Unavailable(text.to_owned()));
         }
         let partition = self.store.partitions.for_queue(name);
-        let bytes_left = partition.queues.remaining_bytes(name)?;
+        let quota = self
+            .principal
+            .as_ref()
+            .map(|it| self.store.write_quotas.queue_bytes_left(it, partition, name));
+        let bytes_left =
+            quota.unwrap_or(Ok(u64::MAX))?.min(partition.queues.remaining_bytes(name)?);
         Ok(QueueDestination { topic: topic.to_owned(), partition: partition.id, bytes_left })
     }
 
@@ -363,6 +378,9 @@ impl BatchWriter {
     ) -> Result<(), StoreError> {
         if self.has_account && audit::is_audited_topic(record.topic) {
             return self.append_audited(partition, record);
+        }
+        if self.has_account && record.topic.starts_with("jobs/") {
+            self.principal.iter().try_for_each(|principal| job_owner::check(principal, record))?;
         }
         self.append(partition, record)
     }
@@ -395,31 +413,20 @@ impl BatchWriter {
         {
             self.check_size_and_headers(record)?;
         }
+        let has_samples =
+            may_have_samples(record.payload) && is_sample_topic(record.topic.as_bytes());
+        if has_samples {
+            self.check_series(record)?;
+        }
         let index = self.batch_index(partition);
+        if self.batches[index].body.is_empty() {
+            self.begin_batch(index)?;
+        }
+        if self.batches[index].new_topics.is_some() {
+            self.check_new_topic(index, record.topic)?;
+        }
         let batch = &mut self.batches[index];
-        if batch.body.is_empty() {
-            // A client that sent many records to a partition usually continues to do so. The size of the new batch is
-            // therefore estimated from the size of the partition's previous batch.
-            let partitions = &self.store.partitions;
-            let share = if partitions.is_default(partition) {
-                self.expected_bytes / partitions.default.len()
-            } else {
-                0
-            };
-            let size_hint = batch.size_hint.min(self.expected_bytes).max(share);
-            batch.body.reserve(size_hint + size_hint / 8);
-            batch.topic_limit_reached =
-                partitions.get(partition).is_some_and(|it| it.topics.is_full());
-        }
-        if batch.topic_limit_reached
-            && let Some(full) =
-                self.store.partitions.get(partition).filter(|it| !it.topics.contains(record.topic))
-        {
-            return Err(StoreError::Refused(format!(
-                "partition {partition} has reached its limit of {} topics: use an existing topic until retention has deleted some",
-                full.topics.total()
-            )));
-        }
+        batch.has_samples |= has_samples;
         batch.sequenced += u32::from(record.sequence.is_some());
         let time_us = match self.last_us {
             Some(last_us) => last_us + 1,
@@ -428,6 +435,76 @@ impl BatchWriter {
         self.last_us = Some(time_us);
         batch.body.push(&Record { time_us, ..*record });
         Ok(())
+    }
+
+    fn begin_batch(&mut self, index: usize) -> Result<(), StoreError> {
+        let (batch, partitions) = (&mut self.batches[index], &self.store.partitions);
+        let (is_default, partition) =
+            (partitions.is_default(batch.partition), partitions.get(batch.partition));
+        let principal = self.principal.as_ref().filter(|it| it.quota_account().is_some());
+        if let Some((principal, partition)) =
+            principal.zip(partition.as_ref()).filter(|_| is_default)
+        {
+            self.store.write_quotas.check_stored_bytes(principal, partition)?;
+        }
+        // A client that sent many records to a partition usually continues to do so. The size of the new batch is
+        // therefore estimated from the size of the partition's previous batch.
+        let share = if is_default { self.expected_bytes / partitions.default.len() } else { 0 };
+        let size_hint = batch.size_hint.min(self.expected_bytes).max(share);
+        batch.body.reserve(size_hint + size_hint / 8);
+        let has_many_topics = partition.is_some_and(|it| {
+            it.topics.is_full()
+                || principal.is_some() && it.topics.total() >= quotas::COUNTED_TOPICS_MIN
+        });
+        batch.new_topics = has_many_topics.then(Default::default);
+        Ok(())
+    }
+
+    /// Refuses a new topic if the partition has reached its limit, or the account its quota.
+    #[cold]
+    fn check_new_topic(&mut self, index: usize, topic: &str) -> Result<(), StoreError> {
+        let OpenBatch { partition: id, new_topics: Some(new_topics), .. } =
+            &mut self.batches[index]
+        else {
+            return Ok(());
+        };
+        let partition = self.store.partitions.get(*id);
+        let Some(partition) =
+            partition.filter(|it| !it.topics.contains(topic) && !new_topics.contains(topic))
+        else {
+            return Ok(());
+        };
+        if partition.topics.is_full() {
+            return Err(StoreError::Refused(format!(
+                "partition {id} has reached its limit of {} topics: use an existing topic until retention has deleted some",
+                partition.topics.total()
+            )));
+        }
+        if let Some(principal) = &self.principal {
+            self.store.write_quotas.add_topic(principal, &partition, new_topics.len())?;
+        }
+        new_topics.insert(topic.to_owned());
+        Ok(())
+    }
+
+    /// Refuses a record whose new series exceed a limit. An alert is never refused for that reason.
+    #[inline(never)]
+    fn check_series(&self, record: &Record<'_>) -> Result<(), StoreError> {
+        let Self { store, principal: Some(principal), is_series_checked: false, .. } = self else {
+            return Ok(());
+        };
+        if record.topic.starts_with("alerts/") {
+            return Ok(());
+        }
+        let record = Record { time_us: store.timestamps.now_us(), ..*record };
+        let partitions = || store.partitions.for_topics(&[record.topic]);
+        store.series_limiter.check_record(principal, &record, partitions)
+    }
+
+    /// Skips the check of the series limits, because the caller has reserved the new series.
+    pub(crate) const fn with_series_checked(mut self) -> Self {
+        self.is_series_checked = true;
+        self
     }
 
     /// Refuses a record that is too large for a batch. Also refuses a record with headers as long as some broker of the
@@ -462,10 +539,19 @@ impl BatchWriter {
         let related = partitions.related(self.router.streams.for_topic(record.topic));
         let replaced = newest_retained(&related, record.topic).map_or(0, |(_, entry)| entry.bytes);
         let added = retained_bytes(record).saturating_sub(replaced);
+        let (quotas, principal) =
+            (&self.store.write_quotas, self.principal.as_ref().filter(|_| self.has_account));
         if added == 0 {
+            principal.inspect(|it| {
+                quotas.release_retained(it.name(), replaced - retained_bytes(record))
+            });
             return Ok(());
         }
         let left = self.retained_bytes_left.get_or_insert_with(|| partitions.retained_quota().1);
+        if let Some(principal) = principal {
+            let limit = partitions.retained_quota().0;
+            quotas.add_retained(principal, (limit.saturating_sub(*left), limit), added)?;
+        }
         *left = left.checked_sub(added).ok_or_else(|| {
             StoreError::Refused(format!(
                 "retained messages have used up their quota of {} MiB: clear some with an empty retained message, or publish without the retain flag",
@@ -527,8 +613,15 @@ impl BatchWriter {
                 size_hint: batch.body.len(),
                 ..OpenBatch::default()
             };
-            let OpenBatch { partition: id, body, sequenced, has_messages, .. } =
-                std::mem::replace(batch, next);
+            let OpenBatch {
+                partition: id,
+                body,
+                sequenced,
+                has_messages,
+                has_samples,
+                dedup_ids,
+                ..
+            } = std::mem::replace(batch, next);
             let body = body.finish();
             inspect(&body);
             let is_fenced = self.router.streams.range_of(id).is_some_and(|range| range.is_fenced());
@@ -544,6 +637,20 @@ impl BatchWriter {
                     .push(AppendHandle::refused(id, "the stream is being created, or was deleted"));
                 continue;
             };
+            if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account)
+                && store.partitions.is_default(id)
+            {
+                store.write_quotas.add_batch(account, &partition, body.bytes.len(), dedup_ids);
+            }
+            if has_samples
+                && partition.series().is_lagging()
+                && Box::pin(timeout_at(deadline, partition.series().wait_for_capacity()))
+                    .await
+                    .is_err()
+            {
+                appends.push(AppendHandle::refused(id, "the series store lags behind the log"));
+                continue;
+            }
             let Ok(permit) = timeout_at(deadline, acquire_memory(store, body.bytes.len())).await
             else {
                 appends.push(AppendHandle::refused(
@@ -569,7 +676,9 @@ impl BatchWriter {
 }
 
 fn is_reserved(topic: &str) -> bool {
-    topic == AUDIT_TOPIC || topic == RETAINED_COPIES_TOPIC
+    topic == AUDIT_TOPIC
+        || topic == RETAINED_COPIES_TOPIC
+        || topic.starts_with(aklight_common::series::OWN_PREFIX)
 }
 
 #[cold]

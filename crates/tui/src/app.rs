@@ -10,10 +10,10 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::widgets::TableState;
 
 use super::alert::{Alert, AlertAction};
-use super::detail::ContainerDetail;
+use super::detail::{self, ContainerCharts, ContainerDetail, TimeRange};
 use super::metrics::{MetricsEffect, MetricsPage};
 use super::model::{MonitoredState, RecordSource};
-use super::record::{ContainerKey, ROLLUP_PREFIX};
+use super::record::ContainerKey;
 use super::requests::{BrokerRequest, BrokerResponse};
 use super::rows::{ContainerRow, RowFilter, SortColumn, SortOrder, rows};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
@@ -178,14 +178,19 @@ impl App {
                 self.loaded = true;
                 return first.then_some(BrokerRequest::RecentCpu);
             }
-            BrokerResponse::ContainerHistory(key, stored, rollups) => {
+            BrokerResponse::ContainerHistory(key, stored) => {
                 for message in &stored {
                     self.apply(message, RecordSource::Stored);
                 }
                 if let Some(detail) = self.detail.as_mut().filter(|detail| detail.key == key) {
                     detail.loaded = true;
-                    rollups.iter().for_each(|message| detail.apply_rollup(message));
                 }
+            }
+            BrokerResponse::ContainerCharts(key, range, charts) => {
+                self.set_charts(&key, range, Ok(charts))
+            }
+            BrokerResponse::Failed(BrokerRequest::ContainerCharts(key, range), error) => {
+                self.set_charts(&key, range, Err(error))
             }
             BrokerResponse::Cluster(cluster) => {
                 let before = self.cluster.take().map(|(cluster, _)| cluster);
@@ -238,7 +243,7 @@ impl App {
     /// host, because the container's records are stamped by that clock.
     pub fn time_for(&self, request: &BrokerRequest) -> u64 {
         match request {
-            BrokerRequest::ContainerHistory(key) => {
+            BrokerRequest::ContainerHistory(key) | BrokerRequest::ContainerCharts(key, _) => {
                 let lag_ms = self.model.clock_lag_ms(&key.producer);
                 self.now_ms.saturating_add_signed(lag_ms.saturating_neg())
             }
@@ -251,7 +256,9 @@ impl App {
         self.set_clock(local_ms);
         let now_ms = self.now_ms;
         self.status_message.take_if(|status_message| status_message.until_ms <= now_ms);
-        let is_refresh_time = now_ms.saturating_sub(self.page_requested_ms) >= PAGE_REFRESH_MS;
+        let refresh_ms =
+            if self.page == Page::Containers { detail::REFRESH_MS } else { PAGE_REFRESH_MS };
+        let is_refresh_time = now_ms.saturating_sub(self.page_requested_ms) >= refresh_ms;
         if let Some(request) = self.page_request().filter(|_| is_refresh_time) {
             self.page_requested_ms = now_ms;
             return Some(request);
@@ -307,7 +314,12 @@ impl App {
         match (self.page, &mut self.detail) {
             (Page::Containers, Some(detail)) => match code {
                 KeyCode::Esc | KeyCode::Backspace | KeyCode::Left => self.detail = None,
-                code => detail.press(code),
+                code => {
+                    if detail.press(code) {
+                        self.page_requested_ms = self.now_ms;
+                        return self.page_request().map(KeyEffect::Request);
+                    }
+                }
             },
             (Page::Containers, None) => return self.press_on_list(code),
             (Page::Alerts, _) => match code {
@@ -397,7 +409,11 @@ impl App {
     /// Returns the request that is repeated while the current page is shown.
     fn page_request(&self) -> Option<BrokerRequest> {
         match self.page {
-            Page::Containers | Page::Alerts => None,
+            Page::Containers => {
+                let detail = self.detail.as_ref().filter(|detail| !detail.range.is_live())?;
+                Some(BrokerRequest::ContainerCharts(detail.key.clone(), detail.range))
+            }
+            Page::Alerts => None,
             Page::Cluster => Some(BrokerRequest::Cluster),
             Page::Queues => Some(BrokerRequest::Queues),
             Page::Jobs => Some(BrokerRequest::Jobs),
@@ -461,13 +477,20 @@ impl App {
         Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record)))
     }
 
-    fn apply(&mut self, message: &Message, source: RecordSource) -> bool {
-        if message.topic.as_str().starts_with(ROLLUP_PREFIX) {
-            if let Some(detail) = &mut self.detail {
-                detail.apply_rollup(message);
-            }
-            return false;
+    /// Ignores a late response for another container or range.
+    fn set_charts(
+        &mut self,
+        key: &ContainerKey,
+        range: TimeRange,
+        charts: Result<ContainerCharts, String>,
+    ) {
+        if let Some(detail) = self.detail.as_mut().filter(|it| it.key == *key && it.range == range)
+        {
+            detail.charts = Some(charts);
         }
+    }
+
+    fn apply(&mut self, message: &Message, source: RecordSource) -> bool {
         self.model.apply(message, source, self.now_ms)
     }
 }

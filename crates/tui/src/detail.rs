@@ -1,103 +1,101 @@
-//! The details of one container: the time range of its charts, and its one-minute rollups. Does no I/O.
+//! The details of one container: the time range of its charts, and their lines. Does no I/O.
 //!
-//! The charts of the last five minutes use the samples that the model keeps anyway. Longer ranges use the rollups under
-//! `rollup/1m`, which are fetched only for the container that is shown, and dropped afterwards.
+//! The charts of the last five minutes use the samples that the model keeps anyway. Longer ranges are requested from a
+//! broker, and show the highest value of each step, so that no peak is hidden.
 
-use aklight_client::Message;
+use std::collections::BTreeMap;
+
+use aklight_common::metrics::charted_fields;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::crossterm::event::KeyCode;
+use serde_json::Value;
 
 use super::container::ContainerEvent;
-use super::record::{ContainerKey, JsonPayload, ROLLUP_PREFIX, TopicSubject};
-use super::series::{ROLLUPS_MAX, Series};
+use super::record::ContainerKey;
+use super::series::{SAMPLES_MAX, Series};
+
+/// How often the lines of a long range are requested again, in milliseconds.
+pub const REFRESH_MS: u64 = 15_000;
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The time range of the charts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum TimeRange {
-    /// Five minutes, drawn from individual samples.
-    #[default]
-    Minutes5,
-    /// One hour. The charts show one-minute averages.
-    Hour,
-    Hours6,
-    Day,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeRange {
+    /// The short label on the screen, such as `5m`.
+    pub name: &'static str,
+    pub ms: u64,
 }
 
 /// The ranges, shortest first.
-pub const TIME_RANGES: [TimeRange; 4] =
-    [TimeRange::Minutes5, TimeRange::Hour, TimeRange::Hours6, TimeRange::Day];
+pub const TIME_RANGES: [TimeRange; 7] = [
+    TimeRange { name: "5m", ms: 300_000 },
+    TimeRange { name: "1h", ms: HOUR_MS },
+    TimeRange { name: "6h", ms: 6 * HOUR_MS },
+    TimeRange { name: "24h", ms: DAY_MS },
+    TimeRange { name: "7d", ms: 7 * DAY_MS },
+    TimeRange { name: "30d", ms: 30 * DAY_MS },
+    TimeRange { name: "1y", ms: 365 * DAY_MS },
+];
+
+impl Default for TimeRange {
+    fn default() -> Self {
+        TIME_RANGES[0]
+    }
+}
 
 impl TimeRange {
-    pub fn ms(self) -> u64 {
-        match self {
-            Self::Minutes5 => 300_000,
-            Self::Hour => 3_600_000,
-            Self::Hours6 => 6 * 3_600_000,
-            Self::Day => 86_400_000,
-        }
+    /// Whether the charts are drawn from the samples of the subscription.
+    pub fn is_live(self) -> bool {
+        self == TIME_RANGES[0]
     }
 
-    /// Returns the short label of the range on the screen, such as `5m`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Minutes5 => "5m",
-            Self::Hour => "1h",
-            Self::Hours6 => "6h",
-            Self::Day => "24h",
-        }
-    }
-}
-
-/// The one-minute rollups of one metric.
-#[derive(Debug)]
-pub struct RollupSeries {
-    pub series: Series,
-    newest_ms: u64,
-    newest_count: f64,
-    newest_mean: f64,
-}
-
-impl Default for RollupSeries {
-    fn default() -> Self {
-        let series = Series::with_limit(ROLLUPS_MAX);
-        Self { series, newest_ms: 0, newest_count: 0.0, newest_mean: 0.0 }
+    /// Returns the URL path that requests the lines of a container's charts, up to `now_ms`.
+    pub fn history_path(self, key: &ContainerKey, now_ms: u64) -> String {
+        let topic = |metric| format!("metrics/docker/{}/{}/{metric}", key.producer, key.container);
+        let topics = ["cpu", "memory", "network", "disk"].map(topic).join("|");
+        let (topics, fields) = (
+            utf8_percent_encode(&topics, NON_ALPHANUMERIC),
+            charted_fields().collect::<Vec<_>>().join(","),
+        );
+        let from_ms = now_ms.saturating_sub(self.ms);
+        format!(
+            "/api/history?match={topics}&fields={fields}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}"
+        )
     }
 }
 
-impl RollupSeries {
-    /// Adds the mean of a minute. If the producer was restarted within the minute, there are two records for that
-    /// minute. Their means are then combined, weighted by the number of samples.
-    fn add(&mut self, ts_ms: u64, mean: f64, count: f64) {
-        let (mean, count) = if ts_ms == self.newest_ms && self.newest_count > 0.0 {
-            let total = self.newest_count + count;
-            ((self.newest_mean * self.newest_count + mean * count) / total, total)
-        } else {
-            (mean, count)
-        };
-        self.series.insert(ts_ms, mean);
-        (self.newest_ms, self.newest_count, self.newest_mean) = (ts_ms, count, mean);
-    }
-}
-
-/// The rollups of a metric with two directions, such as received and sent bytes.
+/// The lines of a container's charts over a long range.
 #[derive(Debug, Default)]
-pub struct RxTxSeries {
-    /// Received or read bytes per second.
-    pub inbound: RollupSeries,
-    /// Sent or written bytes per second.
-    pub outbound: RollupSeries,
-    /// The sum of both directions, for minutes in which the producer did not report them separately.
-    pub combined: RollupSeries,
+pub struct ContainerCharts {
+    pub step_ms: u64,
+    /// The highest value of each step, by metric and field, as in `cpu/value`.
+    pub lines: BTreeMap<String, Series>,
 }
 
-impl RxTxSeries {
-    fn add(&mut self, payload: &JsonPayload, inbound: &str, outbound: &str) {
-        let (ts, count) = (payload.ts(), payload.amount("count"));
-        if payload.number(inbound).is_some() {
-            self.inbound.add(ts, payload.amount(inbound), count);
-            self.outbound.add(ts, payload.amount(outbound), count);
-        } else {
-            self.combined.add(ts, payload.amount("value"), count);
-        }
+impl ContainerCharts {
+    /// Reads the response to the request that [`TimeRange::history_path`] describes. The range begins at `from_ms`.
+    pub fn new(response: &Value, from_ms: u64) -> Self {
+        let line = |line: &Value| {
+            let mut peaks = Series::default();
+            let points = line["points"]
+                .as_array()?
+                .iter()
+                .filter_map(|point| point[0].as_u64().zip(point[3].as_f64()));
+            // The first step may begin before the range.
+            points.for_each(|(ts_ms, peak)| peaks.insert(ts_ms.max(from_ms + REFRESH_MS), peak));
+            Some((
+                format!(
+                    "{}/{}",
+                    line["topic"].as_str()?.rsplit('/').next()?,
+                    line["field"].as_str()?
+                ),
+                peaks,
+            ))
+        };
+        let lines = response["series"].as_array().into_iter().flatten().filter_map(line).collect();
+        Self { step_ms: response["step"].as_u64().unwrap_or_default(), lines }
     }
 }
 
@@ -110,39 +108,14 @@ pub struct ContainerDetail {
     pub event: Option<usize>,
     /// Whether the container's past records have been fetched from the broker.
     pub loaded: bool,
-    /// The CPU use, in percent of one CPU.
-    pub cpu: RollupSeries,
-    /// The memory use, in percent of the limit.
-    pub memory: RollupSeries,
-    /// The network traffic, in bytes per second.
-    pub network: RxTxSeries,
-    /// The disk traffic, in bytes per second.
-    pub disk: RxTxSeries,
+    /// The lines of a range that is not live, or why they cannot be read. `None` until a response has arrived.
+    pub charts: Option<Result<ContainerCharts, String>>,
 }
 
 impl ContainerDetail {
     /// Creates the detail view of the container `key`. It holds no records yet.
     pub fn new(key: ContainerKey) -> Self {
         Self { key, ..Self::default() }
-    }
-
-    /// Adds a rollup, if it belongs to this container.
-    pub fn apply_rollup(&mut self, message: &Message) {
-        let Some(topic) = message.topic.as_str().strip_prefix(ROLLUP_PREFIX) else { return };
-        let Some(TopicSubject::Container { key, metric }) = TopicSubject::from_topic(topic) else {
-            return;
-        };
-        let Some(payload) = JsonPayload::from_message(message).filter(|_| key == self.key) else {
-            return;
-        };
-        let rollups = match metric {
-            "cpu" => &mut self.cpu,
-            "memory" => &mut self.memory,
-            "network" => return self.network.add(&payload, "rx_bytes_s", "tx_bytes_s"),
-            "disk" => return self.disk.add(&payload, "read_bytes_s", "written_bytes_s"),
-            _ => return,
-        };
-        rollups.add(payload.ts(), payload.amount("value"), payload.amount("count"));
     }
 
     /// Returns the position of the selected event. If the user has selected no event, the default is the newest event
@@ -154,53 +127,15 @@ impl ContainerDetail {
         selected_index.min(events.len().saturating_sub(1))
     }
 
-    /// Handles the keys that change the time range of the charts. Other keys are ignored.
-    pub fn press(&mut self, code: KeyCode) {
+    /// Handles the keys that change the time range of the charts. Returns false for other keys.
+    pub fn press(&mut self, code: KeyCode) -> bool {
         let index = TIME_RANGES.iter().position(|range| *range == self.range).unwrap_or(0);
         let next = match code {
-            KeyCode::Char('t' | '+') => (index + 1) % TIME_RANGES.len(),
-            KeyCode::Char('T' | '-') => (index + TIME_RANGES.len() - 1) % TIME_RANGES.len(),
-            _ => index,
+            KeyCode::Char('t' | '+') => index + 1,
+            KeyCode::Char('T' | '-') => index + TIME_RANGES.len() - 1,
+            _ => return false,
         };
-        self.range = TIME_RANGES[next];
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use aklight_common::{Offset, PartitionId, Topic};
-
-    use super::*;
-
-    #[test]
-    fn two_rollups_of_a_minute_are_weighted_by_sample_count() {
-        let mut rollups = RollupSeries::default();
-        rollups.add(60_000, 10.0, 30.0);
-        rollups.add(120_000, 10.0, 45.0);
-        rollups.add(120_000, 50.0, 15.0);
-        let found: Vec<_> = rollups.series.iter().collect();
-        assert_eq!(found, [(60_000, 10.0), (120_000, 20.0)]);
-    }
-
-    #[test]
-    fn a_rollup_without_directions_goes_to_the_combined_series() {
-        let mut detail =
-            ContainerDetail::new(ContainerKey { producer: "web".into(), container: "db".into() });
-        let mut add = |payload: &str| {
-            detail.apply_rollup(&Message {
-                attributes: Default::default(),
-                topic: Topic::new("rollup/1m/metrics/docker/web/db/disk").expect("a topic"),
-                offset: Offset(0),
-                partition: PartitionId(0),
-                key: Default::default(),
-                payload: payload.as_bytes().to_vec().into(),
-            });
-        };
-        add(r#"{"ts":60000,"value":5,"count":60}"#);
-        add(r#"{"ts":120000,"value":5,"count":60,"read_bytes_s":3,"written_bytes_s":2}"#);
-        let RxTxSeries { inbound, outbound, combined } = &detail.disk;
-        let shown =
-            [inbound, outbound, combined].map(|rollups| rollups.series.iter().collect::<Vec<_>>());
-        assert_eq!(shown, [[(120_000, 3.0)], [(120_000, 2.0)], [(60_000, 5.0)]]);
+        (self.range, self.charts) = (TIME_RANGES[next % TIME_RANGES.len()], None);
+        true
     }
 }

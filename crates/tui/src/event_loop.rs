@@ -24,14 +24,8 @@ use super::requests::{BrokerRequest, BrokerResponse, RequestSender};
 use super::screen::{Screen, SuspendSignal};
 
 /// The topics whose new records `aklight top` receives.
-const PATTERNS: [&str; 6] = [
-    "metrics/docker/#",
-    "info/docker/#",
-    "events/docker/#",
-    "alerts/#",
-    "consumers/+",
-    "rollup/1m/metrics/docker/#",
-];
+const PATTERNS: [&str; 5] =
+    ["metrics/docker/#", "info/docker/#", "events/docker/#", "alerts/#", "consumers/+"];
 
 /// The minimum time between two frames. A higher frame rate would not be noticeable, and would
 /// overload a slow connection to the terminal.

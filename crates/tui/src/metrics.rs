@@ -1,7 +1,7 @@
 //! The state of the Metrics page, which shows application metrics and the user's custom metrics. This module handles
 //! the search, the selection and key presses. Does no I/O.
 
-use aklight_common::series::{self, SeriesDescription};
+use aklight_common::series;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::crossterm::event::KeyCode;
 use serde_json::{Value, json};
@@ -87,7 +87,7 @@ impl MetricsQuery {
     pub fn path(&self) -> String {
         let search = utf8_percent_encode(&self.search, NON_ALPHANUMERIC);
         format!(
-            "/api/last?match=metrics/%23&except=metrics/docker/%23&limit={ROWS_MAX}&search={search}"
+            "/api/series?match=metrics/%23&except=metrics/docker/%23&limit={ROWS_MAX}&search={search}"
         )
     }
 }
@@ -117,17 +117,20 @@ impl MetricList {
     pub fn new(response: &Value) -> Self {
         let row = |record: &Value| {
             let (topic, payload) = (record["topic"].as_str()?, &record["payload"]);
-            let SeriesDescription { metric, unit, labels, .. } =
-                serde_json::from_value(payload.clone()).unwrap_or_default();
+            let [metric, unit] =
+                ["metric", "unit"].map(|name| payload[name].as_str().unwrap_or_default());
+            let label = |(name, value): (&String, &Value)| {
+                format!("{name}={}", value.as_str().unwrap_or_default())
+            };
             let labels: Vec<_> =
-                labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-            let name = if metric.is_empty() { topic.strip_prefix("metrics/")? } else { &metric };
+                payload["labels"].as_object().into_iter().flatten().map(label).collect();
+            let name = if metric.is_empty() { topic.strip_prefix("metrics/")? } else { metric };
             Some(MetricRow {
                 name: name.to_owned(),
                 topic: topic.to_owned(),
                 labels: labels.join(" "),
                 value: payload["value"].as_f64().or(payload.as_f64()),
-                unit,
+                unit: unit.to_owned(),
                 interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_RANGE_MS),
             })
         };
@@ -138,10 +141,10 @@ impl MetricList {
 
     /// Sets the chart from the broker's response to the request that [`MetricRow::chart_path`] describes.
     pub fn set_chart(&mut self, topic: String, response: &Value) {
-        let mut values = Series::with_limit(SAMPLES_MAX);
+        let mut values = Series::default();
         let points = response["series"][0]["points"].as_array().into_iter().flatten();
-        let points = points.filter_map(|point| point[0].as_u64().zip(point[1].as_f64()));
-        points.for_each(|(ts_ms, mean)| values.insert(ts_ms, mean));
+        let points = points.filter_map(|point| point[0].as_u64().zip(point[3].as_f64()));
+        points.for_each(|(ts_ms, peak)| values.insert(ts_ms, peak));
         self.chart = Some((topic, values));
     }
 

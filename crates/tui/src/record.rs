@@ -8,9 +8,6 @@ use aklight_cli_support::output::printable;
 use aklight_client::Message;
 use serde_json::Value;
 
-/// The topic prefix of one-minute rollups. It is followed by the topic name of the samples.
-pub const ROLLUP_PREFIX: &str = "rollup/1m/";
-
 /// Identifies a container by the producer that measures it and by its name. Both are spelled as in topic names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContainerKey {

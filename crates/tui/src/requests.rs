@@ -14,8 +14,9 @@ use aklight_protocol::jobs::{SERVER, STATUS};
 use aklight_protocol::worker_report::{REPORT_TTL_MS, REPORTS_PATTERN};
 
 use super::alert::AlertAction;
+use super::detail::{ContainerCharts, TimeRange};
 use super::metrics::{MetricList, MetricsQuery};
-use super::record::{ContainerKey, JsonPayload, ROLLUP_PREFIX, TopicSubject};
+use super::record::{ContainerKey, JsonPayload, TopicSubject};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// The maximum number of records that are fetched from a partition for one pattern. If there are more, the newest ones
@@ -25,9 +26,9 @@ const RECORDS_MAX: usize = 20_000;
 /// The time range of history that is fetched for the sparklines in the list of containers.
 const SPARKLINE_RANGE_MS: u64 = 120_000;
 
-/// The time ranges of samples and of rollups that are fetched for the charts of a container.
+/// The time ranges of the samples and of the events that are fetched for a container.
 const SAMPLE_RANGE_MS: u64 = 300_000;
-const ROLLUP_RANGE_MS: u64 = 86_400_000;
+const EVENT_RANGE_MS: u64 = 86_400_000;
 
 /// A request to a broker.
 #[derive(Debug, Clone)]
@@ -36,8 +37,10 @@ pub enum BrokerRequest {
     LatestRecords,
     /// The CPU samples of the last minutes, of all hosts and containers.
     RecentCpu,
-    /// The samples and events of a container, and its rollups.
+    /// The samples and events of a container.
     ContainerHistory(ContainerKey),
+    /// The lines of a container's charts over a long range.
+    ContainerCharts(ContainerKey, TimeRange),
     /// The brokers of the cluster, and the leader of each partition.
     Cluster,
     Queues,
@@ -55,8 +58,9 @@ pub enum BrokerRequest {
 pub enum BrokerResponse {
     /// The stored records that `BrokerRequest::LatestRecords` or `BrokerRequest::RecentCpu` requested.
     Stored(Vec<Message>),
-    /// A container, its samples and events, and its rollups.
-    ContainerHistory(ContainerKey, Vec<Message>, Vec<Message>),
+    /// A container, and its samples and events.
+    ContainerHistory(ContainerKey, Vec<Message>),
+    ContainerCharts(ContainerKey, TimeRange, ContainerCharts),
     Cluster(Box<ClusterSnapshot>),
     Queues(QueuesSnapshot),
     Jobs(JobsSnapshot),
@@ -107,6 +111,14 @@ impl RequestSender {
             }
             BrokerRequest::ContainerHistory(key) => {
                 fetch_container_history(&mut client, key, now_ms).await?
+            }
+            BrokerRequest::ContainerCharts(key, range) => {
+                let response = self.http.polling().get(&range.history_path(key, now_ms)).await?;
+                BrokerResponse::ContainerCharts(
+                    key.clone(),
+                    *range,
+                    ContainerCharts::new(&response, now_ms.saturating_sub(range.ms)),
+                )
             }
             BrokerRequest::Cluster => {
                 let info = client.cluster().await?;
@@ -201,13 +213,12 @@ async fn fetch_container_history(
 ) -> Result<BrokerResponse, ClientError> {
     let ContainerKey { producer, container } = key;
     let samples_from_ms = now_ms.saturating_sub(SAMPLE_RANGE_MS);
-    let day_ago_ms = now_ms.saturating_sub(ROLLUP_RANGE_MS);
+    let day_ago_ms = now_ms.saturating_sub(EVENT_RANGE_MS);
     let samples = format!("metrics/docker/{producer}/{container}/#");
     let mut stored = fetch_since(client, &samples, samples_from_ms).await?;
     let events = format!("events/docker/{producer}/{container}");
     stored.extend(fetch_since(client, &events, day_ago_ms).await?);
-    let rollups = fetch_since(client, &format!("{ROLLUP_PREFIX}{samples}"), day_ago_ms).await?;
-    Ok(BrokerResponse::ContainerHistory(key.clone(), stored, rollups))
+    Ok(BrokerResponse::ContainerHistory(key.clone(), stored))
 }
 
 /// Returns the matching records that were measured since `from_ms`. Returns an empty list if the pattern

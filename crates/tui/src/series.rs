@@ -9,22 +9,13 @@ use std::collections::VecDeque;
 /// The maximum number of samples in a series. At one sample a second, this covers five minutes.
 pub const SAMPLES_MAX: usize = 300;
 
-/// The maximum number of values in a series of one-minute rollups. This covers one day.
-pub const ROLLUPS_MAX: usize = 1440;
-
 /// The samples of one measured quantity, the oldest first.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Series {
     samples: VecDeque<(u64, f64)>,
-    samples_max: usize,
 }
 
 impl Series {
-    /// Creates an empty series that keeps the newest `samples_max` samples.
-    pub fn with_limit(samples_max: usize) -> Self {
-        Self { samples: VecDeque::new(), samples_max }
-    }
-
     /// Adds a sample. If the series is full and the sample is older than all others, it is dropped.
     pub fn insert(&mut self, ts_ms: u64, value: f64) {
         let index = self.samples.iter().rposition(|(ts, _)| *ts <= ts_ms);
@@ -33,10 +24,10 @@ impl Series {
                 self.samples[index].1 = value;
                 return;
             }
-            None if self.samples.len() == self.samples_max => return,
+            None if self.samples.len() == SAMPLES_MAX => return,
             _ => self.samples.insert(index.map_or(0, |index| index + 1), (ts_ms, value)),
         }
-        if self.samples.len() > self.samples_max {
+        if self.samples.len() > SAMPLES_MAX {
             self.samples.pop_front();
         }
     }
@@ -65,23 +56,18 @@ impl Series {
     }
 }
 
-impl Default for Series {
-    fn default() -> Self {
-        Self::with_limit(SAMPLES_MAX)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn samples_are_ordered_and_unique_and_the_oldest_are_evicted() {
-        let mut series = Series::with_limit(3);
+        let mut series = Series::default();
+        (10..7 + SAMPLES_MAX as u64).for_each(|ts| series.insert(ts, 0.0));
         for (ts, value) in [(3, 3.0), (1, 1.0), (2, 2.0), (2, 2.5), (4, 4.0), (1, 9.0)] {
             series.insert(ts, value);
         }
-        assert_eq!(series.iter().collect::<Vec<_>>(), [(2, 2.5), (3, 3.0), (4, 4.0)]);
+        assert_eq!(series.iter().take(3).collect::<Vec<_>>(), [(2, 2.5), (3, 3.0), (4, 4.0)]);
     }
 
     #[test]

@@ -260,24 +260,30 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
     let mut stored: Vec<Message> = samples.collect();
     stored.push(record("events/docker/web/db", 200, &die_event));
     stored.push(record("events/docker/web/db", 190, &json!({ "event": "start" })));
-    app.on_response(BrokerResponse::ContainerHistory(key, stored, Vec::new()));
+    app.on_response(BrokerResponse::ContainerHistory(key, stored));
     assert_screen(&mut app, include_str!("tests/container.txt"));
 }
 
 #[test]
-fn longer_charts_come_from_rollups() {
+fn longer_charts_show_the_peak_of_each_step() {
     let mut app = sample_app();
     press(&mut app, "n↓↓⏎");
-    let key = app.detail.as_ref().expect("open").key.clone();
-    let minutes = (1..60_u64).map(|minute| {
-        let topic = "rollup/1m/metrics/docker/web/db/cpu";
-        record(topic, minute * 60, &json!({ "value": minute, "count": 60 }))
-    });
-    app.on_response(BrokerResponse::ContainerHistory(key, Vec::new(), minutes.collect()));
+    let Some(KeyEffect::Request(BrokerRequest::ContainerCharts(key, range))) = press(&mut app, "t")
+    else {
+        panic!("no request")
+    };
+    let points: Vec<_> =
+        (1..60_u64).map(|minute| json!([NOW_MS - minute * 60_000, 1, 0, minute])).collect();
+    let response = json!({ "step": 60_000, "series": [{ "topic": "metrics/docker/web/db/cpu", "field": "value", "points": points }] });
+    app.on_response(BrokerResponse::ContainerCharts(
+        key,
+        range,
+        crate::detail::ContainerCharts::new(&response, NOW_MS - range.ms),
+    ));
+    assert_shows(&mut app, 80, &["-1h", "60%"]);
+    press(&mut app, "T");
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("-5m") && !shown.contains("60%"), "{shown}");
-    press(&mut app, "t");
-    assert_shows(&mut app, 80, &["-1h", "60%"]);
 }
 
 #[test]
@@ -632,18 +638,22 @@ fn disconnects_and_reconnects_are_shown() {
 }
 
 #[test]
-fn a_small_terminal_shows_the_minimum_size() {
-    assert_shows(&mut sample_app(), 79, &["80 columns and 24 lines", "79 and 24"]);
-    screen(&mut sample_app(), 1, 1);
+fn a_small_terminal_shows_what_fits() {
+    for (columns, lines) in [(80, 23), (60, 12)] {
+        let shown = screen(&mut sample_app(), columns, lines).join("\n");
+        assert!(shown.contains("batch") && shown.contains("CPU"), "{shown}");
+    }
 }
 
 #[test]
 fn pages_do_not_panic_at_various_sizes() {
     let mut app = sample_app();
-    for keys in ["", "?", "x⏎", "t", "⎋2", "3", "/long filter⏎"] {
+    for keys in ["", "?", "x⏎", "t", "⎋2", "3", "4", "5", "6", "1/long filter⏎"] {
         press(&mut app, keys);
-        for (columns, lines) in [(80, 24), (81, 25), (119, 30), (200, 60), (400, 100)] {
-            screen(&mut app, columns, lines);
+        for columns in [0, 1, 2, 5, 11, 20, 40, 79, 80, 119, 400] {
+            for lines in [0, 1, 2, 3, 4, 7, 12, 23, 24, 60] {
+                screen(&mut app, columns, lines);
+            }
         }
     }
 }

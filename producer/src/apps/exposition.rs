@@ -3,121 +3,101 @@
 //! OpenMetrics is accepted as well, but its exemplars are ignored. A timestamp in a line is ignored too: all samples of
 //! a scrape get the time of the scrape.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 
-use aklight_common::series::MetricType;
+use aklight_common::labels::{NAME, ParsedLabel, parse_text};
+use aklight_common::series::{MetricMetadata, MetricType, family_names};
+
+/// A longer line is rejected before its labels are parsed. The labels of a valid series have a quarter of this length.
+const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// A parsed line that holds a sample.
 #[derive(Debug, PartialEq)]
 pub struct SampleLine<'a> {
-    pub name: &'a str,
-    pub kind: MetricType,
-    pub labels: Vec<(&'a str, Cow<'a, str>)>,
+    /// The labels, with the name.
+    pub labels: Vec<ParsedLabel<'a>>,
     pub value: f64,
+    /// The name of the metric family and its comments, if the response has any.
+    pub family: Option<(&'a str, FamilyComments<'a>)>,
+}
+
+/// The texts of the comments `TYPE`, `UNIT` and `HELP`.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct FamilyComments<'a> {
+    r#type: &'a str,
+    unit: &'a str,
+    help: &'a str,
+}
+
+impl FamilyComments<'_> {
+    pub fn metadata(self) -> MetricMetadata {
+        let r#type = match self.r#type {
+            "gauge" => MetricType::Gauge,
+            "counter" => MetricType::Counter,
+            "histogram" => MetricType::Histogram,
+            "summary" => MetricType::Summary,
+            _ => MetricType::Unknown,
+        };
+        let parts: Vec<_> = self.help.split(r"\\").map(|it| it.replace(r"\n", "\n")).collect();
+        MetricMetadata { r#type, unit: self.unit.to_owned(), help: parts.join(r"\") }
+    }
 }
 
 /// Returns the lines that hold samples. For an invalid line, the item is `Err` with the line's number, counted from 1.
-pub fn parse(text: &str) -> impl Iterator<Item = Result<SampleLine<'_>, usize>> {
-    let mut kinds = HashMap::new();
-    (1..).zip(text.lines().map(str::trim)).filter_map(move |(number, line)| {
-        if let Some(comment) = line.strip_prefix('#') {
-            let mut words = comment.split_whitespace();
-            if let (Some("TYPE"), Some(name), Some(kind)) =
-                (words.next(), words.next(), words.next())
-            {
-                kinds.insert(name, kind);
-            }
-            return None;
+pub fn parse(response: &[u8]) -> impl Iterator<Item = Result<SampleLine<'_>, usize>> {
+    let mut families = HashMap::<_, FamilyComments<'_>>::new();
+    let lines = response.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    (1..).zip(lines).filter(|(_, line)| !line.is_empty()).filter_map(move |(number, line)| {
+        let text = str::from_utf8(line).ok().filter(|text| text.len() <= LINE_BYTES_MAX);
+        if !line.starts_with(b"#") {
+            return Some(text.and_then(|text| parse_sample(text, &families)).ok_or(number));
         }
-        (!line.is_empty()).then(|| parse_sample(line, &kinds).ok_or(number))
+        let (keyword, rest) = text?[1..].trim_start().split_once([' ', '\t'])?;
+        let (name, text) = rest.trim_start().split_once([' ', '\t'])?;
+        let (name, text) = (name.trim_matches('"'), text.trim_start());
+        match keyword {
+            "TYPE" => families.entry(name).or_default().r#type = text,
+            "UNIT" => families.entry(name).or_default().unit = text,
+            "HELP" => families.entry(name).or_default().help = text,
+            _ => {}
+        }
+        None
     })
 }
 
-fn parse_sample<'a>(line: &'a str, kinds: &HashMap<&str, &str>) -> Option<SampleLine<'a>> {
-    let (name, mut rest) = split_name(line)?;
+fn parse_sample<'a>(
+    line: &'a str,
+    families: &HashMap<&'a str, FamilyComments<'a>>,
+) -> Option<SampleLine<'a>> {
     let mut labels = Vec::new();
-    if let Some(inside) = rest.strip_prefix('{') {
-        rest = inside.trim_start();
-        while !rest.starts_with('}') {
-            let (label, remainder) = split_name(rest)?;
-            let (value, remainder) =
-                split_quoted(remainder.strip_prefix('=')?.trim_start().strip_prefix('"')?)?;
-            labels.push((label, value));
-            rest = remainder.trim_start().strip_prefix(',').unwrap_or(remainder).trim_start();
-        }
-        rest = &rest[1..];
-    }
-    let families = ["", "_bucket", "_sum", "_count", "_total"]
-        .into_iter()
-        .filter_map(|it| name.strip_suffix(it));
-    let kind = match families.filter_map(|family| kinds.get(family)).next().copied() {
-        Some("gauge") => MetricType::Gauge,
-        Some("counter") => MetricType::Counter,
-        Some("histogram") => MetricType::Histogram,
-        Some("summary") => MetricType::Summary,
-        _ => MetricType::Unknown,
-    };
-    Some(SampleLine { name, kind, labels, value: rest.split_whitespace().next()?.parse().ok()? })
-}
-
-/// Splits `text` into the metric or label name at its beginning and the remaining text.
-fn split_name(text: &str) -> Option<(&str, &str)> {
-    let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'))?;
-    (end > 0).then(|| (&text[..end], text[end..].trim_start()))
-}
-
-/// Returns the unescaped value of a label and the text after its closing quote. `text` begins after the opening quote.
-fn split_quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
-    let end = text.find(['"', '\\'])?;
-    if text[end..].starts_with('"') {
-        return Some((text[..end].into(), &text[end + 1..]));
-    }
-    let (mut value, mut chars) = (String::new(), text.chars());
-    loop {
-        match chars.next()? {
-            '"' => return Some((value.into(), chars.as_str())),
-            '\\' => match chars.next()? {
-                'n' => value.push('\n'),
-                c @ ('\\' | '"') => value.push(c),
-                other => value.extend(['\\', other]),
-            },
-            c => value.push(c),
-        }
-    }
+    let value = parse_text(line, &mut labels)?.split_whitespace().next()?.parse().ok()?;
+    let (_, name) = labels.iter().find(|label| label.0 == NAME)?;
+    let family = family_names(name).find_map(|name| families.get_key_value(name));
+    let family = family.map(|(name, comments)| (*name, *comments));
+    Some(SampleLine { labels, value, family })
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     #[test]
     fn types_special_values_and_errors_are_recognized() {
-        let text = "# HELP a_total x\n# TYPE a_total counter\na_total 1e3 17\n\n# TYPE h histogram\n\
-                    h_bucket { le = \"+Inf\" , } +Inf # {id=\"1\"} 2\nb NaN\n<html>\nc{d=\"e} 1\nf\n";
-        let format_line =
-            |it: SampleLine<'_>| format!("{} {:?} {:?} {}", it.name, it.kind, it.labels, it.value);
+        let text = b"# HELP a_total x\\ny\n# TYPE a_total counter\na_total 1e3 17\n\n# TYPE h histogram\n\
+                     h_bucket { le = \"+Inf\" , } +Inf # {id=\"1\"} 2\n{\"b.c\"} NaN\n<html>\nc{d=\"e} 1\nf\n\
+                     g{h=\"\xff\"} 1\n# HELP i \xff\n";
+        let format_line = |it: SampleLine<'_>| {
+            let metadata = it.family.map(|it| it.1.metadata()).unwrap_or_default();
+            format!("{:?} {:?} {:?} {}", it.labels, metadata.r#type, metadata.help, it.value)
+        };
         let lines: Vec<_> = parse(text)
             .map(|line| line.map_or_else(|number| number.to_string(), format_line))
             .collect();
         let valid = [
-            "a_total Counter [] 1000",
-            r#"h_bucket Histogram [("le", "+Inf")] inf"#,
-            "b Unknown [] NaN",
+            r#"[("__name__", "a_total")] Counter "x\ny" 1000"#,
+            r#"[("__name__", "h_bucket"), ("le", "+Inf")] Histogram "" inf"#,
+            r#"[("__name__", "b.c")] Unknown "" NaN"#,
         ];
-        assert_eq!(lines, [&valid[..], &["8", "9", "10"]].concat());
-    }
-
-    proptest! {
-        #[test]
-        fn any_label_value_round_trips(value in "[a\"\\\\\n,} é]{0,12}", noise in "[a{}=\",\\\\ é1#\n]{0,30}") {
-            let escaped = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let text = format!("m{{a=\"{escaped}\",b=\"c\"}} 2\n{noise}");
-            let labels = vec![("a", value.as_str().into()), ("b", "c".into())];
-            let lines: Vec<_> = parse(&text).collect();
-            prop_assert_eq!(&lines[0], &Ok(SampleLine { name: "m", kind: MetricType::Unknown, labels, value: 2.0 }));
-        }
+        assert_eq!(lines, [&valid[..], &["8", "9", "10", "11"]].concat());
     }
 }

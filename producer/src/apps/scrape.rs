@@ -2,138 +2,159 @@
 //!
 //! As in Prometheus, each scrape adds `up` (1 or 0), `scrape_duration_seconds` and `scrape_samples_scraped`, and a
 //! series that is missing from a scrape gets a staleness marker. `scrape_samples_refused` counts the rejected lines.
-//! While `up` is 0, its payload has the reason in the field `error`.
+//! While `up` is 0, the record has the reason in the field `error`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use aklight_common::series::{MetricFamily, MetricType, PER_SOURCE_MAX, Series, parts};
-use reqwest::Client;
-use reqwest::header::ACCEPT;
-use serde_json::json;
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::sample::STALE;
+use aklight_common::series::{
+    MetricMetadata, PER_SOURCE_MAX, RecordHeader, RecordWriter, put_field,
+};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::client::ScrapeClient;
 use super::exposition::{SampleLine, parse};
-use super::{SampleSink, ScrapeTarget, exported_label, sample_record};
-use crate::record::Record;
+use super::relabel::LabelMap;
+use super::series_table::SeriesTable;
+use super::{METADATA_INTERVAL, SampleSink, ScrapeTarget};
+use crate::ticker::TimestampAligner;
 
-/// The maximum time of a scrape. It is the default of Prometheus.
-const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The maximum size of an exporter's response, in bytes. A response with [`PER_SOURCE_MAX`] series usually has a fifth
-/// of this size.
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// The maximum number of pairs of `job` and `instance` of one target. There are several only with `honor_labels` or
+/// `metric_relabel_configs`.
+const SOURCES_MAX: usize = 1000;
 
 /// The maximum number of lines that are parsed from a response. There is a limit because parsing runs on the same
 /// thread as the measurement of containers, and delays that measurement.
 const LINES_MAX: usize = 2 * PER_SOURCE_MAX;
 
-/// How long after its last sample a series still counts towards the limit [`PER_SOURCE_MAX`]. Without this period, an
-/// exporter that generates new labels for each scrape would fill the brokers with topics.
-const SERIES_TTL_MS: u64 = 86_400_000;
+/// How long after its last sample a series still counts towards the limit [`PER_SOURCE_MAX`]. A broker counts active
+/// series in the same way.
+const SERIES_TTL_MS: u64 = 3_600_000;
 
 /// The state of one exporter from one scrape to the next.
 struct Scraper {
     target: ScrapeTarget,
-    /// The series by their topic.
-    series: HashMap<String, SeriesState>,
+    /// The series by job and instance.
+    sources: BTreeMap<(String, String), SeriesTable<SeriesState>>,
+    /// The metric families whose metadata was sent since `described_since_ms`.
+    described: HashSet<String>,
+    described_since_ms: u64,
+    /// The metadata for the next record.
+    metadata: BTreeMap<String, MetricMetadata>,
     /// The error of the previous scrape, if any. It is kept so that a persistent error is logged only once.
     last_error: Option<String>,
 }
 
+#[derive(Default)]
 struct SeriesState {
-    series: Series,
     last_sample_ms: u64,
     /// The value in the current scrape. `was_present` shows whether the series had a value in the previous scrape.
     value: Option<f64>,
     was_present: bool,
 }
 
-/// Creates the HTTP client. It follows no redirect, because a container could otherwise make the producer fetch any
-/// address.
-pub fn build_client() -> reqwest::Result<Client> {
-    let builder = || Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
-    // Building the client may fail on a host without root certificates. It is then built without any, so that plain
-    // HTTP still works.
-    builder().build().or_else(|_| builder().tls_certs_only([]).build())
-}
-
 /// Scrapes the target until `cancel` is cancelled.
-pub async fn run(
-    client: Client,
-    target: ScrapeTarget,
-    scrape_interval: Duration,
-    sink: SampleSink,
-    cancel: CancellationToken,
-) {
-    let mut scraper = Scraper { target, series: HashMap::new(), last_error: None };
-    let mut ticks = interval(scrape_interval);
+pub async fn run(target: ScrapeTarget, sink: SampleSink, cancel: CancellationToken) {
+    let scrape_interval = target.settings.interval;
+    let (mut scraper, mut client) = (Scraper::new(target), None);
+    let (mut ticks, mut aligner) =
+        (interval(scrape_interval), TimestampAligner::new(scrape_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     while cancel.run_until_cancelled(ticks.tick()).await.is_some() {
-        let (ts_ms, start_us) = (sink.clock.wall_ms(), sink.clock.monotonic_us());
-        let fetching = fetch(&client, &scraper.target, scrape_interval.min(SCRAPE_TIMEOUT));
+        let (ts_ms, start_us) = (aligner.align(sink.clock.wall_ms()), sink.clock.monotonic_us());
+        let fetching = fetch(&mut client, &scraper.target);
         let Some(response) = cancel.run_until_cancelled(fetching).await else { break };
         let seconds = (sink.clock.monotonic_us() - start_us) as f64 / 1e6;
-        scraper.ingest(response, seconds, start_us / 1000);
-        sink.send_records(scraper.take_records(ts_ms, scrape_interval)).await;
+        let error = scraper.ingest(response, seconds, start_us / 1000);
+        for writer in scraper.take_samples(ts_ms, error, start_us / 1000) {
+            sink.send(writer).await;
+        }
     }
-    sink.send(&scraper.take_samples(), sink.clock.wall_ms(), scrape_interval).await;
+    for writer in scraper.take_samples(sink.clock.wall_ms(), None, sink.clock.monotonic_ms()) {
+        sink.send(writer).await;
+    }
 }
 
+/// After a failure, the next scrape gets a new client, which reads certificates that were renewed in the meantime.
 async fn fetch(
-    client: &Client,
+    cached: &mut Option<ScrapeClient>,
     target: &ScrapeTarget,
-    timeout: Duration,
-) -> Result<String, String> {
-    // The address is omitted of errors, because it may contain a password.
-    let describe_error = |error: reqwest::Error| {
-        let hint = target.network_hint.filter(|_| error.is_timeout());
-        let error = anyhow::Error::from(error.without_url());
-        format!("{}{}", error.root_cause(), hint.unwrap_or_default())
-    };
-    let request =
-        client.get(target.url.clone()).header(ACCEPT, "text/plain;version=0.0.4,*/*;q=0.1");
-    let mut response = request.timeout(timeout).send().await.map_err(describe_error)?;
-    if !response.status().is_success() {
-        return Err(format!("server returned HTTP status {}", response.status()));
-    }
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
-        if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
-            return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
-        }
-        body.extend_from_slice(&chunk);
-    }
-    String::from_utf8(body).map_err(|_| "the response is not valid UTF-8".to_owned())
+) -> Result<Vec<u8>, String> {
+    let client = cached.take().map_or_else(|| ScrapeClient::new(target), Ok);
+    let client = client.map_err(|error| error.to_string())?;
+    let body = client.fetch(target).await?;
+    *cached = Some(client);
+    Ok(body)
 }
 
 impl Scraper {
-    /// Parses the response to a scrape, and stores its values until `take_samples` is called.
-    fn ingest(&mut self, response: Result<String, String>, seconds: f64, now_ms: u64) {
-        self.series
-            .retain(|_, state| state.was_present || now_ms - state.last_sample_ms < SERIES_TTL_MS);
+    fn new(target: ScrapeTarget) -> Self {
+        let ScrapeTarget { job, instance, .. } = &target;
+        Self {
+            sources: [((job.clone(), instance.clone()), SeriesTable::new(job, instance))].into(),
+            target,
+            described: HashSet::new(),
+            described_since_ms: 0,
+            metadata: BTreeMap::new(),
+            last_error: None,
+        }
+    }
+
+    /// Parses the response to a scrape, and stores its values until `take_samples` is called. Returns the reason if the
+    /// target is down. `now_ms` is monotonic.
+    fn ingest(
+        &mut self,
+        response: Result<Vec<u8>, String>,
+        seconds: f64,
+        now_ms: u64,
+    ) -> Option<String> {
+        if Duration::from_millis(now_ms - self.described_since_ms) >= METADATA_INTERVAL {
+            (self.described, self.described_since_ms) = (HashSet::new(), now_ms);
+        }
         let (mut scraped, mut rejected, mut last_error) = (0, 0, response.as_ref().err().cloned());
-        for line in parse(response.as_deref().unwrap_or_default()).take(LINES_MAX) {
-            let line = line
-                .map_err(|number| format!("line {number} is not in the Prometheus text format"));
-            match line.and_then(|line| self.update_series(&line, now_ms, PER_SOURCE_MAX)) {
+        for (count, line) in parse(response.as_deref().unwrap_or_default()).enumerate() {
+            let result = match line {
+                _ if count == LINES_MAX => {
+                    Err(format!("lines after the first {count} are not read"))
+                }
+                Ok(line) => self.add_sample(line),
+                Err(number) => Err(format!("line {number} is not in the Prometheus text format")),
+            };
+            match result {
                 Ok(()) => scraped += 1,
                 Err(reason) => (rejected, last_error) = (rejected + 1, last_error.or(Some(reason))),
             }
+            if count == LINES_MAX {
+                break;
+            }
         }
-        let is_up = response.is_ok() && (scraped > 0 || rejected == 0);
+        let mut is_up = response.is_ok() && (scraped > 0 || rejected == 0);
+        let states = self.sources.values_mut().flat_map(SeriesTable::states);
+        let kept: Vec<_> = states.filter(|state| state.value.is_some()).collect();
+        if let Some(limit) = self.target.settings.sample_limit.filter(|limit| kept.len() > *limit) {
+            let error =
+                format!("the response has {} samples, and sample_limit is {limit}", kept.len());
+            kept.into_iter().for_each(|state| state.value = None);
+            (is_up, last_error) = (false, Some(error));
+        }
+        let ScrapeTarget { job, instance, labels, .. } = &self.target;
+        let own =
+            self.sources.get_mut(&(job.clone(), instance.clone())).expect("it is never removed");
         for (name, value) in [
             ("up", is_up.into()),
             ("scrape_duration_seconds", seconds),
             ("scrape_samples_scraped", scraped.into()),
             ("scrape_samples_refused", rejected.into()),
         ] {
-            let line = SampleLine { name, kind: MetricType::Gauge, labels: Vec::new(), value };
-            last_error = last_error.or(self.update_series(&line, now_ms, usize::MAX).err());
+            let labels = labels.iter().map(|(name, value)| (&**name, &**value));
+            let mut field = String::new();
+            put_field(&mut field, Labels::new(labels.chain([(NAME, name)])).iter());
+            own.get_or_insert_unlimited(field).value = Some(value);
         }
-        let ScrapeTarget { job, instance, .. } = &self.target;
         match (&self.last_error, &last_error) {
             (None, Some(reason)) if is_up => {
                 warn!("samples of {job} at {instance} are dropped: {reason}")
@@ -143,138 +164,160 @@ impl Scraper {
             _ => {}
         }
         self.last_error = last_error;
+        self.last_error.clone().filter(|_| !is_up)
     }
 
-    fn update_series(
-        &mut self,
-        line: &SampleLine<'_>,
-        now_ms: u64,
-        series_max: usize,
-    ) -> Result<(), String> {
-        let exported = line.labels.iter().map(|(name, value)| (exported_label(name), &**value));
-        let labels = exported
-            .chain([("job", self.target.job.as_str()), ("instance", &self.target.instance)]);
-        let family = MetricFamily { name: line.name, kind: line.kind, unit: "" };
-        let series = Series::new(family, labels.collect());
-        let series = series.map_err(|error| format!("{error}: {:.100}", line.name))?;
-        if let Some(state) = self.series.get_mut(series.topic()) {
-            (state.last_sample_ms, state.value) = (now_ms, Some(line.value));
-        } else if self.series.len() < series_max {
-            let value = Some(line.value);
-            let state = SeriesState { series, last_sample_ms: now_ms, value, was_present: false };
-            self.series.insert(state.series.topic().to_owned(), state);
-        } else {
-            let name = line.name;
-            return Err(format!("{name} exceeds the limit of {series_max} series per day"));
+    fn add_sample(&mut self, line: SampleLine<'_>) -> Result<(), String> {
+        let name = line.labels.iter().find(|label| label.0 == NAME).cloned().unwrap_or_default().1;
+        let count = line.labels.len();
+        let mut labels = LabelMap::from_iter(line.labels);
+        if labels.len() < count {
+            return Err(format!("a series has a label twice: {name:.100}"));
+        }
+        let ScrapeTarget { job, instance, labels: target_labels, settings, .. } = &self.target;
+        let further = target_labels.iter().map(|(name, value)| (&**name, value));
+        for (name, value) in [("job", job), ("instance", instance)].into_iter().chain(further) {
+            if settings.honor_labels && labels.contains_key(name) {
+                continue;
+            }
+            if let Some(exported) =
+                labels.insert(name.into(), value.into()).filter(|it| !it.is_empty())
+            {
+                let mut name = format!("exported_{name}");
+                while labels.contains_key(&*name) {
+                    name.insert_str(0, "exported_");
+                }
+                labels.insert(name.into(), exported);
+            }
+        }
+        if !settings.metric_relabel_rules.iter().all(|rule| rule.apply(&mut labels)) {
+            return Ok(());
+        }
+        let source = ["job", "instance"]
+            .map(|name| labels.remove(name).unwrap_or_default().into_owned())
+            .into();
+        if self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&source) {
+            return Err(format!(
+                "the target has more than {SOURCES_MAX} pairs of job and instance"
+            ));
+        }
+        let series =
+            self.sources.entry(source).or_insert_with_key(|it| SeriesTable::new(&it.0, &it.1));
+        let state =
+            series.get_or_insert(labels).map_err(|error| format!("{error}: {name:.100}"))?;
+        if state.value.is_some() {
+            return Err(format!("the response has a series twice: {name:.100}"));
+        }
+        state.value = Some(line.value);
+        if let Some((family, comments)) = line.family.filter(|it| !self.described.contains(it.0)) {
+            self.described.insert(family.to_owned());
+            self.metadata.insert(family.to_owned(), comments.metadata());
         }
         Ok(())
     }
 
-    /// Takes the values of the current scrape as records.
-    fn take_records(&mut self, ts_ms: u64, scrape_interval: Duration) -> Vec<Record> {
-        let error = self.last_error.clone();
-        let record = |(series, value): (&Series, Option<f64>)| {
-            let mut record = sample_record(series, value, ts_ms, scrape_interval);
-            let is_up_series = || parts(series.topic()).is_some_and(|[_, _, name, _]| name == "up");
-            if let Some(error) = error.as_deref().filter(|_| value == Some(0.0) && is_up_series()) {
-                // The field replaces the closing brace of the JSON object.
-                record.payload.pop();
-                record.payload.extend(format!(",\"error\":{}}}", json!(error)).bytes());
-            }
-            record
-        };
-        self.take_samples().into_iter().map(record).collect()
-    }
-
-    /// Takes the values of the current scrape. A series that is missing since the previous scrape gets `None`, a
-    /// staleness marker.
-    fn take_samples(&mut self) -> Vec<(&Series, Option<f64>)> {
-        let mut samples = Vec::new();
-        for state in self.series.values_mut() {
-            let value = state.value.take();
-            if std::mem::replace(&mut state.was_present, value.is_some()) || value.is_some() {
-                samples.push((&state.series, value));
-            }
-        }
-        // Sorting puts the series of one metric next to each other in the broker's log, so a query reads less data.
-        samples.sort_unstable_by_key(|(series, _)| series.topic());
-        samples
+    /// Takes the values of the current scrape. A series that is missing since the previous scrape gets a staleness
+    /// marker. `now_ms` is monotonic.
+    fn take_samples(
+        &mut self,
+        ts_ms: u64,
+        mut error: Option<String>,
+        now_ms: u64,
+    ) -> Vec<RecordWriter> {
+        let mut writers = Vec::new();
+        self.sources.retain(|(job, instance), series| {
+            let is_own = (job, instance) == (&self.target.job, &self.target.instance);
+            let mut writer = RecordWriter::new(RecordHeader {
+                ts: Some(ts_ms.cast_signed()),
+                job: job.clone(),
+                instance: instance.clone(),
+                interval_ms: self.target.settings.interval.as_millis().try_into().ok(),
+                error: error.take_if(|_| is_own).unwrap_or_default(),
+                metadata: if is_own { std::mem::take(&mut self.metadata) } else { BTreeMap::new() },
+                ..RecordHeader::default()
+            });
+            let mut has_samples = false;
+            series.retain(|field, state| {
+                let value = state.value.take();
+                if std::mem::replace(&mut state.was_present, value.is_some()) || value.is_some() {
+                    (state.last_sample_ms, has_samples) = (now_ms, true);
+                    writer.push(field, &value.unwrap_or(STALE).into());
+                }
+                now_ms - state.last_sample_ms < SERIES_TTL_MS
+            });
+            writers.extend(has_samples.then_some(writer));
+            is_own || has_samples
+        });
+        writers
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::series::SeriesDescription;
+    use serde_json::{Map, Value, json};
 
     use super::*;
     use crate::apps::ScrapeArg;
 
     fn scraper() -> Scraper {
-        let target = "http://a:1".parse::<ScrapeArg>().expect("valid").into_target("p");
-        Scraper { target, series: HashMap::new(), last_error: None }
+        let target = "http://a:1"
+            .parse::<ScrapeArg>()
+            .expect("valid")
+            .into_target("p", Duration::from_secs(10));
+        Scraper::new(target)
     }
 
-    /// Returns the name and the value of each sample of a scrape, except for the `scrape_…` samples.
-    fn scrape(scraper: &mut Scraper, response: Result<&str, &str>, now_ms: u64) -> Vec<String> {
-        scraper.ingest(response.map(str::to_owned).map_err(str::to_owned), 0.0, now_ms);
-        let format_sample = |(series, value): (&Series, _)| {
-            format!("{} {value:?}", parts(series.topic()).expect("a series")[2])
-        };
-        scraper
-            .take_samples()
-            .into_iter()
-            .map(format_sample)
-            .filter(|it| !it.starts_with("scrape_"))
-            .collect()
+    /// Returns the fields of the records of a scrape, except for those that all records have.
+    fn scrape(scraper: &mut Scraper, response: Result<&str, &str>, now_ms: u64) -> Value {
+        let error = scraper.ingest(response.map(Vec::from).map_err(str::to_owned), 0.0, now_ms);
+        let writers = scraper.take_samples(0, error, now_ms);
+        let payloads: Vec<_> = writers.into_iter().flat_map(|writer| writer.finish().1).collect();
+        let parse = |payload: &Vec<u8>| serde_json::from_slice::<Map<_, _>>(payload).expect("JSON");
+        let is_common =
+            |name: &str| name.starts_with("scrape_") || ["ts", "interval_ms"].contains(&name);
+        payloads.iter().flat_map(parse).filter(|field| !is_common(&field.0)).collect()
     }
 
     #[test]
     fn a_missing_series_goes_stale_once_and_a_failure_sets_up_to_0() {
         let scraper = &mut scraper();
-        assert_eq!(
-            scrape(scraper, Ok("a 1\nb 2"), 0),
-            ["a Some(1.0)", "b Some(2.0)", "up Some(1.0)"]
-        );
-        assert_eq!(scrape(scraper, Ok("a 3"), 1), ["a Some(3.0)", "b None", "up Some(1.0)"]);
-        assert_eq!(scrape(scraper, Err("refused"), 2), ["a None", "up Some(0.0)"]);
-        assert_eq!(scrape(scraper, Ok("<html>"), 3), ["up Some(0.0)"]);
+        assert_eq!(scrape(scraper, Ok("a 1\nb 2\nb 3"), 0), json!({"a": 1, "b": 2, "up": 1}));
+        assert_eq!(scrape(scraper, Ok("a 3"), 1), json!({"a": 3, "b": "stale", "up": 1}));
+        let failed = json!({"a": "stale", "up": 0, "error": "refused"});
+        assert_eq!(scrape(scraper, Err("refused"), 2), failed);
+        let error = "line 1 is not in the Prometheus text format";
+        assert_eq!(scrape(scraper, Ok("<html>"), 3), json!({"up": 0, "error": error}));
     }
 
     #[test]
-    fn a_target_that_is_down_has_the_reason_in_its_sample() {
-        let mut scraper = scraper();
-        let mut errors = |response: Result<&str, &str>| {
-            scraper.ingest(response.map(str::to_owned).map_err(str::to_owned), 0.0, 0);
-            let error = |record: Record| {
-                let payload: serde_json::Value =
-                    serde_json::from_slice(&record.payload).expect("JSON");
-                Some(format!("{} {}", payload["metric"], payload.get("error")?))
-            };
-            scraper
-                .take_records(0, SCRAPE_TIMEOUT)
-                .into_iter()
-                .filter_map(error)
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(errors(Err("connection refused")), [r#""up" "connection refused""#]);
-        assert_eq!(errors(Ok("a 0")), [""; 0]);
+    fn metadata_is_sent_when_it_is_new_and_then_once_an_hour() {
+        let scraper = &mut scraper();
+        let mut has_metadata =
+            |now_ms| scrape(scraper, Ok("# TYPE a gauge\na 1"), now_ms).get("metadata").is_some();
+        assert_eq!([0, 1, 3_600_000].map(&mut has_metadata), [true, false, true]);
     }
 
     #[test]
     fn new_series_are_rejected_until_the_old_ones_expire() {
         let scraper = &mut scraper();
         let many: String = (0..PER_SOURCE_MAX + 5).map(|n| format!("a{{n=\"{n}\"}} 1\n")).collect();
-        assert_eq!(scrape(scraper, Ok(&many), 0).len(), PER_SOURCE_MAX + 1);
-        assert!(!scrape(scraper, Ok("b 1"), 1).contains(&"b Some(1.0)".to_owned()));
-        assert_eq!(scrape(scraper, Ok("b 1"), SERIES_TTL_MS), ["b Some(1.0)", "up Some(1.0)"]);
+        let stored = scrape(scraper, Ok(&many), 0);
+        assert_eq!(stored.as_object().map(Map::len), Some(PER_SOURCE_MAX + 1));
+        assert_eq!(scrape(scraper, Ok("b 1"), 1).get("b"), None);
+        scrape(scraper, Ok("b 1"), 1 + SERIES_TTL_MS);
+        assert_eq!(scrape(scraper, Ok("b 1"), 2 + SERIES_TTL_MS), json!({"b": 1, "up": 1}));
+    }
+
+    #[test]
+    fn long_labels_are_limited_by_their_size() {
+        let many: String = (0..4_000).map(|n| format!("a{{n=\"{n:03000}\"}} 1\n")).collect();
+        let stored = scrape(&mut scraper(), Ok(&many), 0);
+        assert_eq!(stored.as_object().map(Map::len), Some((4 << 20) / 3_007 + 1));
     }
 
     #[test]
     fn an_exporter_cannot_override_the_job_label() {
-        let mut scraper = scraper();
-        scraper.ingest(Ok("a{job=\"other\"} 1".to_owned()), 0.0, 0);
-        let payload = scraper.take_samples()[0].0.payload(1, None, 1);
-        let SeriesDescription { labels, .. } = serde_json::from_slice(&payload).expect("JSON");
-        assert_eq!((&*labels["job"], &*labels["exported_job"]), ("exporter", "other"));
+        let stored = scrape(&mut scraper(), Ok("a{job=\"other\"} 1"), 0);
+        assert_eq!(stored, json!({"a{exported_job=\"other\"}": 1, "up": 1}));
     }
 }

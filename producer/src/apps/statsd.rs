@@ -3,7 +3,7 @@
 //! | type | series |
 //! |---|---|
 //! | `c` | the counter `name_total`; a negative value is rejected |
-//! | `g` | the gauge `name`; a value with a sign is added to it |
+//! | `g` | the gauge `name`; a value with a sign is added to it, unless the line has tags (DogStatsD) |
 //! | `ms` | the histogram `name_seconds` |
 //! | `h`, `d` | `name_sum` and `name_count`, because their unit is not known |
 //! | `s` | the gauge `name`: the number of different values in the last second |
@@ -16,20 +16,26 @@
 //! A new series other than a gauge begins with a sample of 0, timestamped at the previous flush. Without it, rules and
 //! `increase` would miss the first lines of a counter.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use aklight_common::labels::NAME;
+use aklight_common::sample::STALE;
 use aklight_common::series::{
-    MetricFamily, MetricType, PER_SOURCE_MAX, REPEATED, Series, sanitized, set_flag,
+    MetricMetadata, MetricType, PER_SOURCE_MAX, RecordHeader, RecordWriter, sanitized,
 };
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-use super::{SampleSink, exported_label, sample_record};
+use super::series_table::SeriesTable;
+use super::{METADATA_INTERVAL, SampleSink};
+use crate::ticker::TimestampAligner;
+
+const JOB: &str = "statsd";
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const FULL_FLUSH_EVERY: u32 = 15;
@@ -48,27 +54,25 @@ const BUCKET_BOUNDS: [&str; 12] =
 /// The maximum number of distinct values that are counted in one second, over all StatsD sets (type `s`) together.
 const SET_MEMBERS_MAX: usize = 100_000;
 
-/// The maximum number of tags in a line. Each costs time forevery series that the line updates.
+/// The maximum number of tags in a line. Each costs time for every series that the line updates.
 const TAGS_MAX: usize = 64;
-
-/// Series with their values, and whether no line has arrived since the previous sample. `None` is a staleness marker.
-type Samples = Vec<(Series, Option<f64>, bool)>;
 
 struct StatsdAggregator {
     producer: String,
-    series: BTreeMap<String, SeriesState>,
+    series: SeriesTable<SeriesState>,
     /// The members that StatsD sets have received since the last flush. Each is a hash of the topic and the value.
     members: HashSet<u64>,
     flushes: u32,
     rejected: u64,
 }
 
+#[derive(Default)]
 struct SeriesState {
-    series: Series,
+    r#type: MetricType,
     value: f64,
     is_set: bool,
-    /// Whether the series is a total whose initial 0 has not been sent yet.
-    needs_zero: bool,
+    /// Whether a sample of the series has been sent.
+    is_sent: bool,
     /// The number of flushes since a StatsD line last updated this series.
     idle_flushes: u32,
 }
@@ -84,35 +88,27 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
     };
     info!("receiving StatsD on {}", socket.local_addr().unwrap_or(address));
     // A separate task sends the samples, because sending is rate-limited and UDP packets must be read meanwhile.
-    let (flushed, mut to_send) = mpsc::channel::<[(u64, Samples); 2]>(1);
+    let (flushed, mut to_send) = mpsc::channel::<[RecordWriter; 3]>(1);
     let clock = sink.clock.clone();
     tokio::spawn(async move {
-        while let Some(batches) = to_send.recv().await {
-            for (ts_ms, samples) in batches {
-                let records = samples.iter().map(|(series, value, is_repeat)| {
-                    let mut record =
-                        sample_record(series, *value, ts_ms, FLUSH_INTERVAL * FULL_FLUSH_EVERY);
-                    if *is_repeat {
-                        set_flag(&mut record.payload, 0, REPEATED);
-                    }
-                    record
-                });
-                sink.send_records(records.collect()).await;
+        while let Some(writers) = to_send.recv().await {
+            for writer in writers {
+                sink.send(writer).await;
             }
         }
     });
     let (mut aggregator, mut packet, mut ticks) =
         (StatsdAggregator::new(producer), vec![0; 1 << 16], interval(FLUSH_INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut flushed_ms = clock.wall_ms();
+    let (mut flushed_ms, mut aligner) = (clock.wall_ms(), TimestampAligner::new(FLUSH_INTERVAL));
     loop {
         tokio::select! {
             received = socket.recv(&mut packet) => aggregator.ingest(&packet[..received.unwrap_or_default()]),
             _ = ticks.tick() => if let Ok(permit) = flushed.try_reserve() {
                 // The previous flush may have marked the same series stale, so the 0 is timestamped just after it.
-                let now_ms = clock.wall_ms();
+                let now_ms = aligner.align(clock.wall_ms());
                 let zero_ms = (flushed_ms + 1).min(now_ms.saturating_sub(1));
-                permit.send([(zero_ms, aggregator.take_zeros()), (now_ms, aggregator.flush())]);
+                permit.send(aggregator.flush(zero_ms, now_ms));
                 flushed_ms = now_ms;
             },
         }
@@ -121,7 +117,8 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
 
 impl StatsdAggregator {
     fn new(producer: String) -> Self {
-        Self { producer, series: BTreeMap::new(), members: HashSet::new(), flushes: 0, rejected: 0 }
+        let series = SeriesTable::new(JOB, &producer);
+        Self { producer, series, members: HashSet::new(), flushes: 0, rejected: 0 }
     }
 
     fn ingest(&mut self, packet: &[u8]) {
@@ -138,11 +135,10 @@ impl StatsdAggregator {
                     "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
                 );
             }
-            if let Some(state) =
-                self.series_mut("statsd_refused_lines_total", MetricType::Counter, &[], usize::MAX)
-            {
-                state.value += 1.0;
-            }
+            let state =
+                self.series.get_or_insert_unlimited("statsd_refused_lines_total".to_owned());
+            (state.r#type, state.value, state.idle_flushes) =
+                (MetricType::Counter, state.value + 1.0, 0);
         }
     }
 
@@ -150,28 +146,52 @@ impl StatsdAggregator {
         let (name, rest) = line.split_once(':')?;
         let mut parts = rest.split('|');
         let (name, text, kind) = (sanitized(name), parts.next()?, parts.next()?);
-        let (mut weight, mut tags) = (1.0, Vec::new());
+        let (mut weight, mut tags, mut has_tags) = (1.0, Vec::new(), false);
         for part in parts {
             if let Some(rate) = part.strip_prefix('@') {
                 let rate = rate.parse::<f64>().ok().filter(|rate| (1e-9..=1.0).contains(rate));
                 weight = 1.0 / rate.unwrap_or(f64::NAN);
             }
+            has_tags |= part.starts_with('#');
             let pairs = part.strip_prefix('#').into_iter().flat_map(|tags| tags.split(','));
             let pairs = pairs.filter_map(|tag| tag.split_once(':'));
             tags.extend(pairs.map(|(name, text)| (sanitized(name), text)));
         }
-        let tags: Vec<_> = tags.iter().map(|(name, text)| (exported_label(name), *text)).collect();
+        let tags: Vec<_> = tags.iter().map(|(name, text)| (&**name, *text)).collect();
         if name.is_empty() || tags.len() > TAGS_MAX || weight.is_nan() {
             return None;
         }
         if kind == "s" {
             let member = self.members.hasher().hash_one((&name, &tags, text));
             let is_new = self.members.len() < SET_MEMBERS_MAX && self.members.insert(member);
-            let state = self.series_mut(&name, MetricType::Gauge, &tags, PER_SOURCE_MAX)?;
+            let state = self.series_mut(&name, MetricType::Gauge, &tags)?;
             (state.is_set, state.value) = (true, state.value + f64::from(is_new));
             return Some(());
         }
+        if kind == "g" {
+            // A gauge of DogStatsD is always absolute, and only DogStatsD has tags.
+            return self.set_gauge(&name, text, &tags, has_tags);
+        }
         self.ingest_values(&name, kind, text, weight, tags)
+    }
+
+    fn set_gauge(
+        &mut self,
+        name: &str,
+        text: &str,
+        tags: &[(&str, &str)],
+        is_absolute: bool,
+    ) -> Option<()> {
+        let parse = |text: &str| {
+            let is_change = !is_absolute && text.starts_with(['+', '-']);
+            text.parse::<f64>().ok().filter(|it| it.is_finite()).map(|value| (value, is_change))
+        };
+        let values: Vec<_> = text.split(':').map(parse).collect::<Option<_>>()?;
+        let state = self.series_mut(name, MetricType::Gauge, tags)?;
+        for (value, is_change) in values {
+            state.value = if is_change { state.value + value } else { value };
+        }
+        Some(())
     }
 
     /// Adds the numbers of a line. DogStatsD packs several into one line, and each series is looked up once for all.
@@ -190,19 +210,11 @@ impl StatsdAggregator {
         }
         let mut add = |suffix: &str, kind, tags: &[(&str, &str)], amount: f64| {
             let name = [name.strip_suffix(suffix).unwrap_or(name), suffix].concat();
-            self.series_mut(&name, kind, tags, PER_SOURCE_MAX).map(|state| state.value += amount)
+            self.series_mut(&name, kind, tags).map(|state| state.value += amount)
         };
         match kind {
             "c" if values.iter().all(|it| *it >= 0.0) => {
                 add("_total", MetricType::Counter, &tags, sum)
-            }
-            "g" => {
-                let state = self.series_mut(name, MetricType::Gauge, &tags, PER_SOURCE_MAX)?;
-                for (text, value) in text.split(':').zip(values) {
-                    state.value =
-                        value + if text.starts_with(['+', '-']) { state.value } else { 0.0 };
-                }
-                Some(())
             }
             "h" | "d" => {
                 let counted = add("_count", MetricType::Summary, &tags, count);
@@ -229,69 +241,84 @@ impl StatsdAggregator {
         name: &str,
         kind: MetricType,
         tags: &[(&str, &str)],
-        series_max: usize,
     ) -> Option<&mut SeriesState> {
-        let labels = [tags, &[("job", "statsd"), ("instance", &self.producer)]].concat();
-        let series = Series::new(MetricFamily { name, kind, unit: "" }, labels).ok()?;
-        if self.series.len() >= series_max && !self.series.contains_key(series.topic()) {
-            return None;
-        }
-        let state = self.series.entry(series.topic().to_owned());
-        let needs_zero = kind != MetricType::Gauge;
-        let state = state.or_insert(SeriesState {
-            series,
-            value: 0.0,
-            is_set: false,
-            needs_zero,
-            idle_flushes: 0,
-        });
-        state.idle_flushes = 0;
+        let labels = tags
+            .iter()
+            .copied()
+            .chain([(NAME, name)])
+            .map(|(name, value)| (name.into(), value.into()));
+        let state = self.series.get_or_insert(labels).ok()?;
+        (state.r#type, state.idle_flushes) = (kind, 0);
         Some(state)
     }
 
-    /// Returns the initial samples of the totals that were created since the last call.
-    fn take_zeros(&mut self) -> Samples {
-        let zero = |state: &mut SeriesState| {
-            std::mem::take(&mut state.needs_zero).then(|| (state.series.clone(), Some(0.0), false))
-        };
-        self.series.values_mut().filter_map(zero).collect()
-    }
-
-    /// Returns the samples to send now: the series that have changed or gone stale, or all series at every 15th call.
-    fn flush(&mut self) -> Samples {
+    /// Returns the samples to send now: the initial samples of new totals at `zero_ms`, the series that have changed,
+    /// and those that have not. The last are sent if they have gone stale, and at every 15th call.
+    fn flush(&mut self, zero_ms: u64, now_ms: u64) -> [RecordWriter; 3] {
         self.flushes = self.flushes.wrapping_add(1);
-        let (is_full_flush, mut samples) =
-            (self.flushes.is_multiple_of(FULL_FLUSH_EVERY), Vec::new());
         self.members.clear();
-        self.series.retain(|_, state| {
+        let header = |ts_ms: u64, repeated| RecordHeader {
+            ts: Some(ts_ms.cast_signed()),
+            job: JOB.to_owned(),
+            instance: self.producer.clone(),
+            interval_ms: (FLUSH_INTERVAL * FULL_FLUSH_EVERY).as_millis().try_into().ok(),
+            repeated,
+            ..RecordHeader::default()
+        };
+        let mut headers = [header(zero_ms, false), header(now_ms, false), header(now_ms, true)];
+        let describes_all = u64::from(self.flushes)
+            .is_multiple_of(METADATA_INTERVAL.as_secs() / FLUSH_INTERVAL.as_secs());
+        self.series.retain(|field, state| {
+            if describes_all || !state.is_sent {
+                let name = field.split('{').next().unwrap_or(field).to_owned();
+                let metadata = MetricMetadata { r#type: state.r#type, ..MetricMetadata::default() };
+                headers[0].metadata.insert(name, metadata);
+            }
+            true
+        });
+        let [mut zeros, mut changed, mut repeated] = headers.map(RecordWriter::new);
+        let is_full_flush = self.flushes.is_multiple_of(FULL_FLUSH_EVERY);
+        self.series.retain(|field, state| {
+            if !std::mem::replace(&mut state.is_sent, true) && state.r#type != MetricType::Gauge {
+                zeros.push(field, &0.0.into());
+            }
             let is_active = state.idle_flushes < IDLE_FLUSHES_MAX;
             if is_full_flush || !is_active || state.idle_flushes <= u32::from(state.is_set) {
-                let value = is_active.then_some(state.value);
-                samples.push((state.series.clone(), value, state.idle_flushes > 0));
+                let writer = if state.idle_flushes > 0 { &mut repeated } else { &mut changed };
+                writer.push(field, &if is_active { state.value } else { STALE }.into());
             }
             state.idle_flushes += 1;
             state.value = if state.is_set { 0.0 } else { state.value };
             is_active
         });
-        samples
+        [zeros, changed, repeated]
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::series::SeriesDescription;
+    use aklight_common::sample::Value;
+    use aklight_common::series::SeriesRecord;
 
     use super::*;
 
+    /// Returns the samples of a flush, without the initial zeros.
     fn flushed(aggregator: &mut StatsdAggregator, packet: &str) -> Vec<String> {
         aggregator.ingest(packet.as_bytes());
-        let format_sample = |(series, value, _): (Series, Option<f64>, bool)| {
-            let mut read: SeriesDescription =
-                serde_json::from_slice(&series.payload(1, None, 1)).expect("JSON");
-            read.labels.retain(|name, _| name != "job" && name != "instance");
-            format!("{}{:?} {}", read.metric, read.labels, value.unwrap_or(f64::NAN))
-        };
-        aggregator.flush().into_iter().map(format_sample).collect()
+        let mut samples = Vec::new();
+        for (topic, payloads) in
+            aggregator.flush(1, 2).into_iter().skip(1).map(RecordWriter::finish)
+        {
+            for record in payloads.iter().map(|it| SeriesRecord::parse(&topic, it).expect("valid"))
+            {
+                let mark = if record.header.repeated { " repeated" } else { "" };
+                samples.extend(record.samples().map(|sample| match sample {
+                    (field, Some(Value::Float(value))) => format!("{field} {value}{mark}"),
+                    other => panic!("{other:?}"),
+                }));
+            }
+        }
+        samples
     }
 
     #[test]
@@ -301,35 +328,43 @@ mod tests {
             aggregator,
             "a.b:1|c|#t:x\na.b:2|c|@0.5|#t:x\ng:5|g\ng:-2|g\nu:1|s\nu:1|s\nu:2|s",
         );
-        assert_eq!(first, [r#"a_b_total{"t": "x"} 5"#, "g{} 3", "u{} 2"]);
-        assert_eq!(flushed(aggregator, "a.b:1:2|c|#t:x"), [r#"a_b_total{"t": "x"} 8"#, "u{} 0"]);
+        assert_eq!(first, [r#"a_b_total{t="x"} 5"#, "g 3", "u 2"]);
+        assert_eq!(
+            flushed(aggregator, "a.b:1:2|c|#t:x"),
+            [r#"a_b_total{t="x"} 8"#, "u 0 repeated"]
+        );
         let timer = flushed(aggregator, "t:300|ms");
         for line in [
-            r#"t_seconds_bucket{"le": "0.25"} 0"#,
-            r#"t_seconds_bucket{"le": "0.5"} 1"#,
-            "t_seconds_sum{} 0.3",
+            r#"t_seconds_bucket{le="0.25"} 0"#,
+            r#"t_seconds_bucket{le="0.5"} 1"#,
+            "t_seconds_sum 0.3",
         ] {
             assert!(timer.contains(&line.to_owned()), "{timer:?}");
         }
         let invalid = "x\n:1|c\nx:y|c\nx:1|q\nx:1|c|@0\nx:-1|c\nx:inf|g";
-        assert_eq!(flushed(aggregator, invalid), ["statsd_refused_lines_total{} 7"]);
+        assert_eq!(flushed(aggregator, invalid), ["statsd_refused_lines_total 7"]);
+    }
+
+    #[test]
+    fn a_gauge_with_tags_is_absolute() {
+        let packet = "freezer:-18|g|#room:a\n".repeat(3);
+        let samples = flushed(&mut StatsdAggregator::new("p".to_owned()), &packet);
+        assert_eq!(samples, [r#"freezer{room="a"} -18"#]);
     }
 
     #[test]
     fn a_line_with_too_many_tags_is_rejected() {
         let line = format!("x:1|ms|#{}", ":,".repeat(TAGS_MAX + 1));
-        assert_eq!(
-            flushed(&mut StatsdAggregator::new("p".to_owned()), &line),
-            ["statsd_refused_lines_total{} 1"]
-        );
+        let samples = flushed(&mut StatsdAggregator::new("p".to_owned()), &line);
+        assert_eq!(samples, ["statsd_refused_lines_total 1"]);
     }
 
     #[test]
     fn only_a_sample_without_a_new_line_is_a_repeat() {
-        let mut aggregator = StatsdAggregator::new("p".to_owned());
+        let aggregator = &mut StatsdAggregator::new("p".to_owned());
         aggregator.ingest(b"beat:1|c");
-        let samples = (0..FULL_FLUSH_EVERY).flat_map(|_| aggregator.flush());
-        assert_eq!(samples.map(|(.., is_repeat)| is_repeat).collect::<Vec<_>>(), [false, true]);
+        let samples: Vec<_> = (0..FULL_FLUSH_EVERY).flat_map(|_| flushed(aggregator, "")).collect();
+        assert_eq!(samples, ["beat_total 1", "beat_total 1 repeated"]);
     }
 
     #[test]
@@ -339,7 +374,7 @@ mod tests {
         let samples = flushed(aggregator, &packet);
         assert_eq!(
             (samples.len(), &*samples[PER_SOURCE_MAX]),
-            (PER_SOURCE_MAX + 1, "statsd_refused_lines_total{} 9")
+            (PER_SOURCE_MAX + 1, "statsd_refused_lines_total 9")
         );
     }
 }

@@ -1,10 +1,16 @@
-//! The exporters to scrape, from `--scrape` and from the label `aklight.scrape` of containers.
+//! The exporters to scrape, from `--scrape`, from `--scrape-config` and from the label `aklight.scrape` of containers.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
 
+use aklight_outbound::TlsSettings;
 use reqwest::Url;
+
+use super::client::ScrapeCredentials;
+use super::relabel::RelabelRule;
 
 /// The label that marks a container for scraping. Its value is a port, optionally followed by a path: `9100/metrics`.
 pub const SCRAPE_LABEL: &str = "aklight.scrape";
@@ -12,19 +18,57 @@ pub const SCRAPE_LABEL: &str = "aklight.scrape";
 /// The value of the label `job` if `--scrape` gives only a URL.
 const DEFAULT_JOB: &str = "exporter";
 
-/// The hint that is appended to the error of a container that does not respond. Docker drops the packets between two of
-/// its networks, so a missing common network shows as a timeout.
-const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's Compose \
-file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
+/// The maximum time of a scrape. It is the default of Prometheus.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An exporter, and the labels that its series get.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone)]
 pub struct ScrapeTarget {
     pub(super) url: Url,
     pub(super) job: String,
     pub(super) instance: String,
-    /// The text to append to the error of a scrape that has timed out.
-    pub(super) network_hint: Option<&'static str>,
+    /// The labels besides `job` and `instance`.
+    pub(super) labels: Vec<(String, String)>,
+    /// Whether a container's label names the target. Its image may come from anybody.
+    pub(super) is_container: bool,
+    pub(super) settings: Arc<ScrapeSettings>,
+}
+
+/// What distinguishes two targets: the URL, the job, the instance and the other labels.
+pub(super) type TargetKey = (Url, String, String, Vec<(String, String)>);
+
+/// How the targets of a job are scraped. The fields have the meaning of Prometheus's settings.
+#[derive(Debug, Default)]
+pub struct ScrapeSettings {
+    pub(super) interval: Duration,
+    pub(super) timeout: Duration,
+    pub(super) authorization: Option<ScrapeCredentials>,
+    pub(super) tls: TlsSettings,
+    pub(super) proxy: Option<reqwest::Proxy>,
+    pub(super) proxy_from_environment: bool,
+    pub(super) follow_redirects: bool,
+    pub(super) honor_labels: bool,
+    pub(super) metric_relabel_rules: Vec<RelabelRule>,
+    pub(super) sample_limit: Option<usize>,
+}
+
+impl ScrapeSettings {
+    /// Returns the defaults for an interval.
+    #[must_use]
+    pub fn new(interval: Duration) -> Self {
+        let timeout = interval.min(DEFAULT_TIMEOUT);
+        Self { interval, timeout, follow_redirects: true, ..Self::default() }
+    }
+}
+
+/// Returns the default of the label `instance`. If the URL names the local host, the label contains the producer's name,
+/// because `localhost` would be the same on every host.
+pub(super) fn instance_label(url: &Url, producer: &str) -> String {
+    let host = url.host_str().unwrap_or_default();
+    let is_local = matches!(host, "localhost" | "host.docker.internal")
+        || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let port = url.port_or_known_default().unwrap_or_default();
+    format!("{}:{port}", if is_local { producer } else { host })
 }
 
 /// The value of `--scrape`: `URL` or `JOB=URL`.
@@ -52,26 +96,27 @@ impl FromStr for ScrapeArg {
 }
 
 impl ScrapeArg {
-    /// Converts this `--scrape` value into a `ScrapeTarget`. If the URL names the local host, the label `instance`
-    /// contains the producer's name instead of the hostname, because `localhost` would be the same on every host.
+    /// Converts this `--scrape` value into a target with the default settings.
     #[must_use]
-    pub fn into_target(self, producer: &str) -> ScrapeTarget {
+    pub fn into_target(self, producer: &str, interval: Duration) -> ScrapeTarget {
         let Self { job, url } = self;
-        let host = url.host_str().unwrap_or_default();
-        let is_local = matches!(host, "localhost" | "host.docker.internal")
-            || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let port = url.port_or_known_default().unwrap_or_default();
-        let instance = format!("{}:{port}", if is_local { producer } else { host });
-        ScrapeTarget { url, job, instance, network_hint: None }
+        let (instance, settings) =
+            (instance_label(&url, producer), Arc::new(ScrapeSettings::new(interval)));
+        ScrapeTarget { url, job, instance, labels: Vec::new(), is_container: false, settings }
     }
 }
 
 impl ScrapeTarget {
-    /// If two of the targets have the same labels `job` and `instance`, returns these labels as a text for an error.
+    pub(super) fn key(&self) -> TargetKey {
+        (self.url.clone(), self.job.clone(), self.instance.clone(), self.labels.clone())
+    }
+
+    /// If two of the targets have the same labels, returns their job and instance as a text for an error.
     #[must_use]
     pub fn find_duplicate(targets: &[Self]) -> Option<String> {
         let mut sources = HashSet::new();
-        let duplicate = targets.iter().find(|it| !sources.insert((&it.job, &it.instance)))?;
+        let duplicate =
+            targets.iter().find(|it| !sources.insert((&it.job, &it.instance, &it.labels)))?;
         Some(format!("{} at {}", duplicate.job, duplicate.instance))
     }
 
@@ -91,6 +136,7 @@ impl ScrapeTarget {
         job: &str,
         container: &str,
         producer: &str,
+        interval: Duration,
     ) -> Option<Self> {
         let (port, path) = Self::port_and_path(label)?;
         let address = SocketAddr::new(address, port);
@@ -99,7 +145,9 @@ impl ScrapeTarget {
             url,
             job: job.to_owned(),
             instance: format!("{container}@{producer}:{}", address.port()),
-            network_hint: Some(NETWORK_HINT),
+            labels: Vec::new(),
+            is_container: true,
+            settings: Arc::new(ScrapeSettings::new(interval)),
         })
     }
 }
@@ -112,8 +160,10 @@ mod tests {
     fn the_instance_label_identifies_the_host() {
         let format_target =
             |ScrapeTarget { url, job, instance, .. }| format!("{url} {job} {instance}");
-        let arg =
-            |text: &str| text.parse::<ScrapeArg>().map(|arg| format_target(arg.into_target("nas")));
+        let arg = |text: &str| {
+            text.parse::<ScrapeArg>()
+                .map(|arg| format_target(arg.into_target("nas", DEFAULT_TIMEOUT)))
+        };
         assert_eq!(
             arg("http://127.0.0.1:9100").as_deref(),
             Ok("http://127.0.0.1:9100/metrics exporter nas:9100")
@@ -126,8 +176,15 @@ mod tests {
         assert!(arg("http://host.docker.internal:1").is_ok_and(|it| it.ends_with(" nas:1")));
         assert!(arg("localhost:9100").is_err());
         let labelled = |label| {
-            ScrapeTarget::from_container(label, [10, 0, 0, 2].into(), "shop", "web", "nas")
-                .map(format_target)
+            ScrapeTarget::from_container(
+                label,
+                [10, 0, 0, 2].into(),
+                "shop",
+                "web",
+                "nas",
+                DEFAULT_TIMEOUT,
+            )
+            .map(format_target)
         };
         assert_eq!(labelled("80/a/b").as_deref(), Some("http://10.0.0.2/a/b shop web@nas:80"));
         assert_eq!(labelled("80@other.example"), None);

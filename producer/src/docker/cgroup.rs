@@ -1,4 +1,4 @@
-//! The kernel's files of one container. They are found once, kept open, and read forevery measurement.
+//! The kernel's files of one container. They are found once, kept open, and read for every measurement.
 //!
 //! The cgroups of the host are below `/sys/fs/cgroup` of the host's root. Version 2 has one directory. Version 1 has
 //! one directory for each controller, and often also the directory `unified`, which contains the pressure files.
@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use super::reading::{ContainerLimits, ContainerReading, ThrottlingCounters};
 use crate::host::cgroup::{Cgroup, cgroup_path};
 use crate::host::cpu::{self, HostCpuTimes};
+use crate::host::devices::{DeviceFilter, block_device_rank};
 use crate::host::kernel_file::KernelFile;
 use crate::host::memory::{self, MemoryUsage};
 use crate::host::{ClockReading, FsRoot, ReadError, disk, network, parse_value};
@@ -41,6 +42,7 @@ pub struct CgroupHierarchies {
     v1: Vec<(String, PathBuf)>,
     v2: Option<PathBuf>,
     host_bytes: u64,
+    host_cpus: u32,
     /// The inode that identifies the host's network namespace.
     host_network: Option<u64>,
 }
@@ -51,12 +53,13 @@ impl CgroupHierarchies {
     pub fn find(root: FsRoot) -> Self {
         let cgroup_root = Path::new(CGROUP_ROOT);
         let host_bytes = memory::read_host(&root).map_or(u64::MAX, |usage| usage.limit_bytes);
+        let host_cpus = HostCpuTimes::read(&root).map_or(0, |times| times.cpus);
         let host_network = root.inode("/proc/1/net/dev");
         let mut v1 = Vec::new();
         let mut v2 = None;
         if root.exists(&cgroup_root.join("cgroup.controllers")) {
             v2 = Some(cgroup_root.to_owned());
-            return Self { root, v1, v2, host_bytes, host_network };
+            return Self { root, v1, v2, host_bytes, host_cpus, host_network };
         }
         for name in root.subdirs(cgroup_root) {
             let dir = cgroup_root.join(&name);
@@ -66,7 +69,7 @@ impl CgroupHierarchies {
                 v1.push((name, dir));
             }
         }
-        Self { root, v1, v2, host_bytes, host_network }
+        Self { root, v1, v2, host_bytes, host_cpus, host_network }
     }
 
     pub(crate) fn root(&self) -> &FsRoot {
@@ -129,6 +132,8 @@ impl CgroupHierarchies {
             limits: ContainerLimits::default(),
             usage,
             quota,
+            cpuset: find("cpuset"),
+            disk_filter: DeviceFilter::default(),
             memory,
             pids_group: pids,
         })
@@ -140,7 +145,12 @@ impl CgroupHierarchies {
         let pids = files.pids_group.as_ref();
         let pids = pids.and_then(|group| self.root.read(group.dir().join("pids.max")).ok());
         files.limits = ContainerLimits {
-            cpus: files.quota.as_ref().and_then(|group| cpu::quota_cpus(&self.root, group)),
+            cpus: cpu::limit_cpus(
+                &self.root,
+                files.quota.as_ref(),
+                files.cpuset.as_ref(),
+                self.host_cpus,
+            ),
             bytes: memory::limit_bytes(&self.root, &files.memory, self.host_bytes),
             // If there is no limit, `pids.max` contains "max" (in cgroup v1 and v2). Parsing then fails, which gives
             // `None`.
@@ -211,6 +221,7 @@ fn truncate_after_id<'a>(path: &'a str, id: &str) -> Option<&'a str> {
 pub(crate) struct ContainerFiles {
     usage: Cgroup,
     quota: Option<Cgroup>,
+    cpuset: Option<Cgroup>,
     memory: Cgroup,
     pids_group: Option<Cgroup>,
     cpu: KernelFile,
@@ -221,6 +232,7 @@ pub(crate) struct ContainerFiles {
     swap: Option<KernelFile>,
     oom: Option<KernelFile>,
     disk: Option<(Cgroup, KernelFile)>,
+    disk_filter: DeviceFilter,
     pids: Option<KernelFile>,
     pressure: [Option<KernelFile>; 3],
     network: Option<PathBuf>,
@@ -246,7 +258,7 @@ impl ContainerFiles {
     /// # Errors
     /// When the cgroup no longer exists, because the container has exited.
     pub(crate) fn read(
-        &self,
+        &mut self,
         root: &FsRoot,
         buffer: &mut Vec<u8>,
         now: ClockReading,
@@ -272,10 +284,11 @@ impl ContainerFiles {
         let oom_kills = oom_kills.and_then(|file| parse_value(file.read(buffer).ok()?, "oom_kill"));
         let pids = self.pids.as_ref().filter(|_| include_slow);
         let pids = pids.and_then(|file| file.read(buffer).ok()?.trim().parse().ok());
-        let disk = self
-            .disk
-            .as_ref()
-            .and_then(|(group, file)| Some(disk::parse(group, file.read(buffer).ok()?)));
+        let disk = self.disk.as_ref().and_then(|(group, file)| {
+            let mut devices = disk::parse(group, file.read(buffer).ok()?);
+            self.disk_filter.retain(&mut devices, |device| block_device_rank(root, device));
+            Some(devices)
+        });
         let mut pressure = |file: &Option<KernelFile>| {
             let file = file.as_ref().filter(|_| include_slow)?;
             parse_some_avg10(file.read(buffer).ok()?)

@@ -53,7 +53,7 @@ const EVENTS_PATH: &str = "/events";
 /// The default TCP port of a container engine without TLS.
 const DEFAULT_TCP_PORT: u16 = 2375;
 
-/// The configured address of the container engine. An empty environment variable counts as not set.
+/// One value of `--docker-host`. An empty environment variable counts as not set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DockerHostArg(pub Option<EngineAddress>);
 

@@ -4,6 +4,8 @@
 //! once, normally when the container engine's event arrives. If that event was missed, the exit is reported when the
 //! engine's description shows that the container no longer runs.
 
+use std::rc::Rc;
+
 use aklight_common::metrics::Metric;
 use tracing::debug;
 
@@ -48,6 +50,8 @@ pub(super) struct TickContext {
 /// A watched container: its details, its open files, and what was already reported about it.
 #[derive(Debug)]
 pub struct Container {
+    /// The address of the container's engine.
+    pub(super) engine: Rc<str>,
     pub(super) details: ContainerDetails,
     pub(super) topics: ContainerTopics,
     /// The container's previous name, as it was written in topics.
@@ -113,12 +117,14 @@ pub(super) enum MetricSource {
 
 impl Container {
     pub(super) fn new(
+        engine: Rc<str>,
         details: ContainerDetails,
         topics: ContainerTopics,
         source_name: &'static str,
         slow_interval_us: u64,
     ) -> Self {
         Self {
+            engine,
             restarts_reported: details.restarts,
             details,
             topics,
@@ -359,7 +365,7 @@ impl Container {
             return;
         }
         let pid = self.details.pid.unwrap_or(0);
-        let Some(files) = hierarchies.open(&self.details.id, pid) else {
+        let Some(mut files) = hierarchies.open(&self.details.id, pid) else {
             self.source_name = "engine";
             self.source = MetricSource::Engine;
             return;
@@ -394,7 +400,8 @@ impl Container {
         tick: &TickContext,
         out: &mut PipeBuffer,
     ) -> bool {
-        let (MetricSource::Files(files), Some(host_cpu)) = (&self.source, &tick.host_cpu) else {
+        let (MetricSource::Files(files), Some(host_cpu)) = (&mut self.source, &tick.host_cpu)
+        else {
             return false;
         };
         match files.read(hierarchies.root(), buffer, tick.now, host_cpu, tick.is_slow_tick) {

@@ -13,11 +13,16 @@
 //! While the engine is not available, containers whose files can be read are still measured, because readable files
 //! show that a container runs. Nothing is written about the other containers, because their state is not known.
 //!
+//! Names are unique only within one engine. A container whose name another engine's container already has is reported
+//! as `NAME@ENGINE`, and keeps that name.
+//!
 //! Invariants: there are at most `CONTAINERS_MAX` containers, and a container that has exited never displaces a running
 //! one; no samples are written for a container that was removed or is filtered out; files are open only for running
 //! containers.
 
 use std::collections::{BTreeMap, HashSet};
+use std::rc::Rc;
+use std::time::Duration;
 
 use bollard::models::ContainerStatsResponse;
 use tracing::warn;
@@ -26,6 +31,7 @@ use super::DockerConfig;
 use super::cgroup::CgroupHierarchies;
 use super::container::{Container, MetricSource, TickContext, host_oom_kills};
 use super::details::{ContainerDetails, presence};
+use super::discovery::short_name;
 use super::events::{ContainerEvent, EngineEventKind};
 use super::filter::ContainerFilter;
 use super::networks::resolve_networks;
@@ -61,7 +67,16 @@ pub enum DockerUpdate {
     Disconnected(String),
 }
 
-/// All containers that the producer watches, and whether their container engine is available.
+#[derive(Debug, PartialEq, Eq)]
+enum EngineStatus {
+    /// The engine has not listed its containers yet.
+    Connecting,
+    Connected,
+    /// The engine is not available, for this reason.
+    Disconnected(String),
+}
+
+/// All containers that the producer watches, and whether their engines are available.
 #[derive(Debug)]
 pub struct ContainerRegistry {
     producer: String,
@@ -69,8 +84,9 @@ pub struct ContainerRegistry {
     hierarchies: CgroupHierarchies,
     containers: BTreeMap<String, Container>,
     state_file: StateFile,
-    engine_connected: bool,
-    engine_error: String,
+    /// The engines, by address.
+    engines: BTreeMap<Rc<str>, EngineStatus>,
+    has_configured_engines: bool,
     /// Whether containers may have been added, removed or renamed, or may have joined another container's network,
     /// since the last measurement.
     changed: bool,
@@ -93,8 +109,8 @@ impl ContainerRegistry {
             hierarchies,
             containers: BTreeMap::new(),
             state_file: StateFile::open(&config.state_dir),
-            engine_connected: false,
-            engine_error: String::new(),
+            engines: BTreeMap::new(),
+            has_configured_engines: !config.addresses.is_empty(),
             changed: false,
             overflowed: false,
             slow_ticks: slow_interval_us / tick_us,
@@ -108,45 +124,91 @@ impl ContainerRegistry {
         self.containers.len()
     }
 
-    /// Returns why the container engine is not available, or an empty string if it is.
-    pub(crate) fn engine_error(&self) -> &str {
-        &self.engine_error
+    /// Adds the engine at an address. Returns whether it is new.
+    pub(crate) fn add_engine(&mut self, engine: &str) -> bool {
+        let is_new = !self.engines.contains_key(engine);
+        self.engines.entry(engine.into()).or_insert(EngineStatus::Connecting);
+        is_new
     }
 
-    /// Returns the ids of the containers that the container engine must measure, because their files are not visible to
-    /// this process.
-    pub(crate) fn stats_targets(&self) -> impl Iterator<Item = &String> {
-        let containers = self.containers.iter();
-        containers.filter(|(_, it)| matches!(it.source, MetricSource::Engine)).map(|(id, _)| id)
+    /// Returns why an engine is not available, or an empty string. While one engine works, an error of another counts
+    /// only if that one was configured or has containers: the sockets of other users may refuse this process.
+    pub(crate) fn engine_error(&self) -> &str {
+        if self.engines.is_empty() {
+            return "no Docker or Podman socket was found";
+        }
+        let all_count = self.has_configured_engines
+            || self.engines.values().all(|it| matches!(it, EngineStatus::Disconnected(_)));
+        let has_containers = |engine| self.containers.values().any(|it| &it.engine == engine);
+        let error = self.engines.iter().find_map(|(engine, status)| match status {
+            EngineStatus::Disconnected(error) if all_count || has_containers(engine) => Some(error),
+            _ => None,
+        });
+        error.map_or("", String::as_str)
+    }
+
+    /// Returns the engines and ids of the containers that their engine must measure, because their files are not
+    /// visible to this process.
+    pub(crate) fn stats_targets(&self) -> impl Iterator<Item = (Rc<str>, String)> {
+        let targets =
+            self.containers.iter().filter(|it| matches!(it.1.source, MetricSource::Engine));
+        targets.map(|(id, container)| (container.engine.clone(), id.clone()))
     }
 
     /// Returns the exporters of the running containers that have the label `aklight.scrape`.
-    pub(crate) fn scrape_targets(&self) -> impl Iterator<Item = ScrapeTarget> {
-        self.containers.values().filter_map(|Container { details, .. }| {
+    pub(crate) fn scrape_targets(&self, interval: Duration) -> impl Iterator<Item = ScrapeTarget> {
+        self.containers.values().filter_map(move |Container { details, .. }| {
             let label = details.labels.get(SCRAPE_LABEL).filter(|_| details.is_running())?;
             let owner = details.joined_network().and_then(|id| self.containers.get(id));
             let address = owner.map_or(details.address, |owner| owner.details.address)?;
             let job = details.labels.get("com.docker.compose.service").unwrap_or(&details.name);
-            ScrapeTarget::from_container(label, address, job, &details.name, &self.producer)
+            ScrapeTarget::from_container(
+                label,
+                address,
+                job,
+                &details.name,
+                &self.producer,
+                interval,
+            )
         })
     }
 
-    /// Processes a message from the container engine.
-    pub fn apply(&mut self, update: DockerUpdate, now: ClockReading, out: &mut PipeBuffer) {
-        self.engine_connected = !matches!(update, DockerUpdate::Disconnected(_));
-        self.engine_error.clear();
+    /// Processes a message from the engine at the address `engine`.
+    pub fn apply(
+        &mut self,
+        engine: &str,
+        update: DockerUpdate,
+        now: ClockReading,
+        out: &mut PipeBuffer,
+    ) {
+        let status = self.engines.entry(engine.into()).or_insert(EngineStatus::Connecting);
+        match &update {
+            DockerUpdate::Disconnected(reason) => {
+                *status = EngineStatus::Disconnected(reason.clone())
+            }
+            _ => *status = EngineStatus::Connected,
+        }
         self.changed |= !matches!(update, DockerUpdate::Stats(..));
         match update {
-            DockerUpdate::Inspected(details, cause) => self.on_inspected(*details, cause, now, out),
+            DockerUpdate::Inspected(details, _) if !self.claim(engine, &details.id) => {}
+            DockerUpdate::Event(id, _) if !self.claim(engine, &id) => {}
+            DockerUpdate::Inspected(details, cause) => {
+                self.on_inspected(engine, *details, cause, now, out)
+            }
             DockerUpdate::Event(id, event) => self.on_event(&id, &event, now, out),
             DockerUpdate::Listed(ids) => {
-                let removed = self.containers.keys().filter(|id| !ids.contains(*id));
+                let own = self.containers.iter().filter(|(_, it)| *it.engine == *engine);
+                let removed = own.map(|(id, _)| id).filter(|id| !ids.contains(*id));
                 for id in removed.cloned().collect::<Vec<_>>() {
                     let destroyed =
                         ContainerEvent { action: EngineEventKind::Destroy, ts_ms: now.wall_ms };
                     self.on_event(&id, &destroyed, now, out);
                 }
-                for (id, saved) in self.state_file.take_missing(&ids) {
+                // An engine's address may have changed since the last run, so any engine may have its containers.
+                let all_responded = self.engines.values().all(|it| *it != EngineStatus::Connecting);
+                let is_complete =
+                    |it: &str| it == engine || (all_responded && !self.engines.contains_key(it));
+                for (id, saved) in self.state_file.take_missing(engine, &ids, is_complete) {
                     self.report_removed(&id, &saved, now, out);
                 }
             }
@@ -160,8 +222,38 @@ impl ContainerRegistry {
                     container.write_samples(reading, None, out);
                 }
             }
-            DockerUpdate::Disconnected(reason) => self.engine_error = reason,
+            DockerUpdate::Disconnected(_) => {}
         }
+    }
+
+    /// Returns whether `engine` reports a container. If two addresses lead to one engine, the first to describe a
+    /// container reports it as long as it is connected.
+    fn claim(&mut self, engine: &str, id: &str) -> bool {
+        let Some(container) = self.containers.get_mut(id) else { return true };
+        if self.engines.get(&container.engine) != Some(&EngineStatus::Connected) {
+            container.engine = engine.into();
+        }
+        *container.engine == *engine
+    }
+
+    /// Returns the name under which a container of `engine` is reported.
+    fn unique_name(
+        &self,
+        engine: &str,
+        ContainerDetails { id, name, .. }: &ContainerDetails,
+    ) -> String {
+        let watched = self.containers.iter().map(|(id, it)| (id, &*it.engine, &it.details.name));
+        let saved = self.state_file.previous().iter().map(|(id, it)| (id, &*it.engine, &it.name));
+        let known = watched.chain(saved.filter(|it| self.engines.contains_key(it.1)));
+        let prefix = format!("{name}@");
+        if let Some((.., former)) = known.clone().find(|it| it.0 == id && it.2.starts_with(&prefix))
+        {
+            return former.clone();
+        }
+        let is_free =
+            |name: &String| !known.clone().any(|it| it.0 != id && it.1 != engine && it.2 == name);
+        let mut names = [name.clone(), format!("{prefix}{}", short_name(engine))].into_iter();
+        names.find(is_free).unwrap_or_else(|| format!("{prefix}{id:.12}"))
     }
 
     /// Measures all running containers, and writes the state of each container.
@@ -175,7 +267,7 @@ impl ContainerRegistry {
         let tick = TickContext { now, host_cpu, is_slow_tick, has_swap };
         let kills = host_oom_kills(self.hierarchies.root());
         if std::mem::take(&mut self.changed) {
-            self.state_file.write(self.containers.values().map(|container| &container.details));
+            self.state_file.write(self.containers.values());
             for (id, network) in resolve_networks(&self.containers) {
                 if let Some(container) = self.containers.get_mut(&id) {
                     container.set_network(network, now, out);
@@ -187,10 +279,12 @@ impl ContainerRegistry {
             if alive {
                 container.host_oom_kills = kills;
             }
-            if self.engine_connected || alive {
+            let is_connected =
+                self.engines.get(&container.engine) == Some(&EngineStatus::Connected);
+            if is_connected || alive {
                 container.report_state(&tick, out);
             }
-            if now.monotonic_us >= container.next_info_us && self.engine_connected {
+            if now.monotonic_us >= container.next_info_us && is_connected {
                 container.read_limits(&self.hierarchies);
                 container.report_info(now, true, out);
             }
@@ -199,6 +293,7 @@ impl ContainerRegistry {
 
     fn on_inspected(
         &mut self,
+        engine: &str,
         mut details: ContainerDetails,
         cause: Option<ContainerEvent>,
         now: ClockReading,
@@ -215,6 +310,7 @@ impl ContainerRegistry {
             }
             return;
         }
+        details.name = self.unique_name(engine, &details);
         let topics = ContainerTopics::new(&self.producer, &details.name, &id);
         if let Some(container) = self.containers.get_mut(&id) {
             let before = container.replace_details(details, cause.as_ref());
@@ -258,8 +354,13 @@ impl ContainerRegistry {
             before = ContainerTopics::new(&self.producer, &saved.name, &id);
             saved.apply_to(&mut details);
         }
-        let mut container =
-            Container::new(details, before, self.hierarchies.name(), self.slow_interval_us);
+        let mut container = Container::new(
+            engine.into(),
+            details,
+            before,
+            self.hierarchies.name(),
+            self.slow_interval_us,
+        );
         if container.topics != topics {
             container.rename(topics, now, out);
         }

@@ -272,13 +272,11 @@ fn limit_cpus(host: &HostConfig) -> f64 {
         u32::try_from(in_thousandths).map_or(0.0, |n| f64::from(n) / 1000.0)
     };
     let positive = |value: Option<i64>| value.filter(|value| *value > 0);
-    if let Some(nano_cpus) = positive(host.nano_cpus) {
-        to_cpus(nano_cpus, 1_000_000_000)
-    } else if let Some(quota) = positive(host.cpu_quota) {
-        to_cpus(quota, positive(host.cpu_period).unwrap_or(CPU_PERIOD_US))
-    } else {
-        0.0
-    }
+    let period = positive(host.cpu_period).unwrap_or(CPU_PERIOD_US);
+    let quota = positive(host.nano_cpus).map(|nano_cpus| to_cpus(nano_cpus, 1_000_000_000));
+    let quota = quota.or(positive(host.cpu_quota).map(|quota| to_cpus(quota, period)));
+    let pinned = host.cpuset_cpus.as_deref().and_then(crate::host::cpu::count_cpus).map(f64::from);
+    quota.into_iter().chain(pinned).reduce(f64::min).unwrap_or(0.0)
 }
 
 /// Parses a time into Unix milliseconds. Returns `None` for an invalid time, and for the year 1, which means "never".

@@ -1,5 +1,5 @@
-//! The container collector: a child process that watches the containers of a container engine (Docker or
-//! Podman). It sends its records to its parent through one pipe.
+//! The container collector: a child process that watches the containers of this host's engines (Docker and
+//! Podman), with one watcher for each. It sends its records to its parent through one pipe.
 //!
 //! ```text
 //!  engine ─responses, events─► watcher ──updates──► containers ──lines──► pipe ──► parent
@@ -26,6 +26,7 @@ pub(crate) mod client;
 mod container;
 pub mod containers;
 pub mod details;
+mod discovery;
 pub mod events;
 pub(crate) mod filter;
 mod logs;
@@ -42,7 +43,6 @@ use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::pin::pin;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
@@ -50,17 +50,20 @@ use cgroup::CgroupHierarchies;
 use client::EngineAddress;
 use containers::{ContainerRegistry, DockerUpdate};
 use filter::ContainerFilter;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
+use tracing::info;
 use watcher::{EngineWatcher, StatsTargets};
 
 use crate::apps::AppCollector;
 use crate::host::{ClockReading, FsRoot};
 use crate::pipe::PipeBuffer;
 use crate::record::{CollectorStats, stats_line};
-use crate::ticker::Ticker;
+use crate::ticker::{Ticker, TimestampAligner};
 
 /// The capacity of the channel from the [`watcher`]. If it is full, the watcher waits.
 const UPDATES_MAX: usize = 64;
@@ -69,13 +72,19 @@ const UPDATES_MAX: usize = 64;
 /// twice as often as the parent reports them to the broker.
 const STATS_INTERVAL_US: u64 = 5_000_000;
 
+/// How often the collector looks for sockets. An engine may be installed or started later.
+const DISCOVERY_INTERVAL_US: u64 = 10_000_000;
+
+/// The maximum number of engines that are watched. Every user of the host can create a socket.
+const ENGINES_MAX: usize = 64;
+
 /// The settings of the container collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DockerConfig {
     /// The producer's name, which is a part of every topic.
     pub producer: String,
-    /// The address of the container engine, if it was configured.
-    pub address: Option<EngineAddress>,
+    /// The addresses of the container engines. If there are none, the engines are discovered.
+    pub addresses: Vec<EngineAddress>,
     /// The filter that selects containers.
     pub filter: ContainerFilter,
     /// Where the host's `/proc` and `/sys/fs/cgroup` are.
@@ -122,32 +131,56 @@ async fn collect(
     let hierarchies = CgroupHierarchies::find(config.host.clone());
     let mut containers = ContainerRegistry::new(config, hierarchies, interval_us);
     let mut lines = PipeBuffer::default();
-    let mut apps = AppCollector::new(clock, config.scrape_interval);
+    let mut apps = AppCollector::new(clock);
     let (sender, mut updates) = mpsc::channel(UPDATES_MAX);
     let stats_targets = StatsTargets::default();
     let interval = Duration::from_micros(interval_us);
-    let watcher = EngineWatcher::new(config, clock, interval, sender, stats_targets.clone());
-    let mut watching = pin!(watcher.run());
+    let mut watchers = FuturesUnordered::new();
+    let mut discovery_ticker = Ticker::new(clock.monotonic_us(), DISCOVERY_INTERVAL_US);
+    if config.addresses.is_empty() && discovery::find_sockets(&config.host).is_empty() {
+        info!(
+            "no Docker or Podman socket was found: containers are not watched until there is one \
+             (set DOCKER_HOST, or use --docker=off)"
+        );
+    }
     let mut ticker = Ticker::new(clock.monotonic_us() + interval_us, interval_us);
+    let mut aligner = TimestampAligner::new(interval);
     let mut stats_ticker = Ticker::new(clock.monotonic_us(), STATS_INTERVAL_US);
     loop {
+        if discovery_ticker.try_tick(clock.monotonic_us()) {
+            let addresses = match config.addresses.is_empty() {
+                true => discovery::find_sockets(&config.host),
+                false => config.addresses.clone(),
+            };
+            for address in addresses {
+                if watchers.len() < ENGINES_MAX && containers.add_engine(&address.to_string()) {
+                    let (updates, targets) = (sender.clone(), stats_targets.clone());
+                    watchers.push(
+                        EngineWatcher::new(address, config, clock, interval, updates, targets)
+                            .run(),
+                    );
+                }
+            }
+        }
         let wait = Duration::from_millis(ticker.wait_ms(clock.monotonic_us()));
         tokio::select! {
             biased;
-            Some(update) = updates.recv() => {
+            Some((engine, update)) = updates.recv() => {
                 let is_change = !matches!(update, DockerUpdate::Stats(..));
-                containers.apply(update, ClockReading::now(clock), &mut lines);
+                containers.apply(&engine, update, ClockReading::now(clock), &mut lines);
                 if is_change {
-                    apps.set_targets(containers.scrape_targets().collect());
+                    apps.set_targets(containers.scrape_targets(config.scrape_interval).collect());
                 }
-                *stats_targets.borrow_mut() = containers.stats_targets().cloned().collect();
+                *stats_targets.borrow_mut() = containers.stats_targets().collect();
             }
-            never = &mut watching => match never {},
+            Some(never) = watchers.next() => match never {},
             () = apps.collect(&mut lines) => {}
             () = sleep(wait) => {}
         }
         if ticker.try_tick(clock.monotonic_us()) {
-            containers.tick(ClockReading::now(clock), &mut lines);
+            let now = ClockReading::now(clock);
+            containers
+                .tick(ClockReading { wall_ms: aligner.align(now.wall_ms), ..now }, &mut lines);
         }
         if stats_ticker.try_tick(clock.monotonic_us()) {
             let stats = CollectorStats {

@@ -20,6 +20,7 @@ use aklight_app::atomic_file;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
+use super::container::Container;
 use super::details::ContainerDetails;
 
 /// The name of the file that stores the known containers. It is in the spool directory, next to the unsent records.
@@ -35,13 +36,22 @@ pub struct SavedContainer {
     /// When the container last exited, in Unix milliseconds, or 0 if it never did. `None` in files of earlier versions.
     #[serde(default)]
     finished_ms: Option<u64>,
+    /// The address of the container's engine. Empty in files of earlier versions.
+    #[serde(default)]
+    pub(super) engine: String,
 }
 
 impl SavedContainer {
-    fn new(details: &ContainerDetails) -> Self {
+    fn new(Container { details, engine, .. }: &Container) -> Self {
         let ContainerDetails { started_ms, stop_requested, .. } = *details;
         let finished_ms = Some(details.finished_ms.unwrap_or(0));
-        Self { name: details.name.clone(), started_ms, stop_requested, finished_ms }
+        Self {
+            name: details.name.clone(),
+            started_ms,
+            stop_requested,
+            finished_ms,
+            engine: engine.to_string(),
+        }
     }
 
     /// Copies `stop_requested` into `details`, unless the container has been started again since.
@@ -99,23 +109,32 @@ impl StateFile {
         self.previous.remove(id)
     }
 
-    /// Removes and returns the containers saved by an earlier run of the producer that are not in `ids`.
+    /// Returns the containers that an earlier run of the producer saved, and that were not taken yet.
+    pub(super) fn previous(&self) -> &SavedContainers {
+        &self.previous
+    }
+
+    /// Notes that `engine` has exactly the containers `ids`. Removes and returns the other saved containers, of those
+    /// engines for which `is_complete` holds.
     pub(crate) fn take_missing(
         &mut self,
+        engine: &str,
         ids: &HashSet<String>,
-    ) -> impl Iterator<Item = (String, SavedContainer)> + use<> {
-        let previous = std::mem::take(&mut self.previous).into_iter();
-        let (present, missing): (SavedContainers, SavedContainers) =
-            previous.partition(|(id, _)| ids.contains(id));
-        self.previous = present;
-        missing.into_iter()
+        is_complete: impl Fn(&str) -> bool,
+    ) -> SavedContainers {
+        for (_, saved) in self.previous.iter_mut().filter(|(id, _)| ids.contains(*id)) {
+            engine.clone_into(&mut saved.engine);
+        }
+        self.previous
+            .extract_if(.., |id, it| !ids.contains(id) && is_complete(&it.engine))
+            .collect()
     }
 
     /// Saves the known containers in a file for the next producer process, if anything has changed since the last
     /// write.
-    pub(crate) fn write<'a>(&mut self, containers: impl Iterator<Item = &'a ContainerDetails>) {
+    pub(super) fn write<'a>(&mut self, containers: impl Iterator<Item = &'a Container>) {
         let mut saved = self.previous.clone();
-        saved.extend(containers.map(|details| (details.id.clone(), SavedContainer::new(details))));
+        saved.extend(containers.map(|it| (it.details.id.clone(), SavedContainer::new(it))));
         if saved == self.written {
             return;
         }

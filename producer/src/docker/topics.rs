@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use aklight_common::limits::TOPIC_BYTES_MAX;
 use aklight_common::metrics::Metric;
 
-/// The longest prefix of a rollup topic. The producer's topic names must be short enough to allow for it.
+/// Earlier releases put this prefix before topics. Names are still truncated to allow for it, so that no topic changes.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
 /// The length in bytes of a container's longest topic, not counting the producer's name and the container's name.

@@ -2,12 +2,10 @@
 //! containers.
 //!
 //! ```text
-//!  find a socket ──► get the version ──► open the event stream ──► list containers ──► forward events, list again
-//!        ▲                  │                       │                      │                       │
-//!        └──── backoff ◄────┴───────────────────────┴───── any error ──────┴───────────────────────┘
+//!  get the version ──► open the event stream ──► list containers ──► forward events, list again
+//!    ▲       │                  │                      │                       │
+//!    └─ backoff ◄───────────────┴───── any error ──────┴───────────────────────┘
 //! ```
-//!
-//! While there is no socket, the watcher polls for one every ten seconds.
 //!
 //! The event stream is opened before the list of containers is requested, so that no change is missed between the two.
 //! After a lost connection, the stream resumes where it ended, as far as the engine retains its events. The engine then
@@ -29,14 +27,13 @@
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bollard::models::{ContainerSummary, EventMessage};
-use nix::unistd::getuid;
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -61,10 +58,6 @@ const LIST_INTERVAL: Duration = Duration::from_secs(30);
 /// container has exited, which takes up to ten seconds if the container ignores SIGTERM.
 const LIST_INTERVAL_PODMAN: Duration = Duration::from_secs(3);
 
-/// The interval at which the watcher polls for the socket of a container engine if it has found none. It keeps polling
-/// because an engine may be installed later.
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
-
 /// The initial reconnect backoff. It doubles with each attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 
@@ -86,16 +79,19 @@ const BACKGROUND_REQUESTS_MAX: usize = 8;
 /// The maximum number of characters in the message that explains why the container engine cannot be queried.
 const ERROR_CHARS_MAX: usize = 300;
 
-/// The ids of the containers that the container engine must measure, because their cgroup files are not visible to this
-/// process.
-pub type StatsTargets = std::rc::Rc<std::cell::RefCell<Vec<String>>>;
+/// The engines and ids of the containers that their engine must measure, because their cgroup files are not visible to
+/// this process.
+pub type StatsTargets = Rc<std::cell::RefCell<Vec<(Rc<str>, String)>>>;
 
 /// Watches the containers of a container engine, and reports their events and descriptions through a channel.
 pub struct EngineWatcher<'a> {
+    address: EngineAddress,
+    /// The address as text, which identifies the engine in updates.
+    engine: Rc<str>,
     config: &'a DockerConfig,
     clock: &'a SharedClock,
     stats_interval: Duration,
-    updates: Sender<DockerUpdate>,
+    updates: Sender<(Rc<str>, DockerUpdate)>,
     stats_targets: StatsTargets,
     /// For each known container, the state (such as `running`) that the container engine last reported.
     states: HashMap<String, String>,
@@ -120,20 +116,22 @@ pub struct EngineWatcher<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConnectionState {
     Unknown,
-    NoSocket,
     Connected,
     Disconnected,
 }
 
 impl<'a> EngineWatcher<'a> {
     pub fn new(
+        address: EngineAddress,
         config: &'a DockerConfig,
         clock: &'a SharedClock,
         stats_interval: Duration,
-        updates: Sender<DockerUpdate>,
+        updates: Sender<(Rc<str>, DockerUpdate)>,
         stats_targets: StatsTargets,
     ) -> Self {
         Self {
+            engine: address.to_string().into(),
+            address,
             config,
             clock,
             stats_interval,
@@ -156,20 +154,7 @@ impl<'a> EngineWatcher<'a> {
         let backoff = backoff.with_max_delay(BACKOFF_MAX).without_max_times();
         let mut delays = backoff.build();
         loop {
-            let Some(address) = self.address() else {
-                if self.logged_state != ConnectionState::NoSocket {
-                    info!(
-                        "no Docker or Podman socket was found: containers are not watched until \
-                         there is one (set DOCKER_HOST, or use --docker=off)"
-                    );
-                    self.logged_state = ConnectionState::NoSocket;
-                    let reason = "no Docker or Podman socket was found".to_owned();
-                    self.send_update(DockerUpdate::Disconnected(reason)).await;
-                }
-                sleep(DISCOVERY_INTERVAL).await;
-                continue;
-            };
-            let Err(error) = self.watch_engine(&address).await;
+            let Err(error) = self.watch_engine().await;
             self.background = JoinSet::new();
             for (id, events) in std::mem::take(&mut self.deferred) {
                 for event in events {
@@ -190,24 +175,9 @@ impl<'a> EngineWatcher<'a> {
         }
     }
 
-    /// Returns the configured address of the container engine, or else the first of the usual sockets that exists.
-    fn address(&self) -> Option<EngineAddress> {
-        if let Some(address) = &self.config.address {
-            return Some(address.clone());
-        }
-        let runtime_dir = PathBuf::from(format!("/run/user/{}", getuid()));
-        let sockets = [
-            PathBuf::from("/var/run/docker.sock"),
-            runtime_dir.join("docker.sock"),
-            runtime_dir.join("podman/podman.sock"),
-            PathBuf::from("/run/podman/podman.sock"),
-        ];
-        sockets.into_iter().find(|socket| socket.exists()).map(EngineAddress::Unix)
-    }
-
     /// Watches one container engine until the connection fails.
-    async fn watch_engine(&mut self, address: &EngineAddress) -> Result<Infallible, EngineError> {
-        let client = Arc::new(DockerClient::connect(address).await?);
+    async fn watch_engine(&mut self) -> Result<Infallible, EngineError> {
+        let client = Arc::new(DockerClient::connect(&self.address).await?);
         let mut events = client.events(self.newest_event, None).await?;
         if self.newest_event.is_some() {
             self.replay_missed_events(&client, &mut events).await?;
@@ -432,7 +402,8 @@ impl<'a> EngineWatcher<'a> {
     /// Requests the stats of the containers whose cgroup files are not visible to this process.
     async fn measure(&mut self, client: &Arc<DockerClient>) -> Result<(), EngineError> {
         let stats_targets = self.stats_targets.borrow().clone();
-        for id in stats_targets {
+        let engine = self.engine.clone();
+        for (_, id) in stats_targets.into_iter().filter(|it| it.0 == engine) {
             self.send_request(client, &id, DockerRequest::Stats).await?;
         }
         Ok(())
@@ -440,7 +411,7 @@ impl<'a> EngineWatcher<'a> {
 
     async fn send_update(&self, update: DockerUpdate) {
         // Sending fails only if the receiver is closed, which happens only when this process ends.
-        let _ = self.updates.send(update).await;
+        let _ = self.updates.send((self.engine.clone(), update)).await;
     }
 }
 

@@ -65,6 +65,7 @@ pub struct ProcessCgroups {
     /// The group that counts the used CPU time.
     pub cpuacct: Option<Cgroup>,
     pub cpu: Option<Cgroup>,
+    pub cpuset: Option<Cgroup>,
     pub memory: Option<Cgroup>,
     /// The group that counts disk traffic (`io` in version 2).
     pub blkio: Option<Cgroup>,
@@ -91,6 +92,7 @@ impl ProcessCgroups {
             layout: layout(&mounts),
             is_container,
             cpu: group(resolver.find("cpu")),
+            cpuset: group(resolver.find("cpuset")),
             blkio: group(resolver.find("blkio")),
             memory: group(memory),
             cpuacct: group(cpuacct),

@@ -4,9 +4,9 @@
 //! time of the container's cgroup. The total time is the busy and idle time of all CPUs of the host in the same period.
 //! Outside a container, the busy time of the host's CPUs replaces the group time. Four busy CPUs are 400 percent.
 //!
-//! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in CPUs. Without a quota, it is all
-//! CPUs of the host. `limit_percent` is the CPU use as a percentage of the limit. The sample's field
-//! `usage_us` is the total CPU time so far, for clients that compute their own rates. A limit by cpuset is ignored.
+//! The limit is the lowest of the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), the size of its cpuset, and the
+//! number of CPUs of the host. `limit_percent` is the CPU use as a percentage of the limit. The sample's field
+//! `usage_us` is the total CPU time so far, for clients that compute their own rates.
 
 use std::path::{Path, PathBuf};
 
@@ -27,6 +27,7 @@ pub struct CpuReader {
     /// The cgroup that is measured, or `None` for the whole host.
     usage: Option<Cgroup>,
     quota: Option<Cgroup>,
+    cpuset: Option<Cgroup>,
     counter: CpuCounter,
 }
 
@@ -61,7 +62,7 @@ impl CpuCounter {
         let total = times.total.checked_sub(last.total).filter(|total| *total > 0)?;
         let cpus = f64::from(times.cpus);
         let value = super::percent(used, total) * cpus;
-        let limit_cpus = limit_cpus.unwrap_or(cpus);
+        let limit_cpus = limit_cpus.map_or(cpus, |limit| limit.min(cpus));
         Some(
             Sample::new(wall_ms, value, "percent")
                 .with("cpus", u64::from(times.cpus))
@@ -78,7 +79,8 @@ impl CpuReader {
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
         let usage = groups.is_container.then(|| groups.cpuacct.clone()).flatten();
         let quota = groups.is_container.then(|| groups.cpu.clone()).flatten();
-        Self { root, usage, quota, counter: CpuCounter::default() }
+        let cpuset = groups.is_container.then(|| groups.cpuset.clone()).flatten();
+        Self { root, usage, quota, cpuset, counter: CpuCounter::default() }
     }
 
     /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and after a counter
@@ -96,14 +98,41 @@ impl CpuReader {
                 used.ok_or_else(|| self.root.invalid_content(path, "CPU time"))?
             }
         };
-        let limit_cpus = self.quota.as_ref().and_then(|group| quota_cpus(&self.root, group));
-        Ok(self.counter.update(wall_ms, host.times(used), limit_cpus))
+        let limit = limit_cpus(&self.root, self.quota.as_ref(), self.cpuset.as_ref(), host.cpus);
+        Ok(self.counter.update(wall_ms, host.times(used), limit))
     }
 }
 
-/// Returns how many CPUs a cgroup may use: the lowest quota of the group and the groups above it. Returns `None` if
-/// none of them has a quota.
-pub fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
+/// Returns how many CPUs a container may use, or `None` if it has no quota and may run on all `host_cpus`.
+pub fn limit_cpus(
+    root: &FsRoot,
+    quota: Option<&Cgroup>,
+    cpuset: Option<&Cgroup>,
+    host_cpus: u32,
+) -> Option<f64> {
+    let pinned = cpuset.and_then(|group| {
+        let file = match group {
+            Cgroup::V1(_) => "cpuset.effective_cpus",
+            Cgroup::V2(_) => "cpuset.cpus.effective",
+        };
+        // In version 2, a group without this controller has the CPUs of its nearest ancestor that has it.
+        count_cpus(&group.dir().ancestors().find_map(|dir| root.read(dir.join(file)).ok())?)
+    });
+    let pinned = pinned.filter(|count| *count < host_cpus).map(f64::from);
+    quota.and_then(|group| quota_cpus(root, group)).into_iter().chain(pinned).reduce(f64::min)
+}
+
+/// Counts the CPUs of a list such as `0-3,8` (cpuset(7)). Returns `None` if it is empty or invalid.
+pub fn count_cpus(list: &str) -> Option<u32> {
+    list.trim().split(',').try_fold(0_u32, |count, range| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let length = last.parse::<u32>().ok()?.checked_sub(first.parse().ok()?)?;
+        count.checked_add(length)?.checked_add(1)
+    })
+}
+
+/// Returns the lowest quota of the group and the groups above it, in CPUs.
+fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
     let quota = |dir: &Path| -> Option<Option<f64>> {
         // A directory without a quota file, such as the root group of cgroup v2, gives `None`. This ends the walk up
         // through the parent directories.
@@ -146,7 +175,8 @@ pub fn usage_ns(group: &Cgroup, text: &str) -> Option<u64> {
 pub struct HostCpuTimes {
     busy: u64,
     total: u64,
-    cpus: u32,
+    /// The number of CPUs that are online.
+    pub cpus: u32,
 }
 
 impl HostCpuTimes {
@@ -202,6 +232,22 @@ mod tests {
     /// Returns `/proc/stat` of a host with two CPUs. `busy` and `idle` are in ticks.
     fn stat(busy: u64, idle: u64) -> String {
         format!("cpu  {busy} 0 0 {idle} 0 0 0 999 0 0\ncpu0 1 0 0 1\ncpu1 1 0 0 1\nintr 1 2 3\n")
+    }
+
+    #[test]
+    fn the_limit_is_the_lower_of_the_quota_and_the_cpuset() {
+        let tree = FakeFs::new(&[
+            ("/v1/cpuset.effective_cpus", "0\n"),
+            ("/v2/cpuset.cpus.effective", "0-1,4\n"),
+            ("/v2/child/cpu.max", "max 100000\n"),
+            ("/v2/quota/cpu.max", "150000 100000\n"),
+        ]);
+        let limit = |group, cpus| limit_cpus(&tree.root(), Some(&group), Some(&group), cpus);
+        assert_eq!(limit(Cgroup::V1("/v1".into()), 2), Some(1.0));
+        assert_eq!(limit(Cgroup::V2("/v2/child".into()), 8), Some(3.0));
+        assert_eq!(limit(Cgroup::V2("/v2/child".into()), 3), None);
+        assert_eq!(limit(Cgroup::V2("/v2/quota".into()), 8), Some(1.5));
+        assert_eq!(["", "3-1", "a"].map(count_cpus), [None; 3]);
     }
 
     fn in_group(group: Cgroup) -> ProcessCgroups {

@@ -1,10 +1,8 @@
 //! Disk: bytes read and written per second, and how full the file system is.
 //!
-//! In a container, the bytes are those that its group read and wrote on all devices, as `docker stats` adds them up
-//! (`io.stat`, or `blkio.throttle.io_service_bytes` and its recursive form). On a host, they are the sectors in
-//! `/proc/diskstats`, of whole disks only. Partitions and loop, ram, zram, optical and floppy devices do not count.
-//! Stacked devices (device mapper, RAID, multipath) do not count either, because their bytes are already counted for
-//! the underlying devices.
+//! In a container, the bytes are those that its group read and wrote (`io.stat`, or `blkio.throttle.io_service_bytes`
+//! and its recursive form). On a host, they are the sectors in `/proc/diskstats`. Both count one layer of devices
+//! ([`super::devices`]).
 //!
 //! `fs_used_percent` describes the file system at `/`, or at `/var` if `/` is a read-only system image
 //! ([`super::file_systems`]). It is computed as by `df`: `used / (used + available)` in percent, where
@@ -13,11 +11,12 @@
 //! value is 0.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::cgroup::{Cgroup, ProcessCgroups};
 use super::counters::{CounterRates, DeviceCounters};
-use super::file_systems::DiskConfig;
+use super::devices::{DeviceFilter, block_device_rank};
+use super::file_systems::{DiskConfig, FILE_SYSTEMS_INTERVAL_US, FileSystemReader, FsUsage};
 use super::{ClockReading, FsRoot, ReadError};
 use crate::sample::Sample;
 
@@ -41,19 +40,20 @@ pub struct DiskReader {
     group: Option<Cgroup>,
     is_container: bool,
     counters: DeviceCounters<2>,
-    /// Measures how full the main file system is (the one at `/`, or at `/var`). `None` if the settings exclude that
-    /// file system or it was not found.
-    disks: Option<DiskConfig>,
+    filter: DeviceFilter,
+    file_systems: FileSystemReader,
+    /// The usage of the main file system, and the monotonic time until which it is valid.
+    primary_usage: (Option<FsUsage>, u64),
 }
 
 impl DiskReader {
     /// Creates a reader. If the cgroups in `groups` belong to a container, the reader measures that container.
     /// Otherwise it measures the host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups, disks: DiskConfig) -> Self {
-        let is_selected =
-            disks.primary().is_some_and(|(mount_point, _)| disks.is_selected(mount_point));
         Self {
-            disks: is_selected.then_some(disks),
+            filter: DeviceFilter::default(),
+            file_systems: FileSystemReader::new(disks),
+            primary_usage: (None, 0),
             root,
             group: groups.is_container.then(|| groups.blkio.clone()).flatten(),
             is_container: groups.is_container,
@@ -73,13 +73,18 @@ impl DiskReader {
         };
         let sample = match devices {
             None => Sample::new(now.wall_ms, 0_u64, "bytes/s"),
-            Some(devices) => {
+            Some(mut devices) => {
+                self.filter.retain(&mut devices, |device| block_device_rank(&self.root, device));
                 let Some(rates) = self.counters.update(now, devices) else { return Ok(None) };
                 sample(now, rates)
             }
         };
-        Ok(Some(match self.disks.as_ref().and_then(DiskConfig::primary) {
-            Some((_, space)) => space.add_to(sample),
+        if now.monotonic_us >= self.primary_usage.1 {
+            self.primary_usage =
+                (self.file_systems.read_primary(), now.monotonic_us + FILE_SYSTEMS_INTERVAL_US);
+        }
+        Ok(Some(match self.primary_usage.0 {
+            Some(usage) => usage.add_to(sample),
             None => sample,
         }))
     }
@@ -172,27 +177,9 @@ fn host_bytes(root: &FsRoot) -> Result<DeviceBytes, ReadError> {
             let read: u64 = fields.nth(2)?.parse().ok()?;
             let written: u64 = fields.nth(3)?.parse().ok()?;
             let bytes = [read, written].map(|sectors| sectors.wrapping_mul(SECTOR_BYTES));
-            is_whole_disk(root, device).then(|| (device.to_owned(), bytes))
+            Some((device.to_owned(), bytes))
         })
         .collect())
-}
-
-/// Returns whether a device is a whole disk. Only the traffic of whole disks is counted. A whole disk has a directory
-/// directly in `/sys/block`, whereas a partition's directory is inside that of its disk. A stacked device, such as a
-/// RAID, does not count. It is recognized by entries in its directory `slaves`.
-fn is_whole_disk(root: &FsRoot, device: &str) -> bool {
-    const IGNORED_DEVICES: [&str; 5] = ["loop", "ram", "zram", "sr", "fd"];
-    let numbered = |kind: &str| {
-        device.strip_prefix(kind).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
-    };
-    if IGNORED_DEVICES.into_iter().any(numbered) {
-        return false;
-    }
-    // The directory of `cciss/c0d0` is named `cciss!c0d0`.
-    let dir = Path::new("/sys/block").join(device.replace('/', "!"));
-    let is_stacked = std::fs::read_dir(root.path(&dir.join("slaves")))
-        .is_ok_and(|mut slaves| slaves.next().is_some());
-    root.exists(&dir) && !is_stacked
 }
 
 #[cfg(test)]

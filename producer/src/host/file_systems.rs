@@ -3,8 +3,11 @@
 //! The kernel lists the mounts in `/proc/PID/mountinfo` (proc_pid_mountinfo(5)). By default, every writable file system
 //! on a disk of this host is measured, and only once if it is mounted several times. File systems in memory, network
 //! file systems, images and overlays of containers are not measured. The file system at `/` is part of the producer's
-//! `disk` sample ([`DiskConfig::primary`]). Each of the other file systems has its own topic,
+//! `disk` sample ([`FileSystemReader::read_primary`]). Each of the other file systems has its own topic,
 //! `metrics/docker/{producer}/disk/fs/{mount point}`.
+//!
+//! The datasets of ZFS that share a pool or a quota count as one file system (`zfs`). A file system that becomes
+//! read-only is still measured, and has `fs_read_only` 1.
 //!
 //! Some systems (Fedora CoreOS, OpenShift, live systems) run from an image: their root is read-only and has no free
 //! block. Such systems write their data to `/var`, so `/var` is then part of the `disk` sample. A container's root may
@@ -29,10 +32,18 @@ use std::thread;
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::cgroup::unescape;
+use super::zfs::ZfsDataset;
 use super::{FsRoot, ReadError, percent};
 use crate::docker::filter::glob_matches;
 use crate::docker::topics::{LONGEST_PREFIX, encode_level};
 use crate::sample::Sample;
+
+/// How often file systems are measured. They fill up slowly, and there may be many.
+pub const FILE_SYSTEMS_INTERVAL_US: u64 = 5_000_000;
+
+/// The types of file systems that the kernel makes read-only after an error.
+const TYPES_REMOUNTED_ON_ERROR: [&str; 7] =
+    ["ext2", "ext3", "ext4", "btrfs", "f2fs", "vfat", "exfat"];
 
 /// The maximum number of file systems that are measured. Mount points are easy to create, and each has its own topic.
 const FILE_SYSTEMS_MAX: usize = 64;
@@ -79,7 +90,7 @@ pub struct DiskConfig {
 }
 
 /// A mount, as a line of `/proc/PID/mountinfo` describes it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct Mount {
     /// An identifier that all mounts of one file system share.
     fs_id: String,
@@ -91,6 +102,10 @@ struct Mount {
     is_writable: bool,
     /// Whether the file system is writable, through this mount or another.
     has_writers: bool,
+    /// Whether the file system was writable, and no longer is.
+    became_read_only: bool,
+    /// For a dataset of ZFS, the usage of the pool or quota that limits it.
+    shared_usage: Option<FsUsage>,
 }
 
 /// How full a file system is.
@@ -103,6 +118,7 @@ pub struct FsUsage {
     /// The percentage of inodes in use, or `None` if the file system does not report them.
     pub inodes_percent: Option<f64>,
     is_image: bool,
+    became_read_only: bool,
 }
 
 impl FsUsage {
@@ -118,31 +134,26 @@ impl FsUsage {
             inodes_percent: (files > 0)
                 .then(|| percent(files.saturating_sub(fs.files_free()), files)),
             is_image: fs.flags().contains(FsFlags::ST_RDONLY) && fs.blocks_free() == 0,
+            became_read_only: false,
         })
     }
 
-    /// Adds two fields to a sample: the percentage of this file system's space that is in use, and that of its inodes.
+    /// Adds to a sample the percentages of space and of inodes in use, and whether the file system became read-only.
     pub fn add_to(self, sample: Sample) -> Sample {
         let sample = sample.with("fs_used_percent", percent(self.used, self.total));
-        sample.with_some("fs_inodes_percent", self.inodes_percent)
+        let sample = sample.with_some("fs_inodes_percent", self.inodes_percent);
+        sample.with("fs_read_only", u64::from(self.became_read_only))
     }
 }
 
 impl DiskConfig {
     /// Returns the mount point and the size of the file system that the producer's `disk` sample describes. That is the
     /// file system at `/`, or at `/var` if `/` is a read-only system image. Returns `None` if both are images.
-    pub fn primary(&self) -> Option<(&'static str, FsUsage)> {
+    fn primary(&self) -> Option<(&'static str, FsUsage)> {
         ["/", "/var"].into_iter().find_map(|point| {
             let usage = FsUsage::from_path(&self.host.path(Path::new(point)))?;
             (!usage.is_image).then_some((point, usage))
         })
-    }
-
-    /// Whether the include and exclude patterns allow the file system at this mount point to be measured.
-    pub fn is_selected(&self, point: &str) -> bool {
-        let mounts = self.mounts().unwrap_or_default();
-        let mount = mounts.iter().rfind(|mount| mount.point == point);
-        mount.is_none_or(|mount| self.filter.selects(mount, true))
     }
 
     fn topic(&self, point: &str) -> String {
@@ -158,6 +169,34 @@ impl DiskConfig {
         let process = if self.host == FsRoot::system() { "self" } else { "1" };
         let text = self.host.read(format!("/proc/{process}/mountinfo"))?;
         Ok(text.lines().filter_map(Mount::parse).collect())
+    }
+
+    /// Gives the datasets that share a pool or a quota the same id and the same usage.
+    fn group_datasets(&self, mounts: &mut [Mount]) {
+        // A snapshot, and a clone that holds a layer of Docker, report the data of their origin as used.
+        let datasets = mounts.iter().filter(|it| {
+            it.kind == "zfs" && !it.source.contains('@') && !it.point.contains("/zfs/graph/")
+        });
+        let usages: BTreeMap<String, FsUsage> = datasets
+            .filter_map(|it| {
+                Some((it.source.clone(), usage_if_mounted(&self.host.path(Path::new(&it.point)))?))
+            })
+            .collect();
+        let datasets: Vec<_> = usages
+            .iter()
+            .map(|(name, it)| ZfsDataset { name, used: it.used, available: it.total - it.used })
+            .collect();
+        for mount in mounts.iter_mut().filter(|it| it.kind == "zfs") {
+            let Some(dataset) = datasets.iter().find(|it| it.name == mount.source) else {
+                mount.has_writers = false;
+                continue;
+            };
+            let (limit, used) = dataset.shared_usage(&datasets);
+            let total = used.saturating_add(dataset.available);
+            // ZFS allocates inodes from the free space.
+            let usage = FsUsage { used, total, inodes_percent: None, ..usages[dataset.name] };
+            (mount.fs_id, mount.shared_usage) = (limit.to_owned(), Some(usage));
+        }
     }
 }
 
@@ -178,11 +217,40 @@ pub struct FileSystemReader {
     disks: DiskConfig,
     /// For each mount point whose file system may block, the pending request for its disk usage.
     pending: BTreeMap<String, UsageReceiver>,
+    /// The id and the mount point of the mounted file systems that this process has seen writable.
+    seen_writable: HashSet<(String, String)>,
 }
 
 impl FileSystemReader {
     pub fn new(disks: DiskConfig) -> Self {
-        Self { disks, pending: BTreeMap::new() }
+        Self { disks, pending: BTreeMap::new(), seen_writable: HashSet::new() }
+    }
+
+    /// Measures the file system that the producer's `disk` sample describes. Returns `None` if there is none, or if the
+    /// patterns exclude it.
+    pub fn read_primary(&mut self) -> Option<FsUsage> {
+        let (point, usage) = self.disks.primary()?;
+        let mounts = self.mounts().unwrap_or_default();
+        let Some(mount) = mounts.iter().rfind(|mount| mount.point == point) else {
+            return Some(usage);
+        };
+        let usage = mount.shared_usage.unwrap_or(usage);
+        let usage = FsUsage { became_read_only: mount.became_read_only, ..usage };
+        self.disks.filter.selects(mount, true).then_some(usage)
+    }
+
+    fn mounts(&mut self) -> Result<Vec<Mount>, ReadError> {
+        let mut mounts = self.disks.mounts()?;
+        let seen_writable = std::mem::take(&mut self.seen_writable);
+        for mount in &mut mounts {
+            let key = (mount.fs_id.clone(), mount.point.clone());
+            if mount.has_writers || seen_writable.contains(&key) {
+                mount.became_read_only |= !mount.has_writers;
+                self.seen_writable.insert(key);
+            }
+        }
+        self.disks.group_datasets(&mut mounts);
+        Ok(mounts)
     }
 
     /// Returns the topic and a sample for each file system. The file system at `/` (or `/var`) is omitted, because the
@@ -192,10 +260,11 @@ impl FileSystemReader {
     /// When the kernel does not list the mounts.
     pub fn read(&mut self, wall_ms: u64) -> Result<Vec<(String, Sample)>, ReadError> {
         let primary = self.disks.primary().map(|(point, _)| point);
-        let selected = select_mounts(self.disks.mounts()?, primary, &self.disks.filter);
+        let selected = select_mounts(self.mounts()?, primary, &self.disks.filter);
         self.pending.retain(|point, _| selected.iter().any(|mount| mount.point == *point));
         let samples = selected.into_iter().filter_map(|mount| {
-            let usage = self.measure(&mount)?;
+            let usage = mount.shared_usage.or_else(|| self.measure(&mount))?;
+            let usage = FsUsage { became_read_only: mount.became_read_only, ..usage };
             let sample = Sample::new(wall_ms, percent(usage.used, usage.total), "percent");
             let sample = usage
                 .add_to(sample)
@@ -252,16 +321,22 @@ impl Mount {
         let is_writable = can_write(mount.next()?);
         let mut system = system.split(' ');
         let (kind, source) = (system.next()?, system.next()?);
-        // All file systems of a ZFS pool share its space.
-        let pool = source.split('/').next().filter(|_| kind == "zfs");
+        let options = system.next()?;
+        let has_writers = can_write(options);
+        // After an error, ext4 adds one of these options since Linux 6.15. Otherwise the kernel makes the file system
+        // read-only, and leaves its mounts writable.
+        let has_failed = options.split(',').any(|it| matches!(it, "emergency_ro" | "shutdown"))
+            || (is_writable && !has_writers && TYPES_REMOUNTED_ON_ERROR.contains(&kind));
         Some(Self {
-            fs_id: pool.unwrap_or(device).to_owned(),
+            fs_id: device.to_owned(),
             point: unescape(point),
             kind: kind.to_owned(),
             source: unescape(source),
             is_complete: root == "/",
             is_writable,
-            has_writers: can_write(system.next()?),
+            has_writers,
+            became_read_only: has_failed,
+            shared_usage: None,
         })
     }
 
@@ -298,11 +373,15 @@ fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter
         .collect();
     let mut selected: Vec<Mount> = visible
         .into_iter()
-        .filter(|mount| filter.selects(mount, mount.is_on_disk() && mount.has_writers))
+        .filter(|mount| {
+            let is_or_was_writable = mount.has_writers || mount.became_read_only;
+            filter.selects(mount, mount.is_on_disk() && is_or_was_writable)
+        })
         .collect();
     // Only one mount of each file system is kept. Writable mounts are preferred, then mounts that show the whole file
     // system, then the earliest mount. A file system therefore keeps its topic when it is mounted a second time.
-    selected.sort_by_key(|mount| (!mount.is_writable, !mount.is_complete));
+    selected
+        .sort_by_key(|mount| (!mount.is_writable && !mount.became_read_only, !mount.is_complete));
     selected.retain(|mount| covered.insert(mount.fs_id.clone()));
     selected.truncate(FILE_SYSTEMS_MAX);
     selected.sort_by(|one, other| one.point.cmp(&other.point));
@@ -339,7 +418,6 @@ mod tests {
         37 28 0:51 / /mnt/nas rw - nfs4 nas:/export rw,hard
         38 28 0:52 / /home/a/.cache/doc rw - fuse.portal portal rw
         39 28 0:53 / /tank rw - zfs tank rw,xattr
-        40 28 0:54 / /tank/home rw - zfs tank/home rw,xattr
         41 28 8:32 / /srv ro,relatime - btrfs /dev/sdc rw,subvolid=5
         42 28 8:32 /@logs /var/log rw,relatime - btrfs /dev/sdc rw,subvol=/@logs";
 
@@ -383,6 +461,30 @@ mod tests {
             4 1 8:3 / /boot ro - ext4 /dev/sda3 ro";
         assert_eq!(selected_points(mounts, Some("/var"), &[], &[]), [""; 0]);
         assert_eq!(selected_points(mounts, None, &[], &[]), ["/var"]);
+    }
+
+    #[test]
+    fn only_a_file_system_that_was_writable_counts_as_read_only() {
+        let tree = FakeFs::new(&[]);
+        let disks =
+            DiskConfig { producer: "p".into(), host: tree.root(), filter: MountFilter::default() };
+        let mut reader = FileSystemReader::new(disks);
+        for (line, expected) in [
+            ("8:1 / /a ro - ext4 /dev/sda1 ro", None),
+            ("8:1 / /a rw - ext4 /dev/sda1 rw", Some(false)),
+            ("8:1 / /a ro - ext4 /dev/sda1 ro", Some(true)),
+            ("8:1 / /a ro - ext4 /dev/sda1 ro", Some(true)),
+            ("8:1 / /a rw - ext4 /dev/sda1 rw", Some(false)),
+            ("8:2 / /a ro - ext4 /dev/sda2 ro", None),
+            ("8:3 / /b rw - ext4 /dev/sda3 rw,errors=remount-ro,emergency_ro", Some(true)),
+            ("8:4 / /c rw - btrfs /dev/sda4 ro,space_cache=v2", Some(true)),
+            ("7:0 / /d rw - squashfs /dev/loop0 ro", None),
+        ] {
+            tree.put("/proc/1/mountinfo", &format!("1 0 {line}"));
+            let mounts =
+                select_mounts(reader.mounts().expect("read"), None, &MountFilter::default());
+            assert_eq!(mounts.first().map(|mount| mount.became_read_only), expected, "{line}");
+        }
     }
 
     #[test]

@@ -4,14 +4,15 @@
 //! file cache (`inactive_file` in cgroup v2, `total_inactive_file` in version 1) is subtracted from the use, because
 //! the kernel reclaims this cache whenever it needs to. The cache is subtracted only if it is smaller than the use.
 //! Without a limit, or with a limit above the host's memory, the value is in percent of the host's memory. Outside a
-//! container, the value is the host's total memory minus its available memory, in percent of the total.
+//! container, the value is the host's total memory minus its available memory, in percent of the total. The part of
+//! the ZFS cache that can be reclaimed counts as available.
 //!
 //! `rss_bytes` is the anonymous memory: `anon`, `total_rss`, or `AnonPages`.
 
 use std::path::PathBuf;
 
 use super::cgroup::{Cgroup, ProcessCgroups};
-use super::{FsRoot, ReadError, parse_value, percent};
+use super::{FsRoot, ReadError, parse_value, percent, zfs};
 use crate::sample::Sample;
 
 const MEMINFO: &str = "/proc/meminfo";
@@ -81,7 +82,7 @@ pub fn read_host(root: &FsRoot) -> Result<MemoryUsage, ReadError> {
     let available =
         bytes("MemAvailable:").ok_or_else(|| root.invalid_content(MEMINFO, "MemAvailable"))?;
     Ok(MemoryUsage {
-        bytes: total.saturating_sub(available),
+        bytes: total.saturating_sub(available).saturating_sub(zfs::reclaimable_arc_bytes(root)),
         limit_bytes: total,
         rss_bytes: bytes("AnonPages:"),
     })
@@ -160,6 +161,16 @@ mod tests {
     fn host_usage_is_total_minus_available() {
         let tree = FakeFs::new(&[("/proc/meminfo", HOST_MEMINFO)]);
         check(&tree, None, 25.0, [256, 1024, 128]);
+    }
+
+    #[test]
+    fn the_zfs_cache_above_its_minimum_is_available() {
+        let arcstats = format!("name type data\nc_min 4 {}\nsize 4 {}\n", 64 * MIB, 192 * MIB);
+        let tree = FakeFs::new(&[
+            ("/proc/meminfo", HOST_MEMINFO),
+            ("/proc/spl/kstat/zfs/arcstats", &arcstats),
+        ]);
+        check(&tree, None, 12.5, [128, 1024, 128]);
     }
 
     #[test]

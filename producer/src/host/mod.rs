@@ -1,7 +1,7 @@
 //! Creates samples from the kernel's files.
 //!
 //! `cgroup` decides once which files are read: those of the container that this process runs in, or those of the whole
-//! host. One reader per metric (`cpu`, `memory`, `disk`, `network`) then reads its few files forevery measurement and
+//! host. One reader per metric (`cpu`, `memory`, `disk`, `network`) then reads its few files for every measurement and
 //! computes the values that `docker stats` would show.
 //!
 //! Every path goes through a [`FsRoot`], so that tests can use their own file tree. A reader does not read the clock.
@@ -18,12 +18,14 @@
 pub(crate) mod cgroup;
 pub(crate) mod counters;
 pub(crate) mod cpu;
+pub(crate) mod devices;
 pub(crate) mod disk;
 pub(crate) mod file_systems;
 pub(crate) mod kernel_file;
 pub(crate) mod memory;
 pub(crate) mod network;
 pub(crate) mod self_usage;
+mod zfs;
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -161,6 +163,7 @@ pub(crate) mod fixture {
         is_container: false,
         cpu: None,
         cpuacct: None,
+        cpuset: None,
         memory: None,
         blkio: None,
     };

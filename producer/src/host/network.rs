@@ -4,24 +4,19 @@
 //! container, and the host's outside. If the host's files are mounted in the container, `net/dev` of the host's
 //! process 1 is read instead, because that file shows the host's interfaces.
 //!
-//! In a container, all interfaces except the loopback count. On a host, only interfaces with a device (a network
-//! card) count. Otherwise the data that a container sends would count several times, because it passes the container's
-//! virtual interface, a bridge and a device.
+//! In a container, all interfaces except the loopback count. On a host, one layer of them counts
+//! ([`super::devices`]).
 
 use std::collections::HashMap;
-use std::path::Path;
 
 use super::cgroup::ProcessCgroups;
 use super::counters::{CounterRates, DeviceCounters};
+use super::devices::{DeviceFilter, interface_rank};
 use super::{ClockReading, FsRoot, ReadError};
 use crate::sample::Sample;
 
 const NET_DEV: &str = "/proc/self/net/dev";
 const HOST_NET_DEV: &str = "/proc/1/net/dev";
-
-/// The directory with one subdirectory per interface. The subdirectory of an interface with a device contains a link
-/// named `device`.
-const INTERFACES: &str = "/sys/class/net";
 
 /// The names of the counters that are read for each network interface, in their order.
 pub const FIELDS: [&str; 6] =
@@ -41,8 +36,7 @@ pub struct NetworkReader {
     root: FsRoot,
     dev: &'static str,
     is_host: bool,
-    /// For each network interface of the host, whether it has a device (a network card).
-    has_device: HashMap<String, bool>,
+    filter: DeviceFilter,
     counters: DeviceCounters<{ FIELDS.len() }>,
 }
 
@@ -55,7 +49,7 @@ impl NetworkReader {
             root,
             dev,
             is_host: !groups.is_container,
-            has_device: HashMap::new(),
+            filter: DeviceFilter::default(),
             counters: DeviceCounters::default(),
         }
     }
@@ -67,28 +61,10 @@ impl NetworkReader {
     pub fn read(&mut self, now: ClockReading) -> Result<Option<Sample>, ReadError> {
         let mut interfaces = parse(&self.root.read(self.dev)?);
         if self.is_host {
-            self.retain_physical(&mut interfaces);
+            self.filter.retain(&mut interfaces, |name| interface_rank(&self.root, name));
         }
         let Some(rates) = self.counters.update(now, interfaces) else { return Ok(None) };
         Ok(Some(sample(now, rates)))
-    }
-
-    /// Removes the network interfaces that have no device (network card). Each container adds such an interface to the
-    /// host. To save time, the devices are looked up only when the list of interfaces has changed.
-    fn retain_physical(&mut self, interfaces: &mut InterfaceCounters) {
-        let is_same = interfaces.len() == self.has_device.len()
-            && interfaces.keys().all(|name| self.has_device.contains_key(name));
-        if !is_same {
-            let has_device =
-                |name| self.root.exists(&Path::new(INTERFACES).join(name).join("device"));
-            self.has_device =
-                interfaces.keys().map(|name| (name.clone(), has_device(name))).collect();
-        }
-        // Some VMs have no interface that is backed by a network card. On such a host, all interfaces
-        // are kept.
-        if self.has_device.values().any(|has| *has) {
-            interfaces.retain(|name, _| self.has_device.get(name) == Some(&true));
-        }
     }
 }
 

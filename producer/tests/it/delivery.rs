@@ -52,7 +52,6 @@ fn check_exactly_once(records: &[StoredRecord], processes: usize) {
         let is_consecutive = sequences.windows(2).all(|pair| pair[1] == pair[0] + 1);
         assert!(is_consecutive, "a sequence is missing: {sequences:?}");
     }
-    // Rollups are omitted, because a minute in which a producer was restarted has two rollups.
     let samples = || records.iter().filter(|record| record.topic.starts_with("metrics/"));
     let measured: HashSet<_> = samples().map(|r| (r.topic.clone(), r.ts())).collect();
     assert_eq!(measured.len(), samples().count(), "a sample has two sequence numbers");
@@ -119,7 +118,7 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
 }
 
 #[test]
-fn rollups_and_self_usage_are_sent_too() {
+fn self_usage_is_sent_too() {
     let (dir, broker) = dir_and_broker();
     let mut producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_until("a cost sample", || broker.records_of("cost").pop());
@@ -130,17 +129,6 @@ fn rollups_and_self_usage_are_sent_too() {
     assert!(cost["value"].as_f64().is_some_and(|value| value < 100.0), "{cost}");
     assert!(cost["bytes"].as_u64().is_some_and(|bytes| bytes > 1 << 20), "{cost}");
     assert_eq!((&cost["containers"], &cost["dropped"]), (&0.into(), &0.into()));
-    for metric in METRICS {
-        let samples = broker.records_of(metric);
-        let rollups = broker.records_in(&format!("rollup/1m/metrics/docker/p1/{metric}"));
-        let total: u64 = rollups.iter().filter_map(|r| r.sample["count"].as_u64()).sum();
-        assert_eq!(total, samples.len() as u64, "{metric}: every sample is in one minute");
-        for rollup in rollups {
-            assert_eq!((&rollup.key[..], rollup.ts() % 60_000), (&b"p1"[..], 0));
-            let value = |name: &str| rollup.sample[name].as_f64().expect("a number");
-            assert!(value("min") <= value("value") && value("value") <= value("max"));
-        }
-    }
 }
 
 #[test]

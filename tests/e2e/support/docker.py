@@ -130,11 +130,14 @@ def new_shell(new_checkout):
 @pytest.fixture(scope="class")
 def server(new_shell, compose):
     """A shell in a checkout for deploy/single.yml. Removes the installation and its data at the end."""
-    existing = {"aklight-data", "aklight-spool"} & set(run("docker", "volume", "ls", "-q").split())
+    existing = {"aklight-data", "aklight-spool", "aklight-producer-key"} & set(
+        run("docker", "volume", "ls", "-q").split()
+    )
     assert not existing, f"this test would delete the volumes {existing} of the AKLight that is installed here"
     shell = new_shell()
     with Project(compose, shell.directory, "deploy", "deploy/single.yml"):
         yield shell
         (shell.directory / "deploy/.env").touch()
     run("docker", "tag", "aklight", "aklight-e2e-single", check=False)
-    run("docker", "rmi", "aklight", "aklight-jobs", "deploy-jobs-keys", "deploy_jobs-keys", check=False)
+    built = [f"deploy{separator}{service}" for separator in "-_" for service in ("jobs-keys", "prepare")]
+    run("docker", "rmi", "aklight", "aklight-jobs", *built, check=False)

@@ -13,10 +13,10 @@ JOB_TIMEOUT = 180
 class JobsDeployment:
     """Everything runs in the directory of `processes`, which also holds the programs and the files of jobs."""
 
-    def __init__(self, processes, aklight, jobs_program):
+    def __init__(self, processes, aklight, jobs_program, size=3, auth=False):
         self.processes, self.directory = processes, processes.directory
         self.program, self.jobs_program = aklight, jobs_program
-        self.cluster, self.s3_port = Cluster(processes, aklight, 3).start(), free_port()
+        self.cluster, self.s3_port = Cluster(processes, aklight, size, auth=auth).start(), free_port()
         # The servers and workers that run, by name.
         self.running = {}
         self.environment = os.environ | {
@@ -29,6 +29,8 @@ class JobsDeployment:
             "AWS_REGION": "us-east-1",
             "SHOP_DIR": str(self.directory),
         }
+        if auth:
+            self.environment["AKLIGHT_KEY"] = self.cluster.key
         self._options = {"env": self.environment, "cwd": self.directory}
 
     def start(self, name, *flags):

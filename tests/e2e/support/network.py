@@ -59,7 +59,8 @@ class Connection:
         line = self._reader.readline()
         if not line.endswith(b"\n"):
             raise ConnectionError("the broker closed the connection")
-        return line[:-1].decode()
+        # The keys and payloads of other clients may be binary.
+        return line[:-1].decode(errors="replace")
 
     def request(self, line):
         """Sends a line, and returns the first line of the response."""

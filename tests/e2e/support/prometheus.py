@@ -8,6 +8,8 @@ import urllib.parse
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import NamedTuple
 
+import snappy
+
 from support import free_port, http, wait_for
 
 # The maximum relative difference between two values that count as equal.
@@ -16,10 +18,11 @@ STALE_MARKER = struct.pack("<Q", 0x7FF0000000000002)
 PROTOBUF = {"Content-Type": "application/x-protobuf"}
 
 
-def api(url, path, method="POST", **fields):
+def api(url, path, method="POST", key=None, **fields):
     """Calls /api/v1/PATH as Grafana does, and returns the JSON of the response, also that of an error."""
     url, form = f"{url}/api/v1/{path}", urllib.parse.urlencode(fields)
-    response = http(url, form.encode(), check=False) if method == "POST" else http(f"{url}?{form}", check=False)
+    url, body = (url, form.encode()) if method == "POST" else (f"{url}?{form}", None)
+    response = http(url, body, key=key, check=False)
     assert response.body.startswith(b"{"), f"{url}: {response.status} {response.body[:500]}"
     return response.json()
 
@@ -52,50 +55,77 @@ class Comparison(NamedTuple):
     deviation: float
 
 
-def compare(reference_url, url, query, start, end, step=None):
-    """Compares the results of an instant query, and of a range query if there is a `step`."""
-    requests, count, largest = {"query": {"time": (start + end) / 2}}, 0, 0
-    if step:
-        requests["query_range"] = {"start": start, "end": end, "step": step}
-    for path, fields in requests.items():
-        expected, actual = (api(server, path, query=query, **fields) for server in (reference_url, url))
-        if expected["status"] != "success" or actual["status"] != "success":
-            if expected.get("errorType") != actual.get("errorType"):
-                return Comparison(f"{path}: {expected!s:.200}, but got {actual!s:.200}", count, largest)
-            continue
-        expected, actual = _points(expected), _points(actual)
-        for key in sorted(expected.keys() | actual.keys()):
-            a, b, count = expected.get(key), actual.get(key), count + 1
-            if a != b:
-                deviation = math.nan
-                if a and b:
-                    deviation = abs(float(a) - float(b)) / max(abs(float(a)), abs(float(b)), 1e-300)
-                if not deviation < TOLERANCE:
-                    return Comparison(f"{key}: {a}, but got {b}", count, largest)
-                largest = max(largest, deviation)
+def compare_responses(expected, actual):
+    """Compares two responses to a query."""
+    if expected["status"] != "success" or actual["status"] != "success":
+        is_equal = expected.get("errorType") == actual.get("errorType")
+        return Comparison(None if is_equal else f"{expected!s:.200}, but got {actual!s:.200}", 0, 0)
+    expected, actual, count, largest = _points(expected), _points(actual), 0, 0
+    for key in sorted(expected.keys() | actual.keys()):
+        a, b, count = expected.get(key), actual.get(key), count + 1
+        if a != b:
+            deviation = math.nan
+            if a and b:
+                deviation = abs(float(a) - float(b)) / max(abs(float(a)), abs(float(b)), 1e-300)
+            if not deviation < TOLERANCE:
+                return Comparison(f"{key}: {a}, but got {b}", count, largest)
+            largest = max(largest, deviation)
     return Comparison(None, count, largest)
 
 
-def _varint(number):
-    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + _varint(number >> 7)
+def compare(reference_url, url, query, start, end, step=None):
+    """Compares the results of an instant query, and of a range query if there is a `step`."""
+    requests = {"query": {"time": (start + end) / 2}}
+    if step:
+        requests["query_range"] = {"start": start, "end": end, "step": step}
+    differences, counts, deviations = zip(
+        *(
+            compare_responses(*(api(server, path, query=query, **fields) for server in (reference_url, url)))
+            for path, fields in requests.items()
+        )
+    )
+    return Comparison(next(filter(None, differences), None), sum(counts), max(deviations))
 
 
-def _field(tag, content):
-    return bytes([tag << 3 | 2]) + _varint(len(content)) + content
+def encode_varint(number):
+    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + encode_varint(number >> 7)
 
 
-def remote_write(url, series):
+def encode_field(tag, content):
+    return bytes([tag << 3 | 2]) + encode_varint(len(content)) + content
+
+
+def _sample(time_ms, value):
+    double = STALE_MARKER if value == "stale" else struct.pack("<d", float(value))
+    return encode_field(2, b"\x09" + double + b"\x10" + encode_varint(time_ms))
+
+
+def encode_labels(labels):
+    """Returns the beginning of a series in a request of remote write 1.0."""
+    return b"".join(
+        encode_field(1, encode_field(1, name.encode()) + encode_field(2, labels[name].encode()))
+        for name in sorted(labels)
+    )
+
+
+def remote_write(url, series, key=None):
     """Sends pairs of labels and samples (milliseconds, value), and returns the response."""
-    body = b""
+    parts = [encode_labels(labels) + b"".join(_sample(*sample) for sample in samples) for labels, samples in series]
+    body = snappy.compress(b"".join(encode_field(1, part) for part in parts))
+    return http(f"{url}/api/v1/write", body, headers=PROTOBUF, key=key)
+
+
+def remote_write_2(url, series):
+    """Like `remote_write`, in version 2.0. Each metric is described as a counter."""
+    symbols, parts = {"": 0}, []
     for labels, samples in series:
-        parts = [_field(1, _field(1, name.encode()) + _field(2, labels[name].encode())) for name in sorted(labels)]
-        for time_ms, value in samples:
-            double = STALE_MARKER if value == "stale" else struct.pack("<d", float(value))
-            parts.append(_field(2, b"\x09" + double + b"\x10" + _varint(time_ms)))
-        body += _field(1, b"".join(parts))
-    # A Snappy block that consists of one literal.
-    block = _varint(len(body)) + b"\xfc" + struct.pack("<I", len(body) - 1) + body
-    return http(f"{url}/api/v1/write", block, headers=PROTOBUF)
+        texts = [text for name in sorted(labels) for text in (name, labels[name])]
+        references = b"".join(encode_varint(symbols.setdefault(text, len(symbols))) for text in texts)
+        samples = b"".join(_sample(*sample) for sample in samples)
+        parts.append(encode_field(5, encode_field(1, references) + samples + encode_field(5, b"\x08\x01")))
+    body = snappy.compress(b"".join([encode_field(4, text.encode()) for text in symbols] + parts))
+    headers = {"Content-Type": "application/x-protobuf;proto=io.prometheus.write.v2.Request"}
+    return http(f"{url}/api/v1/write", body, headers=headers, check=False)
 
 
 def scrape_config(job, port, **settings):

@@ -152,39 +152,6 @@ def as_late(records):
     return [(topic, key, {**payload, "late": True}) for topic, key, payload in records]
 
 
-def rollups(minutes, ts, containers=CONTAINERS):
-    """Returns the rollups of this number of minutes that begin at `ts`."""
-    result = []
-    for topic, key, payload in records_at(ts + minutes * 30000, containers):
-        value = payload["value"]
-        rollup = dict(ts=ts, value=value, min=value * 0.8, max=value * 1.25, count=minutes * 60, unit=payload["unit"])
-        for field in ("rx_bytes_s", "tx_bytes_s", "read_bytes_s", "written_bytes_s"):
-            if field in payload:
-                mean = payload[field]
-                rollup |= {field: mean, f"{field}_min": mean * 0.8, f"{field}_max": mean * 1.25}
-        result.append((f"rollup/{minutes}m/{topic}", key, rollup))
-    return result
-
-
-def monthly_rollups():
-    """Returns the hourly rollups of the last 30 days, up to the last full hour."""
-    until = now_ms() // HOUR * HOUR
-    starts = range(until - 720 * HOUR, until, HOUR)
-    result = {}
-    for ts in starts:
-        for topic, key, payload in records_at(ts + HOUR // 2):
-            month = {"ts": starts[0], "until": until, "unit": payload["unit"], "hours": {}}
-            hours = result.setdefault(topic, (f"rollup/30d/{topic}", key, month))[2]["hours"]
-            numbers = {"count": 3600}
-            for field in ("value", "rx_bytes_s", "tx_bytes_s", "read_bytes_s", "written_bytes_s"):
-                if field in payload:
-                    min_field, max_field = ("min", "max") if field == "value" else (f"{field}_min", f"{field}_max")
-                    numbers |= {field: payload[field], min_field: payload[field] * 0.6, max_field: payload[field] * 1.6}
-            for name, number in numbers.items():
-                hours.setdefault(name, []).append(round(number, 1))
-    return list(result.values())
-
-
 def custom_metrics(minutes):
     """Returns records of custom metrics, one every ten seconds until now."""
     times = range(now_ms() - minutes * 60000, now_ms(), 10000)
@@ -267,9 +234,7 @@ def live_samples(broker, containers=CONTAINERS):
 
 
 def send_history(broker):
-    """Stores a month of hourly rollups, a day of rollups, and five minutes of samples."""
-    send(broker, monthly_rollups())
-    minutes = range((now_ms() // 60000 - 24 * 60) * 60000, now_ms() - 120000, 60000)
-    send(broker, *(as_late(rollups(1, ts)) for ts in minutes))
-    send(broker, *(as_late(rollups(5, ts)) for ts in minutes[:-4] if ts % 300000 == 0))
-    send(broker, *(as_late(records_at(ts)) for ts in range(now_ms() - 300000, now_ms(), 1000)))
+    """Stores a month of samples. They are further apart the older they are."""
+    for age_hours, until_hours, seconds in ((720, 24, 7200), (24, 1, 300), (1, 1 / 12, 60), (1 / 12, 0, 1)):
+        times = range(now_ms() - int(age_hours * HOUR), now_ms() - int(until_hours * HOUR), seconds * 1000)
+        send(broker, *(as_late(records_at(ts)) for ts in times))

@@ -29,6 +29,7 @@ pub enum Rule {
     DeadLetterOnce,
     DeliveryOrder,
     Tombstones,
+    ExactQueries,
 }
 
 impl Rule {
@@ -63,6 +64,7 @@ impl Rule {
             Self::DeadLetterOnce => "a dead letter arrives once",
             Self::DeliveryOrder => "a consumer receives the records of a key in order",
             Self::Tombstones => "a deleted key does not reappear",
+            Self::ExactQueries => "a query returns every acknowledged sample once, or an error",
         }
     }
 }

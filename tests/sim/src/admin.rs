@@ -145,9 +145,9 @@ impl ClusterAdmin {
         Ok(())
     }
 
-    /// Cleans up after membership changes. Drops the host of a removed broker, once the broker has stopped and is no
-    /// longer a voter. Restarts any host that was stopped for a replacement that did not happen. Returns a description
-    /// of the work that is still pending, if there is any.
+    /// Cleans up after membership changes. Drops the host of a removed broker, once the broker is no longer a voter,
+    /// and has stopped or cannot learn of its removal. Restarts any host that was stopped for a replacement that did
+    /// not happen. Returns a description of the work that is still pending, if there is any.
     ///
     /// # Errors
     /// When a host cannot be started.
@@ -160,12 +160,21 @@ impl ClusterAdmin {
         let removed: Vec<_> =
             hosts.iter().filter(|host| retired(host, hosts)).map(|host| host.id).collect();
         let is_removed = |host: &SimHost| removed.contains(&host.id);
-        let has_ended = |host: &SimHost| is_removed(host) && !host.is_up();
+        // A broker learns of its removal from a member. If all members that it knows have left since, nobody can tell
+        // it, and the operator has to stop it.
+        let is_member = |id| hosts.iter().any(|host| host.id == id && !is_removed(host));
+        let knows_no_member = |host: &SimHost| {
+            !host.peers.iter().any(|it| is_member(it.id.0))
+                && host.cluster().is_some_and(|it| !it.brokers.iter().any(|it| is_member(it.id)))
+        };
+        let ended =
+            hosts.iter().filter(|it| is_removed(it) && (!it.is_up() || knows_no_member(it)));
+        let ended: Vec<_> = ended.map(|host| host.id).collect();
         // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
         // fifth of the simulation's running time.
-        if hosts.iter().any(has_ended) {
+        if !ended.is_empty() {
             let views: Vec<_> = hosts.iter().filter_map(SimHost::cluster).collect();
-            hosts.retain(|host| !has_ended(host) || is_needed(host.id, &views));
+            hosts.retain(|host| !ended.contains(&host.id) || is_needed(host.id, &views));
         }
         if self.is_pending() {
             return Ok(Some("responses to requested changes".to_owned()));

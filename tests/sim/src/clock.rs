@@ -9,7 +9,7 @@ use crate::frozen_clock;
 use crate::trace::Trace;
 
 /// The time at which every simulation begins: 1 January 2026, in microseconds since the Unix epoch.
-const START_US: u64 = frozen_clock::START_S as u64 * 1_000_000;
+pub const START_US: u64 = frozen_clock::START_S as u64 * 1_000_000;
 
 /// A broker's clock: the simulated time plus a skew, which the nemesis sets.
 pub struct SimClock {

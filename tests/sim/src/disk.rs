@@ -89,8 +89,10 @@ impl SimDisk {
         };
         let disk = Arc::new(self.clone());
         let (log, report, mut driver) = Log::open_driven(disk, dir, options, clock, wake)?;
-        if self.bug == Some(InjectedBug::PurgedUnackedMessages)
-            && dir.to_string_lossy().contains("partition")
+        if matches!(
+            self.bug,
+            Some(InjectedBug::PurgedUnackedMessages | InjectedBug::PurgeBeforeFlush)
+        ) && dir.to_string_lossy().contains("partition")
             && let Ok(Some((covered, _))) = log.read_checkpoint()
         {
             log.purge(covered, Box::new(drop));

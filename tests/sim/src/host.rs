@@ -74,7 +74,7 @@ const LIMITS: ClientLimits = ClientLimits {
 /// never delete a record, even if its clock is wrong.
 pub const RETENTION_US: u64 = 24 * 3600 * 1_000_000;
 
-/// How long brokers keep records in a run with queues, in microseconds. The short time tests two cases: retention
+/// How long brokers keep records in a run with queues or series, in microseconds. The short time tests two cases: retention
 /// moves unfinished messages to the base, and a broker needs a snapshot after a few seconds of downtime.
 pub const SHORT_RETENTION_US: u64 = 1_000_000;
 
@@ -121,7 +121,8 @@ pub struct SimHost {
     sim: SimContext,
     /// The broker's id.
     pub id: u64,
-    peers: Vec<Peer>,
+    /// The peers that the broker is started with.
+    pub peers: Vec<Peer>,
     pub disk: MemoryDisk,
     backup: Option<MemoryDisk>,
     pub clock: Arc<SimClock>,
@@ -266,6 +267,7 @@ impl SimHost {
             consumer_expiry: None,
             disk_bytes: None,
             inflight_bytes_max: 4 << 20,
+            series: aklight_store::SeriesConfig::default(),
         }
     }
 
@@ -303,7 +305,14 @@ impl SimHost {
                 let servers = ProtocolServers {
                     line: LineServer::new(node.store().clone(), LIMITS, self.clock.clone()),
                     kafka: KafkaServer::new(node.store().clone(), LIMITS, kafka_addresses(self.id)),
-                    mqtt: MqttServer::new(node.store().clone(), LIMITS, 0),
+                    mqtt: MqttServer::new(
+                        node.store().clone(),
+                        LIMITS,
+                        aklight_mqtt::MqttConfig {
+                            packet_bytes_max: 1 << 20,
+                            ..Default::default()
+                        },
+                    ),
                     store: anonymous_handle(node),
                 };
                 self.sim.listeners.open(self.id, running.incarnation, runtime, servers);
@@ -454,12 +463,14 @@ impl SimHost {
         self.disk.list(Path::new(DATA_DIR)).unwrap_or_default().iter().filter_map(parse).collect()
     }
 
-    /// Flips one bit of a log segment or of a base file, or truncates one. The host must be stopped.
+    /// Flips one bit of a log segment, a base file or a block, or truncates one. The host must be stopped.
     pub fn corrupt_disk(&self, rng: &mut SimRng) {
         let files = self.disk.files();
         let segments: Vec<_> = files
             .iter()
-            .filter(|(path, _)| path.extension().is_some_and(|e| e == "log" || e == "base"))
+            .filter(|(path, _)| {
+                path.extension().is_some_and(|e| e == "log" || e == "base" || e == "block")
+            })
             .filter(|(_, bytes)| *bytes > 0)
             .collect();
         let Some((path, bytes)) = rng.pick(&segments) else { return };

@@ -114,6 +114,9 @@ pub enum InjectedBug {
     /// A leader refuses forwarded records because another partition has taken over their topic, but the network turns
     /// the refusal into an acknowledgement.
     AckAfterFence,
+    /// When a partition's log is opened, it drops all entries that its checkpoint covers. Unlike retention, it does not
+    /// first flush their samples to blocks.
+    PurgeBeforeFlush,
 }
 
 impl InjectedBug {
@@ -163,6 +166,7 @@ impl InjectedBug {
             Self::PurgedUnackedMessages => &[Rule::NoMessageLoss],
             Self::SkippedCompaction => &[Rule::Tombstones],
             Self::AckAfterFence => &[Rule::Durability],
+            Self::PurgeBeforeFlush => &[Rule::ExactQueries],
         }
     }
 }

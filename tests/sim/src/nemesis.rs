@@ -36,7 +36,7 @@ enum FaultKind {
     AddBroker,
     RemoveBroker,
     ReplaceBroker,
-    /// Occurs only in a run with streams.
+    /// Occurs only in a run with streams or series.
     LongOutage,
 }
 
@@ -117,6 +117,8 @@ pub struct Nemesis {
     /// The only broker whose disk may be corrupted. The other brokers still have replicas of the data that this broker
     /// loses.
     corruptible: u64,
+    /// The range to which clock skews are limited, in microseconds.
+    pub skews_us: std::ops::RangeInclusive<i64>,
     pub faults: FaultCounts,
     pub admin: ClusterAdmin,
 }
@@ -124,7 +126,7 @@ pub struct Nemesis {
 impl Nemesis {
     /// Creates the nemesis for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run includes
     /// an injected bug, the faults that reveal it are always included.
-    pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>, has_streams: bool) -> Self {
+    pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>, has_long_outages: bool) -> Self {
         let mut rng = SimRng::for_component(seed, "nemesis");
         let mut enabled = FAULT_KINDS.to_vec();
         rng.shuffle(&mut enabled);
@@ -137,7 +139,7 @@ impl Nemesis {
                 FaultKind::ResetClients,
             ]);
         }
-        if has_streams && brokers > 1 {
+        if has_long_outages && brokers > 1 {
             enabled.push(FaultKind::LongOutage);
         }
         if brokers == 1 {
@@ -158,6 +160,7 @@ impl Nemesis {
             interval_us_max,
             recoveries,
             corruptible,
+            skews_us: i64::MIN..=i64::MAX,
             faults,
             admin,
         }
@@ -373,7 +376,7 @@ impl Nemesis {
         let Some(host) = self.random_host(hosts, |host| !host.is_decommissioned) else { return };
         let skew_us_max = self.rng.pick(&SKEW_LIMITS_US).copied().unwrap_or_default();
         let skew_us = self.rng.below(2 * skew_us_max).cast_signed() - skew_us_max.cast_signed();
-        host.clock.set_skew_us(skew_us);
+        host.clock.set_skew_us(skew_us.clamp(*self.skews_us.start(), *self.skews_us.end()));
         self.faults.clocks += 1;
         if host.is_up() && self.rng.one_in(2) {
             host.crash(CrashKind::PowerLoss);

@@ -67,7 +67,7 @@ const POLL_US: u64 = 250_000;
 /// The shortest and the longest time with faults, in microseconds.
 const FAULTS_US: (u64, u64) = (8_000_000, 30_000_000);
 
-/// The same for a run with streams. Retention runs every ten seconds, and drops a tombstone in its third round.
+/// The same for a run with streams or series. Retention runs every ten seconds, and drops a tombstone in its third round.
 const STREAM_FAULTS_US: (u64, u64) = (35_000_000, 65_000_000);
 
 /// How long a healthy cluster may take to compact all records, in microseconds. The limit allows for three rounds of
@@ -99,6 +99,9 @@ pub struct RunMode {
     /// Create, change, compact and delete streams, with clients of their own
     #[arg(long, conflicts_with_all = ["queues", "kafka_mqtt"])]
     pub streams: bool,
+    /// Write and query samples, and let retention delete their records after a second
+    #[arg(long, conflicts_with_all = ["queues", "kafka_mqtt", "streams"])]
+    pub series: bool,
 }
 
 /// Everything that determines a run.
@@ -140,6 +143,7 @@ struct Simulation {
     has_queues: bool,
     has_kafka_mqtt: bool,
     has_streams: bool,
+    has_series: bool,
     observed_terms: BTreeSet<(u32, u64)>,
 }
 
@@ -151,15 +155,16 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let trace = Trace::new(verbose);
     let fsync = if mode.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
     let net = SimNetwork::new(seed, trace.clone(), bug);
-    // Queues and streams exclude each other. An injected bug that needs one of them overrides the mode.
-    let (has_queues, has_streams) = match bug {
-        Some(bug) if bug.needs_queues() => (true, false),
-        Some(bug) if bug.needs_streams() => (false, true),
-        _ => (mode.queues, mode.streams),
+    // Queues, streams and series exclude each other. An injected bug that needs one of them overrides the mode.
+    let (has_queues, has_streams, has_series) = match bug {
+        Some(bug) if bug.needs_queues() => (true, false, false),
+        Some(bug) if bug.needs_streams() => (false, true, false),
+        Some(InjectedBug::PurgeBeforeFlush) => (false, false, true),
+        _ => (mode.queues, mode.streams, mode.series),
     };
-    let retention_us = if has_queues { SHORT_RETENTION_US } else { RETENTION_US };
+    let retention_us = if has_queues || has_series { SHORT_RETENTION_US } else { RETENTION_US };
     // Small segments let retention delete records after about a second, and give a base several files.
-    let segment_bytes = if has_queues || has_streams { 8 << 10 } else { 32 << 10 };
+    let segment_bytes = if has_queues || has_streams || has_series { 8 << 10 } else { 32 << 10 };
     let listeners = SimListeners::default();
     let sim = SimContext {
         seed,
@@ -178,9 +183,13 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let clients_started = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
     let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
+    let mut nemesis = Nemesis::new(seed, brokers, bug, has_streams || has_series);
+    if has_series {
+        nemesis.skews_us = client::series::SKEWS_US;
+    }
     let mut simulation = Simulation {
         recorder: HistoryRecorder::new(trace, retention_us),
-        nemesis: Nemesis::new(seed, brokers, bug, has_streams),
+        nemesis,
         sim,
         hosts,
         clients,
@@ -191,6 +200,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         has_queues,
         has_kafka_mqtt: mode.kafka_mqtt,
         has_streams,
+        has_series,
         observed_terms: BTreeSet::new(),
     };
     simulation.simulate(brokers)
@@ -232,7 +242,8 @@ impl Simulation {
             }
         }
         self.start_clients();
-        let (shortest_us, longest_us) = if self.has_streams { STREAM_FAULTS_US } else { FAULTS_US };
+        let (shortest_us, longest_us) =
+            if self.has_streams || self.has_series { STREAM_FAULTS_US } else { FAULTS_US };
         let until_us = self.now_us() + self.rng.between(shortest_us, longest_us);
         while self.now_us() < until_us {
             self.nemesis.step(&mut self.hosts, &self.sim)?;
@@ -264,6 +275,8 @@ impl Simulation {
             let expects_compaction = self.nemesis.faults.clocks == 0;
             let task = client::streams::audit(ctx, ids, audit.clone(), expects_compaction);
             (self.clients.spawn(task), CONVERGE_US_MAX + COMPACTION_US_MAX)
+        } else if self.has_series {
+            (self.clients.spawn(client::series::audit(ctx, audit.clone())), CONVERGE_US_MAX)
         } else {
             (self.clients.spawn(client::audit(ctx, ids, audit.clone())), CONVERGE_US_MAX)
         };
@@ -349,6 +362,9 @@ impl Simulation {
         if self.has_streams {
             return client::streams::start(&self.clients, |name| self.client_context(name));
         }
+        if self.has_series {
+            return client::series::start(&self.clients, |name| self.client_context(name));
+        }
         let ctx = |name: String| self.client_context(&name);
         // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
         // log. One of each kind is enough, and more would slow the run down.
@@ -397,6 +413,7 @@ impl Simulation {
         let faults = self.nemesis.faults;
         let write_paths: WritePathCounts =
             self.hosts.iter().flat_map(|host| &host.write_paths).copied().sum();
+        let samples = self.progress.samples.lock();
         let counters = vec![
             ("simulated_us", self.now_us()),
             ("sent", counts.sent),
@@ -423,6 +440,8 @@ impl Simulation {
             ("stream_delivered", in_streams.delivered),
             ("stream_read", in_streams.read),
             ("stream_changes", self.progress.stream_changes.load(Ordering::Relaxed)),
+            ("samples_acked", samples.acknowledged.len() as u64),
+            ("queries", samples.queries),
             ("mailbox_inline", write_paths.mailbox_inline),
             ("log_inline", write_paths.log_inline),
             ("log_queued", write_paths.log_queued),

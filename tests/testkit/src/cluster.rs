@@ -241,9 +241,9 @@ impl Cluster {
     /// Waits until every running broker is ready and has the built-in streams, and every group has a leader.
     pub fn wait_until_ready(&self) {
         let running = self.running();
-        // A new cluster creates these streams after it has begun to serve clients, and `state` last.
+        // A new cluster creates these streams after it has begun to serve clients, and `series` last.
         let has_streams = |view: Value| {
-            view["groups"].as_array().expect("a list").iter().any(|it| it["stream"] == "state")
+            view["groups"].as_array().expect("a list").iter().any(|it| it["stream"] == "series")
         };
         wait_until("all brokers are ready", || {
             running.iter().all(|id| {

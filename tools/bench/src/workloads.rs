@@ -19,9 +19,12 @@ pub mod slow_subscriber;
 pub mod sqs;
 pub mod sse;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 
 use crate::receiver::RecordReceiver;
@@ -131,6 +134,19 @@ pub struct WorkloadContext<'a> {
 impl<'a> WorkloadContext<'a> {
     pub fn start(&self, server_count: usize) -> Result<ServerGroup<'a>> {
         ServerGroup::start(self.driver, self.durability, self.low_latency, server_count)
+    }
+
+    /// Returns the index of the server that leads the records, as soon as `server` knows one. A new cluster may have
+    /// none for a moment even after it has accepted records.
+    pub fn wait_for_leader(&self, server: SocketAddr) -> Result<usize> {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        loop {
+            if let Some(leader) = self.driver.leader(server)? {
+                return Ok(leader);
+            }
+            ensure!(Instant::now() < deadline, "the cluster has no leader");
+            sleep(Duration::from_millis(20));
+        }
     }
 
     /// Opens a connection to the first server. This one connection sends all records of the workload.

@@ -10,7 +10,7 @@ const STORE_LAYERS: [&[&str]; 10] = [
     &["base"],
     &["partition"],
     &["read", "metadata"],
-    &["queues"],
+    &["queues", "quotas", "series"],
     &["cluster", "retention"],
     &["store"],
     &["writer"],
@@ -33,7 +33,7 @@ fn assert_confined(fragment: &str, dir: &str, allowed: &[&str]) {
 #[test]
 fn libraries_are_confined_to_their_modules() {
     assert_confined("openraft::", "", &["crates/store/src/replication/"]);
-    assert_confined("use tonic::", "", &["broker/src/peer/"]);
+    assert_confined("use tonic::", "", &["broker/src/peer/", "crates/jobs/src/workers/"]);
     assert_confined("axum::", "", &["crates/http/"]);
 }
 
@@ -80,6 +80,7 @@ fn modules_of_the_store_use_lower_layers_only() {
 #[test]
 fn only_the_authenticator_of_the_broker_creates_principals() {
     assert_confined("Principal { state", "", &["crates/auth/src/authenticator.rs"]);
+    assert_confined(".broker_principal()", "", &["crates/http/src/metrics/self_scrape.rs"]);
     assert_confined("Authenticator::new", "", &["broker/src/auth_mode.rs", "tests/sim/"]);
 }
 
@@ -89,7 +90,7 @@ fn only_the_authenticator_of_the_broker_creates_principals() {
 fn client_operations_require_a_principal() {
     let allowed = "authenticate authenticator handle log_in redeem_login_link addresses blocking_executor cluster_name \
                    default_partitions events fault is_removed open_partitions readiness_failures set_partitions_max \
-                   shutdown_reason stats status stopping write_paths";
+                   shutdown_reason stats status stopping write_own_metrics write_paths";
     let files = production_files();
     let files = files.iter().filter(|file| file.path.starts_with("crates/store/"));
     let blocks = files.flat_map(|file| file.text.split("\nimpl Store {\n").skip(1));

@@ -1,6 +1,7 @@
 //! Builds Kafka requests and MQTT packets: valid ones, and random ones that may be corrupted.
 
-use aklight_common::record::{RawRecord, RecordAttributes, put_varint};
+use aklight_common::record::{RawRecord, RecordAttributes};
+use aklight_common::varint::put_varint;
 use aklight_kafka::codec::api::{ApiKey, SUPPORTED_APIS};
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer};
 use aklight_kafka::codec::wire::Encoder;

@@ -4,7 +4,8 @@ use prost::encoding::{bytes, double, uint64};
 use serde_json::json;
 
 use crate::series::{
-    HOUR_MS, MINUTE_MS, export, hour_start_ms, instant_query, orders_request, point, post_bytes,
+    HOUR_MS, MINUTE_MS, export, flush, hour_start_ms, instant_query, orders_request, point,
+    post_bytes, single_metric,
 };
 use crate::support::in_process::InProcessBroker;
 use crate::support::{BrokerProcess, now_ms, start_broker};
@@ -49,6 +50,29 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
         assert_eq!((remote_write(&broker, retry), record_count(&broker)), (204, 101));
     }
     assert_eq!(remote_write(&broker, &[(samples[7].0, -1.0)]), 400, "another value for its time");
+}
+
+#[test]
+fn a_conflict_with_a_block_is_found_after_a_restart() {
+    let ((dir, broker), ms) = (start_broker(&[]), now_ms());
+    assert_eq!(remote_write(&broker, &[(ms, 1.0)]), 204);
+    flush(broker.http);
+    broker.kill();
+    let broker = BrokerProcess::start(dir.path());
+    assert_eq!(remote_write(&broker, &[(ms - 2000, 1.0)]), 204);
+    assert_eq!(remote_write(&broker, &[(ms, 99.0)]), 400);
+}
+
+#[test]
+fn a_number_and_a_histogram_cannot_have_the_same_time() {
+    let ((_dir, broker), ms) = (start_broker(&[]), now_ms());
+    let number = r#""gauge":{"dataPoints":[{NOW,"asDouble":7}]}"#;
+    let histogram = r#""exponentialHistogram":{"dataPoints":[{NOW,"count":1,"zeroCount":1}]}"#;
+    for (ms, first, second) in [(ms, number, histogram), (ms + 1, histogram, number)] {
+        assert_eq!(export(broker.http, &single_metric(first, ms)), json!({}));
+        let response = export(broker.http, &single_metric(second, ms));
+        assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+    }
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
         request(http, "PUT /streams/orders/partitions", json!({"count": 3}));
     });
     let partitions = producer.acks.values().filter_map(|ack| ack.rsplit('|').next());
-    assert_eq!(BTreeSet::from_iter(partitions), ["0", "1", "4", "5", "6"].into());
+    assert_eq!(BTreeSet::from_iter(partitions), ["0", "1", "5", "6", "7"].into());
 
     let mut repeating = connect_producer(&cluster, 3);
     for (sequence, ack) in &producer.acks {

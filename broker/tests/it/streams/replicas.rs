@@ -49,8 +49,8 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
     wait_until("broker 4 votes in every group", || {
         let groups = cluster.view(4).map(|mut view| view["groups"].take()).unwrap_or_default();
         let groups = groups.as_array().map(Vec::as_slice).unwrap_or_default();
-        // These are the metadata, and the partitions of `default`, `audit`, `state` and `kept`.
-        groups.len() == 7 && groups.iter().all(|group| group["voters"] == json!([1, 2, 3, 4]))
+        // These are the metadata, and the partitions of `default`, `audit`, `state`, `series` and `kept`.
+        groups.len() == 8 && groups.iter().all(|group| group["voters"] == json!([1, 2, 3, 4]))
     });
     wait_until_removed(&mut cluster, 4, &deleted);
     let records = cluster.records(1);
@@ -69,7 +69,7 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     let (dir, broker) = start_broker(&[]);
     create(broker.http, "deleted", 1, json!({}));
     request(broker.http, "DELETE /streams/deleted", Value::Null);
-    assert_eq!(create(broker.http, "kept", 2, json!({"retention_ms": 0})), [5, 6]);
+    assert_eq!(create(broker.http, "kept", 2, json!({"retention_ms": 0})), [6, 7]);
     broker.connect().acked("PRODUCE|kept/a|b|before");
     wait_until("the data directory lists the stream", || {
         fs::read_to_string(dir.path().join("streams.json")).is_ok_and(|it| it.contains("kept/#"))
@@ -88,9 +88,9 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     assert_eq!(definitions(&broker), before);
     let mut client = broker.connect();
     client.acked("PRODUCE|kept/a|b|after");
-    let records = ["MESSAGE|kept/a|0|6|b|before", "MESSAGE|kept/a|1|6|b|after"];
-    assert_eq!(fetch(&mut client, "kept/a", 6, 0), records);
-    assert_eq!(create(broker.http, "new", 1, json!({})), [7], "no id is reused");
+    let records = ["MESSAGE|kept/a|0|7|b|before", "MESSAGE|kept/a|1|7|b|after"];
+    assert_eq!(fetch(&mut client, "kept/a", 7, 0), records);
+    assert_eq!(create(broker.http, "new", 1, json!({})), [8], "no id is reused");
 }
 
 fn quiescent_partitions(cluster: &Cluster, id: u64) -> u64 {
@@ -107,7 +107,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
     let group = |partition: &u64| format!("partition {partition}");
     let wait_until_quiescent = |cluster: &Cluster| {
         wait_until("all partitions outside `default` are quiescent", || {
-            cluster.running().iter().all(|id| quiescent_partitions(cluster, *id) == PARTITIONS + 2)
+            cluster.running().iter().all(|id| quiescent_partitions(cluster, *id) == PARTITIONS + 3)
         });
     };
     // The keys have consecutive hashes, so each partition gets one record.
@@ -126,7 +126,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
     let mut client = cluster.connect(1);
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     records(1).for_each(|record| client.acked(&record));
-    wait_until("the partitions are active", || quiescent_partitions(&cluster, 1) < PARTITIONS + 2);
+    wait_until("the partitions are active", || quiescent_partitions(&cluster, 1) < PARTITIONS + 3);
     wait_until_quiescent(&cluster);
     assert_eq!(terms(&cluster), before);
 

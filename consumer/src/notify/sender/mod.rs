@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Each notification is a job: a small state machine that decides what to do after each response. The task works on one
-//! job at a time, and the job that is due first comes first. The processing of records never waits for this task.
+//! job at a time, and of those that are due, a critical one comes first.
+//! The processing of records never waits for this task.
 //! Notifications about one alert to one recipient are sent in their order.
 //!
 //! While the delivery service is unavailable, notifications wait and are coalesced: they are updated if their alerts
@@ -39,8 +40,9 @@ use self::state_machine::{DeliveryOutcome, DeliveryStage, NotificationDelivery, 
 use super::delivery::{DeliveryError, OutgoingMessage};
 use super::notifier::Notifier;
 use super::render::build_link;
-use crate::alerts::state::NOTIFICATIONS_MAX;
+use crate::alerts::state::{GROUP_MAX, NOTIFICATIONS_MAX};
 use crate::alerts::{Alert, PendingNotification};
+use crate::rules::{ChangeKind, Severity};
 
 /// The maximum number of jobs. It equals the limit on the pending notifications of one channel.
 const JOBS_MAX: usize = NOTIFICATIONS_MAX;
@@ -352,9 +354,22 @@ impl NotificationSender {
             self.jobs.iter().enumerate().filter(|(_, job)| self.blockers(job).next().is_none());
         let due_times = due_times.map(|(index, job)| {
             let paused_ms = if job.stage == DeliveryStage::Send { self.paused_until_ms } else { 0 };
-            (job.next_due_ms(allowed_ms.max(paused_ms)), job.notification.id, index)
+            let due_ms = job.next_due_ms(allowed_ms.max(paused_ms));
+            let is_critical =
+                |it: &Alert| it.severity == Severity::Critical && it.kind != ChangeKind::Resolved;
+            let is_urgent = job.is_unaccepted() && job.notification.alerts().any(is_critical);
+            // A full notification is a part of a flood, and must not delay a single critical alert.
+            let is_full = job.notification.alerts().count() >= GROUP_MAX;
+            (
+                due_ms.max(now_ms),
+                !is_urgent,
+                is_urgent && is_full,
+                due_ms,
+                job.notification.id,
+                index,
+            )
         });
-        due_times.min().map(|(due_ms, _, index)| (index, due_ms))
+        due_times.min().map(|(due_ms, .., index)| (index, due_ms))
     }
 
     /// Makes one request to the delivery service about one notification. Returns an error if the receiver of `events`

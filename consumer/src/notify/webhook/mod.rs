@@ -87,7 +87,7 @@ impl WebhookArgs {
             let same_host = webhooks.iter().filter(|it| it.url.host_str() == Some(host)).count();
             let name =
                 if same_host == 0 { host.to_owned() } else { format!("{host} {}", same_host + 1) };
-            let http = build_client(policy)?;
+            let http = build_client(url.as_str(), policy)?;
             let (is_matrix, clock) = (service == "matrix", clock.clone());
             webhooks.push(WebhookClient { http, name, url, template, is_matrix, clock });
         }

@@ -5,7 +5,8 @@
 //! `severity` (the highest of the alerts that fire, or of all alerts if none fires), `priority` (`urgent`, `high`,
 //! `default`, `low`), `consumer`, `reference` (the idempotency key), `link` (to the web UI), `more` (the link on a line
 //! of its own, or nothing), `url` (the query parameters of the webhook's URL, by name), and `alerts`: a list, each with
-//! `state`, `rule`, `topic`, `severity`, `value`, `unit`, `limit`, `text`, `since`, `ts`. A body that begins with `{`
+//! `state`, `rule`, `topic`, `severity`, `value`, `unit`, `limit`, `text`, `since`, `ts`, and the `labels` and
+//! `annotations` of a PromQL rule. A body that begins with `{`
 //! or `[` is sent as JSON, any other body as plain text. Filters:
 //!
 //! - `tojson` writes a value as JSON.
@@ -178,6 +179,7 @@ fn service_names() -> String {
 }
 
 fn alert_json(alert: &Alert) -> Value {
+    let details = alert.details.as_deref().cloned().unwrap_or_default();
     json!({
         "state": alert.state(),
         "rule": alert.rule,
@@ -189,6 +191,8 @@ fn alert_json(alert: &Alert) -> Value {
         "text": escape_chat(&describe(alert)),
         "since": alert.since_ms,
         "ts": alert.at_ms,
+        "labels": details.labels,
+        "annotations": details.annotations,
     })
 }
 

@@ -89,7 +89,7 @@ impl TwilioClient {
         clock: SharedClock,
     ) -> Result<Self, TwilioSettingsError> {
         // The client follows no redirects, so that the token is never sent to another server. Twilio uses none.
-        let http = build_client(policy)?;
+        let http = build_client(&settings.base_url, policy)?;
         Ok(Self { http, settings, clock })
     }
 

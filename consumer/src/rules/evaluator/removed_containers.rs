@@ -88,7 +88,7 @@ pub(super) fn end_after_grace(
 
 fn clear_for_ms(rule: &Rule) -> u64 {
     match &rule.condition {
-        Condition::Value(condition) => condition.clear_for_ms,
+        Condition::Value(condition) | Condition::Query(condition) => condition.clear_for_ms,
         Condition::Absent { .. } => 0,
     }
 }

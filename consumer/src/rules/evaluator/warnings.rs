@@ -73,10 +73,14 @@ impl RuleEvaluator {
     /// Returns the warnings about the rules in effect, errors first.
     pub(crate) fn warnings(&self) -> Vec<RuleWarning> {
         let unmatched = |rule| RuleMatches { rule, count: 0, skipped: Vec::new() };
-        let mut by_name: BTreeMap<_, _> =
-            self.rules.iter().map(|rule| (rule.name.as_str(), unmatched(&**rule))).collect();
+        let mut by_name: BTreeMap<_, _> = self
+            .rules
+            .iter()
+            .filter(|rule| !rule.is_query())
+            .map(|rule| (rule.name.as_str(), unmatched(&**rule)))
+            .collect();
         for (topic, states) in &self.topics {
-            for (rule, state) in states {
+            for (rule, state) in states.iter().filter(|(rule, _)| !rule.is_query()) {
                 let matches = by_name.entry(&rule.name).or_insert_with(|| unmatched(&**rule));
                 matches.count += 1;
                 if state.skipped >= if state.sample_ms == 0 { 1 } else { SKIPPED_MAX } {
@@ -85,6 +89,13 @@ impl RuleEvaluator {
             }
         }
         let mut warnings: Vec<_> = by_name.values().filter_map(RuleMatches::warning).collect();
+        warnings.extend(self.refused_sources().into_keys().map(|source| {
+            let text = format!(
+                "{source} has used its quota of the consumer's {} topics, so no rule applies to its new ones. If it is a host, `aklight forget {source}` frees them",
+                super::TOPICS_MAX
+            );
+            RuleWarning::new(&text, true)
+        }));
         warnings.sort_by_key(|warning| !warning.is_error);
         warnings
     }

@@ -255,7 +255,8 @@ fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
     const RULES: &str = "[[rule]]\nname = 'high'\nmatch = 'metrics/#'\nfire = '> 80'";
     let mut harness = TestEngine::new(RULES).connected();
     // Users' own numbers may be rare, so the alert of the second topic must stay.
-    harness.sample("metrics/series/shop/web1/orders/0", 95.0);
+    let scrape = format!(r#"{{"ts":{NOW_MS},"interval_ms":15000,"orders":95,"visits":5}}"#);
+    harness.payload_at("metrics/series/shop/web1", &scrape, NOW_MS);
     harness.feed("metrics/shop/orders", 95.0);
     assert_eq!(harness.deliver(NOW_MS), 4);
     for (seconds, resolved) in [(299, 0), (300, 1), (301, 0)] {

@@ -3,6 +3,7 @@
 //! A key's secret is not stored. It is derived from the cluster's secret, so `show` can print it at any time.
 
 use aklight_auth::AccountKind::Key;
+use aklight_auth::SHORT_SECRET_CHARS;
 use aklight_cli_support::output::printable;
 use aklight_client::Method;
 use anyhow::Context;
@@ -40,11 +41,11 @@ enum KeysCommand {
     /// Create a key, and print it as ID.SECRET
     Add(AddArgs),
     /// Print a key as ID.SECRET
-    Show(NameArgs),
+    Show(KeyArgs),
     /// Replace all permissions of a key, or change some of its limits
     Set(SetAccountArgs),
     /// Give a key a new secret, and print it as ID.SECRET; the old one is refused at once
-    Renew(NameArgs),
+    Renew(KeyArgs),
     /// Delete a key, and close its connections; the built-in keys producer and consumer cannot be deleted
     Remove(NameArgs),
 }
@@ -53,33 +54,47 @@ enum KeysCommand {
 #[command(group = ArgGroup::new("permissions").required(true).multiple(true).args(["role", "permission", "host"]))]
 struct AddArgs {
     #[command(flatten)]
-    key: NameArgs,
+    key: KeyArgs,
     #[command(flatten)]
     grants: PermissionArgs,
+}
+
+#[derive(Debug, Args)]
+struct KeyArgs {
+    #[command(flatten)]
+    key: NameArgs,
+    /// Print the short form of the secret, for a device that cannot store a long password. It has 22 characters, and
+    /// the device sends ID as its user name
+    #[arg(long)]
+    short: bool,
 }
 
 pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
     match &args.command {
         None => list(Key, &args.list).await,
         Some(KeysCommand::List(args)) => list(Key, args).await,
-        Some(KeysCommand::Add(AddArgs { key, grants })) => {
+        Some(KeysCommand::Add(AddArgs { key: args @ KeyArgs { key, .. }, grants })) => {
             let mut fields = grants.to_request(Map::new());
             fields["id"] = key.name.clone().into();
             let http = key.common.http.any_broker();
-            print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
+            print(args, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
         }
-        Some(KeysCommand::Show(key)) => {
-            print(key, &key.common.http.any_broker().get(&key.path(Key)).await?)
+        Some(KeysCommand::Show(args @ KeyArgs { key, .. })) => {
+            print(args, &key.common.http.any_broker().get(&key.path(Key)).await?)
         }
         Some(KeysCommand::Set(args)) => set(Key, args).await,
-        Some(KeysCommand::Renew(key)) => {
-            print(key, &key.patch(Key, &json!({ "renew": true })).await?)
+        Some(KeysCommand::Renew(args @ KeyArgs { key, .. })) => {
+            print(args, &key.patch(Key, &json!({ "renew": true })).await?)
         }
         Some(KeysCommand::Remove(key)) => remove(Key, key).await,
     }
 }
 
-fn print(args: &NameArgs, account: &Value) -> anyhow::Result<()> {
-    let key = account["key"].as_str().context("the broker's response contains no key")?;
-    args.common.output.print(account, &printable(key.as_bytes()))
+fn print(args: &KeyArgs, account: &Value) -> anyhow::Result<()> {
+    let key = account["key"].as_str().and_then(|key| key.rsplit_once('.'));
+    let (id, secret) = key.context("the broker's response contains no key")?;
+    let secret = secret.get(..SHORT_SECRET_CHARS).filter(|_| args.short).unwrap_or(secret);
+    let (key, mut account) = (format!("{id}.{secret}"), account.clone());
+    account["key"] = key.clone().into();
+    args.key.common.output.print(&account, &printable(key.as_bytes()))
 }

@@ -21,7 +21,7 @@ pub struct IntegrityReport {
     pub records: u64,
     /// The corruption. Paths are relative to the inspected directory.
     pub corruption: Findings,
-    /// Whether anything other than log entries and `.base` files is corrupt. A broker may then refuse to start.
+    /// Whether anything other than log entries, `.base` files and blocks is corrupt. A broker may then refuse to start.
     pub has_corrupt_state: bool,
 }
 

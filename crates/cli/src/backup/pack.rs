@@ -4,7 +4,7 @@
 //! Such a log can be opened if the order of writes was kept. The small state files (such as `vote` and
 //! `checkpoint`) refer to log entries, and all these entries must be in the segments. Segments only
 //! grow, so the small files are read first and the segments afterwards. If retention or a checkpoint
-//! changes the log during the read, the log is read again. The `.base` files never change, and are deleted only after
+//! changes the log during the read, the log is read again. The `.base` files and the blocks never change, and are deleted only after
 //! a checkpoint that no longer names them.
 //!
 //! All logs must belong to one version of the table of streams. With a later fence a partition would refuse all
@@ -234,7 +234,7 @@ fn take_broker_snapshot(dir: &Path) -> anyhow::Result<BrokerSnapshot> {
 struct LogSnapshot {
     /// The names and contents of the log's small state files, such as `vote` and `committed`.
     state_files: Vec<(&'static str, Vec<u8>)>,
-    /// The segments, their auxiliary files, and the `.base` files.
+    /// The segments, their auxiliary files, the `.base` files and the blocks.
     files: Vec<(String, FileSnapshot)>,
 }
 

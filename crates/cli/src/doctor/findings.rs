@@ -211,10 +211,15 @@ fn check_disks(disks: &Value) -> Vec<Finding> {
     let records: Vec<_> = recent_records(disks, DISK_STALE_AFTER_MS).collect();
     let full = records.iter().filter_map(|record| {
         let sample = &record["payload"];
-        let percent = sample["fs_used_percent"].as_f64().filter(|it| *it >= DISK_FULL_PERCENT)?;
         let mount = sample["mount"].as_str().unwrap_or("/");
         let (mount, name) = (printable(mount.as_bytes()), topic_level(record, 2));
-        let text = format!("{mount} of {name} is {percent:.0} % full: delete or move something");
+        let text = if sample["fs_read_only"] == 1 {
+            format!("{mount} of {name} has become read-only: look for disk errors with dmesg")
+        } else {
+            let percent =
+                sample["fs_used_percent"].as_f64().filter(|it| *it >= DISK_FULL_PERCENT)?;
+            format!("{mount} of {name} is {percent:.0} % full: delete or move something")
+        };
         Some(Finding::problem("disk", text))
     });
     let full: Vec<_> = full.collect();
@@ -368,7 +373,7 @@ mod tests {
     #[test]
     fn each_problem_is_reported_with_a_fix() {
         type Change = fn(&mut Diagnostics);
-        let cases: [(Change, &str); 15] = [
+        let cases: [(Change, &str); 16] = [
             (|it| it.cluster.brokers[0].state = BrokerState::Dead, "does not respond: restart it"),
             (|it| it.cluster.groups[0].leader = None, "partition 0 has no leader"),
             (
@@ -397,6 +402,7 @@ mod tests {
                 "reports no containers",
             ),
             (|it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99), "is 99 % full"),
+            (|it| it.disks["records"][0]["payload"]["fs_read_only"] = json!(1), "read-only"),
             (
                 |it| it.consumers["records"][0]["time"] = json!(NOW - 30_000),
                 "consumer1 has not evaluated rules since",

@@ -4,6 +4,7 @@
 //! prevent a broker from starting on this host. Exit codes: 0 if there is no problem, 1 if there is one.
 
 mod findings;
+mod history;
 mod readiness;
 
 use std::path::{Path, PathBuf};
@@ -47,7 +48,12 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
             Ok(diagnostics) => {
                 let readiness_findings =
                     readiness::check(&diagnostics.cluster, http.address()).await;
-                [readiness_findings, examine(&diagnostics, env!("CARGO_PKG_VERSION"))].concat()
+                [
+                    readiness_findings,
+                    examine(&diagnostics, env!("CARGO_PKG_VERSION")),
+                    history::check(&mut http).await,
+                ]
+                .concat()
             }
             Err(error) if login::is_login_error(&error) => {
                 vec![

@@ -22,6 +22,8 @@ pub struct JobsClient<'a> {
     pub journal: JobJournal,
     /// Whether the job's definition was read from the log. Only a jobs server may then run it.
     pub needs_server: bool,
+    /// The account of the user's login.
+    pub account: Option<String>,
     config: ClientConfig,
     program: &'a JobsExecutableArgs,
 }
@@ -30,7 +32,7 @@ impl<'a> JobsClient<'a> {
     /// Creates the client. Connections are opened when they are first needed.
     pub fn new(config: ClientConfig, program: &'a JobsExecutableArgs) -> Self {
         let journal = JobJournal { pool: ConnectionPool::new(config.clone()) };
-        Self { journal, needs_server: false, config, program }
+        Self { journal, needs_server: false, account: config.login.account(), config, program }
     }
 
     /// Starts a child process that runs a job. `command` is the log offset and action of the command to execute. It is
@@ -77,9 +79,10 @@ impl<'a> JobsClient<'a> {
         if self.journal.active_lease().await?.is_none() {
             let current = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
             let current = current.unwrap_or_else(|| JobStatus::new(job.clone(), command_offset));
-            let ts = self.journal.pool.time_ms().await?;
-            let stopped = JobStatus { ts, command_offset, state: JobState::Stopped, ..current };
-            self.journal.write(&job.status_topic(), &stopped).await?;
+            let current = self.journal.with_error(current).await;
+            self.journal
+                .write_status(JobStatus { command_offset, state: JobState::Stopped, ..current })
+                .await?;
         }
         Ok(())
     }
@@ -112,6 +115,7 @@ impl<'a> JobsClient<'a> {
                 if status.job.id != job.id {
                     bail!("another job of the same name has replaced this one");
                 }
+                let status = self.journal.with_error(status).await;
                 let has_result = !status.is_retrying && status.result_ts >= Some(submitted_ms);
                 let continues_on_server = job.every_ms.is_some() && runner.is_none() && has_result;
                 if status.state != JobState::Running || continues_on_server {

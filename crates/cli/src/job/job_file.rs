@@ -64,6 +64,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
         every_ms: every.map(to_millis),
         ends: PartitionOffsets::default(),
         dir,
+        owner: None,
     })
 }
 

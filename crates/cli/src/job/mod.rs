@@ -12,7 +12,6 @@ mod client;
 mod job_file;
 pub mod sql;
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -20,12 +19,13 @@ use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::jobs_executable::JobsExecutableArgs;
 use aklight_cli_support::output::{
-    Format, Output, OutputArgs, OutputError, format_local_time, printable,
+    Format, Output, OutputArgs, format_local_time, print_rows, printable,
 };
 use aklight_client::job_journal::JournalError;
 use aklight_protocol::jobs::{
-    Job, JobAction, JobState, JobStatus, OutputTarget, check_name, unretried,
+    Computation, Job, JobAction, JobState, JobStatus, OutputTarget, check_name, unretried,
 };
+use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use client::{JobsClient, ensure_success};
@@ -53,7 +53,7 @@ enum JobSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// List the records for which a job's programs have failed
+    /// List the records for which a job's programs have failed, or that do not fit its tables
     #[command(alias = "dead")]
     DeadLetters {
         /// The job [default: all]
@@ -111,6 +111,10 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
                 };
                 let is_unfinished = matches!(status.state, JobState::Failed | JobState::Stopped);
                 ensure!(status.dead > 0 || is_unfinished, "the job {name} has no dead letters");
+                ensure!(
+                    is_unfinished || matches!(status.job.work, Computation::Programs { .. }),
+                    "the dead letters of SQL cannot be processed again: produce corrected records instead"
+                );
                 return submit(&jobs, JobAction::Retry, &status.job, output).await;
             }
             Status { name, .. } => print_status(&jobs, name.as_deref(), output).await?,
@@ -130,14 +134,27 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
 /// If an earlier job has the same definition, it is resumed in two cases: it is continuous, or it was interrupted
 /// while it published its output. Starting it from the beginning would write rows to the target twice.
 async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
-    let journal = &jobs.journal;
-    let old = journal.jobs().await?.into_iter().find(|old| has_same_definition(&old.job, &job));
+    let (journal, mut job) = (&jobs.journal, Job { owner: jobs.account.clone(), ..job });
+    let old = journal.jobs().await?.into_iter().find(|old| old.job.name == job.name);
+    if let Some(old) = old.as_ref().filter(|old| old.job.owner != job.owner) {
+        if has_same_definition(&old.job, &job) && job.every_ms.is_some() {
+            // The job continues with its owner. The broker refuses that unless this user is an administrator.
+            job.owner.clone_from(&old.job.owner);
+        } else {
+            ensure!(
+                old.state != JobState::Running,
+                "a job of this name is running for {}: choose another name, or have that job stopped",
+                printable(old.job.owner.as_deref().unwrap_or("no account").as_bytes())
+            );
+        }
+    }
+    let old = old.filter(|old| old.job.owner == job.owner && has_same_definition(&old.job, &job));
     let ends = journal.end_offsets().await?;
     if let Some(old) = old
         && let Some(commit) = journal.last_commit(&old.job).await?
         && (job.every_ms.is_some() || commit.run > old.runs)
     {
-        match journal.read_staged(&[commit.output, commit.retained].concat()).await {
+        match journal.read_staged(&job, &[commit.output, commit.retained].concat()).await {
             Err(JournalError::Deleted(_)) => {}
             read => return Ok(read.map(|_| Job { id: old.job.id, ends, ..job })?),
         }
@@ -151,8 +168,8 @@ fn has_same_definition(old: &Job, job: &Job) -> bool {
         == (&job.name, &job.work, &job.into, job.format, job.every_ms.is_some())
 }
 
-/// Returns the status of the job that a file describes. Of the job's definition, only the id and the end of the input
-/// are taken from the log.
+/// Returns the status of the job that a file describes. Of the job's definition, only the id, the owner and the end of the
+/// input are taken from the log.
 async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<JobStatus> {
     let job = job_file::read(path)?;
     let status = find_by_name(jobs, job.name.as_deref().unwrap_or_default()).await?;
@@ -161,7 +178,12 @@ async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<
         "the job in the log differs from {0}: start it again with `aklight job run {0}`",
         path.display()
     );
-    let job = Job { id: status.job.id.clone(), ends: status.job.ends.clone(), ..job };
+    let job = Job {
+        id: status.job.id.clone(),
+        ends: status.job.ends.clone(),
+        owner: status.job.owner.clone(),
+        ..job
+    };
     Ok(JobStatus { job, ..status })
 }
 
@@ -178,8 +200,8 @@ async fn submit(
     let name = job.name.as_deref().unwrap_or_default();
     match (&job.into, output.format()) {
         (OutputTarget::Client, _) => {
-            let rows = jobs.journal.read_staged(&status.output).await?;
-            std::io::stdout().write_all(&rows).map_err(OutputError::from)?;
+            let rows = jobs.journal.read_staged(job, &status.output).await?;
+            print_rows(&rows[..])?;
         }
         (_, Format::Json) => output.line(&json!(status).to_string())?,
         (OutputTarget::Topic(target) | OutputTarget::File(target), Format::Table) => {
@@ -204,10 +226,15 @@ async fn find_by_name(jobs: &JobsClient<'_>, name: &str) -> anyhow::Result<JobSt
 }
 
 async fn select_jobs(jobs: &JobsClient<'_>, name: Option<&str>) -> anyhow::Result<Vec<JobStatus>> {
-    match name {
-        Some(name) => Ok(vec![find_by_name(jobs, name).await?]),
-        None => Ok(jobs.journal.jobs().await?),
+    let selected = match name {
+        Some(name) => vec![find_by_name(jobs, name).await?],
+        None => jobs.journal.jobs().await?,
+    };
+    let mut statuses = Vec::new();
+    for status in selected {
+        statuses.push(jobs.journal.with_error(status).await);
     }
+    Ok(statuses)
 }
 
 async fn print_status(
@@ -261,18 +288,41 @@ async fn list_dead_letters(
     let (mut rows, mut dead_letters) = (Vec::new(), Vec::new());
     for JobStatus { job, .. } in select_jobs(jobs, name).await?.into_iter().filter(|it| it.dead > 0)
     {
-        let commits = unretried(jobs.journal.commits(&job).await?);
+        let commits = match jobs.journal.commits(&job).await {
+            // A list of all jobs has the dead letters that the user may see.
+            Err(JournalError::Client(error))
+                if name.is_none() && error.code() == Some(ErrorCode::Forbidden) =>
+            {
+                continue;
+            }
+            commits => unretried(commits?),
+        };
         for dead_letter in commits.into_iter().flat_map(|commit| commit.dead) {
             let name = job.name.clone().unwrap_or_default();
             let code =
                 dead_letter.exit_code.map_or_else(|| "-".to_owned(), |code| code.to_string());
-            let cells =
-                [&name, &dead_letter.command, &code, &dead_letter.error, &dead_letter.record];
+            let location = dead_letter.location.as_ref();
+            let location = location.map_or_else(
+                || "-".to_owned(),
+                |it| format!("{} {}:{}", it.topic, it.partition, it.offset),
+            );
+            let cells = [
+                &name,
+                &dead_letter.command,
+                &code,
+                &location,
+                &dead_letter.error,
+                &dead_letter.record,
+            ];
             rows.push(cells.map(|cell| printable(cell.as_bytes())).into());
             let mut dead_letter = json!(dead_letter);
             dead_letter["job"] = name.into();
             dead_letters.push(dead_letter);
         }
     }
-    Ok(output.table(&["JOB", "COMMAND", "EXIT", "ERROR", "RECORD"], &rows, &dead_letters.into())?)
+    Ok(output.table(
+        &["JOB", "COMMAND", "EXIT", "LOCATION", "ERROR", "RECORD"],
+        &rows,
+        &dead_letters.into(),
+    )?)
 }

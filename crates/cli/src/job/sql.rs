@@ -11,7 +11,7 @@ use std::process::{ExitCode, Stdio};
 use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::jobs_executable::{JobsExecutableArgs, current_dir};
-use aklight_cli_support::output::OutputError;
+use aklight_cli_support::output::{OutputError, print_rows};
 use aklight_client::ClientError;
 use aklight_client::job_journal::JournalError;
 use aklight_common::PartitionOffsets;
@@ -74,6 +74,7 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
         every_ms: None,
         ends: PartitionOffsets::default(),
         dir: current_dir()?,
+        owner: None,
     };
     let code = match &args.parquet {
         Some(path) => write_to_file(path, |file| block_on(execute(args, job, Some(file))))?,
@@ -104,25 +105,30 @@ fn write_to_file(
 async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Result<ExitCode> {
     let jobs = JobsClient::new(args.brokers.config().await?, &args.program);
     if !args.local && matches!(jobs.journal.active_lease().await, Ok(Some(_))) {
+        job.owner.clone_from(&jobs.account);
         job.ends = jobs.journal.end_offsets().await?;
         match jobs.execute(JobAction::Run, &job).await {
             Ok(None) => return Ok(ExitCode::from(EXIT_INTERRUPTED)),
             Ok(Some(status)) => {
                 ensure_success(&status)?;
-                let output = jobs.journal.read_staged(&status.output).await?;
+                let output = jobs.journal.read_staged(&job, &status.output).await?;
                 match file {
-                    Some(mut file) => file.write_all(&output),
-                    None => std::io::stdout().write_all(&output),
+                    Some(mut file) => file.write_all(&output).map_err(OutputError::from)?,
+                    None => print_rows(&output[..])?,
                 }
-                .map_err(OutputError::from)?;
                 return Ok(ExitCode::SUCCESS);
             }
             Err(error) if is_forbidden(&error) => {}
             Err(error) => return Err(error),
         }
     }
-    let exit_status =
-        jobs.spawn_local(&job, None, file.map_or_else(Stdio::inherit, Stdio::from))?.0.wait()?;
+    let to_output =
+        || if std::io::stdout().is_terminal() { Stdio::piped() } else { Stdio::inherit() };
+    let mut child = jobs.spawn_local(&job, None, file.map_or_else(to_output, Stdio::from))?;
+    if let Some(rows) = child.0.stdout.take() {
+        print_rows(std::io::BufReader::new(rows))?;
+    }
+    let exit_status = child.0.wait()?;
     // If the child process failed, it has printed its own error. Only its death by a signal must be reported here.
     ensure!(
         exit_status.code().is_some(),

@@ -99,6 +99,9 @@ struct RedriveArgs {
     /// Move the messages to this queue instead
     #[arg(long, value_name = "QUEUE")]
     to: Option<QueueName>,
+    /// Move only this message. `aklight queue receive --no-ack` prints its id before the dot of the receipt
+    #[arg(long)]
+    id: Option<u64>,
 }
 
 fn parse_duration_ms(text: &str) -> Result<u64, String> {
@@ -156,14 +159,18 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     name.output.print(&response, &format!("The queue {} is created.", name.queue))
 }
 
-async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
+async fn redrive(RedriveArgs { name, to, id }: &RedriveArgs) -> anyhow::Result<()> {
     let queue = &name.queue;
-    let response = name.request(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
+    let mut request = json!({ "to": to });
+    if let Some(id) = id {
+        request["id"] = (*id).into();
+    }
+    let response = name.request(Method::POST, "/redrive", Some(&request)).await?;
     let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
     // An error in reading the counts is ignored, because the redrive has already succeeded.
     let view = name.http.any_broker().get(&format!("{QUEUES_PATH}/{queue}")).await;
     let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
-    if let Some(QueueView { counts, settings, .. }) = view {
+    if let Some(QueueView { counts, settings, .. }) = view.filter(|_| id.is_none()) {
         if counts.in_flight > 0 {
             text += &format!("\nNot moved, because they are in flight: {}", counts.in_flight);
         } else if response["moved"] == 0

@@ -179,10 +179,6 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
 /// Returns the jobs server and its workers, if `--workers` is given.
 fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<ChildService>> {
     let Some(workers) = args.workers else { return Ok(Vec::new()) };
-    anyhow::ensure!(
-        !args.require_auth || workers == 0,
-        "the ports of workers require no login, so every user of this host could bypass --require-auth: use --workers 0"
-    );
     let program = args.program.find()?;
     let mut common_args = vec![format!("--brokers={}", layout.client_addresses())];
     for dir in args.programs.iter().chain(&args.files) {

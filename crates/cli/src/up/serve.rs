@@ -46,6 +46,9 @@ pub struct ServeArgs {
         value_name = "IP:PORT"
     )]
     listen_http: SocketAddr,
+    /// Start no producer, because it runs elsewhere with more privileges. Its key is written to DIR/keys/producer
+    #[arg(long, env = "AKLIGHT_WITHOUT_PRODUCER")]
+    without_producer: bool,
     #[command(flatten)]
     listeners: ListenerArgs,
     #[command(flatten, next_help_heading = "Security of the broker, whose --data-dir is DIR/data")]
@@ -69,8 +72,14 @@ impl ServeArgs {
 
     /// Returns the broker's flags for Kafka and MQTT.
     fn listener_flags(&self) -> impl Iterator<Item = String> {
-        let ListenerArgs { listen_kafka, kafka_advertise, listen_mqtt, mqtt_max_keepalive } =
-            &self.listeners;
+        let ListenerArgs {
+            listen_kafka,
+            kafka_advertise,
+            listen_mqtt,
+            mqtt_max_keepalive,
+            mqtt_max_packet_size,
+            mqtt_origins,
+        } = &self.listeners;
         let flag =
             |name: &str, value: &Option<String>| Some(format!("--{name}={}", value.as_ref()?));
         let flags = [
@@ -78,6 +87,8 @@ impl ServeArgs {
             flag("kafka-advertise", kafka_advertise),
             flag("listen-mqtt", listen_mqtt),
             Some(format!("--mqtt-max-keepalive={mqtt_max_keepalive}")),
+            Some(format!("--mqtt-max-packet-size={mqtt_max_packet_size}")),
+            flag("mqtt-origins", mqtt_origins),
         ];
         flags.into_iter().flatten()
     }
@@ -146,10 +157,12 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     services[0].add_args(args.listener_flags());
     services[0].add_args(args.security_flags(keys.is_some()));
     services[2].add_args(args.security.public_url.iter().map(|url| format!("--public-url={url}")));
+    services.retain(|service| service.stage != STAGE_PRODUCERS || !args.without_producer);
     add_auth_flags(&mut services, keys.as_ref());
     add_log_flags(&mut services, log);
     let mut supervisor = Supervisor::new(services, layout, keys, &args.dir)?;
     supervisor.keeps_consumer = has_channel();
+    supervisor.reloads_on_hangup = true;
     supervisor.run()
 }
 

@@ -175,6 +175,11 @@ impl ChildService {
     /// Sends a signal to the process, and cancels its restart if one is scheduled.
     pub fn signal_stop(&mut self, signal: Signal) {
         self.start_at_ms = None;
+        self.signal(signal);
+    }
+
+    /// Sends a signal to the process, if it runs.
+    pub fn signal(&self, signal: Signal) {
         if let Some(running) = &self.running
             && let Ok(pid) = i32::try_from(running.child.id())
         {

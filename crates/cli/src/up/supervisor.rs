@@ -103,6 +103,9 @@ pub struct Supervisor {
     watchdog: Option<(usize, SupervisorWatchdog)>,
     /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
     pub keeps_consumer: bool,
+    /// Whether SIGHUP makes the consumer read its rules again, as for a service. Otherwise it means that the terminal
+    /// was closed.
+    pub reloads_on_hangup: bool,
 }
 
 impl Supervisor {
@@ -138,6 +141,7 @@ impl Supervisor {
             exit_code: EXIT_SUCCESS,
             watchdog,
             keeps_consumer: false,
+            reloads_on_hangup: false,
         })
     }
 
@@ -177,6 +181,10 @@ impl Supervisor {
             let signal = i32::try_from(info.ssi_signo).ok().and_then(|n| Signal::try_from(n).ok());
             let exit_code = match signal {
                 Some(Signal::SIGINT) => EXIT_INTERRUPTED,
+                Some(Signal::SIGHUP) if self.reloads_on_hangup => {
+                    self.in_stage(STAGE_CONSUMERS).for_each(|it| it.signal(Signal::SIGHUP));
+                    continue;
+                }
                 Some(Signal::SIGTERM | Signal::SIGHUP) => EXIT_SUCCESS,
                 // The signal is SIGCHLD, so a child has ended. Nothing is done here, because `reap` checks all
                 // children.

@@ -6,11 +6,15 @@
 //! offset must be equal in topic, key and payload. Within the compared range, a record that only some of the brokers
 //! have is an error too, unless its stream is compacted: each replica compacts at its own time.
 //!
+//! Replicas flush and compact their series stores at their own times, so these are compared by a checksum of each day's
+//! samples.
+//!
 //! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers, such as votes
 //! and blank entries; `log_check` compares those in the data directories. The second kind is topics that begin
 //! with `$`, because the pattern for all topics does not match them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 use aklight_cli_support::findings::Findings;
 use aklight_client::{
@@ -30,7 +34,15 @@ pub struct CompareStats {
     pub records: u64,
     /// The total size of the keys and payloads, in bytes. All replicas of a record count as one.
     pub bytes: u64,
+    /// The number of samples in the series store. All replicas of a sample count as one.
+    pub samples: u64,
 }
+
+/// Newer samples are not compared, because they are still arriving.
+const SAMPLE_AGE_MS_MIN: u64 = 60_000;
+
+/// A day is read again if the brokers differ, because a late sample may have arrived between two requests.
+const DIGEST_ATTEMPTS: usize = 3;
 
 /// The records that only some brokers have. For each partition: the first one, and the number of others.
 type MissingRecords = BTreeMap<PartitionId, (String, u64)>;
@@ -67,11 +79,59 @@ pub async fn compare(
         compare_partition(readers, findings, &mut missing, &mut stats).await?;
     }
     report_missing(config, missing, findings).await;
-    for (client, _) in clients {
+    let mut clients: Vec<_> = clients.into_iter().map(|(client, _)| client).collect();
+    stats.samples = compare_samples(&mut clients, findings).await?;
+    for client in clients {
         // The comparison is finished, so an error while closing the connection does not matter.
         let _ = client.quit().await;
     }
     Ok(stats)
+}
+
+/// Compares the series stores day by day. Returns the number of samples.
+async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> anyhow::Result<u64> {
+    let (mut days, mut until_ms, mut samples) = (BTreeSet::new(), u64::MAX, 0);
+    for client in &mut *clients {
+        days.extend(
+            client
+                .days()
+                .await
+                .context(client.broker().to_owned())?
+                .into_iter()
+                .map(RangeInclusive::into_inner),
+        );
+        until_ms = until_ms.min(client.time_ms().await?.saturating_sub(SAMPLE_AGE_MS_MIN));
+    }
+    for (first_ms, last_ms) in days.into_iter().filter(|day| day.0 <= until_ms) {
+        let mut digests = Vec::new();
+        for _ in 0..DIGEST_ATTEMPTS {
+            digests.clear();
+            for client in &mut *clients {
+                digests.push(match client.digest(first_ms..=last_ms.min(until_ms)).await {
+                    Err(ClientError::Rejected(error)) => Err(error.text),
+                    digest => Ok(digest.context(client.broker().to_owned())?),
+                });
+            }
+            if digests.iter().all(|it| *it == digests[0]) {
+                break;
+            }
+        }
+        samples += digests.iter().flatten().map(|digest| digest.0).max().unwrap_or_default();
+        if digests.iter().any(|it| it.is_err() || *it != digests[0]) {
+            let describe = |(client, digest): (&Client, &Result<(u64, u64), String>)| match digest {
+                Ok((count, checksum)) => {
+                    format!("{} has {count} (checksum {checksum:016x})", client.broker())
+                }
+                Err(text) => format!("{}: {text}", client.broker()),
+            };
+            let date = jiff::Timestamp::from_millisecond(first_ms.cast_signed())?.strftime("%F");
+            findings.add(format!(
+                "the samples of {date}: {}",
+                clients.iter().zip(&digests).map(describe).collect::<Vec<_>>().join("; ")
+            ));
+        }
+    }
+    Ok(samples)
 }
 
 /// Adds a finding for each partition that lacks records on some broker, and is not compacted.

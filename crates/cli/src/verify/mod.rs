@@ -58,31 +58,31 @@ fn verify_brokers(
     login: &CommandLoginArgs,
     findings: &mut Findings,
 ) -> anyhow::Result<CheckSummary> {
-    let brokers::CompareStats { partitions, records, bytes } = block_on(async {
+    let brokers::CompareStats { partitions, records, bytes, samples } = block_on(async {
         brokers::compare(&connect::config(brokers, login).await?, findings).await
     })?;
     let count = brokers.len();
     let summary = format!(
         "{count} brokers, {partitions} partitions, {records} records \
-         ({bytes} bytes of keys and payloads) compared"
+         ({bytes} bytes of keys and payloads) and {samples} samples compared"
     );
     let counts = json!({
-        "brokers": brokers, "partitions": partitions, "records": records, "bytes": bytes,
+        "brokers": brokers, "partitions": partitions, "records": records, "bytes": bytes, "samples": samples,
     });
     Ok((counts, summary))
 }
 
 fn verify_dirs(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckSummary> {
-    let log_check::CheckStats { logs, batches, records, bytes, compared } =
+    let log_check::CheckStats { logs, batches, records, samples, bytes, compared } =
         log_check::check(dirs, findings)?;
     let count = dirs.len();
     let summary = format!(
-        "{count} directories, {logs} logs, {batches} batches, {records} records ({bytes} bytes) \
+        "{count} directories, {logs} logs, {batches} batches, {records} records, {samples} samples ({bytes} bytes) \
          checked, {compared} entries compared"
     );
     let counts = json!({
         "directories": count, "logs": logs, "batches": batches, "records": records,
-        "bytes": bytes, "compared": compared,
+        "samples": samples, "bytes": bytes, "compared": compared,
     });
     Ok((counts, summary))
 }

@@ -299,15 +299,6 @@ fn an_insecure_service_has_no_secret_and_doctor_reports_it() {
 }
 
 #[test]
-fn up_with_authentication_refuses_workers() {
-    let dir = temp_dir();
-    let mut up =
-        aklight(&["up", "--require-auth", "--workers=1", &format!("--port={}", free_ports(3))]);
-    let ended = up.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran");
-    assert!(String::from_utf8_lossy(&ended.stderr).contains("use --workers 0"), "{ended:?}");
-}
-
-#[test]
 fn up_can_require_authentication() {
     let (dir, port) = (temp_dir(), free_ports(3));
     let mut command = aklight(&["up", "--require-auth", "--samples", &format!("--port={port}")]);

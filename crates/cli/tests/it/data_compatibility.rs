@@ -212,6 +212,7 @@ fn the_old_partitions_become_the_default_stream_without_being_rewritten() {
             {"name": "default", "partitions": [{"id": 0, "start": 0}, {"id": 1, "start": 0}]},
             {"name": "audit", "partitions": [{"id": 2}]},
             {"name": "state", "partitions": [{"id": 3}]},
+            {"name": "series", "partitions": [{"id": 4}]},
         ]),
     );
     let mut archive =
@@ -236,7 +237,7 @@ fn the_old_partitions_become_the_default_stream_without_being_rewritten() {
     wait_until("the checkpoint has the new format version", || {
         let checkpoint =
             fs::read(old.dir.path().join("data/metadata.log/checkpoint")).expect("read");
-        String::from_utf8_lossy(&checkpoint).contains("level 6\n")
+        String::from_utf8_lossy(&checkpoint).contains("level 7\n")
     });
 }
 

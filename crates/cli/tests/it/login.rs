@@ -431,11 +431,11 @@ fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
     let extra_args = ["--id=machine2", &scrape, "--statsd", &statsd];
     let _producer = fixture.start("machine2", &[&flags[..], &extra_args].concat());
     fixture.wait_until_stored("metrics/docker/machine2/cpu");
-    fixture.wait_until_stored("metrics/series/exporter/+/up/+");
+    fixture.wait_until_stored("metrics/series/exporter/+");
     fixture.wait_until_logged("machine2", "receiving StatsD");
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket.send_to(b"orders:1|c", &statsd).expect("sent");
-    fixture.wait_until_stored("metrics/series/statsd/machine2/orders_total/+");
+    fixture.wait_until_stored("metrics/series/statsd/machine2");
 }
 
 #[test]

@@ -102,12 +102,12 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     let dir = temp_dir();
     let (_broker, cli) = start_broker(dir.path());
     cli.text("stream add logs logs/# traces/+ --retention=1d --retention-size=2GiB --replicas=1");
-    assert_eq!(cli.stream_names(), ["default", "audit", "state", "logs"]);
+    assert_eq!(cli.stream_names(), ["default", "audit", "state", "series", "logs"]);
     let listed = cli.text("streams");
     assert!(listed.contains("\ndefault # 0-1 delete 7 days 4.0 GiB "), "{listed}");
-    assert!(listed.contains("\nlogs logs/# traces/+ 4 delete 1 day 2.0 GiB "), "{listed}");
+    assert!(listed.contains("\nlogs logs/# traces/+ 5 delete 1 day 2.0 GiB "), "{listed}");
     let status = cli.text("cluster");
-    assert!(status.contains("\npartition 4 logs "), "{status}");
+    assert!(status.contains("\npartition 5 logs "), "{status}");
 
     let changed = cli.json("stream set logs --retention=default --cleanup=compact,delete");
     assert_eq!(
@@ -121,15 +121,15 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     for payload in ["one", "two", "three"] {
         cli.text(&format!("produce logs/web k {payload}"));
     }
-    let shortened = cli.json("stream delete-records logs --partition=4 --before=2");
+    let shortened = cli.json("stream delete-records logs --partition=5 --before=2");
     assert_eq!(shortened["partitions"][0]["start"], 2);
-    assert_eq!(cli.fetch("logs/web --partition=4 --offset=2"), ["p4@2 three"]);
-    assert_eq!(cli.json("stream set logs --partitions=3")["partitions"][2]["id"], 6);
+    assert_eq!(cli.fetch("logs/web --partition=5 --offset=2"), ["p5@2 three"]);
+    assert_eq!(cli.json("stream set logs --partitions=3")["partitions"][2]["id"], 7);
     assert_eq!(cli.json("stream purge logs")["partitions"][0]["start"], 3);
 
     cli.text("stream remove logs");
     cli.assert_refused("stream show logs", "there is no stream logs");
-    wait_until("the disk space is free", || !dir.path().join("partition_4.log").exists());
+    wait_until("the disk space is free", || !dir.path().join("partition_5.log").exists());
     assert!(
         cli.text("produce logs/web key four").starts_with("p0@0 "),
         "default has the topic again"
@@ -153,7 +153,7 @@ fn a_refused_change_names_its_cause_and_changes_nothing() {
     ] {
         cli.assert_refused(&format!("stream {line}"), reason);
     }
-    assert_eq!(cli.stream_names(), ["default", "audit", "state", "web"]);
+    assert_eq!(cli.stream_names(), ["default", "audit", "state", "series", "web"]);
     assert_eq!(cli.json("stream show web")["effective"], before["effective"]);
 }
 
@@ -202,20 +202,20 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
     for key in ["apples", "pears"] {
         stdout_with_input(cli.command(&format!("produce prices {key} -")), &lines);
     }
-    let log = old.join("partition_5.log");
+    let log = old.join("partition_6.log");
     wait_until("the records are only in the base", || {
         let has_records = |segment: &PathBuf| {
             fs::read(segment).is_ok_and(|bytes| bytes.windows(6).any(|part| part == b"price "))
         };
         !files_with_extension(&log, "log").iter().any(has_records)
     });
-    let survivors = ["p5@99 price 99", "p5@199 price 99"];
+    let survivors = ["p6@99 price 99", "p6@199 price 99"];
     assert_eq!(cli.fetch("prices"), survivors);
     fs::write(log.join("unfinished.partial"), "not a part of the base").expect("written");
     cli.back_up(&file);
 
     stdout_of(&["restore", path_text(&file), "--dir", path_text(&new)]);
-    let log = new.join("partition_5.log");
+    let log = new.join("partition_6.log");
     assert!(new.join("streams.json").exists() && files_with_extension(&log, "partial").is_empty());
     let (broker, restored) = start_broker(&new);
     assert_eq!(restored.fetch("prices"), survivors);
@@ -223,7 +223,7 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
         restored.json("stream show prices")["settings"],
         cli.json("stream show prices")["settings"]
     );
-    assert_eq!(restored.json("stream add next next")["partitions"][0]["id"], 6);
+    assert_eq!(restored.json("stream add next next")["partitions"][0]["id"], 7);
     assert_eq!(broker.terminate().code(), Some(0));
 
     let verify = ["debug", "verify", path_text(&new)];

@@ -252,7 +252,7 @@ fn it_follows_the_size_of_its_terminal() {
         assert!(status.expect("stty").success());
     };
     resize("20", "60");
-    terminal.wait_for(&["needs 80 columns and 24 lines", "has 60 and 20"]);
+    terminal.wait_for(&["1 Containers  2 ▲1  3  4  5  6"]);
     resize("24", "80");
     terminal.wait_for(&["Containers 2", "49.9"]);
 }

@@ -134,8 +134,12 @@ fn a_dead_process_is_reported_and_restarted() {
     let producer = child_of(&up, "--id=producer1");
     send(producer, Signal::SIGKILL);
     up.wait_for(&["up ", "producer1 was killed by SIGKILL", "started again"]);
+    // A sample that is printed now may still be one of the killed process.
+    wait_until("the producer runs again", || {
+        let all = children(up.child.id());
+        all.iter().any(|(pid, line)| *pid != producer && line.contains("--id=producer1"))
+    });
     up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
-    assert_ne!(child_of(&up, "--id=producer1"), producer);
 
     for broker in 1..=3 {
         send(child_of(&up, &format!("--node-id={broker}")), Signal::SIGKILL);
@@ -215,6 +219,9 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
     let mut second = serve();
     second.wait_for(&["up ", "ready"]);
     assert!(stdout_of(&["topics", "metrics/docker/+/cpu", &brokers]).contains("/cpu"));
+    second.wait_for(&["consumer ", "alerting active: "]);
+    second.signal(Signal::SIGHUP);
+    second.wait_for(&["consumer ", "no rules file to reload"]);
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
     let exists = |name: &str| dir.path().join(name).exists();

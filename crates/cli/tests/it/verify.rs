@@ -121,7 +121,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
     copy(intact.path(), &truncated);
     let (code, text) = verify_dirs(&[intact.path(), &flipped, &truncated]);
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("3 directories, 15 logs") && text.contains("12 records"), "{text}");
+    assert!(text.contains("3 directories, 18 logs") && text.contains("12 records"), "{text}");
     assert!(!text.contains(" 0 entries compared") && text.contains(": 0 findings"), "{text}");
 
     let (path, position) = find(&flipped, "payload two");
@@ -148,11 +148,11 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
     let broker = TestBroker::start();
     broker.cli(&["stream", "add", "gone", "gone"]);
     broker.cli(&["stream", "remove", "gone"]);
-    wait_until("its log is deleted", || !broker.path("data/partition_4.log").exists());
+    wait_until("its log is deleted", || !broker.path("data/partition_5.log").exists());
     assert_eq!(broker.process.terminate().code(), Some(0));
     let (intact, other) = (broker.dir, temp_dir());
     copy(intact.path(), other.path());
-    for (log, file) in [(4, "00000000000000000000.log"), (5, "lock")] {
+    for (log, file) in [(5, "00000000000000000000.log"), (6, "lock")] {
         let log = other.path().join(format!("data/partition_{log}.log"));
         fs::create_dir(&log).expect("a directory");
         fs::write(log.join(file), "").expect("written");
@@ -180,7 +180,7 @@ fn only_a_compacted_stream_may_lack_a_record_on_one_broker() {
     let (code, text) = verify(&[&complete, &compacted]);
     assert_eq!(code, Some(1), "{text}");
     assert!(
-        text.starts_with("offset 0 of partition 4") && text.contains("has none; 1 more"),
+        text.starts_with("offset 0 of partition 5") && text.contains("has none; 1 more"),
         "{text}"
     );
 }

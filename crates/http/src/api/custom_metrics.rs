@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::topic::check_topic;
+use aklight_store::TIME_WINDOW_MS;
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::header::CONTENT_TYPE;
@@ -30,8 +31,8 @@ pub(crate) async fn handler(
     let topic = format!("metrics/{name}");
     check_topic(topic.as_bytes()).map_err(Problem::bad_request)?;
     store.authorize_write(&topic)?;
-    let (payload, value) = parse_sample(&body, store.now_us() / 1000).ok_or_else(|| {
-        Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}")
+    let (payload, value) = parse_sample(&body, (store.now_us() / 1000).cast_signed()).ok_or_else(|| {
+        Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}. Its optional ts is a Unix time or one as in 2026-01-31T12:00:00Z, at most ten years ago or two days ahead")
     })?;
     store.write(&topic, topic.as_bytes(), payload.as_bytes()).await?;
     // The response ends with a line break, because users read it in a terminal.
@@ -41,16 +42,32 @@ pub(crate) async fn handler(
 
 /// Returns the payload for a request body, and its value. If the sample has no timestamp, it gets `now_ms`. The fields
 /// are copied as text, because parsing and printing a number may change its last digits.
-fn parse_sample(body: &[u8], now_ms: u64) -> Option<(String, &str)> {
+fn parse_sample(body: &[u8], now_ms: i64) -> Option<(String, &str)> {
     let body: &RawValue = serde_json::from_slice(body).ok()?;
-    let now = RawValue::from_string(now_ms.to_string()).ok()?;
     let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(body.get())
         .unwrap_or_else(|_| BTreeMap::from([("value".to_owned(), body)]));
     let value = fields.get("value").copied()?.get();
     serde_json::from_str::<f64>(value).ok()?;
-    let ts = fields.remove("ts").unwrap_or(&now);
+    let ts = fields.remove("ts").map_or(Some(now_ms), |ts| parse_time(ts.get(), now_ms))?;
     let other_fields = serde_json::to_string(&fields).ok()?;
     Some((format!("{{\"ts\":{ts},{}", &other_fields[1..]), value))
+}
+
+/// Returns a time in Unix milliseconds that the series store accepts. The magnitude of a number shows its unit.
+fn parse_time(json: &str, now_ms: i64) -> Option<i64> {
+    let is_storable = |ms: &i64| TIME_WINDOW_MS.contains(&ms.saturating_sub(now_ms));
+    let Ok(number) = json.parse::<f64>() else {
+        return serde_json::from_str::<&str>(json)
+            .ok()?
+            .parse()
+            .ok()
+            .map(jiff::Timestamp::as_millisecond)
+            .filter(is_storable);
+    };
+    [number, number * 1e3, number / 1e3, number / 1e6]
+        .map(|ms| ms as i64)
+        .into_iter()
+        .find(is_storable)
 }
 
 #[cfg(test)]
@@ -66,7 +83,21 @@ mod tests {
         assert_eq!(read(" 42\n"), Some(json!({ "ts": 7, "value": 42 })));
         let input = r#"{"value":1.5,"unit":"orders","ts":3}"#;
         assert_eq!(read(input), Some(json!({ "ts": 3, "value": 1.5, "unit": "orders" })));
-        for invalid in ["", "x", "[1]", "{}", r#"{"value":"1"}"#, "1e999", "value=42"] {
+        assert_eq!(
+            read(r#"{"value":1,"ts":"1970-01-01T00:00:02Z"}"#),
+            Some(json!({ "ts": 2000, "value": 1 }))
+        );
+        for invalid in [
+            r#"{"value":1,"ts":"noon"}"#,
+            r#"{"value":1,"ts":1e30}"#,
+            "",
+            "x",
+            "[1]",
+            "{}",
+            r#"{"value":"1"}"#,
+            "1e999",
+            "value=42",
+        ] {
             assert_eq!(read(invalid), None, "{invalid}");
         }
     }

@@ -1,19 +1,17 @@
 //! `GET /api/history?match=PATTERN&from=MS&to=MS&points=N&fields=value,…&behind=MS`: returns the values of
-//! the matching topics over a time range, downsampled to `points` steps.
+//! the matching topics over a time range, reduced to `points` steps.
 //!
 //! The timestamps of the values may come from a clock other than the broker's. `behind` is the number of
-//! milliseconds by which that clock lags the broker's clock. The store's `history` module decides which
-//! records are read.
+//! milliseconds by which that clock lags the broker's clock.
 
 use aklight_common::Pattern;
-use aklight_store::history;
+use aklight_store::history::{Chart, ChartRequest};
 use axum::extract::Query;
 use axum::response::Response;
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use utoipa::IntoParams;
 
-use super::{Patterns, ROLLUP_TOPICS, ReadContext, UnixMillis};
+use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
 use crate::schemas::History;
 
@@ -25,13 +23,14 @@ const DEFAULT_RANGE_MS: u64 = 5 * 60_000;
 const POINTS_DEFAULT: u64 = 289;
 const POINTS_MAX: u64 = 1000;
 
-/// The maximum number of time series in a response. A response has one series for each combination of topic and field.
-const SERIES_MAX: usize = 2000;
 const FIELDS_MAX: usize = 16;
 
-/// The maximum total number of points in all series of a response. A response at this limit takes about ten
-/// megabytes, both in memory and as JSON.
-const TOTAL_POINTS_MAX: u64 = 200_000;
+#[derive(Serialize)]
+struct HistoryResponse {
+    now: u64,
+    #[serde(flatten)]
+    chart: Chart,
+}
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -58,13 +57,13 @@ pub(crate) struct HistoryQuery {
     behind: Option<i64>,
 }
 
-/// Returns values over time, downsampled to steps.
+/// Returns values over time, reduced to steps.
 ///
-/// Up to 15 minutes are read from samples. A longer range is read from the longest rollup that is no longer than a
-/// step: a minute, five minutes, or an hour (`rollup/30d`). Steps are multiples of the rollup interval and aligned to
-/// it. Hourly rollups are kept for 30 days. Samples and other rollups follow the log's retention.
+/// Each step has the mean, the minimum and the maximum of all its samples. In a range of over 15 minutes, steps are
+/// whole minutes or hours, and are aligned to them. Only topics below `metrics/` have a history.
 #[utoipa::path(get, path = "/api/history", params(HistoryQuery),
-    responses((status = 200, description = "A series for each topic and field", body = History)))]
+    responses((status = 200, description = "A series for each topic and field", body = History),
+        (status = 409, description = "The query needs too much memory or time")))]
 pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<HistoryQuery>,
@@ -87,27 +86,21 @@ pub(crate) async fn handler(
         return Err(Problem::bad_request(format!("fields must list at most {FIELDS_MAX} fields")));
     }
     let Patterns(patterns) = query.r#match;
-    let clock_offset_ms = query.behind.unwrap_or_default();
-    let topics = patterns.iter().cloned().chain(Pattern::new(ROLLUP_TOPICS)).collect();
-    let read = context.read(topics, move |store, _| {
-        let series_count = store.history_series_count(&patterns, from)? * fields.len();
-        if series_count > SERIES_MAX {
-            return Err(Problem::bad_request(format!(
-                "this request selects {series_count} series, but the limit is {SERIES_MAX}: use a narrower pattern, or fewer fields"
-            )));
-        }
-        let points = points.min(TOTAL_POINTS_MAX / (series_count as u64).max(1));
-        let grid = store.history_grid(&patterns, from..to, points)?;
-        let history::TimeGrid { from_ms, to_ms, step_ms } = grid;
-        let series =
-            store.history(&history::HistoryQuery { patterns, fields, grid, clock_offset_ms })?;
-        let envelope = json!({"now": now_ms, "from": from_ms, "to": to_ms, "step": step_ms});
-        let mut out = envelope.to_string().into_bytes();
-        out.pop();
-        out.extend_from_slice(b",\"series\":[");
-        series.iter().for_each(|series| series.put_json(&mut out));
-        out.extend_from_slice(b"]}");
-        Ok(out)
-    });
-    read.await
+    let metrics = Pattern::new("metrics/+/#").map_err(Problem::internal)?;
+    if let Some(pattern) = patterns.iter().find(|pattern| pattern.intersection(&metrics).is_none())
+    {
+        return Err(Problem::bad_request(format!(
+            "{pattern} has no history: only topics below metrics/ do; /api/records returns records"
+        )));
+    }
+    context.authorize_series(&patterns)?;
+    let (range, points, clock_offset_ms) =
+        (from.cast_signed()..to.cast_signed(), points as usize, query.behind.unwrap_or_default());
+    let request = ChartRequest { patterns, fields, range, points, clock_offset_ms };
+    context
+        .query(move |reader| {
+            serde_json::to_vec(&HistoryResponse { now: now_ms, chart: reader.chart(&request)? })
+                .map_err(Problem::internal)
+        })
+        .await
 }

@@ -1,7 +1,8 @@
 //! Serves the records over HTTP, as JSON. The web UI uses this interface, and scripts can use it too.
 //!
 //! - `GET /api/last`: the newest record of each topic (`last`)
-//! - `GET /api/history`: values over a time range, downsampled to a given number of time steps (`history`)
+//! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
+//! - `GET /api/series`, `POST /api/series/flush`: the last sample of each series, and a flush on request (`series`)
 //! - `GET /api/records`: records of a time range, the newest first (`records`)
 //! - `GET /api/live`: records as they are committed, as server-sent events (`live`)
 //! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`)
@@ -21,16 +22,19 @@ pub(super) mod last;
 pub(super) mod live;
 mod record_json;
 pub(super) mod records;
+pub(super) mod series;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_auth::Acl;
 use aklight_common::Pattern;
 use aklight_common::clock::SharedClock;
-use aklight_net::account_semaphore::AccountSemaphore;
 use aklight_net::connection_limit::ConnectionLimiter;
 use aklight_net::response_budget::ResponseBudget;
 use aklight_store::StoreHandle;
+use aklight_store::account_semaphore::AccountSemaphore;
+use aklight_store::history::HistoryReader;
 use aklight_store::reading::ReadScope;
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::header;
@@ -56,9 +60,6 @@ const PATTERNS_MAX: usize = 16;
 /// The maximum size of the records in a response, in bytes. This is enough for a few thousand topics with samples of
 /// the usual size.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-
-/// The topics of the rollups, which a read of values over time may use in place of samples.
-pub(super) const ROLLUP_TOPICS: &str = "rollup/#";
 
 /// The limits that all API requests share: on concurrent reads of the log, on responses that clients have not read
 /// yet, and on open event streams.
@@ -103,7 +104,7 @@ impl ReadContext {
     where
         F: FnOnce(&StoreHandle, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
     {
-        let Self { state, store, conn } = self;
+        let (state, store) = (&self.state, self.store.clone());
         store.read_barrier(ReadScope::Patterns(&topics)).await;
         let permit = state.api.reads.acquire(store.principal().name()).await;
         // This future is dropped when the connection ends.
@@ -114,10 +115,38 @@ impl ReadContext {
             let _permit = permit;
             read(&store, &cancelled)
         });
-        let bytes = task.await.map_err(|_| Problem::shutting_down())??;
-        let body = state.api.response_budget.track(bytes.into(), conn.permit());
-        Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+        Ok(self.respond(task.await.map_err(|_| Problem::shutting_down())??))
     }
+
+    /// Like [`Self::read`], for the series store.
+    pub(super) async fn query(
+        self,
+        query: impl FnOnce(&HistoryReader) -> Result<Vec<u8>, Problem> + Send + 'static,
+    ) -> Result<Response, Problem> {
+        Ok(self.respond(self.store.query("http", query).await?))
+    }
+
+    /// Fails unless the principal may read some of the topics in the series store that the patterns match.
+    fn authorize_series(&self, patterns: &[Pattern]) -> Result<(), Problem> {
+        let sources = patterns
+            .iter()
+            .filter_map(aklight_common::series::split_pattern)
+            .map(|(sources, _)| sources);
+        Ok(self
+            .store
+            .authorize_read(&patterns.iter().cloned().chain(sources).collect::<Vec<_>>())
+            .map(drop)?)
+    }
+
+    fn respond(&self, json: Vec<u8>) -> Response {
+        let body = self.state.api.response_budget.track(json.into(), self.conn.permit());
+        ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+    }
+}
+
+/// Returns the parsed pattern if the ACL allows reading at least one of its topics.
+pub(super) fn readable_pattern(acl: &Acl, pattern: &str) -> Option<Pattern> {
+    Pattern::new(pattern).ok().filter(|pattern| !acl.readable(pattern).is_empty())
 }
 
 /// A time in a request, in Unix milliseconds.

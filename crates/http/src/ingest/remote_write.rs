@@ -1,123 +1,270 @@
-//! `POST /api/v1/write`: Prometheus remote write 1.0 (<https://prometheus.io/docs/specs/prw/remote_write_spec/>).
+//! `POST /api/v1/write`: Prometheus remote write [1.0](https://prometheus.io/docs/specs/prw/remote_write_spec/) and
+//! [2.0](https://prometheus.io/docs/specs/prw/remote_write_spec_2_0/).
 //!
 //! The sender retries a request after 5xx, and never after 4xx. So samples that are permanently rejected get 400, after
-//! the others are stored. Exemplars and metadata are ignored.
+//! the others are stored. Exemplars are not stored, and version 2.0 reports that. The metadata of version 1.0 is not
+//! stored either, because it does not say to which job and instance it belongs.
 
-use aklight_common::series::{MetricFamily, MetricType};
-use aklight_promql::NAME;
+mod histogram;
+
+use std::sync::{Arc, OnceLock};
+
+use aklight_common::labels::NAME;
+use aklight_common::series::{LABELS_BYTES_MAX, MetricType, SeriesError, family_names};
+use aklight_store::history::{Point, SampleBatch};
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use histogram::WireHistogram;
 use prost::Message;
 
-use super::batch::{Point, SampleBatch};
-use super::{DECODED_BYTES_MAX, decode, decode_request, too_large};
+use super::{DECODED_BYTES_MAX, check_size, decode, next_field, too_large};
 use crate::body::header_text;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
-
-/// Prometheus's staleness marker.
-const STALE_NAN_BITS: u64 = 0x7ff0_0000_0000_0002;
-
-#[derive(Message)]
-struct WriteRequest {
-    /// The series, not decoded yet. Each holds a [`TimeSeries`] as Protocol Buffers.
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    series: Vec<Bytes>,
-}
-
-#[derive(Message)]
-struct TimeSeries {
-    #[prost(message, repeated, tag = "1")]
-    labels: Vec<Label>,
-    #[prost(message, repeated, tag = "2")]
-    samples: Vec<Sample>,
-    #[prost(message, repeated, tag = "4")]
-    histograms: Vec<()>,
-}
-
-#[derive(Message)]
-struct Label {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(string, tag = "2")]
-    value: String,
-}
 
 #[derive(Message)]
 struct Sample {
     #[prost(double, tag = "1")]
     value: f64,
     #[prost(int64, tag = "2")]
-    ts_ms: i64,
+    ms: i64,
 }
 
-/// Stores samples that Prometheus sends by remote write 1.0.
+/// The parts of a series of version 2.0 that refer to the request's strings.
+#[derive(Message)]
+struct SeriesReferences {
+    #[prost(uint32, repeated, tag = "1")]
+    labels: Vec<u32>,
+    #[prost(message, optional, tag = "5")]
+    metadata: Option<Metadata>,
+}
+
+#[derive(Message)]
+struct Metadata {
+    #[prost(int32, tag = "1")]
+    r#type: i32,
+    #[prost(uint32, tag = "3")]
+    help: u32,
+    #[prost(uint32, tag = "4")]
+    unit: u32,
+}
+
+/// Adds the series of a request to a batch.
+struct RequestDecoder<'a, 'b> {
+    batch: &'b mut SampleBatch,
+    /// The labels and the points of the current series.
+    labels: Vec<(&'a str, &'a str)>,
+    points: Vec<Point>,
+    /// Why the current series is refused, if it is.
+    error: Option<String>,
+    /// The number of points so far, and the ordinals of those that are histograms.
+    count: usize,
+    histograms: Vec<usize>,
+}
+
+/// Stores samples that Prometheus sends by remote write 1.0 or 2.0.
 ///
-/// The body is a `WriteRequest` in Snappy's block format. If some samples are rejected, the others are stored, and the
+/// The body is compressed with Snappy's block format. If some samples are rejected, the others are stored, and the
 /// response is 400 and names them.
 #[utoipa::path(post, path = "/api/v1/write",
     request_body(content = String, content_type = "application/x-protobuf"),
     responses((status = 204, description = "All samples are stored"),
         (status = 413, description = "The request is too large"),
-        (status = 415, description = "The body is not remote write 1.0")))]
+        (status = 415, description = "The body is not remote write 1.0 or 2.0")))]
 pub(crate) async fn write(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<StatusCode, Problem> {
+) -> Result<Response, Problem> {
     let content_type = header_text(&headers, CONTENT_TYPE).unwrap_or("").replace([' ', '"'], "");
-    let parameters = content_type.strip_prefix("application/x-protobuf");
-    if !matches!(parameters, Some("" | ";proto=prometheus.WriteRequest")) {
-        let text = "send remote write 1.0, with the header Content-Type: application/x-protobuf";
-        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
-    }
-    let rejections = super::store(state, store, move |batch| add_samples(&body, batch)).await?;
-    if rejections.count() > 0 {
-        return Err(Problem::bad_request(rejections));
-    }
-    Ok(StatusCode::NO_CONTENT)
+    let is_version_2 = match content_type.strip_prefix("application/x-protobuf") {
+        Some("" | ";proto=prometheus.WriteRequest") => false,
+        Some(";proto=io.prometheus.write.v2.Request") => true,
+        _ => {
+            let text = "send remote write 1.0 or 2.0, with the header Content-Type: application/x-protobuf";
+            return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
+        }
+    };
+    let written = Arc::new(OnceLock::new());
+    let counts = written.clone();
+    let add = move |batch: &mut SampleBatch| {
+        add_samples(&body, is_version_2, batch).map(|it| _ = counts.set(it))
+    };
+    let rejections = super::store(&state, store, add).await?;
+    let [samples, histograms] = written.get().copied().unwrap_or_default();
+    let headers = [
+        ("x-prometheus-remote-write-samples-written", samples),
+        ("x-prometheus-remote-write-histograms-written", histograms),
+        ("x-prometheus-remote-write-exemplars-written", 0),
+    ];
+    let status = if rejections.count() > 0 {
+        Err(Problem::bad_request(rejections))
+    } else {
+        Ok(StatusCode::NO_CONTENT)
+    };
+    Ok((headers, status).into_response())
 }
 
-fn add_samples(body: &[u8], batch: &mut SampleBatch) -> Result<(), Problem> {
+/// Returns the number of floats and of histograms that are not rejected.
+fn add_samples(
+    body: &[u8],
+    is_version_2: bool,
+    batch: &mut SampleBatch,
+) -> Result<[usize; 2], Problem> {
     let invalid =
         |error| Problem::bad_request(format!("the body is not compressed with Snappy: {error}"));
     if snap::raw::decompress_len(body).map_err(invalid)? > DECODED_BYTES_MAX {
         return Err(too_large());
     }
-    let request: WriteRequest =
-        decode_request(snap::raw::Decoder::new().decompress_vec(body).map_err(invalid)?.into())?;
-    let mut ordinals = 0..;
-    for series in request.series {
-        let TimeSeries { labels, samples, histograms } = decode(&series[..])?;
-        let name = labels.iter().find(|label| label.name == NAME).map_or("", |label| &label.value);
-        if !histograms.is_empty() {
-            let points = ordinals.by_ref().take(histograms.len());
-            batch.rejections.add("native histograms are not supported", name, points);
+    let request = snap::raw::Decoder::new().decompress_vec(body).map_err(invalid)?;
+    check_size(&request)?;
+    let mut decoder = RequestDecoder {
+        batch,
+        labels: Vec::new(),
+        points: Vec::new(),
+        error: None,
+        count: 0,
+        histograms: Vec::new(),
+    };
+    let mut symbols = Vec::new();
+    for_each_field(&request, |number, content| match (number, is_version_2) {
+        (1, false) => decoder.add_series_1(content),
+        (4, true) => {
+            symbols.push(std::str::from_utf8(content).ok());
+            Ok(())
         }
-        let point = |(sample, ordinal): (&Sample, usize)| {
-            let value = Some(sample.value).filter(|value| value.to_bits() != STALE_NAN_BITS);
-            Point {
-                ts_ms: sample.ts_ms.try_into().unwrap_or_default(),
-                value,
-                ordinal,
-                delta: None,
-            }
-        };
-        let points: Vec<_> = samples.iter().zip(ordinals.by_ref()).map(point).collect();
-        let mut names: Vec<_> = labels.iter().map(|label| &label.name).collect();
-        names.sort_unstable();
-        if names.windows(2).any(|pair| pair[0] == pair[1]) {
-            let rejected = points.iter().map(|it| it.ordinal);
-            batch.rejections.add("two labels have the same name", name, rejected);
-        } else if !points.is_empty() {
-            let labels =
-                labels.iter().filter(|it| it.name != NAME).map(|it| (&*it.name, &*it.value));
-            let family = MetricFamily { name, kind: MetricType::Unknown, unit: "" };
-            batch.add(family, labels.collect(), points)?;
-        }
+        // Unknown fields are ignored, so a request of the other version would succeed and store nothing.
+        (1, true) | (5, false) => Err(Problem::bad_request(
+            "the body is not of the version that the header Content-Type names",
+        )),
+        _ => Ok(()),
+    })?;
+    if is_version_2 {
+        for_each_field(&request, |number, content| {
+            if number == 5 { decoder.add_series_2(content, &symbols) } else { Ok(()) }
+        })?;
+    }
+    let rejections = &decoder.batch.rejections;
+    let histograms =
+        decoder.histograms.iter().filter(|ordinal| !rejections.contains(**ordinal)).count();
+    Ok([decoder.count - rejections.count() - histograms, histograms])
+}
+
+/// Passes the number and the content of each string or message in a message to `visit`.
+#[inline]
+fn for_each_field<'a>(
+    mut message: &'a [u8],
+    mut visit: impl FnMut(u32, &'a [u8]) -> Result<(), Problem>,
+) -> Result<(), Problem> {
+    while !message.is_empty() {
+        let (number, content) = next_field(&mut message)
+            .ok_or_else(|| Problem::bad_request("the body is not valid Protocol Buffers"))?;
+        content.map_or(Ok(()), |content| visit(number, content))?;
     }
     Ok(())
+}
+
+impl<'a> RequestDecoder<'a, '_> {
+    fn add_series_1(&mut self, series: &'a [u8]) -> Result<(), Problem> {
+        for_each_field(series, |number, content| match number {
+            1 => {
+                let mut label = [Some(""); 2];
+                for_each_field(content, |number, text| {
+                    if let Some(part) = label.get_mut(number as usize - 1) {
+                        *part = std::str::from_utf8(text).ok();
+                    }
+                    Ok(())
+                })?;
+                self.push_label(label);
+                Ok(())
+            }
+            2 | 4 => self.push_point(content, number == 4),
+            _ => Ok(()),
+        })?;
+        self.finish_series().map(drop)
+    }
+
+    fn add_series_2(&mut self, series: &[u8], symbols: &[Option<&'a str>]) -> Result<(), Problem> {
+        let SeriesReferences { labels, metadata } = decode(series)?;
+        let (pairs, []) = labels.as_chunks() else {
+            return Err(Problem::bad_request("a series has an odd number of label references"));
+        };
+        let symbol = |index: u32| {
+            symbols
+                .get(index as usize)
+                .copied()
+                .ok_or_else(|| Problem::bad_request(format!("there is no symbol {index}")))
+        };
+        for &[name, value] in pairs {
+            self.push_label([symbol(name)?, symbol(value)?]);
+        }
+        for_each_field(series, |number, content| {
+            if matches!(number, 2 | 3) { self.push_point(content, number == 3) } else { Ok(()) }
+        })?;
+        let Some((name, metadata)) = self.finish_series()?.zip(metadata) else { return Ok(()) };
+        let kind = match metadata.r#type {
+            1 => MetricType::Counter,
+            2 | 6 | 7 => MetricType::Gauge,
+            3 | 4 => MetricType::Histogram,
+            5 => MetricType::Summary,
+            _ => MetricType::Unknown,
+        };
+        let [unit, help] =
+            [symbol(metadata.unit)?, symbol(metadata.help)?].map(Option::unwrap_or_default);
+        let family = family_names(name).nth(1).filter(|_| {
+            matches!(kind, MetricType::Histogram | MetricType::Summary) && !name.ends_with("_total")
+        });
+        if kind != MetricType::Unknown || !unit.is_empty() || !help.is_empty() {
+            self.batch.describe(family.unwrap_or(name), kind, unit, help);
+        }
+        Ok(())
+    }
+
+    /// Adds a label to the current series. A part that is not UTF-8 is `None`.
+    fn push_label(&mut self, label: [Option<&'a str>; 2]) {
+        match label {
+            _ if self.labels.len() > LABELS_BYTES_MAX => {
+                _ = self.error.get_or_insert_with(|| SeriesError::TooLong.to_string())
+            }
+            [Some(name), Some(value)] => self.labels.push((name, value)),
+            _ => _ = self.error.get_or_insert_with(|| "a label is not valid UTF-8".to_owned()),
+        }
+    }
+
+    fn push_point(&mut self, content: &[u8], is_histogram: bool) -> Result<(), Problem> {
+        let (ms, value) = if is_histogram {
+            self.histograms.push(self.count);
+            decode::<WireHistogram>(content)?.into_sample()
+        } else {
+            decode(content).map(|Sample { value, ms }| (ms, value.into()))?
+        };
+        self.points.push(Point { ms, value, ordinal: self.count, delta: None });
+        self.count += 1;
+        Ok(())
+    }
+
+    /// Adds the current series to the batch. Returns its name if any of its points is accepted.
+    fn finish_series(&mut self) -> Result<Option<&'a str>, Problem> {
+        let (name, rejected) = (
+            self.labels.iter().find(|label| label.0 == NAME).unwrap_or(&("", "")).1,
+            self.batch.rejections.count(),
+        );
+        match self.error.take() {
+            _ if self.points.is_empty() => {}
+            Some(reason) => self.batch.rejections.add(
+                &reason,
+                name,
+                self.points.iter().map(|point| point.ordinal),
+            ),
+            None => super::add(self.batch, &mut self.labels, &self.points)?,
+        }
+        let is_accepted = self.batch.rejections.count() - rejected < self.points.len();
+        self.labels.clear();
+        self.points.clear();
+        Ok(is_accepted.then_some(name))
+    }
 }

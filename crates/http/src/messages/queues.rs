@@ -81,6 +81,8 @@ struct RedriveRequest {
     /// The destination queue. By default, each message returns to its source queue.
     #[schema(value_type = Option<String>)]
     to: Option<QueueName>,
+    /// The id of the only message to move. It may be in flight.
+    id: Option<u64>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -178,7 +180,7 @@ pub(crate) async fn purge(
     Ok(DoneResponse::json(format!("the messages of '{name}' are deleted")))
 }
 
-/// Moves the ready messages of a dead-letter queue back to their source, or to another queue.
+/// Moves the ready messages of a dead-letter queue, or one message, back to their source, or to another queue.
 #[utoipa::path(post, path = "/messages/queues/{name}/redrive", params(QueuePath),
     request_body = Option<RedriveRequest>,
     responses((status = 200, description = "The messages are being moved", body = RedriveResponse)))]
@@ -187,6 +189,6 @@ pub(crate) async fn redrive(
     Path(QueuePath { name }): Path<QueuePath>,
     body: Bytes,
 ) -> Result<Json<RedriveResponse>, Problem> {
-    let RedriveRequest { to } = parse_object(&body)?;
-    Ok(Json(RedriveResponse { moved: store.queue(name).redrive(to).await? }))
+    let RedriveRequest { to, id } = parse_object(&body)?;
+    Ok(Json(RedriveResponse { moved: store.queue(name).redrive(to, id).await? }))
 }

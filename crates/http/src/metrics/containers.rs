@@ -1,6 +1,6 @@
 //! Collects the newest values of containers.
 //!
-//! The names and the labels of the metrics are defined in `container_metrics`.
+//! The names and the labels of the metrics are defined in the store's `container_metrics`.
 //!
 //! A container is left out if it was removed, or if a user has hidden its host (`POST /api/forget`). A
 //! value is left out if its newest sample is older than a minute and also older than three sampling intervals of its
@@ -10,15 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::metrics::number;
 use aklight_common::record::Record;
+use aklight_store::history::container_metrics::{
+    CONTAINER_METRICS, ContainerInfo, ContainerKey, INFO, container_of, labels,
+};
 use aklight_store::{StoreError, StoreHandle};
-use serde_json::Value;
 
 use super::snapshot::{Labels, ScrapeSnapshot};
 use crate::MetricNamingScheme;
-use crate::container_metrics::{
-    CONTAINER_METRICS, ContainerKey, ContainerRecord, INFO, container_of, labels, parse_payload,
-    readable_pattern,
-};
+use crate::api::readable_pattern;
 
 /// A value is stale when its newest sample is older than `STALE_US` microseconds, and also older than
 /// `STALE_INTERVALS` sampling intervals of its source.
@@ -111,17 +110,20 @@ fn add_container(
     scheme: MetricNamingScheme,
     snapshot: &mut ScrapeSnapshot,
 ) {
-    let info = container.get(INFO).map(|(_, payload)| parse_payload(payload, &mut 0));
-    let info: &Value = &info.unwrap_or_default();
-    if info["value"] == 0 {
+    let info = container.get(INFO).map_or(&[][..], |(_, payload)| payload);
+    if number(info, "value") == Some(0.0) {
         return;
     }
-    let labels = Labels::new(labels(scheme, key, info));
+    let info: ContainerInfo = serde_json::from_slice(info).unwrap_or_default();
+    let labels = Labels::new(labels(scheme, key, &info));
     for metric in
         CONTAINER_METRICS.iter().filter(|metric| metric.scheme.is_none_or(|own| own == scheme))
     {
-        let Some((time_us, payload)) = container.get(metric.source) else { continue };
-        let record = ContainerRecord { payload, time_us: *time_us, info };
-        snapshot.add((metric.name, metric.help), &labels.with(metric.label), metric.value(&record));
+        let Some((_, payload)) = container.get(metric.source) else { continue };
+        snapshot.add(
+            (metric.name, metric.help),
+            &labels.with(metric.label),
+            metric.value(payload, &info),
+        );
     }
 }

@@ -11,7 +11,7 @@ use aklight_protocol::jobs::{JobState, JobStatus, JobsServerLease, SERVER, STATU
 use aklight_store::{StoreError, StoreHandle};
 
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
-use crate::container_metrics::readable_pattern;
+use crate::api::readable_pattern;
 
 const STATE: Family = ("aklight_job_state", "1 for the state that the job is in.");
 const TASKS: Family = ("aklight_job_tasks", "Tasks of the current run, or of the last one.");

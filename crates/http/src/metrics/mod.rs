@@ -15,13 +15,16 @@ mod containers;
 mod jobs;
 mod partitions;
 mod queues;
+mod self_scrape;
 mod snapshot;
 
 use std::sync::Arc;
 
 use aklight_auth::Permission;
 use aklight_common::Pattern;
+use aklight_protocol::api::ConsumerView;
 use aklight_store::stats::Stats;
+use aklight_store::{StoreError, StoreHandle};
 use axum::extract::{ConnectInfo, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -31,7 +34,7 @@ use prometheus_client::registry::Registry;
 use snapshot::ScrapeSnapshot;
 use tokio::sync::Semaphore;
 
-use super::container_metrics::readable_pattern;
+use super::api::readable_pattern;
 use super::limits::ConnectionContext;
 use super::problem::Problem;
 use super::{AuthenticatedStore, SharedState};
@@ -59,6 +62,33 @@ impl MetricsState {
         let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
         Self { names, registry, read_permits }
     }
+
+    /// Returns the metrics of queues, jobs and consumers as text, and those that `collect_more` adds.
+    async fn collect(
+        &self,
+        store: StoreHandle,
+        consumers: Vec<ConsumerView>,
+        collect_more: impl FnOnce(
+            &StoreHandle,
+            MetricNamingScheme,
+            &mut ScrapeSnapshot,
+        ) -> Result<(), StoreError>
+        + Send
+        + 'static,
+    ) -> Result<String, Problem> {
+        let (names, queues) = (self.names, store.queues().await?);
+        let permit = self.read_permits.clone().acquire_owned().await;
+        let task = tokio::task::spawn_blocking(move || {
+            // The permit is held until the read is done, even if the client no longer waits for the response.
+            let (_permit, mut snapshot) = (permit, ScrapeSnapshot::default());
+            collect_more(&store, names, &mut snapshot)?;
+            queues::collect(&store, &queues, &mut snapshot)?;
+            jobs::collect(&store, &mut snapshot)?;
+            consumers::collect(&consumers, &mut snapshot);
+            snapshot.into_text()
+        });
+        task.await.map_err(|_| Problem::shutting_down())?
+    }
 }
 
 /// Returns metrics for Prometheus.
@@ -83,27 +113,24 @@ pub(super) async fn handler(
     let reads_all = acl.has(Permission::Read, &Pattern::all());
     let broker_metrics = if reads_all { to_text(&metrics.registry)? } else { String::new() };
     let content_type = [(header::CONTENT_TYPE, TEXT_FORMAT)];
-    let names = metrics.names;
-    let queues = store.queues().await?;
-    let permit = metrics.read_permits.clone().acquire_owned().await;
-    let task = tokio::task::spawn_blocking(move || {
-        // The permit is held until the read is done, even if the client no longer waits for the response.
-        let _permit = permit;
-        let (mut snapshot, mut registry) = (ScrapeSnapshot::default(), Registry::default());
+    let log_metrics = metrics.collect(store, consumers, move |store, names, snapshot| {
         if reads_all {
-            partitions::collect(&store, &mut snapshot);
+            partitions::collect(store, snapshot);
         }
-        containers::collect(&store, names, &mut snapshot)?;
-        queues::collect(&store, &queues, &mut snapshot)?;
-        jobs::collect(&store, &mut snapshot)?;
-        consumers::collect(&consumers, &mut snapshot);
-        registry.register_collector(Box::new(snapshot));
-        to_text(&registry)
+        containers::collect(store, names, snapshot)
     });
-    let log_metrics = task.await.map_err(|_| Problem::shutting_down())??;
+    let log_metrics = log_metrics.await?;
     let body =
         state.api.response_budget.track((broker_metrics + &log_metrics).into(), conn.permit());
     Ok((content_type, body).into_response())
+}
+
+impl ScrapeSnapshot {
+    fn into_text(self) -> Result<String, Problem> {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(self));
+        to_text(&registry)
+    }
 }
 
 /// Encodes a registry as OpenMetrics, and converts that to the older Prometheus format. The sample lines are the
@@ -146,16 +173,15 @@ mod tests {
 
     #[test]
     fn families_are_grouped_and_labels_are_escaped() {
-        let (mut snapshot, mut registry) = (ScrapeSnapshot::default(), Registry::default());
+        let mut snapshot = ScrapeSnapshot::default();
         let (a, b) = (("a", "A."), ("b_total", "B."));
         let special = Labels::new([("name", "we\\b\n\"1\""), ("none", "")]);
         snapshot.add(a, &special, Some(1.5));
         snapshot.add(b, &Labels::new([("x", "y")]).with(("z", "w")), Some(2.0));
         snapshot.add(a, &Labels::new([("name", "2")]), Some(3.0));
         snapshot.add(b, &special, None);
-        registry.register_collector(Box::new(snapshot));
         assert_eq!(
-            to_text(&registry).expect("encodes"),
+            snapshot.into_text().expect("encodes"),
             "# HELP a A.\n# TYPE a gauge\na{name=\"we\\\\b\\n\\\"1\\\"\"} 1.5\na{name=\"2\"} 3\n# HELP b_total B.\n# TYPE b_total counter\nb_total{x=\"y\",z=\"w\"} 2\n"
         );
     }

@@ -1,4 +1,4 @@
-//! Collects the metrics of this broker's replicas of the partitions.
+//! Collects the metrics of this broker's replicas of the partitions, and of its quotas.
 //!
 //! The name of a partition's stream is in a series of its own. As a label of the other series, it would change their
 //! identity.
@@ -12,8 +12,43 @@ const START: Family = ("aklight_partition_start_offset", "The log start offset."
 const SIZE: Family = ("aklight_partition_size_bytes", "Size of the partition's log on disk.");
 const INFO: Family = ("aklight_partition_info", "1 for the stream that the partition belongs to.");
 
+const LAG: Family = (
+    "aklight_replica_lag_entries",
+    "Entries that a follower lacks, in the partitions that this broker leads.",
+);
+const BYTES: Family = ("aklight_log_size_bytes", "Size of the logs of all partitions on disk.");
+
+const QUOTA: Family = (
+    "aklight_quota_exceeded",
+    "1 if the account was refused for its quota of the resource in the last five minutes.",
+);
+
 /// Adds the metrics of all partitions. The caller checks the permissions.
 pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
+    let (me, mut lags) =
+        (store.broker_and_leader().0.get(), std::collections::BTreeMap::<_, u64>::new());
+    for group in store.cluster().groups.iter().filter(|group| group.leader == Some(me)) {
+        group
+            .replicas
+            .iter()
+            .filter(|it| it.broker != me)
+            .for_each(|it| *lags.entry(it.broker).or_default() += it.lag);
+    }
+    for (account, resource) in store.exceeded_quotas() {
+        snapshot.add(
+            QUOTA,
+            &Labels::new([("account", &*account), ("resource", resource.name())]),
+            Some(1.0),
+        );
+    }
+    for (follower, lag) in lags {
+        snapshot.add(LAG, &Labels::new([("follower", follower.to_string())]), Some(lag as f64));
+    }
+    snapshot.add(
+        BYTES,
+        &Labels::default(),
+        Some(store.partitions().iter().map(|it| it.bytes).sum::<u64>() as f64),
+    );
     for partition in store.partitions() {
         // A partition stays open for a moment after its stream was deleted.
         let Some(stream) = store.stream_name(partition.id) else { continue };

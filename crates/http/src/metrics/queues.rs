@@ -12,7 +12,7 @@ use aklight_protocol::worker_report::{
 use aklight_store::{StoreError, StoreHandle};
 
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
-use crate::container_metrics::readable_pattern;
+use crate::api::readable_pattern;
 
 const MESSAGES: Family = ("aklight_queue_messages", "Unfinished messages, by state.");
 const SENT: Family = ("aklight_queue_sent_total", "Messages that the queue has accepted.");
@@ -23,6 +23,8 @@ const OLDEST: Family = (
     "aklight_queue_oldest_message_age_seconds",
     "Age of the oldest unfinished message, or 0 if there is none.",
 );
+const DEAD_LETTERS: Family =
+    ("aklight_queue_dead_letters", "Unfinished messages in a queue that receives dead letters.");
 const BREAKER: Family =
     ("aklight_worker_breaker", "1 for the state that the worker's circuit breaker is in.");
 const JOBS: Family = ("aklight_worker_jobs", "Commands that the worker may run at a time.");
@@ -46,6 +48,15 @@ pub(super) fn collect(
 ) -> Result<(), StoreError> {
     let now_ms = store.now_us() / 1000;
     queues.iter().for_each(|queue| add_queue(snapshot, queue, now_ms));
+    let targets: foldhash::HashSet<_> =
+        queues.iter().filter_map(|queue| queue.settings.dead_letter_queue.as_ref()).collect();
+    for QueueView { name, counts, .. } in queues
+        .iter()
+        .filter(|it| it.name.dead_letter_queue().is_none() || targets.contains(&it.name))
+    {
+        let count = counts.ready + counts.delayed + counts.in_flight + counts.moving;
+        snapshot.add(DEAD_LETTERS, &Labels::new([("queue", name.as_str())]), Some(count as f64));
+    }
     if let Some(pattern) = readable_pattern(&store.principal().acl()?, REPORTS_PATTERN) {
         let mut reports = store.latest(&[pattern])?;
         reports.retain(|newest| newest.time_us / 1000 + REPORT_TTL_MS > now_ms);

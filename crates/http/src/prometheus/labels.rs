@@ -1,107 +1,113 @@
 //! The metadata endpoints (series, label names, label values and metric metadata), for Grafana's variables and editor.
-//!
-//! `end` is ignored, because the time of a topic's first record is not known without reading the log.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
-use aklight_promql::{Error, Labels, NAME};
-use serde_json::json;
+use aklight_promql::{Annotations, Error, Matcher};
+use aklight_store::StoreError;
+use aklight_store::history::HistoryReader;
 
-use super::catalog::{SeriesCatalog, SeriesFilter, check_size, labels_bytes};
 use super::params::{MetadataParams, QueryParams, SeriesParams, required};
-use super::{Deadline, put};
+use super::put;
+use super::query::{put_annotations, truncated};
 
 endpoint!(
     /// Returns the labels of each matching series.
-    series, series_form, "/api/v1/series", SeriesParams, put_series
+    series, series_form, "/api/v1/series", SeriesParams, respond_with_series(put_series)
 );
 
 endpoint!(
     /// Returns the label names.
-    names, names_form, "/api/v1/labels", SeriesParams, put_names
+    names, names_form, "/api/v1/labels", SeriesParams, respond_with_series(put_names)
 );
 
 endpoint!(
     /// Returns the values of a label. Those of `__name__` are the names of the metrics.
-    values, values_form, "/api/v1/label/{name}/values", SeriesParams, put_values, "name"
+    values, values_form, "/api/v1/label/{name}/values", SeriesParams, respond_with_series(put_values), "name"
 );
 
 endpoint!(
-    /// Returns the type and the unit of each metric. Only the metrics of containers have a help text.
-    metadata, metadata_form, "/api/v1/metadata", MetadataParams, put_metadata
+    /// Returns the type, the unit and the help text of each metric that has had samples within a day.
+    metadata, metadata_form, "/api/v1/metadata", MetadataParams, respond_with_series(put_metadata)
 );
 
-/// Returns the labels of the series that `match[]` and `start` select.
-fn matching_labels(
-    deadline: Deadline<'_>,
+/// Writes the sorted union of what `find` returns for each `match[]`, in the range from `start` to `end`.
+fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
     params: &QueryParams,
-    only_names: bool,
-) -> Result<BTreeSet<Labels>, Error> {
-    let (from_ms, mut selectors) = (params.time("start")?.unwrap_or_default(), params.selectors()?);
-    let is_one_per_name = only_names && selectors.is_empty();
-    selectors.resize_with(selectors.len().max(1), Vec::new);
-    let (mut label_sets, mut bytes) = (BTreeSet::new(), 0);
-    for matchers in &selectors {
-        let filter = SeriesFilter { matchers, from_ms, is_one_per_name, deadline };
-        let catalog = SeriesCatalog::find(deadline.store, filter)?;
-        for entry in catalog {
-            let size = labels_bytes(&entry.labels);
-            bytes += if label_sets.insert(entry.labels) { size } else { 0 };
-        }
-        check_size(bytes)?;
-    }
-    Ok(label_sets)
-}
-
-fn put_sorted<T: Ord + serde::Serialize>(
     out: &mut Vec<u8>,
-    items: impl IntoIterator<Item = T>,
-    params: &QueryParams,
+    find: impl Fn(&[Matcher], RangeInclusive<i64>) -> Result<I, StoreError>,
 ) -> Result<(), Error> {
-    let sorted = BTreeSet::from_iter(items).into_iter().take(params.limit()?);
-    put(out, &sorted.collect::<Vec<_>>());
+    // The bounds leave space for the margins that are added to a range.
+    let [start, end] = [("start", i64::MIN), ("end", i64::MAX)].map(|(name, default)| {
+        params.time(name).map(|ms| ms.unwrap_or(default).clamp(0, i64::MAX / 2))
+    });
+    let (range, mut selectors, mut found) = (start?..=end?, params.selectors()?, BTreeSet::new());
+    selectors.resize_with(selectors.len().max(1), Vec::new);
+    for matchers in &selectors {
+        found.extend(find(matchers, range.clone())?);
+    }
+    let mut annotations = Annotations::default();
+    put(out, &truncated(Vec::from_iter(found), params.limit()?, &mut annotations));
+    put_annotations(out, &annotations);
     Ok(())
 }
 
 fn put_series(
-    deadline: Deadline<'_>,
+    reader: &HistoryReader,
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     required("match[]", params.get_all("match[]").next())?;
-    put_sorted(out, matching_labels(deadline, params, false)?, params)
+    put_union(params, out, |matchers, range| reader.series(matchers, range))
 }
 
-fn put_names(deadline: Deadline<'_>, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
-    put_sorted(out, matching_labels(deadline, params, false)?.iter().flat_map(Labels::keys), params)
+fn put_names(reader: &HistoryReader, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
+    put_union(params, out, |matchers, range| reader.label_texts(None, matchers, range))
 }
 
 fn put_values(
-    deadline: Deadline<'_>,
+    reader: &HistoryReader,
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let name = params.get_all("name").next().unwrap_or_default();
-    let label_sets = matching_labels(deadline, params, name == NAME)?;
-    put_sorted(out, label_sets.iter().filter_map(|it| it.get(name)), params)
+    let name = unescape_name(name).unwrap_or_else(|| name.to_owned());
+    put_union(params, out, |matchers, range| reader.label_texts(Some(&name), matchers, range))
+}
+
+/// Decodes a name such as `U__a_2e_b`, which stands for `a.b` in a path. Returns `None` if it does not have that form.
+/// See "values" in <https://prometheus.io/docs/instrumenting/escaping_schemes/>.
+fn unescape_name(escaped: &str) -> Option<String> {
+    let (mut name, mut rest) = (String::new(), escaped.strip_prefix("U__")?);
+    while let Some((plain, after)) = rest.split_once('_') {
+        let code;
+        (code, rest) = after.split_once('_')?;
+        name.push_str(plain);
+        name.push(if code.is_empty() {
+            '_'
+        } else {
+            char::from_u32(u32::from_str_radix(code, 16).ok()?)?
+        });
+    }
+    Some(name + rest)
 }
 
 fn put_metadata(
-    deadline: Deadline<'_>,
+    reader: &HistoryReader,
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    let filter = SeriesFilter { matchers: &[], from_ms: 0, is_one_per_name: true, deadline };
-    let catalog = SeriesCatalog::find(deadline.store, filter)?;
-    let (metric, limit, mut by_name) =
-        (params.get_all("metric").next(), params.limit()?, BTreeMap::new());
-    for entry in &catalog {
-        let name = entry.family();
-        if metric.is_none_or(|metric| metric == name) && by_name.len() < limit {
-            let metadata = json!([{"type": entry.kind, "unit": entry.unit, "help": entry.help()}]);
-            by_name.insert(name, metadata);
-        }
-    }
-    put(out, &by_name);
+    let metric = params.get_all("metric").next();
+    let selected = reader
+        .metadata()?
+        .into_iter()
+        .filter(|(name, _)| metric.is_none_or(|metric| metric == name));
+    put(
+        out,
+        &selected
+            .take(params.limit()?)
+            .map(|(name, metadata)| (name, [metadata]))
+            .collect::<BTreeMap<_, _>>(),
+    );
     Ok(())
 }

@@ -1,19 +1,13 @@
 //! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as Grafana uses
 //! it.
 //!
-//! ```text
-//! query ─▶ aklight_promql ─▶ catalog (which topics, with which labels) ─▶ samples (which records of the log)
-//! labels ───────────────────▶ catalog
-//! rules ─▶ the newest records of alerts and consumers
-//! ```
-//!
-//! Nothing is kept in memory between requests. Labels are looked up in the newest record of each topic. A principal
+//! `query` and `labels` read the series store. `rules` reads the newest records of alerts and consumers. A principal
 //! sees the series whose topics it may read.
 
 /// Defines the two handlers of a route: GET with the parameters in the query string, and POST with them in a form. Both
 /// call the given function, which writes the field `data` of the JSON response.
 macro_rules! endpoint {
-    ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $data:ident $(, $name:literal)?) => {
+    ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $respond:ident($data:ident) $(, $name:literal)?) => {
         $(#[$doc])*
         #[utoipa::path(get, path = $path,
             params($fields $(, ($name = String, Path, description = "The name of a label", example = "job"))?),
@@ -21,7 +15,7 @@ macro_rules! endpoint {
                 (status = 400, description = "The request is not valid", body = super::ErrorResponse),
                 (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse)))]
         pub(crate) async fn $get(request: super::PrometheusRequest) -> axum::response::Response {
-            request.respond($data).await
+            request.$respond($data).await
         }
 
         $(#[$doc])*
@@ -32,23 +26,22 @@ macro_rules! endpoint {
                 (status = 400, description = "The request is not valid", body = super::ErrorResponse),
                 (status = 422, description = "The query cannot be evaluated", body = super::ErrorResponse)))]
         pub(crate) async fn $post(request: super::PrometheusRequest) -> axum::response::Response {
-            request.respond($data).await
+            request.$respond($data).await
         }
     };
 }
 
-mod catalog;
 pub(super) mod labels;
 mod params;
 pub(super) mod query;
 pub(super) mod rules;
-mod samples;
 
 use std::io::{self, Write};
 
 use aklight_common::Pattern;
 use aklight_promql::Error;
-use aklight_store::StoreHandle;
+use aklight_store::history::HistoryReader;
+use aklight_store::{StoreError, StoreHandle};
 use axum::Json;
 use axum::extract::{FromRequest, FromRequestParts, RawPathParams, Request};
 use axum::http::StatusCode;
@@ -56,19 +49,11 @@ use axum::response::{IntoResponse, Response};
 use params::QueryParams;
 use serde::Serialize;
 use serde_json::Value;
-use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
-use super::api::{ROLLUP_TOPICS, ReadContext};
+use super::api::ReadContext;
 use super::problem::Problem;
 use super::{SharedState, body};
-
-/// All topics that a request may read.
-const TOPICS: [&str; 5] = ["metrics/#", "info/#", "alerts/#", "consumers/#", ROLLUP_TOPICS];
-
-/// The query timeout. It equals Grafana's default timeout. A limit is needed because only a few
-/// requests may read the log at a time.
-const TIMEOUT_SECONDS: u64 = 30;
 
 /// The maximum size of a response in bytes. It is enough for 100,000 series with ten labels each, or for 2.5 million
 /// points.
@@ -77,32 +62,8 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum length of an error text in characters. An error may quote labels, which a query can make very long.
 const ERROR_CHARS_MAX: usize = 4096;
 
-/// Aborts a request when it times out or its client disconnects.
-#[derive(Clone, Copy)]
-struct Deadline<'a> {
-    store: &'a StoreHandle,
-    expires_us: u64,
-    cancelled: &'a CancellationToken,
-}
-
-impl<'a> Deadline<'a> {
-    fn new(store: &'a StoreHandle, cancelled: &'a CancellationToken) -> Self {
-        Self { store, expires_us: store.now_us() + TIMEOUT_SECONDS * 1_000_000, cancelled }
-    }
-
-    fn check(self) -> Result<(), Error> {
-        if self.cancelled.is_cancelled() {
-            return Err(Error::Failed("the client has closed the connection".to_owned()));
-        }
-        if self.store.now_us() > self.expires_us {
-            let text = format!(
-                "the query takes over {TIMEOUT_SECONDS} s: select fewer series, or a shorter time"
-            );
-            return Err(Error::Failed(text));
-        }
-        Ok(())
-    }
-}
+/// A function that writes the field `data` of a response, and possibly further fields after it.
+type DataWriter<S> = fn(&S, &QueryParams, &mut Vec<u8>) -> Result<(), Error>;
 
 /// A response of the Prometheus API.
 #[derive(ToSchema)]
@@ -113,7 +74,10 @@ struct SuccessResponse {
     status: String,
     /// As in Prometheus.
     data: Value,
-    /// Info annotations, such as that the data was downsampled.
+    /// Reasons why the result is probably not what was intended.
+    #[schema(nullable = false)]
+    warnings: Option<Vec<String>>,
+    /// Less serious notes.
     #[schema(nullable = false)]
     infos: Option<Vec<String>>,
 }
@@ -155,35 +119,48 @@ impl FromRequest<SharedState> for PrometheusRequest {
 }
 
 impl PrometheusRequest {
-    /// Responds with a success object whose field `data` is written by the function `data`, or with an error.
-    async fn respond(
-        self,
-        data: fn(Deadline<'_>, &QueryParams, &mut Vec<u8>) -> Result<(), Error>,
-    ) -> Response {
+    /// Responds with data from the series store.
+    async fn respond_with_series(self, data: DataWriter<HistoryReader>) -> Response {
         let Self { context, params } = self;
-        let topics = TOPICS.into_iter().flat_map(Pattern::new).collect();
-        let read = context.read(topics, move |store, cancelled| {
-            let mut out = br#"{"status":"success","data":"#.to_vec();
-            data(Deadline::new(store, cancelled), &params, &mut out).map_err(to_problem)?;
-            if is_too_large(&out) {
-                return Err(to_problem(Error::Failed(format!(
-                    "the response has over {} MiB: select fewer series, or use a longer step",
-                    RESPONSE_BYTES_MAX >> 20
-                ))));
-            }
-            out.push(b'}');
-            Ok(out)
-        });
-        read.await.unwrap_or_else(|problem| {
-            let kind = match problem.status {
-                StatusCode::BAD_REQUEST => "bad_data",
-                StatusCode::UNPROCESSABLE_ENTITY => "execution",
-                _ => return problem.into_response(),
-            };
-            let (status, error) = ("error".to_owned(), problem.text.clone());
-            problem.with_body(Json(ErrorResponse { status, error_type: kind.to_owned(), error }))
-        })
+        to_response(context.query(move |reader| success_body(reader, &params, data)).await)
     }
+
+    /// Responds with data from the records of alerts and consumers.
+    async fn respond_with_records(self, data: DataWriter<StoreHandle>) -> Response {
+        let Self { context, params } = self;
+        let topics = ["alerts/#", "consumers/#"].into_iter().flat_map(Pattern::new).collect();
+        to_response(context.read(topics, move |store, _| success_body(store, &params, data)).await)
+    }
+}
+
+fn success_body<S>(
+    source: &S,
+    params: &QueryParams,
+    data: DataWriter<S>,
+) -> Result<Vec<u8>, Problem> {
+    let mut out = br#"{"status":"success","data":"#.to_vec();
+    data(source, params, &mut out).map_err(to_problem)?;
+    if is_too_large(&out) {
+        let text = format!(
+            "the response has over {} MiB: select fewer series, or use a longer step",
+            RESPONSE_BYTES_MAX >> 20
+        );
+        return Err(to_problem(Error::Failed(text)));
+    }
+    out.push(b'}');
+    Ok(out)
+}
+
+fn to_response(result: Result<Response, Problem>) -> Response {
+    result.unwrap_or_else(|problem| {
+        let kind = match problem.status {
+            StatusCode::BAD_REQUEST => "bad_data",
+            StatusCode::UNPROCESSABLE_ENTITY => "execution",
+            _ => return problem.into_response(),
+        };
+        let (status, error) = ("error".to_owned(), problem.text.clone());
+        problem.with_body(Json(ErrorResponse { status, error_type: kind.to_owned(), error }))
+    })
 }
 
 fn to_problem(error: Error) -> Problem {
@@ -193,16 +170,12 @@ fn to_problem(error: Error) -> Problem {
             let text: String = text.chars().take(ERROR_CHARS_MAX).collect();
             Problem::new(StatusCode::UNPROCESSABLE_ENTITY, text)
         }
-        Error::Querier(error) => match error.downcast::<aklight_store::StoreError>() {
-            Ok(error) => (*error).into(),
+        Error::Querier(error) => match error.downcast().map(|error| *error) {
+            Ok(StoreError::Refused(text)) => to_problem(Error::Failed(text)),
+            Ok(error) => error.into(),
             Err(error) => Problem::internal(error),
         },
     }
-}
-
-/// Wraps an error of the store in the error type of the PromQL evaluator.
-fn store_error(error: impl Into<aklight_store::StoreError>) -> Error {
-    Error::Querier(Box::new(error.into()))
 }
 
 /// Whether a response has passed the size limit. Writers then stop, and the client gets an error instead.

@@ -1,9 +1,9 @@
 //! Reads the parameters of a request. The types below [`QueryParams`] describe them for OpenAPI.
 
-use aklight_promql::{Error, Matcher, Query, duration_ms};
+use aklight_promql::{Error, LOOKBACK_MS, Matcher, Query, duration_ms};
 use utoipa::{IntoParams, ToSchema};
 
-/// The maximum number of `match[]` parameters. The topics are searched once for each.
+/// The maximum number of `match[]` parameters. The index is searched once for each.
 const SELECTORS_MAX: usize = 16;
 
 /// The names and the values of the parameters. Unknown ones are ignored, as in Prometheus.
@@ -26,6 +26,11 @@ impl QueryParams {
     }
 
     pub(super) fn query(&self) -> Result<Query, Error> {
+        self.parse_param("lookback_delta", "5m, because no other value is supported", |text| {
+            parse_seconds(text)
+                .or_else(|| duration_ms(text))
+                .filter(|ms| [0, LOOKBACK_MS].contains(ms))
+        })?;
         Query::parse(required("query", self.get_all("query").next())?)
     }
 
@@ -120,6 +125,8 @@ openapi_params!(SeriesParams {
     selectors: Option<Vec<String>>,
     /// Only the series with a sample since this time, in Unix seconds or RFC 3339.
     start: Option<String>,
+    /// Only the series with a sample until this time.
+    end: Option<String>,
     /// The maximum number of results.
     limit: Option<i64>,
 });
@@ -132,6 +139,20 @@ openapi_params!(MetadataParams {
 });
 
 openapi_params!(RulesParams {
-    /// `alert` or `record`. AKLight has no recording rules.
+    /// `alert` or `record`.
+    #[param(pattern = "^(alert|record)$")]
+    #[schema(pattern = "^(alert|record)$")]
     r#type: Option<String>,
+    /// Only the rules with these names.
+    #[param(rename = "rule_name[]")]
+    #[schema(rename = "rule_name[]")]
+    names: Option<Vec<String>>,
+    /// Only the groups with these names.
+    #[param(rename = "rule_group[]")]
+    #[schema(rename = "rule_group[]")]
+    groups: Option<Vec<String>>,
+    /// Only the groups of these files.
+    #[param(rename = "file[]")]
+    #[schema(rename = "file[]")]
+    files: Option<Vec<String>>,
 });

@@ -2,86 +2,119 @@
 
 use std::io::Write;
 
-use aklight_promql::{Error, EvalSteps, Labels, QueryResult, ResultSeries};
+use aklight_common::histogram::Histogram;
+use aklight_common::labels::Labels;
+use aklight_common::sample::{Value, format_float};
+use aklight_promql::{Annotations, Error, EvalSteps, QueryResult};
+use aklight_store::history::HistoryReader;
 use axum::Json;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::params::{InstantParams, QueryParams, RangeParams, required};
-use super::samples::LogQuerier;
-use super::{Deadline, is_too_large, put};
+use super::{is_too_large, put};
 
 /// The Prometheus version that AKLight reports and imitates. Grafana uses it to decide which requests to send.
-const COMPAT_VERSION: &str = "2.42.0";
-
-const DOWNSAMPLED_INFO: &str = "This range has many samples or is older than the retention, so it was computed from some of the samples or from hourly values.";
+const COMPAT_VERSION: &str = "3.5.0";
 
 endpoint!(
     /// Evaluates an instant query.
-    instant, instant_form, "/api/v1/query", InstantParams, instant_query
+    instant, instant_form, "/api/v1/query", InstantParams, respond_with_series(instant_query)
 );
 
 endpoint!(
     /// Evaluates a range query.
-    range, range_form, "/api/v1/query_range", RangeParams, range_query
+    range, range_form, "/api/v1/query_range", RangeParams, respond_with_series(range_query)
 );
 
 /// Returns the Prometheus version that this API is compatible with.
 #[utoipa::path(get, path = "/api/v1/status/buildinfo",
     responses((status = 200, description = "The result", body = super::SuccessResponse)))]
-pub(crate) async fn build_info() -> Json<Value> {
+pub(crate) async fn build_info() -> Json<serde_json::Value> {
     let revision = concat!("AKLight ", env!("CARGO_PKG_VERSION"));
     Json(json!({"status": "success", "data": {"version": COMPAT_VERSION, "revision": revision}}))
 }
 
 fn instant_query(
-    deadline: Deadline<'_>,
+    reader: &HistoryReader,
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    let ms = params.time("time")?.unwrap_or((deadline.store.now_us() / 1000).cast_signed());
-    let mut querier = LogQuerier::new(deadline);
-    let value_of = |series: &ResultSeries| series.values[0].unwrap_or(f64::NAN);
-    match params.query()?.instant_query(ms, &mut querier)? {
-        QueryResult::Scalar(series) => {
-            put_result(out, "scalar", |out| put_point(out, ms, value_of(&series)))
+    let (ms, limit) = (params.time("time")?.unwrap_or(reader.now_ms()), params.limit()?);
+    let mut annotations = Annotations::default();
+    match params.query()?.instant_query(ms, reader, &mut annotations)? {
+        QueryResult::Scalar(value) => {
+            put_result(out, "scalar", |out| put_point(out, ms, &value.into()))
         }
         QueryResult::Text(text) => {
             put_result(out, "string", |out| put(out, &(ms as f64 / 1000.0, text)))
         }
-        QueryResult::Vector(series_list) => put_result(out, "vector", |out| {
-            put_list(out, &series_list, |out, it| {
-                put_series(out, &it.labels, "value", |out| put_point(out, ms, value_of(it)))
+        QueryResult::Vector(series) => put_result(out, "vector", |out| {
+            put_list(out, truncated(series, limit, &mut annotations), |out, (labels, value)| {
+                out.extend_from_slice(b"{\"metric\":");
+                put(out, &labels);
+                out.extend_from_slice(if value.float().is_some() {
+                    b",\"value\":"
+                } else {
+                    b",\"histogram\":"
+                });
+                put_point(out, ms, &value);
+                out.push(b'}');
             });
         }),
         QueryResult::Range(series) => {
-            let points = series.iter().map(|it| it.samples.iter().map(|it| (it.ms, it.value)));
-            put_matrix(out, series.iter().map(|it| &it.labels).zip(points));
+            let series = truncated(series, limit, &mut annotations);
+            put_matrix(
+                out,
+                series
+                    .iter()
+                    .map(|it| (&it.labels, it.samples.iter().map(|it| (it.ms, &it.value)))),
+            );
         }
     }
-    put_infos(out, &querier);
+    put_annotations(out, &annotations);
     Ok(())
 }
 
 fn range_query(
-    deadline: Deadline<'_>,
+    reader: &HistoryReader,
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, params.time(name)?));
-    let steps = EvalSteps::new(start_ms?, end_ms?, required("step", params.step()?)?)?;
-    let mut querier = LogQuerier::new(deadline);
-    let series_list = params.query()?.range_query(steps, &mut querier)?;
-    let present = |(ms, value): (i64, &Option<f64>)| Some((ms, (*value)?));
-    let points = series_list.iter().map(|it| steps.times().zip(&it.values).filter_map(present));
-    put_matrix(out, series_list.iter().map(|it| &it.labels).zip(points));
-    put_infos(out, &querier);
+    let (start_ms, step_ms) = (start_ms?, required("step", params.step()?)?);
+    let (steps, mut annotations) =
+        (EvalSteps::new(start_ms, end_ms?, step_ms)?, Annotations::default());
+    let series = params.query()?.range_query(steps, reader, &mut annotations)?;
+    let series = truncated(series, params.limit()?, &mut annotations);
+    let points = series.iter().map(|it| {
+        (0..)
+            .zip(&it.values)
+            .filter_map(|(step, value)| Some((start_ms + step * step_ms, value.as_ref()?)))
+    });
+    put_matrix(out, series.iter().map(|it| &it.labels).zip(points));
+    put_annotations(out, &annotations);
     Ok(())
 }
 
-fn put_infos(out: &mut Vec<u8>, querier: &LogQuerier<'_>) {
-    if querier.is_downsampled {
-        out.extend_from_slice(b",\"infos\":");
-        put(out, &[DOWNSAMPLED_INFO]);
+/// Applies the parameter `limit`, and warns if it removes results.
+pub(super) fn truncated<T>(
+    mut items: Vec<T>,
+    limit: usize,
+    annotations: &mut Annotations,
+) -> Vec<T> {
+    if items.len() > limit {
+        annotations.warnings.insert("results truncated due to limit".to_owned());
+        items.truncate(limit);
+    }
+    items
+}
+
+pub(super) fn put_annotations(out: &mut Vec<u8>, Annotations { warnings, infos }: &Annotations) {
+    for (name, texts) in
+        [("warnings", warnings), ("infos", infos)].into_iter().filter(|it| !it.1.is_empty())
+    {
+        let _ = write!(out, r#","{name}":"#);
+        put(out, texts);
     }
 }
 
@@ -95,13 +128,23 @@ fn put_result(out: &mut Vec<u8>, kind: &str, write: impl FnOnce(&mut Vec<u8>)) {
 
 fn put_matrix<'a>(
     out: &mut Vec<u8>,
-    series: impl Iterator<Item = (&'a Labels, impl Iterator<Item = (i64, f64)>)>,
+    series: impl Iterator<Item = (&'a Labels, impl Iterator<Item = (i64, &'a Value)> + Clone)>,
 ) {
     put_result(out, "matrix", |out| {
         put_list(out, series, |out, (labels, points)| {
-            put_series(out, labels, "values", |out| {
-                put_list(out, points, |out, (ms, it)| put_point(out, ms, it))
-            });
+            out.extend_from_slice(b"{\"metric\":");
+            put(out, labels);
+            for (field, is_float) in [("values", true), ("histograms", false)] {
+                let mut points = points
+                    .clone()
+                    .filter(|(_, value)| value.float().is_some() == is_float)
+                    .peekable();
+                if points.peek().is_some() {
+                    let _ = write!(out, r#","{field}":"#);
+                    put_list(out, points, |out, (ms, value)| put_point(out, ms, value));
+                }
+            }
+            out.push(b'}');
         });
     });
 }
@@ -122,29 +165,45 @@ fn put_list<T>(
     out.push(b']');
 }
 
-fn put_series(out: &mut Vec<u8>, labels: &Labels, field: &str, write: impl FnOnce(&mut Vec<u8>)) {
-    out.extend_from_slice(b"{\"metric\":");
-    put(out, labels);
-    let _ = write!(out, r#","{field}":"#);
-    write(out);
-    out.push(b'}');
-}
-
-/// Writes `[seconds,"value"]`.
-fn put_point(out: &mut Vec<u8>, ms: i64, value: f64) {
+/// Writes `[seconds,"value"]`, or `[seconds,{…}]` for a histogram.
+fn put_point(out: &mut Vec<u8>, ms: i64, value: &Value) {
     out.push(b'[');
     if ms % 1000 == 0 {
         put(out, &(ms / 1000))
     } else {
         put(out, &(ms as f64 / 1000.0))
     }
-    out.extend_from_slice(b",\"");
+    out.push(b',');
     match value {
-        f64::INFINITY => out.extend_from_slice(b"+Inf"),
-        f64::NEG_INFINITY => out.extend_from_slice(b"-Inf"),
-        _ if value.is_nan() => out.extend_from_slice(b"NaN"),
-        _ => put(out, &value),
+        Value::Float(value) if value.is_finite() => {
+            out.push(b'"');
+            put(out, value);
+            out.truncate(out.len() - if out.ends_with(b".0") { 2 } else { 0 });
+            out.push(b'"');
+        }
+        Value::Float(value) => put(out, &format_float(*value)),
+        Value::Histogram(histogram) => put_histogram(out, histogram),
     }
-    out.truncate(out.len() - if out.ends_with(b".0") { 2 } else { 0 });
-    out.extend_from_slice(b"\"]");
+    out.push(b']');
+}
+
+/// Writes the buckets that have observations. The first number of each says which of its bounds it includes.
+fn put_histogram(out: &mut Vec<u8>, histogram: &Histogram) {
+    let buckets =
+        histogram.buckets().into_iter().filter(|bucket| bucket.count != 0.0).map(|bucket| {
+            let boundaries = match histogram.includes_bounds(bucket.lower, bucket.upper) {
+                [false, true] => 0,
+                [true, false] => 1,
+                [false, false] => 2,
+                [true, true] => 3,
+            };
+            (
+                boundaries,
+                format_float(bucket.lower),
+                format_float(bucket.upper),
+                format_float(bucket.count),
+            )
+        });
+    let (count, sum) = (format_float(histogram.count), format_float(histogram.sum));
+    put(out, &json!({ "count": count, "sum": sum, "buckets": buckets.collect::<Vec<_>>() }));
 }

@@ -1,34 +1,89 @@
-//! `/api/v1/rules`: AKLight's rules and alerts, for Grafana's list of alerts.
+//! `/api/v1/rules` and `/api/v1/alerts`: the rules of the active consumers, and their alerts.
 //!
-//! A rule is not PromQL. Its `query` here is the selector of `ALERTS` that shows when it has fired.
+//! A threshold rule is not PromQL. It is listed in the group `AKLight`, and its `query` is the selector of `ALERTS` that
+//! shows when it has fired.
 
 use std::collections::BTreeMap;
 
+use aklight_common::labels::Labels;
+use aklight_common::sample::format_float;
 use aklight_promql::Error;
-use aklight_store::StoreHandle;
+use aklight_protocol::rule_groups::{
+    ALERT_TOPIC_PREFIX, GroupDefinition, GroupStatus, RuleDefinition,
+};
+use aklight_store::{StoreError, StoreHandle};
 use jiff::Timestamp;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::catalog::{ALERTS, BYTES_MAX, alert_labels};
 use super::params::{QueryParams, RulesParams};
-use super::{Deadline, put, store_error};
-use crate::container_metrics::{parse_payload, readable_pattern};
+use super::put;
+use crate::api::readable_pattern;
+
+/// The maximum size of the records that one request reads for a pattern.
+const BYTES_MAX: usize = 32 << 20;
+
+/// A consumer writes its status every four seconds. After this time without one, it no longer counts as active.
+const STATUS_TTL_US: u64 = 60_000_000;
 
 endpoint!(
-    /// Returns the rules of all consumers, each with its alerts that are pending or firing.
-    rules, rules_form, "/api/v1/rules", RulesParams, put_rules
+    /// Returns the rules of all active consumers, each with its alerts that are pending or firing.
+    rules, rules_form, "/api/v1/rules", RulesParams, respond_with_records(put_rules)
 );
 
-/// Returns the newest payload of each topic of a pattern that the principal may read.
-fn latest_payloads(store: &StoreHandle, pattern: &str) -> Result<Vec<Value>, Error> {
-    let (mut payloads, mut bytes) = (Vec::new(), 0);
-    if let Some(pattern) = readable_pattern(&store.principal().acl().map_err(store_error)?, pattern)
+/// Returns the alerts that are pending or firing.
+#[utoipa::path(get, path = "/api/v1/alerts",
+    responses((status = 200, description = "The result", body = super::SuccessResponse),
+        (status = 422, description = "There are too many alerts", body = super::ErrorResponse)))]
+pub(crate) async fn alerts(request: super::PrometheusRequest) -> axum::response::Response {
+    request.respond_with_records(put_alerts).await
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ConsumerRecord {
+    state: String,
+    rule_names: Vec<String>,
+    rules_version: u32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AlertRecord {
+    state: String,
+    rule: String,
+    topic: String,
+    severity: String,
+    consumer: String,
+    text: String,
+    since: Option<i64>,
+    value: Option<f64>,
+    non_finite_value: Option<String>,
+    labels: Labels,
+    annotations: Labels,
+}
+
+/// Returns the newest payload of each readable topic of a pattern, if it was stored since `from_us` and passes `filter`.
+fn latest<T: DeserializeOwned>(
+    store: &StoreHandle,
+    pattern: &str,
+    from_us: u64,
+    filter: fn(&T) -> bool,
+) -> Result<BTreeMap<String, T>, Error> {
+    let (mut payloads, mut bytes) = (BTreeMap::new(), 0);
+    if let Some(pattern) =
+        readable_pattern(&store.principal().acl().map_err(StoreError::from)?, pattern)
     {
-        let topics = store.latest(&[pattern]).map_err(store_error)?;
-        let read = store.read_latest(&topics, &mut |_, _, it| {
-            payloads.extend((bytes <= BYTES_MAX).then(|| parse_payload(it.payload, &mut bytes)))
-        });
-        read.map_err(store_error)?;
+        store.read_latest(&store.latest(&[pattern])?, &mut |_, _, record| {
+            if let Some(payload) = serde_json::from_slice(record.payload)
+                .ok()
+                .filter(|it| record.time_us >= from_us && filter(it))
+            {
+                bytes += record.payload.len() + record.topic.len() + size_of::<T>();
+                payloads.extend((bytes <= BYTES_MAX).then(|| (record.topic.to_owned(), payload)));
+            }
+        })?;
     }
     if bytes > BYTES_MAX {
         return Err(Error::Failed(format!(
@@ -38,46 +93,169 @@ fn latest_payloads(store: &StoreHandle, pattern: &str) -> Result<Vec<Value>, Err
     Ok(payloads)
 }
 
-fn put_rules(deadline: Deadline<'_>, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
-    let store = deadline.store;
-    let (consumers, alerts) =
-        (latest_payloads(store, "consumers/+")?, latest_payloads(store, "alerts/#")?);
-    let active = consumers.iter().filter(|consumer| consumer["state"] == "working");
-    let names = active.filter_map(|consumer| consumer["rule_names"].as_array()).flatten();
-    let mut by_rule: BTreeMap<_, _> =
-        names.filter_map(|name| Some((name.as_str()?, Vec::new()))).collect();
-    for alert in alerts.iter().filter(|it| it["state"] == "firing" || it["state"] == "pending") {
-        by_rule.entry(alert["rule"].as_str().unwrap_or_default()).or_default().push(alert);
+fn active_alerts(store: &StoreHandle) -> Result<Vec<AlertRecord>, Error> {
+    Ok(latest(store, "alerts/#", 0, |it: &AlertRecord| {
+        it.state == "firing" || it.state == "pending"
+    })?
+    .into_values()
+    .collect())
+}
+
+impl AlertRecord {
+    /// Returns the id of the alert's rule if that is a PromQL rule.
+    fn rule_id(&self) -> Option<&str> {
+        self.topic
+            .strip_prefix(ALERT_TOPIC_PREFIX)?
+            .split('/')
+            .next()
+            .filter(|_| !self.labels.get("alertname").is_empty())
     }
-    let now = format_time((store.now_us() / 1000).cast_signed());
-    let rules: Vec<_> =
-        by_rule.iter().map(|(name, alerts)| rule_json(name, alerts, &now)).collect();
-    let group = json!({
-        "name": "AKLight", "file": "AKLight", "rules": rules, "interval": 1, "evaluationTime": 0, "lastEvaluation": now,
-    });
-    let is_selected = params.get_all("type").all(|kind| kind != "record");
-    put(out, &json!({ "groups": Vec::from_iter(is_selected.then_some(group)) }));
+
+    fn to_json(&self) -> Value {
+        let (labels, annotations) = match self.rule_id() {
+            Some(_) => (json!(self.labels), json!(self.annotations)),
+            None => (
+                json!({ "alertname": self.rule, "severity": self.severity, "topic": self.topic }),
+                json!({ "summary": self.text }),
+            ),
+        };
+        let (since, value) = (
+            format_time(self.since.unwrap_or_default()),
+            self.non_finite_value
+                .clone()
+                .unwrap_or_else(|| format_float(self.value.unwrap_or(f64::NAN))),
+        );
+        json!({ "labels": labels, "annotations": annotations, "state": self.state, "activeAt": since, "value": value })
+    }
+}
+
+fn put_alerts(store: &StoreHandle, _: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
+    put(
+        out,
+        &json!({ "alerts": active_alerts(store)?.iter().map(AlertRecord::to_json).collect::<Value>() }),
+    );
     Ok(())
 }
 
-fn rule_json(name: &str, alerts: &[&Value], now: &str) -> Value {
-    let state = ["firing", "pending"]
-        .into_iter()
-        .find(|state| alerts.iter().any(|it| it["state"] == *state));
-    let alert = |it: &&Value| {
-        json!({
-            "labels": alert_labels(it),
-            "annotations": { "summary": it["text"].as_str().unwrap_or_default() },
-            "state": it["state"],
-            "activeAt": format_time(it["since"].as_i64().unwrap_or_default()),
-            "value": it["value"].as_f64().unwrap_or(f64::NAN).to_string(),
-        })
+fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
+    let kind = params.get_all("type").next();
+    if kind.is_some_and(|kind| kind != "alert" && kind != "record") {
+        return Err(Error::Invalid("the parameter type must be alert or record".to_owned()));
+    }
+    let is_selected = |name, text: &str| {
+        params.get_all(name).next().is_none() || params.get_all(name).any(|it| it == text)
     };
-    json!({
-        "type": "alerting", "name": name, "query": format!("{ALERTS}{{alertname={}}}", json!(name)),
-        "state": state.unwrap_or("inactive"), "alerts": alerts.iter().map(alert).collect::<Value>(),
-        "health": "ok", "duration": 0, "labels": {}, "annotations": {}, "evaluationTime": 0, "lastEvaluation": now,
-    })
+    let consumers = latest(
+        store,
+        "consumers/+",
+        store.now_us().saturating_sub(STATUS_TTL_US),
+        |it: &ConsumerRecord| it.state == "working",
+    )?;
+    let (alerts, statuses) = (
+        active_alerts(store)?,
+        latest::<GroupStatus>(store, "consumers/+/rules/+/status", 0, |_| true)?,
+    );
+    // The alerts by the id of a PromQL rule and its consumer, or else by the name of their rule.
+    let mut by_rule = BTreeMap::<_, Vec<_>>::new();
+    for alert in &alerts {
+        by_rule
+            .entry(alert.rule_id().map_or((&*alert.rule, ""), |id| (id, &*alert.consumer)))
+            .or_default()
+            .push(alert);
+    }
+    let (mut groups, unknown) = (Vec::new(), GroupStatus::default());
+    for (topic, group) in latest::<GroupDefinition>(store, "consumers/+/rules/+", 0, |_| true)? {
+        let consumer = topic.split('/').nth(1).unwrap_or_default().to_owned();
+        if consumers
+            .get(&format!("consumers/{consumer}"))
+            .is_some_and(|it| it.rules_version == group.version)
+        {
+            let status = statuses
+                .get(&format!("{topic}/status"))
+                .filter(|it| it.version == group.version)
+                .unwrap_or(&unknown);
+            groups.push((consumer, group, status));
+        }
+    }
+    let with_promql: Vec<_> = groups
+        .iter()
+        .flat_map(|(_, group, _)| &group.rules)
+        .map(|rule| aklight_protocol::rule_groups::rule_name(&rule.name))
+        .collect();
+    let names = consumers
+        .values()
+        .flat_map(|it| &it.rule_names)
+        .filter(|name| !with_promql.contains(name))
+        .map(String::as_str);
+    let names: std::collections::BTreeSet<_> =
+        names.chain(by_rule.keys().filter(|key| key.1.is_empty()).map(|key| key.0)).collect();
+    let rules = names.into_iter().map(|name| RuleDefinition {
+        name: name.to_owned(),
+        alert_id: Some(name.to_owned()),
+        expr: format!("ALERTS{{alertname={}}}", json!(name)),
+        ..RuleDefinition::default()
+    });
+    let (name, file) = ("AKLight".to_owned(), "AKLight".to_owned());
+    let thresholds = GroupDefinition {
+        name,
+        file,
+        interval_ms: 1000,
+        rules: rules.collect(),
+        ..GroupDefinition::default()
+    };
+    let status = GroupStatus { ts: store.now_us() / 1000, ..GroupStatus::default() };
+    groups.insert(0, (String::new(), thresholds, &status));
+
+    let groups = groups.iter().filter(|(_, group, _)| {
+        is_selected("rule_group[]", &group.name) && is_selected("file[]", &group.file)
+    });
+    let groups = groups.filter_map(|(consumer, group, status)| {
+        let rules = group.rules.iter().enumerate().filter(|(_, rule)| {
+            is_selected("rule_name[]", &rule.name) && kind.is_none_or(|kind| (kind == "alert") == rule.alert_id.is_some())
+        });
+        let rules = rules.map(|(index, rule)| {
+            let alerts = rule.alert_id.as_ref().and_then(|id| by_rule.get(&(id, consumer)));
+            rule_json(rule, (status, index), alerts.map_or(&[], Vec::as_slice))
+        });
+        let rules = Some(rules.collect::<Vec<_>>()).filter(|rules| !rules.is_empty())?;
+        Some(json!({
+            "name": group.name, "file": group.file, "rules": rules, "interval": group.interval_ms as f64 / 1000.0, "limit": group.limit,
+            "evaluationTime": status.seconds.iter().fold(0.0, |sum, it| sum + it), "lastEvaluation": format_time(status.ts.cast_signed()),
+        }))
+    });
+    put(out, &json!({ "groups": groups.collect::<Value>() }));
+    Ok(())
+}
+
+fn rule_json(
+    rule: &RuleDefinition,
+    (status, index): (&GroupStatus, usize),
+    alerts: &[&AlertRecord],
+) -> Value {
+    let error = status.errors.get(&index);
+    let health = if error.is_some() {
+        "err"
+    } else if status.ts == 0 {
+        "unknown"
+    } else {
+        "ok"
+    };
+    let mut json = json!({
+        "type": "recording", "name": rule.name, "query": rule.expr, "labels": rule.labels, "health": health,
+        "evaluationTime": status.seconds.get(index).unwrap_or(&0.0), "lastEvaluation": format_time(status.ts.cast_signed()),
+    });
+    error.inspect(|error| json["lastError"] = json!(error));
+    if rule.alert_id.is_some() {
+        let state = ["firing", "pending"]
+            .into_iter()
+            .find(|state| alerts.iter().any(|it| it.state == *state));
+        (json["type"], json["state"], json["annotations"]) =
+            (json!("alerting"), json!(state.unwrap_or("inactive")), json!(rule.annotations));
+        (json["duration"], json["keepFiringFor"]) =
+            (json!(rule.for_ms as f64 / 1000.0), json!(rule.keep_firing_for_ms as f64 / 1000.0));
+        json["alerts"] = alerts.iter().map(|alert| alert.to_json()).collect();
+    }
+    json
 }
 
 fn format_time(ms: i64) -> String {

@@ -35,7 +35,10 @@ Errors have the form of RFC 9457, unless a route implements a protocol that has 
 const SECTIONS: [(&str, &[&str]); 6] = [
     ("Topics and queues", &["messages"]),
     ("Streams", &["streams"]),
-    ("Monitoring", &["api", "metrics", "v1"]),
+    (
+        "Monitoring",
+        &["api", "metrics", "v1", "opentelemetry.proto.collector.metrics.v1.MetricsService"],
+    ),
     ("Accounts", &["auth", "oauth", ".well-known"]),
     ("Cluster", &["cluster", "fault", "debug", "livez", "readyz"]),
     (OTHER_SECTION, &[]),

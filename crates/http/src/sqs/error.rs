@@ -14,7 +14,8 @@ use serde_json::json;
 
 use crate::problem::Problem;
 
-/// The content type of all responses.
+/// The content types of the responses in the two protocols.
+pub(super) const XML: HeaderValue = HeaderValue::from_static("text/xml");
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/x-amz-json-1.0");
 
 const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
@@ -107,6 +108,16 @@ impl SqsError {
     pub(super) fn missing(parameter: &str) -> Self {
         let text = format!("The request must contain the parameter {parameter}.");
         Self::new(SqsErrorCode::MissingParameter, text)
+    }
+
+    pub(super) fn into_xml_response(self) -> Response {
+        let (status, code) = (self.code.status(), self.code.query_name());
+        let side = if status.is_server_error() { "Receiver" } else { "Sender" };
+        let text = super::query_protocol::escape(&self.text);
+        let xml = format!(
+            "<ErrorResponse><Error><Type>{side}</Type><Code>{code}</Code><Message>{text}</Message></Error></ErrorResponse>"
+        );
+        (status, [(header::CONTENT_TYPE, XML)], xml).into_response()
     }
 
     pub(super) fn no_queue() -> Self {

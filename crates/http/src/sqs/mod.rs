@@ -1,6 +1,7 @@
-//! The API of Amazon SQS, in its JSON 1.0 form, for the store's queues. docs/guides/sqs.md lists the differences.
+//! The API of Amazon SQS, for the store's queues. docs/guides/sqs.md lists the differences.
 //!
-//! Every request is `POST /`. The header `X-Amz-Target` names the action, and the body holds its parameters.
+//! Every request is `POST /`. The header `X-Amz-Target` names the action, and the body holds its parameters
+//! in JSON. Older SDKs use `query_protocol` instead.
 //!
 //! | actions | file |
 //! |---|---|
@@ -18,6 +19,7 @@ mod delete;
 mod error;
 mod move_tasks;
 mod names;
+mod query_protocol;
 mod queues;
 mod receive;
 mod request;
@@ -27,13 +29,16 @@ mod settings;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue, Method, Version, header};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use error::{SqsError, SqsErrorCode};
 use queues::RecentPurges;
 use request::SqsRequest;
 
-use super::body::MESSAGES_BYTES_MAX;
+use super::body::{MESSAGES_BYTES_MAX, header_text};
+use super::credential::SignedForPublicUrl;
 use super::limits::{ConnectionContext, SHORT_BODY_BYTES};
 use super::problem::Problem;
 use super::{AuthenticatedStore, SharedState};
@@ -43,13 +48,6 @@ const PARAMETERS_BYTES_MAX: usize = 64 << 10;
 
 const TARGET: HeaderName = HeaderName::from_static("x-amz-target");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
-
-/// The response to a client that uses the older Query protocol. Such a client reads only XML.
-const QUERY_PROTOCOL_ERROR: &str = "<ErrorResponse><Error><Type>Sender</Type>\
-<Code>AWS.SimpleQueueService.UnsupportedOperation</Code>\
-<Message>This broker speaks only the JSON protocol of SQS. Use an SDK that was released after November 2023, \
-such as boto3 1.34.90, AWS CLI 1.32.90, Java 2.21.19, JavaScript 3.447.0, Go (service/sqs) 1.28.0 or \
-.NET 3.7.681.0.</Message></Error></ErrorResponse>";
 
 /// The state that all SQS requests to this broker share.
 #[derive(Default)]
@@ -62,7 +60,7 @@ pub(super) struct SqsState {
 ///
 /// The API reference of Amazon SQS describes the actions, and docs/guides/sqs.md lists the differences.
 #[utoipa::path(post, path = "/",
-    params(("X-Amz-Target" = String, Header, description = "The action", example = "AmazonSQS.ListQueues")),
+    params(("X-Amz-Target" = String, Header, description = "The action. Without it, the request is a form and the response is XML", example = "AmazonSQS.ListQueues")),
     request_body(content = Object, content_type = "application/x-amz-json-1.0", description = "The action's parameters"),
     responses(
         (status = 200, description = "The action's result", body = Object, content_type = "application/x-amz-json-1.0"),
@@ -82,23 +80,37 @@ pub(super) async fn handler(
     http_request: Request,
 ) -> Response {
     let (parts, body) = http_request.into_parts();
-    let Some(target) = parts.headers.get(TARGET) else {
-        let content_type = [(header::CONTENT_TYPE, "text/xml")];
-        return (StatusCode::BAD_REQUEST, content_type, QUERY_PROTOCOL_ERROR).into_response();
-    };
+    let (is_query, request_id) =
+        (!is_json_protocol(&parts), state.sqs.requests.fetch_add(1, Ordering::Relaxed));
     let response = async {
         let AuthenticatedStore(store) = authenticated?;
         // `auth_layer` has read the body, so this neither waits nor copies.
         let body = axum::body::to_bytes(body, MESSAGES_BYTES_MAX).await;
+        let body = body.map_err(|error| SqsError::invalid(error.to_string()))?;
+        let (action, body) = match header_text(&parts.headers, TARGET) {
+            Some(target) => {
+                (target.strip_prefix("AmazonSQS.").unwrap_or_default().to_owned(), body)
+            }
+            None => {
+                let queue = Some(parts.uri.path()).filter(|path| *path != "/");
+                let (action, json) = query_protocol::to_json(&body, queue)?;
+                (action, json.into())
+            }
+        };
         let request = SqsRequest {
             store,
             headers: &parts.headers,
-            body: &body.map_err(|error| SqsError::invalid(error.to_string()))?,
+            body: &body,
             conn: &conn,
             response_budget: &state.response_budget,
-            public_url: state.config.public_url.as_deref(),
+            public_url: state
+                .config
+                .public_url
+                .as_deref()
+                .filter(|url| is_through_proxy(&parts, url)),
+            is_query,
         };
-        if target == "AmazonSQS.ReceiveMessage" && request.body.len() as u64 > SHORT_BODY_BYTES {
+        if action == "ReceiveMessage" && request.body.len() as u64 > SHORT_BODY_BYTES {
             // This request may wait for a long time, so it must not hold one of the few permits for long bodies.
             return Err(SqsError::invalid(format!(
                 "A ReceiveMessage request must have at most {SHORT_BODY_BYTES} bytes."
@@ -109,27 +121,85 @@ pub(super) async fn handler(
             // released here.
             conn.release_body();
         }
-        dispatch(&state.sqs, target.to_str().unwrap_or_default(), &request).await
+        let json = dispatch(&state.sqs, &action, &request).await?;
+        Ok(if is_query {
+            let xml = query_protocol::to_xml(&action, &json, request_id);
+            (error::XML, Bytes::from_owner(XmlBody { xml, _json: json }))
+        } else {
+            (error::JSON, json)
+        })
     };
-    let mut response = response.await.map_or_else(SqsError::into_response, |json| {
-        ([(header::CONTENT_TYPE, error::JSON)], json).into_response()
-    });
-    let request_id = state.sqs.requests.fetch_add(1, Ordering::Relaxed);
+    let mut response = match response.await {
+        Ok((content_type, body)) => ([(header::CONTENT_TYPE, content_type)], body).into_response(),
+        Err(error) if is_query => error.into_xml_response(),
+        Err(error) => error.into_response(),
+    };
     response.headers_mut().insert(REQUEST_ID, HeaderValue::from(request_id));
     response
 }
 
+/// Implements the Query protocol of Amazon SQS for the SDKs that send their requests to the URL of a queue.
+#[utoipa::path(post, path = "/123456789012/{queue}", params(("queue" = String, Path, example = "jobs")),
+    request_body(content = String, content_type = "application/x-www-form-urlencoded", description = "The action and its parameters"),
+    responses(
+        (status = 200, description = "The action's result", body = String, content_type = "text/xml"),
+        (status = 400, description = "The request is not valid, or its queue does not exist", body = String, content_type = "text/xml"),
+        (status = 403, description = "The key is wrong or lacks a permission", body = String, content_type = "text/xml")))]
+pub(super) async fn queue_handler(
+    state: State<SharedState>,
+    conn: ConnectInfo<ConnectionContext>,
+    authenticated: Result<AuthenticatedStore, Problem>,
+    request: Request,
+) -> Response {
+    handler(state, conn, authenticated, request).await
+}
+
+/// A response of the Query protocol. The JSON holds the permit of the budget for unread responses.
+struct XmlBody {
+    xml: String,
+    _json: Bytes,
+}
+
+impl AsRef<[u8]> for XmlBody {
+    fn as_ref(&self) -> &[u8] {
+        self.xml.as_bytes()
+    }
+}
+
+/// Whether the client has used `public_url`. Unless it is configured otherwise, nginx replaces the host and uses
+/// HTTP/1.0, and other proxies add `X-Forwarded-For`.
+fn is_through_proxy(request: &Parts, public_url: &str) -> bool {
+    request.extensions.get::<SignedForPublicUrl>().is_some()
+        || header_text(&request.headers, header::HOST) == public_url.split('/').nth(2)
+        || request.version == Version::HTTP_10
+        || request.headers.contains_key("x-forwarded-for")
+}
+
+/// Whether a request is for one of the routes of SQS.
+pub(super) fn has_path(request: &Parts) -> bool {
+    let path = request.uri.path().trim_start_matches('/');
+    request.method == Method::POST && (path.is_empty() || path.starts_with(names::ACCOUNT))
+}
+
+pub(super) fn is_json_protocol(request: &Parts) -> bool {
+    request.headers.contains_key(TARGET)
+}
+
 /// Returns the response to a rejected request: an SQS error for SQS clients, and otherwise a `Problem`.
-pub(super) fn error_response(headers: &HeaderMap, problem: Problem) -> Response {
-    if headers.contains_key(TARGET) {
+pub(super) fn error_response(request: &Parts, problem: Problem) -> Response {
+    if is_json_protocol(request) {
         SqsError::from(problem).into_response()
+    } else if has_path(request)
+        && header_text(&request.headers, header::CONTENT_TYPE)
+            .is_some_and(|it| it.contains("form-urlencoded"))
+    {
+        SqsError::from(problem).into_xml_response()
     } else {
         problem.into_response()
     }
 }
 
-async fn dispatch(sqs: &SqsState, target: &str, request: &SqsRequest<'_>) -> request::SqsResult {
-    let action = target.strip_prefix("AmazonSQS.").unwrap_or_default();
+async fn dispatch(sqs: &SqsState, action: &str, request: &SqsRequest<'_>) -> request::SqsResult {
     if request.body.len() > PARAMETERS_BYTES_MAX && !action.starts_with("SendMessage") {
         return Err(SqsError::invalid(format!(
             "A request without messages must have at most {PARAMETERS_BYTES_MAX} bytes."
@@ -174,7 +244,7 @@ async fn dispatch_admin(
         "AddPermission" | "RemovePermission" => Err(SqsError::policies_unsupported()),
         _ => Err(SqsError::new(
             SqsErrorCode::InvalidAction,
-            "X-Amz-Target must name an action of SQS, such as AmazonSQS.SendMessage.",
+            "X-Amz-Target, or the parameter Action, must name an action of SQS, such as AmazonSQS.SendMessage.",
         )),
     }
 }

@@ -46,7 +46,7 @@ pub(super) async fn start(request: &SqsRequest<'_>) -> SqsResult {
         None => None,
     };
     let started_ms = request.store.now_us() / 1000;
-    let task = MoveTask { started_ms, messages: source.redrive(to.clone()).await?, to };
+    let task = MoveTask { started_ms, messages: source.redrive(to.clone(), None).await?, to };
     let save = |settings: &mut QueueSettings| {
         settings.labels.insert(TASK_LABEL.to_owned(), json!(task).to_string());
         Ok(())

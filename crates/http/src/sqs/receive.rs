@@ -16,6 +16,7 @@ use super::attributes::{self, Attributes, Md5Digest, TRACE_NAME};
 use super::batch::ENTRIES_MAX;
 use super::error::{SqsError, check_range};
 use super::names::{self, MessageId, ReceiptHandle};
+use super::query_protocol::is_xml_char;
 use super::request::{SqsRequest, SqsResult, empty_response, json_response};
 use super::settings::{self, VISIBILITY_TIMEOUT_SECONDS, WAIT_SECONDS};
 
@@ -49,7 +50,8 @@ struct ReceiveMessageResponse<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Message<'a> {
-    message_id: MessageId<'a>,
+    /// A dead letter keeps the id that its sender got.
+    message_id: String,
     receipt_handle: ReceiptHandle<'a>,
     #[serde(rename = "MD5OfBody")]
     body_md5: Md5Digest,
@@ -105,7 +107,9 @@ impl ReceiveMessageRequest<'_> {
                 selectors.iter().any(|selector| selector_matches(selector, name))
             }),
         };
-        let body = std::str::from_utf8(delivery.payload).map(Cow::from).unwrap_or_else(|_| {
+        let text = std::str::from_utf8(delivery.payload).ok();
+        let text = text.filter(|text| !request.is_query || text.chars().all(is_xml_char));
+        let body = text.map(Cow::from).unwrap_or_else(|| {
             user_attributes.add("aklight.encoding", "base64");
             STANDARD.encode(delivery.payload).into()
         });
@@ -116,8 +120,12 @@ impl ReceiveMessageRequest<'_> {
                 self.attribute_names.iter().any(|selector| selector_matches(selector, name))
             });
         }
+        let origin = delivery.attributes.header(header::ORIGIN).and_then(|origin| {
+            let (queue, id) = std::str::from_utf8(origin).ok()?.split_once('/')?;
+            Some(MessageId(&queue.parse().ok()?, id.parse().ok()?).to_string())
+        });
         Message {
-            message_id: MessageId(queue, delivery.receipt.id),
+            message_id: origin.unwrap_or_else(|| MessageId(queue, delivery.receipt.id).to_string()),
             receipt_handle: ReceiptHandle(queue, delivery.receipt),
             body_md5: Md5Digest::compute(body.as_bytes()),
             body,

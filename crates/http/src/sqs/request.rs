@@ -27,7 +27,10 @@ pub(super) struct SqsRequest<'a> {
     pub(super) body: &'a [u8],
     pub(super) conn: &'a ConnectionContext,
     pub(super) response_budget: &'a Arc<ResponseBudget>,
+    /// The broker's public URL, if the client has used it.
     pub(super) public_url: Option<&'a str>,
+    /// Whether the client uses the Query protocol.
+    pub(super) is_query: bool,
 }
 
 /// The parameters of an action that needs only a queue.
@@ -82,9 +85,10 @@ impl<'a> SqsRequest<'a> {
     /// Returns the URL of a queue. It has the host that the client used, because some SDKs send their requests there.
     pub(super) fn url(&self, name: &QueueName) -> String {
         let host = header_text(self.headers, header::HOST).unwrap_or("localhost");
-        let public = self.public_url.and_then(|url| url.strip_prefix("https://"));
-        let is_behind_proxy = public.is_some_and(|url| url.split('/').next() == Some(host));
-        let scheme = if self.conn.is_tls || is_behind_proxy { "https" } else { "http" };
+        if let Some(url) = self.public_url {
+            return format!("{}/{ACCOUNT}/{name}", url.trim_end_matches('/'));
+        }
+        let scheme = if self.conn.is_tls { "https" } else { "http" };
         format!("{scheme}://{host}/{ACCOUNT}/{name}")
     }
 

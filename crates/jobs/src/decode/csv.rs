@@ -7,6 +7,8 @@ use datafusion::arrow::array::{
 };
 use datafusion::arrow::compute::kernels::cast_utils::parse_decimal;
 use datafusion::arrow::compute::{CastOptions, cast_with_options};
+use datafusion::arrow::csv::ReaderBuilder;
+use datafusion::arrow::csv::reader::Format;
 use datafusion::arrow::datatypes::{DataType, Decimal128Type, Field, Schema, SchemaRef};
 use datafusion::common::{exec_err, internal_datafusion_err};
 use datafusion::config::CsvOptions;
@@ -42,9 +44,7 @@ impl CsvOpener {
         task: usize,
     ) -> Result<Self> {
         let all_columns = source.table_schema().file_schema().clone();
-        let texts =
-            all_columns.fields().iter().map(|it| Field::new(it.name(), DataType::Utf8, true));
-        let texts = Arc::new(Schema::new(texts.collect::<Vec<_>>()));
+        let texts = as_texts(&all_columns);
         let text_source = |has_header| {
             CsvSource::new(texts.clone()).with_csv_options(CsvOptions {
                 has_header: Some(has_header),
@@ -88,6 +88,87 @@ impl FileOpener for CsvOpener {
             Ok(rows.await?.map(move |texts| convert(&texts?, &schema)).boxed())
         }))
     }
+}
+
+/// Decodes the payloads of records. A payload is any number of lines without a header.
+#[derive(Clone)]
+pub struct CsvRecordDecoder {
+    format: Format,
+    /// The delimiter and the quote, unless the table has an escape character.
+    plain_quoting: Option<(u8, u8)>,
+    terminator: u8,
+    texts: SchemaRef,
+    columns: Vec<usize>,
+    /// The selected columns.
+    schema: SchemaRef,
+    batch_rows: usize,
+}
+
+impl CsvRecordDecoder {
+    /// Creates a decoder for the columns with these indexes. It uses the options of `source`.
+    pub fn new(source: &CsvSource, columns: &[usize], batch_rows: usize) -> Result<Self> {
+        let format =
+            Format::default().with_delimiter(source.delimiter()).with_quote(source.quote());
+        let format = format.with_truncated_rows(source.truncate_rows());
+        let format = source.escape().into_iter().fold(format, Format::with_escape);
+        let format = source.comment().into_iter().fold(format, Format::with_comment);
+        let all_columns = source.table_schema().file_schema();
+        Ok(Self {
+            format: source.terminator().into_iter().fold(format, Format::with_terminator),
+            plain_quoting: source
+                .escape()
+                .is_none()
+                .then_some((source.delimiter(), source.quote())),
+            terminator: source.terminator().unwrap_or(b'\n'),
+            texts: as_texts(all_columns),
+            columns: columns.to_vec(),
+            schema: all_columns.project(columns)?.into(),
+            batch_rows,
+        })
+    }
+
+    pub fn decode<'a>(
+        &self,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) -> Result<Vec<RecordBatch>> {
+        let (rows, mut lines) = (payloads.len().clamp(1, self.batch_rows), Vec::new());
+        for payload in payloads {
+            // Later records would become a part of the quoted field.
+            if self
+                .plain_quoting
+                .is_some_and(|(delimiter, quote)| is_quote_open(payload, delimiter, quote))
+            {
+                return exec_err!("a quoted field is not closed");
+            }
+            lines.extend_from_slice(payload);
+            lines.push(self.terminator);
+        }
+        let builder = ReaderBuilder::new(self.texts.clone()).with_format(self.format.clone());
+        let reader = builder
+            .with_projection(self.columns.clone())
+            .with_batch_size(rows)
+            .build_buffered(&lines[..])?;
+        reader.map(|texts| convert(&texts?, &self.schema)).collect()
+    }
+}
+
+fn as_texts(columns: &Schema) -> SchemaRef {
+    let texts = columns.fields().iter().map(|it| Field::new(it.name(), DataType::Utf8, true));
+    Arc::new(Schema::new(texts.collect::<Vec<_>>()))
+}
+
+/// Whether CSV ends within a quoted field. A quote in the middle of another field is an ordinary character.
+fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
+    let mut last_closing = None;
+    memchr::memchr_iter(quote, csv).fold(false, |is_open, position| {
+        if is_open {
+            last_closing = Some(position);
+            return false;
+        }
+        let previous = position.checked_sub(1);
+        previous.is_none_or(|previous| [delimiter, b'\n'].contains(&csv[previous]))
+            || previous == last_closing
+    })
 }
 
 /// Rejects a file whose header has a column of the table at another position. Fields are matched by their position, so
@@ -152,6 +233,21 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
             let values =
                 texts.iter().map(|text| text.map(|text| to_lossless(text, column)).transpose());
             cast(&values.collect::<Result<StringArray>>()?)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_quote_that_begins_a_field_can_stay_open() {
+        for open in ["1,'a", "'", "1,'a''b", "5' disk,'a,b"] {
+            assert!(is_quote_open(open.as_bytes(), b',', b'\''), "{open}");
+        }
+        for closed in ["1,a", "1,'a'", "'a''b',''", "5' disk,1"] {
+            assert!(!is_quote_open(closed.as_bytes(), b',', b'\''), "{closed}");
         }
     }
 }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::{DataType, Field, Fields, SchemaRef};
+use datafusion::arrow::array::{AsArray, RecordBatch};
+use datafusion::arrow::datatypes::{DataType, Field, Fields, SchemaRef, TimestampMillisecondType};
 use datafusion::arrow::json::reader::{Decoder, ReaderBuilder};
 use datafusion::common::{exec_datafusion_err, exec_err};
 use datafusion::datasource::file_format::file_compression_type::FileCompressionType;
@@ -26,16 +26,91 @@ use super::value::{check_time_unit, to_lossless};
 /// The fields of an object, with their values as JSON text.
 type JsonObject<'a> = BTreeMap<String, &'a RawValue>;
 
+/// The Unix milliseconds of the years 1 to 9999. Arrow decodes other timestamps, but cannot print all of them.
+const TIMES_MS: std::ops::Range<i64> = -62_135_596_800_000..253_402_300_800_000;
+
+/// The byte order mark, with which programs on Windows begin a file in UTF-8.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The columns of a table, and how they are decoded.
 #[derive(Clone)]
-pub struct JsonOpener {
-    pub store: Arc<dyn ObjectStore>,
-    pub compression: FileCompressionType,
+pub struct JsonColumns {
     pub all_columns: Fields,
     /// The selected columns.
     pub schema: SchemaRef,
     pub batch_rows: usize,
-    /// Whether the objects may be in an array, as in a file with the option `newline_delimited` off.
-    pub allows_arrays: bool,
+}
+
+impl JsonColumns {
+    /// Decodes the payloads of records. A payload is any number of objects.
+    pub fn decode_records<'a>(
+        &self,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) -> Result<Vec<RecordBatch>> {
+        let (count, mut rows) = (payloads.len(), Vec::new());
+        for payload in payloads {
+            let payload = payload.strip_prefix(BYTE_ORDER_MARK).unwrap_or(payload);
+            for object in serde_json::Deserializer::from_slice(payload).into_iter() {
+                write_object(
+                    &mut rows,
+                    &object.map_err(invalid)?,
+                    self.schema.fields(),
+                    &self.all_columns,
+                )?;
+            }
+        }
+        self.decode_rows(&rows, count)
+    }
+
+    /// Decodes the lines of a built-in table with Arrow's faster reader alone. docs/reference/monitoring.md fixes the types
+    /// of their fields.
+    pub fn decode_samples<'a>(
+        &self,
+        lines: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) -> Result<Vec<RecordBatch>> {
+        let lines: Vec<_> = lines.collect();
+        let batches = self.decode_rows(&lines.concat(), lines.len())?;
+        let columns = batches.iter().flat_map(RecordBatch::columns);
+        let mut times = columns
+            .filter_map(AsArray::as_primitive_opt::<TimestampMillisecondType>)
+            .flatten()
+            .flatten();
+        if times.any(|ms| !TIMES_MS.contains(&ms)) {
+            return exec_err!("a time is out of range");
+        }
+        Ok(batches)
+    }
+
+    /// Like [`Self::decode_samples`] for one record, with null in each field that does not fit its column.
+    pub fn decode_valid_fields(&self, lines: &[u8]) -> Vec<RecordBatch> {
+        let decode = |object: &JsonObject<'_>| {
+            self.decode_samples(std::iter::once(&serde_json::to_vec(object).ok()?[..])).ok()
+        };
+        let objects = serde_json::Deserializer::from_slice(lines).into_iter::<JsonObject<'_>>();
+        let decode_valid = |mut object: JsonObject<'_>| {
+            object.retain(|name, value| {
+                self.schema.fields().find(name).is_some()
+                    && decode(&[(name.clone(), *value)].into()).is_some()
+            });
+            decode(&object)
+        };
+        objects.map_while(Result::ok).filter_map(decode_valid).flatten().collect()
+    }
+
+    /// `count` is an estimate of the number of rows. The decoder allocates memory for a whole batch.
+    fn decode_rows(&self, rows: &[u8], count: usize) -> Result<Vec<RecordBatch>> {
+        let builder = ReaderBuilder::new(self.schema.clone())
+            .with_batch_size(count.clamp(64, self.batch_rows.max(64)));
+        Ok(builder.build(rows)?.collect::<Result<_, _>>()?)
+    }
+}
+
+/// Reads files. Their objects may also be in arrays.
+#[derive(Clone)]
+pub struct JsonOpener {
+    pub store: Arc<dyn ObjectStore>,
+    pub compression: FileCompressionType,
+    pub columns: JsonColumns,
 }
 
 impl FileOpener for JsonOpener {
@@ -52,7 +127,7 @@ impl FileOpener for JsonOpener {
                 None => store.get(&path).await?.into_stream(),
             };
             let chunks = opener.compression.convert_stream(chunks.err_into().boxed())?;
-            let mut reader = JsonReader::new(opener)?;
+            let mut reader = JsonReader::new(opener.columns)?;
             let chunks = chunks.map_ok(Some).chain(stream::iter([Ok(None)]));
             let batches = chunks.map(move |chunk| reader.read(chunk?));
             Ok(batches
@@ -65,7 +140,7 @@ impl FileOpener for JsonOpener {
 
 /// Converts the bytes of one file to batches.
 struct JsonReader {
-    opener: JsonOpener,
+    columns: JsonColumns,
     decoder: Decoder,
     /// The bytes that are not decoded yet.
     input: Vec<u8>,
@@ -74,10 +149,10 @@ struct JsonReader {
 }
 
 impl JsonReader {
-    fn new(opener: JsonOpener) -> Result<Self> {
-        let builder = ReaderBuilder::new(opener.schema.clone());
-        let decoder = builder.with_batch_size(opener.batch_rows).build_decoder()?;
-        Ok(Self { opener, decoder, input: Vec::new(), incomplete_bytes: 0 })
+    fn new(columns: JsonColumns) -> Result<Self> {
+        let builder = ReaderBuilder::new(columns.schema.clone());
+        let decoder = builder.with_batch_size(columns.batch_rows).build_decoder()?;
+        Ok(Self { columns, decoder, input: Vec::new(), incomplete_bytes: 0 })
     }
 
     /// Consumes the next chunk, or `None` at the end of the file. Returns the batches that are complete.
@@ -88,15 +163,16 @@ impl JsonReader {
         if chunk.is_some() && self.input.len() < 2 * self.incomplete_bytes {
             return Ok(batches);
         }
-        let JsonOpener { all_columns, schema, allows_arrays, .. } = &self.opener;
+        let JsonColumns { all_columns, schema, .. } = &self.columns;
         // Only whole lines are parsed, because the first part of a number would be a syntax error.
         let end = match chunk {
             Some(_) => memchr::memrchr(b'\n', &self.input).unwrap_or(0),
             None => self.input.len(),
         };
-        let mut rest = self.input[..end].trim_ascii_start();
+        let lines = &self.input[..end];
+        let mut rest = lines.strip_prefix(BYTE_ORDER_MARK).unwrap_or(lines).trim_ascii_start();
         while !rest.is_empty() {
-            let parsed = match *allows_arrays && rest.starts_with(b"[") {
+            let parsed = match rest.starts_with(b"[") {
                 true => first_value::<Vec<JsonObject<'_>>>(rest),
                 false => first_value(rest).map(|(object, rest)| (vec![object], rest)),
             };
@@ -218,7 +294,6 @@ fn write_string(out: &mut Vec<u8>, text: &str) -> Result<()> {
 mod tests {
     use datafusion::arrow::array::AsArray;
     use datafusion::arrow::datatypes::{Float64Type, Schema};
-    use object_store::memory::InMemory;
 
     use super::*;
 
@@ -227,15 +302,12 @@ mod tests {
         let file = b"{\"N\":-1.5}\n{\n\"n\": 2e1\n}\n\n[{\"n\":3,\"N\":9},{\"n\":4}]\n{\"n\":5}";
         let schema = Arc::new(Schema::new(vec![Field::new("n", DataType::Float64, true)]));
         for chunk_bytes in 1..=file.len() {
-            let opener = JsonOpener {
-                store: Arc::new(InMemory::new()),
-                compression: FileCompressionType::UNCOMPRESSED,
+            let columns = JsonColumns {
                 all_columns: schema.fields().clone(),
                 schema: schema.clone(),
                 batch_rows: 2,
-                allows_arrays: true,
             };
-            let mut reader = JsonReader::new(opener).expect("a reader");
+            let mut reader = JsonReader::new(columns).expect("a reader");
             let mut numbers = Vec::<f64>::new();
             for chunk in file.chunks(chunk_bytes).map(|it| Some(Bytes::from(it))).chain([None]) {
                 for batch in reader.read(chunk).expect("valid") {

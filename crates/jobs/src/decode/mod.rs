@@ -2,13 +2,15 @@
 //!
 //! Arrow's readers truncate a value that does not fit its column: 9.99 becomes 9. They also match the fields of JSON by
 //! their exact case, although SQL folds column names to lower case. So [`with_exact_scans`] replaces the readers in a
-//! plan. A value is then read exactly, or the query fails with the name of the column.
+//! plan. A value is then read exactly, or the query fails with the name of the column. [`records`] decides what
+//! an invalid record of the log does.
 //!
 //! The readers are replaced in the process that executes the plan, after it was optimized and sent. Planning and the
 //! encoding of plans therefore see only DataFusion's own sources.
 
 mod csv;
 mod json;
+mod records;
 mod value;
 
 use std::sync::Arc;
@@ -27,37 +29,36 @@ use datafusion::physical_plan::metrics::ExecutionPlanMetricsSet;
 use datafusion::physical_plan::projection::ProjectionExprs;
 use object_store::ObjectStore;
 
-use crate::log::{LOG_URL, LineFormat, LogSplit};
+pub use records::InvalidRecords;
+use records::{PayloadDecoder, RecordOpener};
 
-/// Replaces the readers of CSV and JSON in a plan that is ready to be executed.
-pub fn with_exact_scans(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+use crate::log::LOG_URL;
+
+/// Replaces the readers of CSV and JSON in a plan that is ready to be executed. If `invalid` is given, it gets the invalid
+/// records of the log, which otherwise fail the plan.
+pub fn with_exact_scans(
+    plan: Arc<dyn ExecutionPlan>,
+    invalid: Option<&Arc<InvalidRecords>>,
+) -> Result<Arc<dyn ExecutionPlan>> {
     let replace = |node: Arc<dyn ExecutionPlan>| {
         let scan = node.downcast_ref::<DataSourceExec>();
         let config = scan.and_then(|scan| scan.data_source().downcast_ref::<FileScanConfig>());
         let Some(mut config) = config.filter(|config| needs_exact_reader(config)).cloned() else {
             return Ok(Transformed::no(node));
         };
-        config.file_source =
-            Arc::new(CustomDecoderSource { inner: config.file_source, batch_rows: 1 });
+        config.file_source = Arc::new(CustomDecoderSource {
+            inner: config.file_source,
+            batch_rows: 1,
+            invalid: invalid.cloned(),
+        });
         Ok(Transformed::yes(DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>))
     };
     Ok(plan.transform_up(replace)?.data)
 }
 
-/// Whether a scan reads users' CSV or JSON. The built-in tables keep Arrow's faster reader: docs/reference/monitoring.md fixes the
-/// types of their fields, and the value of a sample is a floating-point number.
 fn needs_exact_reader(config: &FileScanConfig) -> bool {
-    let mut files = config.file_groups.iter().flat_map(|group| group.files());
-    let split = files.next().and_then(|file| LogSplit::from_path(file.path().as_ref()));
-    let is_built_in =
-        reads_log(config) && split.is_some_and(|it| it.format == LineFormat::Labelled);
     let source = &config.file_source;
-    source.downcast_ref::<CsvSource>().is_some()
-        || source.downcast_ref::<JsonSource>().is_some() && !is_built_in
-}
-
-fn reads_log(config: &FileScanConfig) -> bool {
-    config.object_store_url.as_str().starts_with(LOG_URL)
+    source.downcast_ref::<CsvSource>().is_some() || source.downcast_ref::<JsonSource>().is_some()
 }
 
 /// A `CsvSource` or `JsonSource` whose files are decoded by this module.
@@ -65,6 +66,7 @@ struct CustomDecoderSource {
     inner: Arc<dyn FileSource>,
     /// The number of rows in a batch. DataFusion sets it before it opens a file.
     batch_rows: usize,
+    invalid: Option<Arc<InvalidRecords>>,
 }
 
 impl FileSource for CustomDecoderSource {
@@ -80,17 +82,30 @@ impl FileSource for CustomDecoderSource {
             None => SplitProjection::unprojected(self.table_schema()),
         };
         let (columns, rows) = (&projection.file_indices, self.batch_rows);
+        let selected = Arc::new(schema.project(columns)?);
+        let json = json::JsonColumns {
+            all_columns: schema.fields().clone(),
+            schema: selected,
+            batch_rows: rows,
+        };
+        let (is_log, invalid) =
+            (config.object_store_url.as_str().starts_with(LOG_URL), self.invalid.clone());
         let opener: Arc<dyn FileOpener> = match self.inner.downcast_ref::<CsvSource>() {
+            Some(source) if is_log => {
+                let decoder =
+                    PayloadDecoder::Csv(csv::CsvRecordDecoder::new(source, columns, rows)?);
+                Arc::new(RecordOpener { store, decoder, invalid })
+            }
+            None if is_log => {
+                Arc::new(RecordOpener { store, decoder: PayloadDecoder::Json(json), invalid })
+            }
             Some(source) => {
                 Arc::new(csv::CsvOpener::new(source, columns, rows, store, config, task)?)
             }
             None => Arc::new(json::JsonOpener {
                 store,
                 compression: config.file_compression_type,
-                all_columns: schema.fields().clone(),
-                schema: schema.project(columns)?.into(),
-                batch_rows: rows,
-                allows_arrays: !reads_log(config),
+                columns: json,
             }),
         };
         ProjectionOpener::try_new(projection, opener, schema)
@@ -101,7 +116,7 @@ impl FileSource for CustomDecoderSource {
     }
 
     fn with_batch_size(&self, batch_rows: usize) -> Arc<dyn FileSource> {
-        Arc::new(Self { inner: self.inner.clone(), batch_rows })
+        Arc::new(Self { inner: self.inner.clone(), batch_rows, invalid: self.invalid.clone() })
     }
 
     fn projection(&self) -> Option<&ProjectionExprs> {

@@ -22,8 +22,8 @@ use datafusion::datasource::listing_table_factory::ListingTableFactory;
 use datafusion::logical_expr::CreateExternalTable;
 use serde::{Deserialize, Serialize};
 
-use super::inference;
 use super::session::Session;
+use super::{dialect, inference};
 use crate::log::{PayloadFormat, TopicTable, builtin};
 
 /// To infer the columns of a JSON table, up to this many records are read from each partition.
@@ -91,7 +91,12 @@ impl Session {
         let definition = match OutputTarget::from_location(name) {
             OutputTarget::File(location) => {
                 // The default is Parquet, because a path without an extension is most likely an exported directory.
-                let format = RowFormat::from_extension(&location).unwrap_or(RowFormat::Parquet);
+                let is_text = location.ends_with(".tsv") || location.ends_with(".txt");
+                let format = RowFormat::from_extension(&location).unwrap_or(if is_text {
+                    RowFormat::Csv
+                } else {
+                    RowFormat::Parquet
+                });
                 let format = format!("{format:?}").to_uppercase();
                 TableDefinition { location, format, ..TableDefinition::default() }
             }
@@ -146,34 +151,54 @@ impl Session {
             let (name, schema) =
                 (TableReference::bare("files"), Arc::new(DFSchema::try_from(schema)?));
             let mut command =
-                CreateExternalTable::builder(name, location, &definition.format, schema).build();
+                CreateExternalTable::builder(name, location.clone(), &definition.format, schema)
+                    .build();
             command.table_partition_cols.clone_from(&definition.partitioned_by);
             command.options.extend(definition.options.clone());
-            let table = ListingTableFactory::new().create(&self.context.state(), &command).await?;
+            let (context, format) = (&self.context, definition.format.as_str());
+            dialect::complete_options(context, &location, format, &mut command.options).await?;
+            let sample_rows = (format == "CSV" && definition.columns.is_empty())
+                .then(|| inference::take_sample_rows(&mut command.options))
+                .transpose()?;
+            let table = ListingTableFactory::new().create(&context.state(), &command).await?;
             ensure!(!table.schema().fields().is_empty(), "{} has no files", definition.location);
-            let is_text = matches!(definition.format.as_str(), "CSV" | "JSON");
-            return match table.downcast_ref::<ListingTable>() {
-                Some(table) if is_text && definition.columns.is_empty() => {
-                    inference::with_text_columns(&self.context, table, definition.format == "CSV")
-                        .await
+            return match (table.downcast_ref::<ListingTable>(), sample_rows) {
+                (Some(table), Some(rows)) => {
+                    inference::with_csv_columns(context, table, rows).await
+                }
+                (Some(table), None) if format == "JSON" && definition.columns.is_empty() => {
+                    inference::with_json_columns(table)
                 }
                 _ => Ok(table),
             };
         };
+        let mut given = definition.options.clone();
+        let skips_invalid =
+            given.remove("format.skip_invalid").map_or(Ok(false), |it| it.to_lowercase().parse());
+        let skips_invalid = skips_invalid.context("format.skip_invalid must be true or false")?;
         let encoding = match definition.format.as_str() {
-            "JSON" if definition.options.is_empty() => PayloadFormat::Json,
+            "JSON" if given.is_empty() => PayloadFormat::Json,
             "CSV" => {
                 let mut options = CsvOptions::default();
-                for (key, value) in &definition.options {
+                for (key, value) in &given {
                     options.set(key.strip_prefix("format.").unwrap_or(key), value)?;
                 }
                 ensure!(options.has_header != Some(true), "a topic has no header line");
                 PayloadFormat::Csv(Box::new(options.with_has_header(false)))
             }
-            _ => bail!("a table over topics is STORED AS CSV, or STORED AS JSON without options"),
+            _ => bail!(
+                "a table over topics is STORED AS CSV, or STORED AS JSON with no option but format.skip_invalid"
+            ),
         };
         let (patterns, schema, snapshot) = (vec![pattern?], schema.into(), self.snapshot.clone());
-        Ok(Arc::new(TopicTable { patterns, encoding, schema, snapshot, only_new: false }))
+        Ok(Arc::new(TopicTable {
+            patterns,
+            encoding,
+            schema,
+            snapshot,
+            only_new: false,
+            skips_invalid,
+        }))
     }
 
     /// Executes `CREATE EXTERNAL TABLE`. It is idempotent, because a job may be retried.

@@ -1,50 +1,101 @@
-//! Corrects the column types that DataFusion infers from files, and checks declared columns against Parquet and Arrow
+//! Infers the columns of CSV and JSON files, and checks declared columns against Parquet and Arrow
 //! files. [`crate::decode`] checks the values of CSV and JSON while they are read.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use datafusion::arrow::array::AsArray;
+use datafusion::arrow::csv::{self, reader::Format};
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::catalog::TableProvider;
+use datafusion::datasource::file_format::csv::CsvFormat;
 use datafusion::datasource::listing::{ListingTable, ListingTableConfig};
 use datafusion::prelude::SessionContext;
+use futures::{StreamExt, TryStreamExt};
+use object_store::ObjectStoreExt;
 
-/// The number of rows of CSV that are searched for leading zeros.
+/// The number of rows of CSV from which the types are inferred, unless an option sets it.
 const SAMPLE_ROWS: usize = 10_000;
 
-/// Returns a table over the same CSV or JSON files, in which two kinds of inferred columns hold text: those without
-/// any value in the first rows, and those of CSV with a leading zero, such as the postal code 01234.
-pub async fn with_text_columns(
+/// Turns off DataFusion's inference of CSV types, and returns the number of rows that it would have examined.
+///
+/// That inference divides a file at line breaks, also at some within quotes. [`with_csv_columns`] replaces it.
+pub fn take_sample_rows(options: &mut HashMap<String, String>) -> Result<usize> {
+    let rows = options.insert("format.schema_infer_max_rec".to_owned(), "0".to_owned());
+    let rows = rows.map_or(Ok(SAMPLE_ROWS), |rows| rows.parse());
+    rows.context("format.schema_infer_max_rec must be a number of rows")
+}
+
+/// Returns a table over the same CSV files, with the types of their first `rows` rows. A column holds text if it has no
+/// value there, or a number with a leading zero, such as the postal code 01234.
+pub async fn with_csv_columns(
     context: &SessionContext,
     table: &ListingTable,
-    is_csv: bool,
+    rows: usize,
 ) -> Result<Arc<dyn TableProvider>> {
+    let names = column_names(context, table).await?;
+    let texts = with_columns(table, names.iter().map(|name| (name, DataType::Utf8)))?;
+    let scan = texts.scan(&context.state(), None, &[], Some(rows)).await?;
+    let batches = datafusion::physical_plan::collect(scan, context.task_ctx()).await?;
+    let mut writer = csv::WriterBuilder::new().with_header(false).build(Vec::new());
+    batches.iter().try_for_each(|batch| writer.write(batch))?;
+    let (sample, _) = Format::default().infer_schema(&writer.into_inner()[..], None)?;
+    let kinds = (0..names.len()).map(|index| {
+        let mut texts = batches.iter().flat_map(|it| it.column(index).as_string::<i32>()).flatten();
+        match sample.fields().get(index).map(|field| field.data_type()) {
+            Some(kind) if !(kind.is_numeric() && texts.any(has_leading_zero)) => kind.clone(),
+            _ => DataType::Utf8,
+        }
+    });
+    with_columns(table, names.iter().zip(kinds))
+}
+
+/// Returns a table over the same JSON files, in which the columns without any value in the first rows hold text.
+pub fn with_json_columns(table: &ListingTable) -> Result<Arc<dyn TableProvider>> {
     let schema = table.schema();
     let count = schema.fields().len() - table.options().table_partition_cols.len();
-    let columns = &schema.fields()[..count];
-    let retyped = |is_text: &[bool]| {
-        let fields = columns.iter().zip(is_text).map(|(column, is_text)| match is_text {
-            true => Field::new(column.name(), DataType::Utf8, true),
-            false => Field::clone(column),
-        });
-        let config = ListingTableConfig::new_with_multi_paths(table.table_paths().clone())
-            .with_listing_options(table.options().clone())
-            .with_schema(Arc::new(Schema::new(fields.collect::<Vec<_>>())));
-        ListingTable::try_new(config).map(Arc::new)
-    };
-    let mut is_text: Vec<_> = columns.iter().map(|it| it.data_type().is_null()).collect();
-    if is_csv && columns.iter().any(|it| it.data_type().is_numeric()) {
-        let (state, texts) = (context.state(), retyped(&vec![true; count])?);
-        let scan = texts.scan(&state, None, &[], Some(SAMPLE_ROWS)).await?;
-        for batch in datafusion::physical_plan::collect(scan, context.task_ctx()).await? {
-            for ((is_text, column), texts) in is_text.iter_mut().zip(columns).zip(batch.columns()) {
-                let mut texts = texts.as_string::<i32>().iter().flatten();
-                *is_text |= column.data_type().is_numeric() && texts.any(has_leading_zero);
-            }
+    let columns = schema.fields()[..count].iter();
+    with_columns(table, columns.map(|column| (column.name(), column.data_type().clone())))
+}
+
+fn with_columns<'a>(
+    table: &ListingTable,
+    columns: impl Iterator<Item = (&'a String, DataType)>,
+) -> Result<Arc<dyn TableProvider>> {
+    let fields = columns.map(|(name, kind)| {
+        Field::new(name, if kind.is_null() { DataType::Utf8 } else { kind }, true)
+    });
+    let config = ListingTableConfig::new_with_multi_paths(table.table_paths().clone())
+        .with_listing_options(table.options().clone())
+        .with_schema(Arc::new(Schema::new(fields.collect::<Vec<_>>())));
+    Ok(Arc::new(ListingTable::try_new(config)?))
+}
+
+/// Returns a distinct name for each field of the first file's header. As in DuckDB, an empty name becomes `column0` at the
+/// first position, and a second `a` becomes `a_1`.
+async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<Vec<String>> {
+    let (state, url, options) = (context.state(), &table.table_paths()[0], table.options());
+    let format = options.format.downcast_ref::<CsvFormat>().context("the files are not CSV")?;
+    let store = state.runtime_env().object_store(url)?;
+    let files = url.list_all_files(&state, &*store, &options.file_extension).await?;
+    let mut files = files.try_filter(|file| std::future::ready(file.size > 0));
+    let file = files.try_next().await?.with_context(|| format!("{url} has no files"))?;
+    let bytes = store.get(&file.location).await?.into_stream().err_into().boxed();
+    let chunks = format.read_to_delimited_chunks_from_stream(bytes);
+    let (header, _) = format.infer_schema_from_stream(&state, 0, chunks).await?;
+    let mut names = Vec::new();
+    for (index, field) in header.fields().iter().enumerate() {
+        let is_empty = field.name().is_empty();
+        let stem = if is_empty { format!("column{index}") } else { field.name().clone() };
+        let (mut name, mut suffix) = (stem.clone(), 0);
+        while names.contains(&name) || (name != *field.name() && header.index_of(&name).is_ok()) {
+            suffix += 1;
+            name = format!("{stem}_{suffix}");
         }
+        names.push(name);
     }
-    Ok(retyped(&is_text)?)
+    Ok(names)
 }
 
 fn has_leading_zero(text: &str) -> bool {

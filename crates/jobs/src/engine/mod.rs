@@ -2,9 +2,11 @@
 //!
 //! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and object
 //! stores ([`stores`]). If workers are present, they run the same plan. [`verify`] compares two results of one query.
-//! [`limits`] rejects SQL that would overflow the stack, and [`inference`] corrects the inferred types of files.
+//! [`limits`] rejects SQL that would overflow the stack, [`dialect`] detects the delimiter of CSV files, and
+//! [`inference`] corrects the inferred types of files.
 
 pub mod catalog;
+mod dialect;
 mod inference;
 mod limits;
 mod session;
@@ -36,7 +38,8 @@ use datafusion::sql::parser::Statement;
 pub use session::Session;
 pub use stores::FileAccess;
 
-use crate::decode::with_exact_scans;
+use crate::decode::{InvalidRecords, with_exact_scans};
+use crate::failure::{INVALID_RECORD, error_text};
 use crate::log::{LogSnapshot, LogStore, OffsetWindow, builtin};
 use crate::programs::ProgramDir;
 use crate::progress::RunProgress;
@@ -61,6 +64,8 @@ pub struct RunContext<'a> {
     /// The value of `now()`, in Unix milliseconds.
     pub now_ms: u64,
     pub progress: Arc<RunProgress>,
+    /// Collects the records that do not fit their tables. Without it, such a record fails the run.
+    pub invalid: Option<Arc<InvalidRecords>>,
 }
 
 /// The SQL of a run.
@@ -136,7 +141,7 @@ impl Engine {
         }
         let snapshot = LogSnapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
         let (snapshot, dir) = (Arc::new(snapshot), input.dir.to_owned());
-        Ok(Session { context, snapshot, engine: self.clone(), dir })
+        Ok(Session { context, snapshot, engine: self.clone(), dir, invalid: input.invalid.clone() })
     }
 
     /// Executes the statements, and returns the result of the last one.
@@ -160,7 +165,15 @@ impl Engine {
         } else {
             ExecutionTarget::Local
         };
-        let rows = self.run(input, query, statement.clone(), target).await?;
+        let rows = match self.run(input, query, statement.clone(), target).await {
+            // Only this process can collect invalid records.
+            Err(error)
+                if input.invalid.is_some() && error_text(&error).contains(INVALID_RECORD) =>
+            {
+                self.run(input, query, statement.clone(), ExecutionTarget::Local).await?
+            }
+            rows => rows?,
+        };
         if !query.verify {
             return Ok(rows);
         }
@@ -207,7 +220,10 @@ impl Engine {
             }
             SubmitPlan::Physical(plan) => plan,
         };
-        Ok(execute_stream(with_exact_scans(plan)?, session.context.task_ctx())?)
+        Ok(execute_stream(
+            with_exact_scans(plan, session.invalid.as_ref())?,
+            session.context.task_ctx(),
+        )?)
     }
 }
 

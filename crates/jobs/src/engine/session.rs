@@ -18,6 +18,7 @@ use datafusion::sql::sqlparser::ast;
 use futures::StreamExt;
 
 use super::{Engine, limits};
+use crate::decode::InvalidRecords;
 use crate::log::{LogSnapshot, TopicTable};
 
 /// The tables, functions and settings of one run.
@@ -26,6 +27,7 @@ pub struct Session {
     pub snapshot: Arc<LogSnapshot>,
     pub(super) engine: Engine,
     pub(super) dir: PathBuf,
+    pub(super) invalid: Option<Arc<InvalidRecords>>,
 }
 
 /// Parses SQL. Returns all statements but the last, and the last one. Empty input is an error.

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
-use aklight_common::series::{self, SeriesDescription};
+use aklight_common::series;
+use aklight_common::{Pattern, Topic};
 use anyhow::Result;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use serde_json::{Map, Value};
 
 use super::snapshot::LogSnapshot;
-use super::split::label_column;
+use super::split::flatten_series_sample;
 use super::table::{PayloadFormat, TopicTable};
 
 /// The name of the SQL schema that holds the tables of metrics, as in `metrics.cpu`.
@@ -22,7 +22,7 @@ const OTHER_TABLES: [(&str, &str, &str); 4] = [
     (
         "metrics.filesystems",
         "metrics/docker/+/disk/fs/+",
-        "mount type bytes limit_bytes fs_used_percent fs_inodes_percent",
+        "mount type bytes limit_bytes fs_used_percent fs_inodes_percent fs_read_only",
     ),
     (
         "events",
@@ -65,11 +65,14 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
         (vec![(*topics).to_owned()], columns.split_whitespace().map(column).collect())
     } else if let Some(level) = level {
         let pattern = format!("metrics/{level}/#");
-        let newest = snapshot.pool.last(&Pattern::new(&pattern)?).await?;
+        let newest = snapshot.last_rows(&Pattern::new(&pattern)?, 0..=u64::MAX).await?;
         if newest.is_empty() {
             return Ok(None);
         }
-        (vec![pattern], newest.iter().flat_map(|record| infer_columns(&record.payload)).collect())
+        (
+            vec![pattern],
+            newest.iter().flat_map(|(topic, payload)| infer_columns(topic, payload)).collect(),
+        )
     } else {
         return Ok(None);
     };
@@ -85,6 +88,7 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
         schema: Arc::new(Schema::new(columns)),
         snapshot: snapshot.clone(),
         only_new: false,
+        skips_invalid: false,
     }))
 }
 
@@ -112,11 +116,12 @@ fn column(name: &str) -> Field {
 }
 
 /// Returns a column for each number, string or boolean in a user's sample, and for each label of a time series.
-fn infer_columns(payload: &[u8]) -> impl Iterator<Item = Field> {
-    let fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
-    let SeriesDescription { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
-    let labels = labels.into_iter().map(|(name, value)| (label_column(name), Value::from(value)));
-    fields.into_iter().chain(labels).filter(|(name, _)| name != "ts" && name != "topic").filter_map(
+fn infer_columns(topic: &Topic, payload: &[u8]) -> impl Iterator<Item = Field> + use<> {
+    let fields: Map<String, Value> = match series::parts(topic.as_str()) {
+        Some(_) => flatten_series_sample(payload),
+        None => serde_json::from_slice(payload).unwrap_or_default(),
+    };
+    fields.into_iter().filter(|(name, _)| name != "ts" && name != "topic").filter_map(
         |(name, value)| {
             let kind = match value {
                 Value::Number(_) => DataType::Float64,

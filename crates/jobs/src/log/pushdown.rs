@@ -6,22 +6,22 @@
 //! things of AKLight's producers. A host's clock is at most [`CLOCK_SKEW_MS_MAX`] ahead of the broker's. The samples of
 //! one topic arrive in the order in which they were measured, although they may be arbitrarily late.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use aklight_client::{ClientError, ConnectionPool, FetchRequest, TopicCount};
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic, series};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::Result;
-use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
-use datafusion::arrow::datatypes::DataType;
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray};
+use datafusion::arrow::datatypes::{DataType, Schema};
 use datafusion::catalog::Session;
 use datafusion::common::{DFSchema, ScalarValue};
 use datafusion::logical_expr::expr_rewriter::unnormalize_col;
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 
-use super::split::{Sample, TopicColumns};
+use super::split::{Sample, TopicColumns, flatten_series_sample};
 
 /// How far a host's clock may be ahead of the broker's, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
@@ -38,39 +38,90 @@ const SINGLE_TOPICS_MAX: usize = 4;
 /// many topics, it skips that check and reads the log to its end.
 const CHECKED_TOPICS_MAX: usize = 1_000;
 
-/// Selects topics from `candidates` by the query's filters on the columns `topic`, `producer` and `container`. Returns
-/// the patterns to read, and the topics that pass.
-pub fn prune_topics(
+/// Returns for each topic whether it passes the query's filters on the columns that are the same in all its rows:
+/// `topic`, `producer`, `container`, and the name and the labels of a series. For a series, a candidate has one row.
+pub fn select_topics(
     state: &dyn Session,
     filters: &[Expr],
-    pattern: &Pattern,
-    candidates: Vec<TopicCount>,
-) -> Result<(Vec<Pattern>, Vec<TopicCount>)> {
-    let rows: Vec<_> =
-        candidates.iter().map(|it| TopicColumns::from_topic(it.topic.as_str())).collect();
-    let column = |get: for<'a> fn(&TopicColumns<'a>) -> Option<&'a str>| -> ArrayRef {
-        Arc::new(rows.iter().map(get).collect::<StringArray>())
+    schema: &Schema,
+    candidates: &[(Topic, Vec<u8>)],
+) -> Result<Vec<bool>> {
+    let are_series = candidates.iter().all(|(topic, _)| series::parts(topic.as_str()).is_some());
+    let is_constant = |name: &str| match name {
+        "topic" | "producer" | "container" => true,
+        "unit" | "type" | "histogram" => false,
+        _ => {
+            are_series
+                && schema
+                    .field_with_name(name)
+                    .is_ok_and(|field| *field.data_type() == DataType::Utf8)
+        }
     };
-    let batch = RecordBatch::try_from_iter_with_nullable([
-        ("topic", column(|it| Some(it.topic)), true),
-        ("producer", column(|it| it.producer), true),
-        ("container", column(|it| it.container), true),
-    ])?;
-    let uses_only_topic_columns = |filter: &&Expr| {
-        let columns = filter.column_refs();
-        !filter.is_volatile() && columns.iter().all(|it| batch.column_by_name(&it.name).is_some())
+    let is_usable = |filter: &&Expr| {
+        !filter.is_volatile() && filter.column_refs().iter().all(|it| is_constant(&it.name))
     };
-    let usable = filters.iter().filter(uses_only_topic_columns).cloned().map(unnormalize_col);
-    let Some(filter) = conjunction(usable) else { return Ok((vec![pattern.clone()], candidates)) };
+    let Some(filter) = conjunction(filters.iter().filter(is_usable).cloned().map(unnormalize_col))
+    else {
+        return Ok(vec![true; candidates.len()]);
+    };
+    let fields: Vec<_> = schema
+        .fields()
+        .iter()
+        .filter(|field| filter.column_refs().iter().any(|it| it.name == *field.name()))
+        .cloned()
+        .collect();
+    let column = |name: &str| -> ArrayRef {
+        let value = |(topic, row): &(Topic, Vec<u8>)| {
+            let TopicColumns { topic, producer, container } =
+                TopicColumns::from_topic(topic.as_str());
+            match name {
+                "topic" => Some(topic.to_owned()),
+                "producer" => producer.map(str::to_owned),
+                "container" => container.map(str::to_owned),
+                _ => flatten_series_sample(row).get(name)?.as_str().map(str::to_owned),
+            }
+        };
+        Arc::new(candidates.iter().map(value).collect::<StringArray>())
+    };
+    let columns = fields.iter().map(|field| column(field.name())).collect();
+    let options = RecordBatchOptions::new().with_row_count(Some(candidates.len()));
+    let batch =
+        RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), columns, &options)?;
     let filter = state.create_physical_expr(filter, &DFSchema::try_from(batch.schema())?)?;
     let mask = filter.evaluate(&batch)?.into_array(batch.num_rows())?;
-    let matching = candidates.iter().zip(mask.as_boolean()).filter(|(_, mask)| *mask == Some(true));
-    let matching: Vec<_> = matching.map(|(topic, _)| topic.clone()).collect();
-    if matching.len() > SINGLE_TOPICS_MAX {
-        return Ok((vec![pattern.clone()], matching));
+    Ok(mask.as_boolean().iter().map(|passes| passes == Some(true)).collect())
+}
+
+/// Returns patterns that match `topics`, and only topics of `pattern`. No topic matches two of them.
+pub fn narrow<'a>(
+    pattern: &Pattern,
+    topics: impl Iterator<Item = &'a Topic>,
+) -> Result<Vec<Pattern>> {
+    let topics: Vec<_> = topics.map(Topic::as_str).collect();
+    if topics.len() <= SINGLE_TOPICS_MAX {
+        return Ok(topics.into_iter().map(Pattern::new).collect::<Result<_, _>>()?);
     }
-    let patterns = matching.iter().map(|it| Pattern::new(it.topic.as_str()));
-    Ok((patterns.collect::<Result<_, _>>()?, matching))
+    let mut common: Vec<_> = topics[0].split('/').collect();
+    for topic in &topics {
+        if topic.split('/').count() != common.len() {
+            return Ok(vec![pattern.clone()]);
+        }
+        common
+            .iter_mut()
+            .zip(topic.split('/'))
+            .filter(|(common, level)| *common != level)
+            .for_each(|(common, _)| *common = "+");
+    }
+    Ok(Vec::from_iter(pattern.intersection(&Pattern::new(&common.join("/"))?)))
+}
+
+/// Returns the Unix milliseconds that the query's filters on the column `time` allow.
+pub fn time_range(filters: &[Expr]) -> RangeInclusive<u64> {
+    let bounds = || filters.iter().filter_map(time_bound);
+    let earliest = bounds().filter(|(op, _)| !matches!(op, Operator::Lt | Operator::LtEq));
+    let latest = bounds().filter(|(op, _)| !matches!(op, Operator::Gt | Operator::GtEq));
+    earliest.map(|(_, ms)| ms).max().unwrap_or(0)
+        ..=latest.map(|(_, ms)| ms).min().unwrap_or(u64::MAX)
 }
 
 /// Narrows the range of offsets of each partition, using the query's filters on the column `time`.
@@ -84,10 +135,9 @@ pub async fn prune_offsets(
     if topics.iter().any(|it| TopicColumns::from_topic(it.topic.as_str()).producer.is_none()) {
         return Ok(offsets);
     }
-    let bounds = || filters.iter().filter_map(time_bound);
-    let earliest = bounds().filter(|(op, _)| !matches!(op, Operator::Lt | Operator::LtEq));
-    let latest = bounds().filter(|(op, _)| !matches!(op, Operator::Gt | Operator::GtEq));
-    let (earliest, latest) = (earliest.map(|(_, ms)| ms).max(), latest.map(|(_, ms)| ms).min());
+    let (earliest, latest) = time_range(filters).into_inner();
+    let (earliest, latest) =
+        (Some(earliest).filter(|ms| *ms > 0), Some(latest).filter(|ms| *ms < u64::MAX));
     if let Some(ms) = earliest {
         let starts = offsets_for_time(pool, ms.saturating_sub(CLOCK_SKEW_MS_MAX)).await?;
         for (partition, range) in &mut offsets {

@@ -1,18 +1,23 @@
 //! The offsets that one run reads. Every table of the run ends at the same offsets, however often the run is retried.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use aklight_client::{ConnectionPool, PartitionInfo};
-use aklight_common::{PartitionId, PartitionOffsets, Pattern};
+use aklight_client::{ConnectionPool, HistoryRequest, PartitionInfo};
+use aklight_common::{PartitionId, PartitionOffsets, Pattern, Topic};
+use aklight_protocol::wire::HistoryScope;
 use anyhow::{Result, ensure};
 use tokio::sync::OnceCell;
 
-use super::split::{LineFormat, LogSplit};
+use super::split::{LineFormat, LogSplit, SplitRange};
 use crate::progress::RunProgress;
 
 /// The minimum number of offsets in a split. The SQL engine reads each split as a file.
 const SPLIT_OFFSETS_MIN: u64 = 50_000;
+
+/// The shortest time that a split of the series store covers, in milliseconds. A broker decodes whole chunks, and one
+/// may have the samples of an hour or more.
+const SPLIT_MS_MIN: u64 = 3_600_000;
 
 /// The maximum number of splits of a partition per task. With several splits per task, all tasks get work even if a
 /// table's records lie in only a part of the partition.
@@ -50,17 +55,51 @@ impl LogSnapshot {
         pattern: &Pattern,
         only_new: bool,
     ) -> Result<Vec<(PartitionId, Range<u64>)>> {
-        let mut ends = &self.window.to;
-        if ends.is_empty() {
-            ends = self.ends.get_or_try_init(|| end_offsets(&self.pool)).await?;
-        }
+        let ends = self.ends().await?;
         let partitions = self.pool.partitions_for(pattern).await?;
         let from = Some(&self.window.from).filter(|from| only_new && !from.is_empty());
         ranges(&partitions, from, ends)
     }
 
-    /// Divides ranges of offsets into splits, and assigns them round-robin to at most `tasks` tasks. Returns one list
-    /// of splits per task, and always at least one list.
+    async fn ends(&self) -> Result<&PartitionOffsets> {
+        if self.window.to.is_empty() {
+            self.ends.get_or_try_init(|| end_offsets(&self.pool)).await
+        } else {
+            Ok(&self.window.to)
+        }
+    }
+
+    /// Returns the last row in a range of Unix milliseconds of each matching topic of the series store.
+    pub async fn last_rows(
+        &self,
+        pattern: &Pattern,
+        times: RangeInclusive<u64>,
+    ) -> Result<Vec<(Topic, Vec<u8>)>> {
+        let rows = self
+            .pool
+            .history(&HistoryRequest::new(pattern.clone(), times, HistoryScope::Last))
+            .await?;
+        Ok(rows.into_iter().map(|(topic, _, payload)| (topic, payload)).collect())
+    }
+
+    /// Divides the stored samples in a range of Unix milliseconds into ranges for at least `tasks` splits.
+    pub async fn time_ranges(
+        &self,
+        times: &RangeInclusive<u64>,
+        tasks: usize,
+    ) -> Result<Vec<SplitRange>> {
+        let ends = self.ends().await?;
+        let partitions = self.pool.partitions_for(&Pattern::new("metrics/#")?).await?;
+        let ends: PartitionOffsets = partitions.iter().map(|it| (it.id, ends.get(it.id))).collect();
+        let days = self.pool.days().await?.into_iter();
+        let days = days.map(|day| *day.start().max(times.start())..*day.end().min(times.end()) + 1);
+        let days: Vec<_> = days.filter(|day| !day.is_empty()).collect();
+        let parts_max = (tasks as u64 * SPLITS_PER_TASK).div_ceil(days.len().max(1) as u64);
+        let parts = days.into_iter().flat_map(|day| split_range(day, SPLIT_MS_MIN, parts_max));
+        Ok(parts.map(|part| SplitRange::Times(part.start..=part.end - 1, ends.clone())).collect())
+    }
+
+    /// Divides ranges of offsets into splits, and assigns them to tasks like [`Self::assign`].
     pub fn assign_splits(
         &self,
         format: LineFormat,
@@ -68,11 +107,24 @@ impl LogSnapshot {
         tasks: usize,
     ) -> Vec<Vec<LogSplit>> {
         let mut splits = Vec::new();
-        for &(ref pattern, PartitionId(partition), ref offsets) in ranges {
-            for offsets in split_range(offsets.clone(), tasks as u64 * SPLITS_PER_TASK) {
-                splits.push(LogSplit { format, pattern: pattern.clone(), partition, offsets });
+        for (pattern, partition, offsets) in ranges {
+            for offsets in
+                split_range(offsets.clone(), SPLIT_OFFSETS_MIN, tasks as u64 * SPLITS_PER_TASK)
+            {
+                splits.push(LogSplit {
+                    format,
+                    pattern: pattern.clone(),
+                    range: SplitRange::Offsets(*partition, offsets),
+                    account: self.pool.restriction().map(str::to_owned),
+                });
             }
         }
+        self.assign(splits, tasks)
+    }
+
+    /// Assigns splits round-robin to at most `tasks` tasks. Returns one list of splits per task, and always at least
+    /// one list.
+    pub fn assign(&self, splits: Vec<LogSplit>, tasks: usize) -> Vec<Vec<LogSplit>> {
         self.progress.add_splits(splits.len());
         let mut assigned = vec![Vec::new(); tasks.min(splits.len()).max(1)];
         for (task, split) in (0..assigned.len()).cycle().zip(splits) {
@@ -107,10 +159,14 @@ fn ranges(
     Ok(ranges)
 }
 
-/// Divides a range into at most `parts_max` ranges of nearly equal length.
-fn split_range(offsets: Range<u64>, parts_max: u64) -> impl Iterator<Item = Range<u64>> {
+/// Divides a range into at most `parts_max` ranges of nearly equal length, which is at least `length_min`.
+fn split_range(
+    offsets: Range<u64>,
+    length_min: u64,
+    parts_max: u64,
+) -> impl Iterator<Item = Range<u64>> {
     let length = offsets.end.saturating_sub(offsets.start);
-    let step = length.div_ceil((length / SPLIT_OFFSETS_MIN).clamp(1, parts_max)).max(1);
+    let step = length.div_ceil((length / length_min).clamp(1, parts_max)).max(1);
     offsets.clone().step_by(step as usize).map(move |start| start..(start + step).min(offsets.end))
 }
 
@@ -141,7 +197,7 @@ mod tests {
     #[test]
     fn the_parts_of_a_range_cover_it_once() {
         for (start, end) in [(5, 5), (9, 3), (0, 1), (7, 150_000), (3, 10_000_020)] {
-            let parts: Vec<_> = split_range(start..end, 16).collect();
+            let parts: Vec<_> = split_range(start..end, SPLIT_OFFSETS_MIN, 16).collect();
             assert!(parts.len() <= 16);
             let reached = parts.iter().fold(start, |next, part| {
                 assert!(part.start == next && part.end > next, "{parts:?}");

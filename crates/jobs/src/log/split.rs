@@ -1,35 +1,48 @@
 //! Presents a range of records (a split) as a file. The path says which records it holds, and each record is a line.
 //!
-//! The path is `FORMAT/PATTERN/PARTITION/FROM-TO`. In the pattern, each non-alphanumeric byte is percent-encoded with
+//! The path is `FORMAT/PATTERN/PARTITION/FROM-TO` for offsets of the log, and `FORMAT/PATTERN/series-ENDS/FIRST-LAST`
+//! for times of the series store. `/ACCOUNT` follows if the job has an owner.
+//! In the pattern, each non-alphanumeric byte is percent-encoded with
 //! `_` in place of `%`, because the libraries that pass the path to a worker treat `%` and `/` specially.
 
 use std::io::Write;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
-use aklight_common::Pattern;
-use aklight_common::series::{self, SeriesDescription};
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::series::{self, SeriesRecord};
+use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, sample};
+use bytes::Buf;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-/// A part of the log that the SQL engine reads as one file. It covers a range of offsets in one partition, and holds
-/// only the records whose topics match a pattern.
+/// A part of the log or of the series store that the SQL engine reads as one file. It holds only the records whose
+/// topics match a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSplit {
     pub format: LineFormat,
     pub pattern: Pattern,
-    pub partition: u32,
-    pub offsets: Range<u64>,
+    pub range: SplitRange,
+    /// The owner of the job. A worker reads with only those permissions that this account has too.
+    pub account: Option<String>,
+}
+
+/// Where the records of a split are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SplitRange {
+    /// At these offsets of a partition.
+    Offsets(PartitionId, Range<u64>),
+    /// At these Unix milliseconds of the series store. Samples that were written from these offsets on are left out.
+    Times(RangeInclusive<u64>, PartitionOffsets),
 }
 
 /// How a record becomes a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LineFormat {
-    /// The payload is the line.
+    /// The payload is the line. This is the input of programs. The other formats yield [`FramedRecord`]s.
     Plain,
-    /// The payload is CSV with this delimiter and this quote. An unclosed quote is closed, because later records
-    /// would otherwise become part of the quoted field.
-    Csv(u8, u8),
+    /// The payload is CSV or JSON. `skips_invalid` is the table's option `skip_invalid`.
+    Records { skips_invalid: bool },
     /// The payload is a JSON object, to which `time` and the [`TopicColumns`] are added. Other payloads are left out.
     Labelled,
 }
@@ -38,107 +51,187 @@ impl LogSplit {
     /// Returns the file path under which the SQL engine reads this split. The path encodes all of its fields.
     pub fn path(&self) -> String {
         let format = match self.format {
-            LineFormat::Plain => "plain".to_owned(),
-            LineFormat::Csv(delimiter, quote) => format!("csv-{delimiter}-{quote}"),
-            LineFormat::Labelled => "labelled".to_owned(),
+            LineFormat::Plain => "plain",
+            LineFormat::Records { skips_invalid: false } => "records",
+            LineFormat::Records { skips_invalid: true } => "valid",
+            LineFormat::Labelled => "labelled",
         };
-        let pattern = utf8_percent_encode(self.pattern.as_str(), NON_ALPHANUMERIC).to_string();
-        let Range { start, end } = self.offsets;
-        format!("{format}/{}/{}/{start}-{end}", pattern.replace('%', "_"), self.partition)
+        let encode =
+            |text| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string().replace('%', "_");
+        let (source, start, end) = match &self.range {
+            SplitRange::Offsets(partition, offsets) => {
+                (partition.to_string(), offsets.start, offsets.end)
+            }
+            SplitRange::Times(times, ends) => {
+                let ends: String = ends
+                    .iter()
+                    .map(|(partition, offset)| format!("-{partition}_{offset}"))
+                    .collect();
+                (format!("series{ends}"), *times.start(), *times.end())
+            }
+        };
+        let account =
+            self.account.as_deref().map(|it| format!("/{}", encode(it))).unwrap_or_default();
+        format!("{format}/{}/{source}/{start}-{end}{account}", encode(self.pattern.as_str()))
     }
 
     /// Parses a path that [`Self::path`] has returned.
     pub fn from_path(path: &str) -> Option<Self> {
-        let [format, pattern, partition, offsets] = path.split('/').collect::<Vec<_>>()[..] else {
-            return None;
+        let levels: Vec<_> = path.split('/').collect();
+        let [format, pattern, source, range, ref account @ ..] = levels[..] else { return None };
+        let decode = |text: &str| {
+            percent_decode_str(&text.replace('_', "%")).decode_utf8_lossy().into_owned()
         };
-        let pattern = pattern.replace('_', "%");
-        let (start, end) = offsets.split_once('-')?;
+        let (start, end) = range.split_once('-')?;
+        let (start, end) = (start.parse().ok()?, end.parse().ok()?);
+        let position = |text: &str| {
+            let (partition, offset) = text.split_once('_')?;
+            Some((PartitionId(partition.parse().ok()?), Offset(offset.parse().ok()?)))
+        };
         Some(Self {
-            format: match format.split('-').collect::<Vec<_>>()[..] {
-                ["plain"] => LineFormat::Plain,
-                ["csv", delimiter, quote] => {
-                    LineFormat::Csv(delimiter.parse().ok()?, quote.parse().ok()?)
-                }
+            format: match format {
+                "plain" => LineFormat::Plain,
+                "records" | "valid" => LineFormat::Records { skips_invalid: format == "valid" },
                 _ => LineFormat::Labelled,
             },
-            pattern: Pattern::new(&percent_decode_str(&pattern).decode_utf8().ok()?).ok()?,
-            partition: partition.parse().ok()?,
-            offsets: start.parse().ok()?..end.parse().ok()?,
+            pattern: Pattern::new(&decode(pattern)).ok()?,
+            account: account.first().map(|it| decode(it)),
+            range: match source.strip_prefix("series") {
+                Some(ends) => SplitRange::Times(
+                    start..=end,
+                    ends.split('-').skip(1).map(position).collect::<Option<_>>()?,
+                ),
+                None => SplitRange::Offsets(PartitionId(source.parse().ok()?), start..end),
+            },
         })
     }
 }
 
+/// The lines of one record, with its origin. A chunk of a split holds whole frames: the offset, the length of the topic
+/// and the length of the lines as little-endian `u64`, then the topic, and then the lines.
+pub struct FramedRecord<'a> {
+    /// 0 for a row of the series store.
+    pub offset: Offset,
+    pub topic: &'a str,
+    pub lines: &'a [u8],
+}
+
+impl<'a> FramedRecord<'a> {
+    /// Returns the records that [`LineFormat::write`] has appended to a chunk.
+    pub fn parse_all(mut chunk: &'a [u8]) -> Vec<Self> {
+        let parse = || {
+            let (offset, topic_bytes) =
+                (chunk.try_get_u64_le().ok()?, chunk.try_get_u64_le().ok()?);
+            let lines_bytes = chunk.try_get_u64_le().ok()?;
+            let topic = std::str::from_utf8(chunk.split_off(..topic_bytes as usize)?).ok()?;
+            Some(Self {
+                offset: Offset(offset),
+                topic,
+                lines: chunk.split_off(..lines_bytes as usize)?,
+            })
+        };
+        std::iter::from_fn(parse).collect()
+    }
+}
+
 impl LineFormat {
-    /// Converts a record to a line, and appends the line to `out`.
-    pub fn write(self, out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
+    /// Converts a record to a line or a frame, and appends that to `out`.
+    pub fn write(self, out: &mut Vec<u8>, offset: Offset, topic: &str, payload: &[u8]) {
+        let line = payload.strip_suffix(b"\n").unwrap_or(payload);
+        if self == Self::Plain {
+            out.extend_from_slice(line);
+            return out.push(b'\n');
+        }
+        out.extend([offset.0, topic.len() as u64, 0].map(u64::to_le_bytes).as_flattened());
+        let header_end = out.len();
+        out.extend_from_slice(topic.as_bytes());
         match self {
-            Self::Plain => out.extend_from_slice(payload.strip_suffix(b"\n").unwrap_or(payload)),
-            Self::Csv(delimiter, quote) => {
-                let payload = payload.strip_suffix(b"\n").unwrap_or(payload);
-                out.extend_from_slice(payload);
-                out.extend(is_quote_open(payload, delimiter, quote).then_some(quote));
+            Self::Labelled if series::parts(topic).is_some() => {
+                write_series_sample(out, topic, payload)
             }
-            Self::Labelled => {
-                let Some(sample) = Sample::from_payload(payload) else { return };
-                let fields = payload.trim_ascii();
-                let fields = fields[1..fields.len() - 1].trim_ascii();
-                out.push(b'{');
-                out.extend_from_slice(fields);
-                out.extend_from_slice(if fields.is_empty() { b"" } else { b"," });
-                if topic.starts_with(series::PREFIX) {
-                    write_labels(out, payload);
-                }
-                let TopicColumns { topic, producer, container } = TopicColumns::from_topic(topic);
-                // Writing to a vector cannot fail.
-                for (name, column) in
-                    [("topic", Some(topic)), ("producer", producer), ("container", container)]
-                {
-                    let _ = write!(out, "\"{name}\":");
-                    let _ = serde_json::to_writer(&mut *out, &column);
-                    out.push(b',');
-                }
-                out.extend_from_slice(b"\"time\":");
-                let _ = serde_json::to_writer(&mut *out, &sample.ts);
-                out.push(b'}');
-            }
+            Self::Labelled if series::source(topic).is_some() => write_scrape(out, topic, payload),
+            Self::Labelled => write_sample(out, topic, payload),
+            _ => out.extend_from_slice(line),
         }
-        out.push(b'\n');
+        let length = ((out.len() - header_end - topic.len()) as u64).to_le_bytes();
+        out[header_end - length.len()..header_end].copy_from_slice(&length);
     }
 }
 
-/// Appends each label of a time series to `out` as a JSON field, followed by a comma.
-fn write_labels(out: &mut Vec<u8>, payload: &[u8]) {
-    let SeriesDescription { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
-    for (name, value) in labels {
-        let _ = write!(out, "{}:{},", Value::from(label_column(name)), Value::from(value));
+fn write_sample(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
+    let Some(sample) = Sample::from_payload(payload) else { return };
+    let fields = payload.trim_ascii();
+    let fields = fields[1..fields.len() - 1].trim_ascii();
+    out.push(b'{');
+    out.extend_from_slice(fields);
+    out.extend_from_slice(if fields.is_empty() { b"" } else { b"," });
+    write_last_columns(out, topic, sample.ts);
+}
+
+fn write_series_sample(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
+    let fields = flatten_series_sample(payload);
+    if fields.get("value").is_some_and(|value| value != "stale") {
+        // Writing to a vector cannot fail.
+        let _ = serde_json::to_writer(&mut *out, &fields);
+        out.pop();
+        out.push(b',');
+        write_last_columns(out, topic, fields.get("ts").and_then(Value::as_i64));
     }
 }
 
-/// Returns the column name for a label of a time series. The prefix `label_` is added if the label's name is reserved
-/// for another column or field.
-pub fn label_column(name: String) -> String {
-    let reserved =
-        "ts time value unit topic producer container metric type interval_ms labels late deltas";
-    if reserved.split(' ').any(|reserved| reserved == name) {
-        format!("label_{name}")
-    } else {
-        name
-    }
+/// Writes a line for each sample in the record of a source.
+fn write_scrape(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
+    let Some(record) = SeriesRecord::parse(topic, payload) else { return };
+    let write = |(field, value): (&str, Option<&sample::Value>)| {
+        let labels: Labels = record.labels(field)?;
+        let metadata = series::family_names(labels.get(NAME))
+            .find_map(|name| record.header.metadata.get(name));
+        let payload = series::sample_payload(
+            &labels,
+            record.header.ts?,
+            value?,
+            &metadata.cloned().unwrap_or_default(),
+        );
+        Some((series::series_topic(&labels), payload))
+    };
+    record
+        .samples()
+        .filter_map(write)
+        .for_each(|(topic, payload)| write_series_sample(out, &topic, &payload));
 }
 
-/// Whether CSV ends within a quoted field. A quote in the middle of another field is an ordinary character.
-fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
-    let mut last_closing = None;
-    memchr::memchr_iter(quote, csv).fold(false, |is_open, position| {
-        if is_open {
-            last_closing = Some(position);
-            return false;
-        }
-        let previous = position.checked_sub(1);
-        previous.is_none_or(|previous| [delimiter, b'\n'].contains(&csv[previous]))
-            || previous == last_closing
-    })
+/// Ends a line with the [`TopicColumns`] and `time`.
+fn write_last_columns(out: &mut Vec<u8>, topic: &str, ts: Option<i64>) {
+    let TopicColumns { topic, producer, container } = TopicColumns::from_topic(topic);
+    // Writing to a vector cannot fail.
+    for (name, column) in [("topic", Some(topic)), ("producer", producer), ("container", container)]
+    {
+        let _ = write!(out, "\"{name}\":");
+        let _ = serde_json::to_writer(&mut *out, &column);
+        out.push(b',');
+    }
+    out.extend_from_slice(b"\"time\":");
+    let _ = serde_json::to_writer(&mut *out, &ts);
+    out.extend_from_slice(b"}\n");
+}
+
+/// Returns the fields of a sample of a series, with a field for each label. The prefix `label_` is added if the label's
+/// name is reserved for another column. A native histogram is JSON text in the field `histogram`, and has no `value`.
+pub fn flatten_series_sample(payload: &[u8]) -> Map<String, Value> {
+    const RESERVED: &str = "ts time value unit topic producer container metric type interval_ms labels late deltas histogram";
+    let mut fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
+    if let Some(histogram) =
+        fields.get_mut("value").filter(|value| value.is_object()).map(Value::take)
+    {
+        fields.insert("histogram".to_owned(), histogram.to_string().into());
+    }
+    if let Some(Value::Object(labels)) = fields.remove("labels") {
+        let column = |name: String| {
+            if RESERVED.split(' ').any(|it| it == name) { format!("label_{name}") } else { name }
+        };
+        fields.extend(labels.into_iter().map(|(name, value)| (column(name), value)));
+    }
+    fields
 }
 
 /// The fields that all samples share.
@@ -193,20 +286,23 @@ mod tests {
     fn a_split_round_trips_through_its_path() {
         for pattern in ["#", "$queue/a_b", "a/+/%2F ü._5F/#"] {
             let pattern = Pattern::new(pattern).expect("valid");
-            let format = LineFormat::Csv(b';', b'"');
-            let split = LogSplit { format, pattern, partition: 3, offsets: 7..90 };
-            let path = object_store::path::Path::from(split.path());
-            assert_eq!(LogSplit::from_path(path.as_ref()), Some(split));
-        }
-    }
-
-    #[test]
-    fn only_a_quote_that_begins_a_field_can_stay_open() {
-        for open in ["1,'a", "'", "1,'a''b", "5' disk,'a,b"] {
-            assert!(is_quote_open(open.as_bytes(), b',', b'\''), "{open}");
-        }
-        for closed in ["1,a", "1,'a'", "'a''b',''", "5' disk,1"] {
-            assert!(!is_quote_open(closed.as_bytes(), b',', b'\''), "{closed}");
+            let format = LineFormat::Records { skips_invalid: true };
+            let offsets = PartitionOffsets::from_iter([
+                (PartitionId(0), Offset(5)),
+                (PartitionId(3), Offset(90)),
+            ]);
+            for range in
+                [SplitRange::Offsets(PartitionId(3), 7..90), SplitRange::Times(0..=8, offsets)]
+            {
+                let split = LogSplit {
+                    format,
+                    pattern: pattern.clone(),
+                    range,
+                    account: Some("a_b@c.d".into()),
+                };
+                let path = object_store::path::Path::from(split.path());
+                assert_eq!(LogSplit::from_path(path.as_ref()), Some(split));
+            }
         }
     }
 
@@ -230,10 +326,11 @@ mod tests {
         let mut out = Vec::new();
         for payload in ["text", "[1,2]", "{\"value\":\"high\"}", "{\"ts\":1", " { } ", "{\"ts\":5}"]
         {
-            LineFormat::Labelled.write(&mut out, "metrics/a\"b", payload.as_bytes());
+            LineFormat::Labelled.write(&mut out, Offset(0), "metrics/a\"b", payload.as_bytes());
         }
         let labels = r#""topic":"metrics/a\"b","producer":null,"container":null"#;
         let expected = format!("{{{labels},\"time\":null}}\n{{\"ts\":5,{labels},\"time\":5}}\n");
-        assert_eq!(String::from_utf8_lossy(&out), expected);
+        let lines: Vec<_> = FramedRecord::parse_all(&out).iter().map(|it| it.lines).collect();
+        assert_eq!(String::from_utf8_lossy(&lines.concat()), expected);
     }
 }

@@ -1,10 +1,12 @@
 //! Reads splits of the log for the SQL engine, which treats them as files in an object store.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
-use aklight_client::{ConnectionPool, FetchRequest};
-use aklight_common::{Offset, PartitionId};
+use aklight_client::{ConnectionPool, FetchRequest, HistoryRequest};
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::wire::HistoryScope;
 use async_trait::async_trait;
 use bytes::Bytes;
 use datafusion::datasource::listing::PartitionedFile;
@@ -16,7 +18,7 @@ use object_store::{
     ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
-use super::split::LogSplit;
+use super::split::{LineFormat, LogSplit, SplitRange};
 use crate::failure;
 use crate::progress::RunProgress;
 
@@ -46,9 +48,57 @@ impl LogStore {
         PartitionedFile::new(split.path(), 1)
     }
 
-    fn read(&self, split: LogSplit) -> impl Stream<Item = Result<Bytes>> + use<> {
-        let LogSplit { format, pattern, partition, offsets } = split;
-        let (offset, partition) = (Offset(offsets.start), Some(PartitionId(partition)));
+    fn read(&self, split: LogSplit) -> BoxStream<'static, Result<Bytes>> {
+        let LogSplit { format, pattern, range, account } = split;
+        if let Some(account) = account.as_deref().filter(|it| Some(*it) != self.pool.restriction())
+        {
+            let restricted =
+                Self { pool: self.pool.restricted_to(account), progress: self.progress.clone() };
+            return restricted.read(LogSplit { format, pattern, range, account: None });
+        }
+        match range {
+            SplitRange::Offsets(partition, offsets) => {
+                self.read_records(format, pattern, partition, offsets).boxed()
+            }
+            SplitRange::Times(times, ends) => self
+                .read_rows(format, HistoryRequest::new(pattern, times, HistoryScope::Before(ends)))
+                .boxed(),
+        }
+    }
+
+    fn read_rows(
+        &self,
+        format: LineFormat,
+        first: HistoryRequest,
+    ) -> impl Stream<Item = Result<Bytes>> + use<> {
+        let (pool, progress) = (self.pool.clone(), self.progress.clone());
+        stream::try_unfold(Some(first), move |request| {
+            let (pool, progress) = (pool.clone(), progress.clone());
+            async move {
+                let Some(request) = request else {
+                    progress.finish_split();
+                    return Ok(None);
+                };
+                let page = pool
+                    .history_into(&request, |out, topic, payload| {
+                        format.write(out, Offset(0), topic, payload)
+                    })
+                    .await;
+                let (lines, next) =
+                    page.map_err(|error| store_error(failure::broker_error_text(&error)))?;
+                Ok(Some((Bytes::from(lines), next)))
+            }
+        })
+    }
+
+    fn read_records(
+        &self,
+        format: LineFormat,
+        pattern: Pattern,
+        partition: PartitionId,
+        offsets: Range<u64>,
+    ) -> impl Stream<Item = Result<Bytes>> + use<> {
+        let (offset, partition) = (Offset(offsets.start), Some(partition));
         let first =
             FetchRequest { pattern, offset, partition, max: *FETCH_RECORDS.start(), wait_ms: 0 };
         let (pool, progress, end) = (self.pool.clone(), self.progress.clone(), Offset(offsets.end));
@@ -60,8 +110,9 @@ impl LogStore {
                     return Ok(None);
                 }
                 request.max = request.max.min(end.0 - request.offset.0);
-                let write =
-                    |out: &mut _, topic: &str, payload: &[u8]| format.write(out, topic, payload);
+                let write = |out: &mut _, offset, topic: &str, payload: &[u8]| {
+                    format.write(out, offset, topic, payload)
+                };
                 let fetched = pool.fetch_into(&request, end, write).await;
                 let (lines, offset) =
                     fetched.map_err(|error| store_error(failure::broker_error_text(&error)))?;

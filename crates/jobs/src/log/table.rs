@@ -1,9 +1,9 @@
-//! A table whose rows are records of the log. DataFusion scans it like CSV or JSON files. Each of these files is a
+//! A table whose rows are records of the log, or samples of the series store. DataFusion scans it like CSV or JSON files. Each of these files is a
 //! split, which is a range of records.
 
 use std::sync::Arc;
 
-use aklight_common::Pattern;
+use aklight_common::{Pattern, series};
 use async_trait::async_trait;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::catalog::{Session, TableProvider};
@@ -27,6 +27,9 @@ use crate::failure;
 /// The assumed size of a value in bytes. The planner compares sizes to choose the build side of a hash join.
 const VALUE_BYTES: usize = 16;
 
+/// The assumed number of rows in a split of the series store, for the same choice.
+const ROWS_PER_SPLIT: u64 = 10_000;
+
 #[derive(Debug, Clone)]
 pub enum PayloadFormat {
     Csv(Box<CsvOptions>),
@@ -46,6 +49,8 @@ pub struct TopicTable {
     pub snapshot: Arc<LogSnapshot>,
     /// Whether the table holds only the records that were added since the job's previous run.
     pub only_new: bool,
+    /// Whether records that do not fit the columns are left out.
+    pub skips_invalid: bool,
 }
 
 impl TopicTable {
@@ -56,12 +61,25 @@ impl TopicTable {
         state: &dyn Session,
         filters: &[Expr],
     ) -> anyhow::Result<(Vec<Vec<LogSplit>>, u64)> {
+        let is_metrics = self.patterns.iter().all(|it| it.as_str().starts_with("metrics/"));
+        if matches!(self.encoding, PayloadFormat::Samples) && is_metrics && !self.only_new {
+            return self.plan_series_tasks(state, filters).await;
+        }
         let pool = &self.snapshot.pool;
         let (mut ranges, mut records) = (Vec::new(), 0);
         for pattern in &self.patterns {
             let offsets = self.snapshot.offsets(pattern, self.only_new).await?;
-            let candidates = pool.topics(pattern).await?;
-            let (patterns, topics) = pushdown::prune_topics(state, filters, pattern, candidates)?;
+            let mut topics = pool.topics(pattern).await?;
+            let mut patterns = vec![pattern.clone()];
+            // The rows of a scrape have other topics than its record.
+            if topics.iter().all(|it| series::source(it.topic.as_str()).is_none()) {
+                let candidates: Vec<_> =
+                    topics.iter().map(|it| (it.topic.clone(), Vec::new())).collect();
+                let mut mask =
+                    pushdown::select_topics(state, filters, &self.schema, &candidates)?.into_iter();
+                topics.retain(|_| mask.next() == Some(true));
+                patterns = pushdown::narrow(pattern, topics.iter().map(|it| &it.topic))?;
+            }
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
             let offsets = pushdown::prune_offsets(pool, filters, &topics, offsets).await?;
             for pattern in patterns {
@@ -70,15 +88,50 @@ impl TopicTable {
         }
         let offsets = ranges.iter().map(|(.., it)| it.end.saturating_sub(it.start)).sum();
         let format = match &self.encoding {
-            PayloadFormat::Csv(csv) if csv.escape.is_none() => {
-                LineFormat::Csv(csv.delimiter, csv.quote)
+            PayloadFormat::Csv(_) | PayloadFormat::Json => {
+                LineFormat::Records { skips_invalid: self.skips_invalid }
             }
-            PayloadFormat::Csv(_) | PayloadFormat::Json => LineFormat::Plain,
             PayloadFormat::Samples => LineFormat::Labelled,
         };
         let tasks =
             self.snapshot.assign_splits(format, &ranges, state.config().target_partitions());
         Ok((tasks, records.min(offsets)))
+    }
+
+    /// Like [`Self::plan_tasks`], for a table of the series store.
+    async fn plan_series_tasks(
+        &self,
+        state: &dyn Session,
+        filters: &[Expr],
+    ) -> anyhow::Result<(Vec<Vec<LogSplit>>, u64)> {
+        let (times, tasks) = (pushdown::time_range(filters), state.config().target_partitions());
+        let (ranges, mut splits) = (self.snapshot.time_ranges(&times, tasks).await?, Vec::new());
+        let has_other_filters = filters
+            .iter()
+            .flat_map(Expr::column_refs)
+            .any(|it| it.name != "time" && it.name != "value");
+        for pattern in self.patterns.iter().filter(|_| !ranges.is_empty()) {
+            let mut patterns = vec![pattern.clone()];
+            if has_other_filters {
+                let candidates = self.snapshot.last_rows(pattern, times.clone()).await?;
+                let mask = pushdown::select_topics(state, filters, &self.schema, &candidates)?;
+                patterns = pushdown::narrow(
+                    pattern,
+                    candidates.iter().zip(mask).filter(|it| it.1).map(|it| &it.0.0),
+                )?;
+            }
+            for range in &ranges {
+                let split = |pattern: &Pattern| LogSplit {
+                    format: LineFormat::Labelled,
+                    pattern: pattern.clone(),
+                    range: range.clone(),
+                    account: self.snapshot.pool.restriction().map(str::to_owned),
+                };
+                splits.extend(patterns.iter().map(split));
+            }
+        }
+        let rows = splits.len() as u64 * ROWS_PER_SPLIT;
+        Ok((self.snapshot.assign(splits, tasks), rows))
     }
 }
 

@@ -70,7 +70,13 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
                 let (record, error) =
                     (truncate(&String::from_utf8_lossy(record)), truncate(&error));
                 let command = truncate(command);
-                outcome.dead_letters.push(JobDeadLetter { command, record, exit_code, error });
+                outcome.dead_letters.push(JobDeadLetter {
+                    command,
+                    record,
+                    exit_code,
+                    error,
+                    location: None,
+                });
             }
         }
     }

@@ -235,16 +235,22 @@ impl ExecutionPlan for ProgramExec {
 }
 
 /// Encodes [`ProgramExec`], and leaves all other operators to Ballista. A decoded operator looks up its program in the
-/// program directory of the process that decoded it.
-#[derive(Debug)]
+/// program directory of the process that decoded it. Each encoded operator begins with the server's secret token.
 pub struct ProgramCodec {
+    token: [u8; 16],
     programs: ProgramDir,
     fallback: BallistaPhysicalExtensionCodec,
 }
 
+impl std::fmt::Debug for ProgramCodec {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ProgramCodec")
+    }
+}
+
 impl ProgramCodec {
-    pub fn new_shared(programs: ProgramDir) -> Arc<dyn PhysicalExtensionCodec> {
-        Arc::new(Self { programs, fallback: BallistaPhysicalExtensionCodec::default() })
+    pub fn new_shared(programs: ProgramDir, token: [u8; 16]) -> Arc<dyn PhysicalExtensionCodec> {
+        Arc::new(Self { token, programs, fallback: BallistaPhysicalExtensionCodec::default() })
     }
 }
 
@@ -256,10 +262,20 @@ impl PhysicalExtensionCodec for ProgramCodec {
         context: &TaskContext,
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> PlanResult<Arc<dyn ExecutionPlan>> {
+        // Two integers are compared in constant time.
+        let is_valid =
+            |token: [u8; 16]| u128::from_ne_bytes(token) == u128::from_ne_bytes(self.token);
+        let Some((_, bytes)) = bytes.split_first_chunk().filter(|(token, _)| is_valid(**token))
+        else {
+            return datafusion::common::exec_err!("the task does not come from the jobs server");
+        };
         let (Some(step), [input]) = (bytes.strip_prefix(MAGIC), inputs) else {
             // The root of every task is one of Ballista's operators, so all scans of a worker pass through here.
-            let inputs =
-                inputs.iter().cloned().map(with_exact_scans).collect::<PlanResult<Vec<_>>>()?;
+            let inputs = inputs
+                .iter()
+                .cloned()
+                .map(|input| with_exact_scans(input, None))
+                .collect::<PlanResult<Vec<_>>>()?;
             return self.fallback.try_decode(bytes, &inputs, context, converter);
         };
         let step = serde_json::from_slice(step).map_err(|error| execution_error(error.into()))?;
@@ -272,6 +288,7 @@ impl PhysicalExtensionCodec for ProgramCodec {
         bytes: &mut Vec<u8>,
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> PlanResult<()> {
+        bytes.extend_from_slice(&self.token);
         let Some(ProgramExec { step, .. }) = node.downcast_ref() else {
             return self.fallback.try_encode(node, bytes, converter);
         };

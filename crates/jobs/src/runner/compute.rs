@@ -19,7 +19,6 @@ use crate::programs::MapReduce;
 /// The maximum size of a run's output, in bytes. It is held in memory, and staged in the log.
 const OUTPUT_BYTES_MAX: usize = 256 << 20;
 
-#[derive(Default)]
 pub struct RunOutput {
     /// The bytes for the job's target.
     pub bytes: Vec<u8>,
@@ -27,8 +26,10 @@ pub struct RunOutput {
     pub rows: u64,
     /// The data that a later run needs. [`RunCommit::retained`] describes it.
     pub carried_state: Vec<u8>,
-    /// The records for which a program has failed, each with its error.
+    /// The records for which a program has failed or that do not fit their table, each with its error.
     pub dead_letters: Vec<JobDeadLetter>,
+    /// The number of dead letters, including those that are not listed.
+    pub dead: u64,
     /// The number of program retries.
     pub retries: u64,
 }
@@ -41,7 +42,7 @@ pub async fn compute(
     prior: PriorCommits<'_>,
 ) -> Result<RunOutput> {
     let carried_state = async |commit: Option<&RunCommit>| {
-        engine.journal.read_staged(commit.map_or(&[], |it| &it.retained)).await
+        engine.journal.read_staged(job, commit.map_or(&[], |it| &it.retained)).await
     };
     match &job.work {
         Computation::Sql { sql, from, last, verify } => {
@@ -77,7 +78,14 @@ pub async fn compute(
                 if needs_lines { [published, join_lines(&lines)].concat() } else { Vec::new() };
             let (dead_letters, retries) = (result.dead_letters, result.retries);
             let (bytes, rows) = (join_lines(&lines), lines.len() as u64);
-            Ok(RunOutput { bytes, rows, carried_state, dead_letters, retries })
+            Ok(RunOutput {
+                bytes,
+                rows,
+                carried_state,
+                dead: dead_letters.len() as u64,
+                dead_letters,
+                retries,
+            })
         }
     }
 }
@@ -116,7 +124,15 @@ async fn run_query(
     let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
     let carried_state =
         last.map(|(writer, _)| writer.into_inner()).transpose()?.unwrap_or_default();
-    Ok(RunOutput { bytes: bytes.0, rows, carried_state: carried_state.0, ..RunOutput::default() })
+    let (dead, dead_letters) = input.invalid.as_ref().map(|it| it.take()).unwrap_or_default();
+    Ok(RunOutput {
+        bytes: bytes.0,
+        rows,
+        carried_state: carried_state.0,
+        dead_letters,
+        dead,
+        retries: 0,
+    })
 }
 
 /// Casts result rows to the column types of the table `last`, through which the next run reads this result.

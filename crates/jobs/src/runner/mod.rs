@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use aklight_client::Backoff;
-use aklight_client::job_journal::JournalError;
+use aklight_client::job_journal::{JobJournal, JournalError};
 use aklight_common::PartitionOffsets;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_protocol::jobs::{
@@ -36,6 +36,7 @@ use object_store::ObjectStoreExt;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::decode::InvalidRecords;
 use crate::engine::{self, Engine, RunContext, catalog};
 use crate::log::OffsetWindow;
 use crate::progress::RunProgress;
@@ -78,7 +79,10 @@ pub struct ServerInstance {
 
 /// Runs one job in this process, and keeps the job's status.
 pub struct JobRunner {
+    /// Has the permissions of the job's owner. It reads the input, and writes to the target.
     engine: Engine,
+    /// Has the permissions of this process. It keeps the records about the job.
+    journal: JobJournal,
     job: Job,
     server: Option<ServerInstance>,
     status: Mutex<JobStatus>,
@@ -87,9 +91,12 @@ pub struct JobRunner {
 
 impl JobRunner {
     /// Creates the runner of a job that has reached `status`. `server` is `None` if a command runs the job itself.
-    pub fn new(engine: Engine, status: JobStatus, server: Option<ServerInstance>) -> Self {
-        let job = status.job.clone();
-        Self { engine, job, server, status: status.into(), has_ended: false.into() }
+    pub fn new(mut engine: Engine, status: JobStatus, server: Option<ServerInstance>) -> Self {
+        let (job, journal) = (status.job.clone(), engine.journal.clone());
+        if let Some(owner) = &job.owner {
+            engine.journal.pool = journal.pool.restricted_to(owner);
+        }
+        Self { engine, journal, job, server, status: status.into(), has_ended: false.into() }
     }
 
     pub fn status(&self) -> JobStatus {
@@ -154,10 +161,7 @@ impl JobRunner {
     }
 
     async fn write_status(&self) -> Result<()> {
-        let journal = &self.engine.journal;
-        let ts = journal.pool.time_ms().await?;
-        journal.write(&self.job.status_topic(), &JobStatus { ts, ..self.status() }).await?;
-        Ok(())
+        Ok(self.journal.write_status(self.status()).await?)
     }
 
     /// Executes a step that may crash the server, unless too many servers have crashed during it.
@@ -183,7 +187,7 @@ impl JobRunner {
     /// Continues the job from its last commit. If the job runs only once, returns when its output is published. For a
     /// continuous job, returns only after an error.
     async fn run_from_last_commit(&self) -> Result<()> {
-        let (journal, status) = (&self.engine.journal, self.status());
+        let (journal, status) = (&self.journal, self.status());
         // Only a named job looks up its last commit, because all queries share one commit topic. A query learns of an
         // earlier commit when it proposes a new one.
         let mut last =
@@ -201,7 +205,7 @@ impl JobRunner {
             }
             _ => {}
         }
-        if status.is_retrying {
+        if status.is_retrying && matches!(self.job.work, Computation::Programs { .. }) {
             last = self.retry_dead_letters(last).await?;
         }
         // If a client has just started or retried the job, the first run starts at once, because the client is waiting
@@ -230,7 +234,7 @@ impl JobRunner {
 
     /// Repeats the runs in which a program failed for some records (dead letters). Returns the last commit of the job.
     async fn retry_dead_letters(&self, mut last: Option<RunCommit>) -> Result<Option<RunCommit>> {
-        let journal = &self.engine.journal;
+        let journal = &self.journal;
         for repeated in unretried(journal.commits(&self.job).await?) {
             if self.input_starts().await?.is_some_and(|starts| is_input_deleted(&repeated, &starts))
             {
@@ -261,7 +265,7 @@ impl JobRunner {
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
     /// first, that process's commit is returned.
     async fn run_once(&self, prior: PriorCommits<'_>) -> Result<RunCommit> {
-        let (journal, progress) = (&self.engine.journal, Arc::<RunProgress>::default());
+        let (journal, progress) = (&self.journal, Arc::<RunProgress>::default());
         match &self.job.into {
             OutputTarget::File(location) => {
                 drop(self.engine.files.locate(&self.job.dir, location)?)
@@ -278,8 +282,14 @@ impl JobRunner {
             Some(starts) => starts.iter().map(|(id, _)| (id, window.from.get(id))).collect(),
             None => window.from.clone(),
         };
-        let input =
-            RunContext { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
+        let invalid = self.job.every_ms.map(|_| Arc::new(InvalidRecords::new(window.from.clone())));
+        let input = RunContext {
+            dir: &self.job.dir,
+            window,
+            now_ms: ts,
+            progress: progress.clone(),
+            invalid,
+        };
         let output = tokio::select! {
             output = compute(&self.engine, &self.job, &input, prior) => output?,
             error = self.report_progress(&progress) => return Err(error),
@@ -305,12 +315,11 @@ impl JobRunner {
             from,
             to,
             repeats: prior.repeated.map(|it| it.run),
-            output: journal.stage(&output.bytes).await?,
-            retained: journal.stage(&output.carried_state).await?,
+            output: journal.stage(&self.job, &output.bytes).await?,
+            retained: journal.stage(&self.job, &output.carried_state).await?,
             rows: output.rows,
             rows_before: previous.rows_before + previous.rows,
-            dead_total: previous.dead_total.saturating_sub(resolved)
-                + output.dead_letters.len() as u64,
+            dead_total: previous.dead_total.saturating_sub(resolved) + output.dead,
             dead: output.dead_letters,
         };
         let winner = journal.commit(&self.job, &commit).await?;
@@ -320,7 +329,7 @@ impl JobRunner {
 
     /// Fixes the offsets that a run reads.
     async fn freeze_window(&self, prior: PriorCommits<'_>) -> Result<OffsetWindow> {
-        let journal = &self.engine.journal;
+        let journal = &self.journal;
         let mut window = match prior {
             PriorCommits { repeated: Some(it), .. } => {
                 return Ok(OffsetWindow { from: it.from.clone(), to: it.to.clone() });
@@ -366,21 +375,25 @@ impl JobRunner {
 
     /// Copies the output of a commit to the job's target. It is idempotent.
     async fn publish(&self, commit: &RunCommit) -> Result<()> {
-        let journal = &self.engine.journal;
+        let journal = &self.journal;
         match &self.job.into {
             OutputTarget::Client => {
                 self.update_status(|status| status.output.clone_from(&commit.output))
             }
             OutputTarget::Topic(topic) => {
-                let bytes = journal.read_staged(&commit.output).await?;
+                let bytes = journal.read_staged(&self.job, &commit.output).await?;
                 // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
                 // with the same key go to only one worker at a time.
                 let key = self.job.name.as_deref().filter(|_| !topic.starts_with("$queue/"));
                 let (producer, first) =
-                    (format!("jobs.{}.rows", self.job.id), commit.rows_before + 1);
+                    (format!("{}.rows", self.job.producer_id()), commit.rows_before + 1);
                 let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
                 let records = self.split_records(&bytes);
-                journal.pool.produce_once(&producer, first, destination, &records).await?;
+                self.engine
+                    .journal
+                    .pool
+                    .produce_once(&producer, first, destination, &records)
+                    .await?;
             }
             OutputTarget::File(location) => {
                 let url =
@@ -391,7 +404,9 @@ impl JobRunner {
                 );
                 let runtime = engine::runtime(journal.pool.clone(), Arc::default()).build()?;
                 let store = runtime.object_store(&url)?;
-                store.put(url.prefix(), journal.read_staged(&commit.output).await?.into()).await?;
+                store
+                    .put(url.prefix(), journal.read_staged(&self.job, &commit.output).await?.into())
+                    .await?;
             }
         }
         self.update_status(|status| {

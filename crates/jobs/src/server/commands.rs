@@ -32,8 +32,13 @@ pub fn apply(
     if stored.as_ref().is_some_and(|stored| stored.command_offset >= offset) {
         return None;
     }
+    // One account must not replace or stop the job of another.
+    if stored.as_ref().is_some_and(|it| it.job.owner != job.owner && it.state == JobState::Running)
+    {
+        return None;
+    }
     let stored = stored
-        .filter(|stored| stored.job.id == job.id)
+        .filter(|stored| stored.job.id == job.id && stored.job.owner == job.owner)
         .map(|it| JobStatus { command_offset: offset, ..it });
     let running = |stored| JobStatus {
         state: JobState::Running,
@@ -161,6 +166,7 @@ mod tests {
             every_ms: None,
             ends,
             dir,
+            owner: None,
         }
     }
 
@@ -173,6 +179,10 @@ mod tests {
         assert_eq!(after(11, JobAction::Stop, "a"), None);
         assert_eq!(after(11, JobAction::Retry, "b"), None);
         assert_eq!(after(11, JobAction::Run, "b"), Some(JobStatus::new(job("b"), 11)));
+        let other = Job { owner: Some("eve".into()), ..job("a") };
+        for action in [JobAction::Run, JobAction::Stop] {
+            assert_eq!(apply(Some(JobStatus::new(job("a"), 10)), 11, action, other.clone()), None);
+        }
         let retried = after(11, JobAction::Retry, "a").expect("the command applies");
         assert_eq!(
             (retried.state, retried.is_retrying, retried.runs),

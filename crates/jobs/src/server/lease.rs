@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use aklight_client::job_journal::{JobJournal, Position};
-use aklight_protocol::jobs::{JobsServerLease, SERVER};
+use aklight_protocol::jobs::{JobsServerLease, SERVER, WORKER_IDENTITY};
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
@@ -23,6 +23,9 @@ const IDLE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A lease lasts for the time between two renewals plus this margin.
 const LEASE_MARGIN: Duration = Duration::from_millis(1_000);
+
+/// How often the workers' certificate is stored again. Retention may delete it, and a former server may replace it.
+const IDENTITY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Acquires, renews and releases the lease for one server. The lease says which jobs server is active.
 pub struct LeaseManager {
@@ -78,6 +81,15 @@ impl LeaseManager {
         }
     }
 
+    /// Keeps the certificate for workers in the log. Returns only after an error.
+    pub async fn publish_identity(&self) -> Result<std::convert::Infallible> {
+        let Some(scheduler) = &self.activity.scheduler else { return std::future::pending().await };
+        loop {
+            self.journal.write(WORKER_IDENTITY, &scheduler.identity).await?;
+            sleep(IDENTITY_INTERVAL).await;
+        }
+    }
+
     /// Releases the lease, so that another server takes over at once.
     pub async fn release(&self) -> Result<()> {
         if self.successor().await?.is_none() {
@@ -98,7 +110,7 @@ impl LeaseManager {
             valid_ms: ttl.as_millis() as u64,
             server: self.name.clone(),
             instance: self.instance.clone(),
-            scheduler: scheduler.map(|scheduler| scheduler.address.clone()),
+            scheduler: scheduler.map(|scheduler| scheduler.identity.scheduler.clone()),
             queries: self.activity.running_queries(),
             workers: match scheduler {
                 Some(scheduler) => scheduler.workers().await,

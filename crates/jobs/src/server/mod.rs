@@ -71,20 +71,20 @@ impl ServerActivity {
 pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     let pool = ConnectionPool::new(args.shared.config());
     let mut engine = Engine::new(pool, args.files(), args.shared.programs());
+    let instance = format!("{:016x}", rand::random::<u64>());
     if let Some(address) = args.listen {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
-        let scheduler = Scheduler::start(listener, args.advertised(address), args.balance).await?;
-        if !address.ip().is_loopback() {
-            tracing::warn!(%address, "this port has no authentication: make sure that only workers can reach it");
-        }
+        let scheduler =
+            Scheduler::start(listener, args.advertised(address), instance.clone(), args.balance)
+                .await?;
         engine.scheduler = Some(Arc::new(scheduler));
     }
     let (run_permits, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
     let lease_manager = LeaseManager {
         journal: JobJournal { pool: ConnectionPool::new(args.shared.config()) },
         name: args.shared.name(),
-        instance: format!("{:016x}", rand::random::<u64>()),
+        instance,
         activity: ServerActivity { scheduler: engine.scheduler.clone(), run_permits, running },
     };
     tracing::info!(name = lease_manager.name, "jobs server started; waiting for the lease");
@@ -141,6 +141,7 @@ async fn serve_term(
     );
     tokio::select! {
         successor = lease_manager.renew_until_lost() => successor,
+        result = lease_manager.publish_identity() => match result? {},
         Some(result) = task.join_next() => match result?? {},
     }
 }

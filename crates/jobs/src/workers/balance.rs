@@ -1,7 +1,7 @@
 //! Chooses the worker for each task, and keeps the statistics from which a worker's score is computed.
 //!
-//! A task goes only to a worker with a free slot, so a slow worker gets fewer tasks, whether workers are chosen by
-//! score or by round robin. The score decides among the free workers:
+//! A task goes only to a worker with a free slot, so a slow worker gets fewer tasks, whatever the [`BalancePolicy`] is.
+//! By default, the score decides among the free workers:
 //!
 //! | part | weight | from 0 to 1 |
 //! |---|---|---|
@@ -42,6 +42,33 @@ pub enum BalancePolicy {
     Score,
     /// The free worker that has waited longest for a task
     RoundRobin,
+    /// The free worker with the fewest running tasks
+    LeastConnections,
+    /// The free worker with the most free slots
+    CapacityAware,
+    /// The free worker whose heartbeats and recent tasks have failed least
+    HealthBased,
+}
+
+impl BalancePolicy {
+    /// Returns a worker's priority. Among the highest, the worker that has waited longest gets the task.
+    fn priority(self, worker: &WorkerCandidate, busy: u32) -> i64 {
+        match self {
+            Self::Score => worker.status.score.into(),
+            Self::RoundRobin => 0,
+            Self::LeastConnections => -i64::from(busy),
+            Self::CapacityAware => i64::from(worker.status.slots) - i64::from(busy),
+            Self::HealthBased => worker.health_percent.into(),
+        }
+    }
+}
+
+/// A connected worker.
+pub struct WorkerCandidate {
+    pub status: WorkerStatus,
+    /// The product of health and reliability.
+    health_percent: u8,
+    last_assignment: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -62,13 +89,16 @@ impl WorkerStats {
 
     fn score(&self, now_s: u64, heartbeat_s: u64, busy_share: f64) -> f64 {
         let availability = (now_s.saturating_sub(self.joined_s) as f64 / 60.0).min(1.0);
-        let overdue_s = now_s.saturating_sub(heartbeat_s + HEARTBEAT_INTERVAL_S);
-        let health =
-            (1.0 - overdue_s as f64 / (HEARTBEAT_TIMEOUT_S - HEARTBEAT_INTERVAL_S) as f64).max(0.0);
+        let health = heartbeat_health(now_s, heartbeat_s);
         let sum =
             0.30 * availability + 0.25 * health + 0.25 * self.efficiency + 0.20 * self.reliability;
         sum * (1.0 - busy_share.min(1.0) / 2.0)
     }
+}
+
+fn heartbeat_health(now_s: u64, heartbeat_s: u64) -> f64 {
+    let overdue_s = now_s.saturating_sub(heartbeat_s + HEARTBEAT_INTERVAL_S);
+    (1.0 - overdue_s as f64 / (HEARTBEAT_TIMEOUT_S - HEARTBEAT_INTERVAL_S) as f64).max(0.0)
 }
 
 #[derive(Default)]
@@ -97,8 +127,8 @@ impl Balancer {
         Self { balance, cluster, state: Mutex::default() }
     }
 
-    /// Returns the connected workers. Each comes with Ballista's metadata and the sequence number of its last task.
-    pub async fn workers(&self) -> Vec<(WorkerStatus, ExecutorMetadata, u64)> {
+    /// Returns the connected workers. Each comes with Ballista's metadata.
+    pub async fn workers(&self) -> Vec<(WorkerCandidate, ExecutorMetadata)> {
         let connected = self.cluster.registered_executor_metadata().await;
         let now_s = SystemClock::new().wall_us() / 1_000_000;
         let BalancerState { worker_stats, running, .. } = &mut *self.state.lock();
@@ -110,12 +140,17 @@ impl Balancer {
             let slots = metadata.specification.vcores;
             let score = stats.score(now_s, heartbeat_s, f64::from(busy) / f64::from(slots.max(1)));
             let (name, score) = (name_of(&metadata.id).to_owned(), (100.0 * score).round() as u8);
-            let worker =
+            let status =
                 WorkerStatus { name, slots, busy, done: stats.done, failed: stats.failed, score };
-            Some((worker, metadata, stats.last_assignment))
+            let health_percent =
+                (100.0 * heartbeat_health(now_s, heartbeat_s) * stats.reliability).round() as u8;
+            Some((
+                WorkerCandidate { status, health_percent, last_assignment: stats.last_assignment },
+                metadata,
+            ))
         };
         let mut workers: Vec<_> = connected.into_iter().filter_map(describe).collect();
-        workers.sort_by(|a, b| a.0.name.cmp(&b.0.name));
+        workers.sort_by(|a, b| a.0.status.name.cmp(&b.0.status.name));
         workers
     }
 
@@ -189,15 +224,13 @@ impl DistributionPolicy for Balancer {
         slots.iter_mut().for_each(|it| it.vcores = 1);
         let (mut bound, mut busy) = (Vec::new(), running_tasks(&jobs).await);
         loop {
-            let free = self.workers().await.into_iter().filter_map(
-                |(worker, metadata, last_assignment)| {
-                    let is_free = slots.iter().any(|it| it.executor_id == metadata.id)
-                        && busy.iter().filter(|id| **id == metadata.id).count()
-                            < worker.slots as usize;
-                    let score = if self.balance == BalancePolicy::Score { worker.score } else { 0 };
-                    is_free.then_some(((std::cmp::Reverse(score), last_assignment), metadata))
-                },
-            );
+            let free = self.workers().await.into_iter().filter_map(|(worker, metadata)| {
+                let busy = busy.iter().filter(|id| **id == metadata.id).count() as u32;
+                let is_free = slots.iter().any(|it| it.executor_id == metadata.id)
+                    && busy < worker.status.slots;
+                let priority = std::cmp::Reverse(self.balance.priority(&worker, busy));
+                is_free.then_some(((priority, worker.last_assignment), metadata))
+            });
             let Some((_, worker)) = free.min_by_key(|(rank, ..)| *rank) else { break };
             let task =
                 bind_one(worker, jobs.clone()).await.map_err(|error| error.into_datafusion())?;
@@ -221,6 +254,30 @@ impl DistributionPolicy for Balancer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_policy_prefers_another_worker() {
+        // The name, the slots, the busy slots, the score and the health.
+        let workers = [
+            ("idle", 2, 0, 70, 90),
+            ("large", 16, 4, 60, 80),
+            ("fast", 4, 1, 90, 70),
+            ("healthy", 4, 2, 50, 100),
+        ];
+        let choose = |policy: BalancePolicy| {
+            let priority = |&(name, slots, busy, score, health_percent): &(&str, _, _, _, _)| {
+                let status =
+                    WorkerStatus { name: name.to_owned(), slots, busy, done: 0, failed: 0, score };
+                policy
+                    .priority(&WorkerCandidate { status, health_percent, last_assignment: 0 }, busy)
+            };
+            workers.into_iter().max_by_key(priority).map(|worker| worker.0)
+        };
+        assert_eq!(choose(BalancePolicy::LeastConnections), Some("idle"));
+        assert_eq!(choose(BalancePolicy::CapacityAware), Some("large"));
+        assert_eq!(choose(BalancePolicy::Score), Some("fast"));
+        assert_eq!(choose(BalancePolicy::HealthBased), Some("healthy"));
+    }
 
     #[test]
     fn each_part_of_the_score_has_its_weight() {

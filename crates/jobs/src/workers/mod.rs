@@ -4,12 +4,14 @@
 //! ([`crate::worker`]). Ballista splits a plan into stages and tasks, and shuffles rows between them. [`balance`]
 //! chooses the worker for each task.
 //!
-//! Ballista's ports have no authentication. So the server opens them only if `--listen` is given.
+//! The server opens a port only if `--listen` is given. All ports require the certificate of [`identity`].
 
 mod balance;
+mod identity;
 mod scheduler;
 
 pub use balance::BalancePolicy;
+pub use identity::WorkerIdentity;
 pub use scheduler::Scheduler;
 
 /// The seconds between two heartbeats of a worker.

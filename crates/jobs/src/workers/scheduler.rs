@@ -12,10 +12,13 @@ use anyhow::{Result, anyhow, ensure};
 use ballista_core::JobId;
 use ballista_core::client::BallistaClient;
 use ballista_core::config::TaskSchedulingPolicy;
+use ballista_core::extension::BallistaConfigGrpcEndpoint;
+use ballista_core::serde::protobuf::scheduler_grpc_server::SchedulerGrpcServer;
 use ballista_core::serde::protobuf::{PartitionLocation, job_status, task_status};
+use ballista_core::utils::GrpcServerConfig;
 use ballista_scheduler::cluster::{BallistaCluster, JobState};
 use ballista_scheduler::config::{SchedulerConfig, TaskDistributionPolicy};
-use ballista_scheduler::scheduler_process::{create_scheduler, start_grpc_service_with_listener};
+use ballista_scheduler::scheduler_process::create_scheduler;
 use ballista_scheduler::scheduler_server::SchedulerServer;
 use ballista_scheduler::scheduler_server::event::SubmitPlan;
 use ballista_scheduler::state::execution_graph::ExecutionGraphBox;
@@ -27,9 +30,10 @@ use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::net::TcpListener;
+use tonic::transport::server::TcpIncoming;
 
 use super::balance::{BalancePolicy, Balancer, running_tasks};
-use super::{HEARTBEAT_TIMEOUT_S, MESSAGE_BYTES_MAX};
+use super::{HEARTBEAT_TIMEOUT_S, MESSAGE_BYTES_MAX, WorkerIdentity};
 use crate::failure::{self, TEMPORARY};
 use crate::programs::{ProgramCodec, ProgramDir};
 use crate::progress::RunProgress;
@@ -55,23 +59,27 @@ const WORKER_FAILURE_MARKERS: [&str; 5] =
 
 /// Runs plans on the workers that are connected to this server.
 pub struct Scheduler {
-    /// Where workers connect, as `host:port`.
-    pub address: String,
+    /// Where workers connect, and with which certificate.
+    pub identity: WorkerIdentity,
     server: SchedulerServer<LogicalPlanNode, PhysicalPlanNode>,
     jobs: Arc<dyn JobState>,
     balancer: Arc<Balancer>,
 }
 
 impl Scheduler {
-    /// Starts the scheduler. Workers reach the listener's port at `host`.
+    /// Starts the scheduler. Workers reach the listener's port at `host`. `instance` identifies this process.
     pub async fn start(
         listener: TcpListener,
         host: String,
+        instance: String,
         balance: BalancePolicy,
     ) -> Result<Self> {
+        let port = listener.local_addr()?.port();
+        let identity = WorkerIdentity::generate(instance, format!("{host}:{port}"))?;
         let mut config = SchedulerConfig {
             external_host: host,
-            bind_port: listener.local_addr()?.port(),
+            bind_port: port,
+            override_create_grpc_client_endpoint: Some(identity.client_override()),
             // The scheduler pushes tasks to workers. If workers pulled them, a busy worker would report only every five
             // seconds and would be considered lost.
             scheduling_policy: TaskSchedulingPolicy::PushStaged,
@@ -81,16 +89,24 @@ impl Scheduler {
             task_max_failures: 1,
             finished_job_data_clean_up_interval_seconds: RETENTION_S,
             finished_job_state_clean_up_interval_seconds: RETENTION_S,
-            override_physical_codec: Some(ProgramCodec::new_shared(ProgramDir(None))),
+            override_physical_codec: Some(ProgramCodec::new_shared(
+                ProgramDir(None),
+                identity.task_token,
+            )),
             ..SchedulerConfig::default()
         };
         let cluster = BallistaCluster::new_from_config(&config).await?;
         let balancer = Arc::new(Balancer::new(balance, cluster.cluster_state()));
         config.task_distribution = TaskDistributionPolicy::Custom(balancer.clone());
-        let (address, jobs) = (config.scheduler_endpoint(), cluster.job_state());
+        let jobs = cluster.job_state();
         let server = create_scheduler(cluster, Arc::new(config)).await?;
-        tokio::spawn(start_grpc_service_with_listener(listener, server.clone()));
-        Ok(Self { address, server, jobs, balancer })
+        let service = SchedulerGrpcServer::new(server.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX as usize);
+        let router = identity.server(&GrpcServerConfig::default())?.add_service(service);
+        tokio::spawn(
+            router.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
+        );
+        Ok(Self { identity, server, jobs, balancer })
     }
 
     /// Returns the settings of a session whose plans run on workers with this many slots.
@@ -106,7 +122,7 @@ impl Scheduler {
     }
 
     pub async fn workers(&self) -> Vec<WorkerStatus> {
-        self.balancer.workers().await.into_iter().map(|(worker, ..)| worker).collect()
+        self.balancer.workers().await.into_iter().map(|(worker, _)| worker.status).collect()
     }
 
     /// Returns the number of slots of all workers, if there are any.
@@ -153,7 +169,9 @@ impl Scheduler {
             }
         };
         running.has_ended = true;
-        let rows = stream::iter(locations?).then(fetch_partition).try_flatten().map_err(|error| {
+        let tls = Arc::new(BallistaConfigGrpcEndpoint::new(self.identity.client_override()));
+        let fetch = move |location| fetch_partition(location, tls.clone());
+        let rows = stream::iter(locations?).then(fetch).try_flatten().map_err(|error| {
             DataFusionError::Execution(format!(
                 "a worker did not deliver its rows ({TEMPORARY}): {error}"
             ))
@@ -243,6 +261,7 @@ fn classify_error(error: &str) -> anyhow::Error {
 /// Fetches one result partition from the worker that has it.
 async fn fetch_partition(
     location: PartitionLocation,
+    tls: Arc<BallistaConfigGrpcEndpoint>,
 ) -> datafusion::error::Result<SendableRecordBatchStream> {
     let layout = location.layout();
     let (Some(worker), Some(part)) = (location.executor_meta, location.partition_id) else {
@@ -251,7 +270,7 @@ async fn fetch_partition(
     let read = async {
         let (port, bytes_max) = (worker.port as u16, MESSAGE_BYTES_MAX as usize);
         let mut client =
-            BallistaClient::try_new(&worker.host, port, bytes_max, false, None, 1, 100, 0, 0)
+            BallistaClient::try_new(&worker.host, port, bytes_max, true, Some(tls), 1, 100, 0, 0)
                 .await?;
         client.fetch_partition(&worker.id, &part.into(), location.file_id, layout, true).await
     };

@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 
 use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX};
-use aklight_common::record::{RawRecord, RecordAttributes, RecordAttributesBuf, put_varint};
+use aklight_common::record::{RawRecord, RecordAttributes, RecordAttributesBuf};
+use aklight_common::varint::put_varint;
 
 use super::decompress::{decompress, decompress_cost};
 use super::wire::Decoder;

@@ -43,16 +43,7 @@ impl SparseIndex {
 
     /// Returns the block at which to start searching for `offset`, like [`SegmentIndex::block_of_offset`].
     pub(crate) fn block_of_offset(&self, offset: Offset) -> Option<IndexBlock> {
-        self.last_block(|start| start.base_offset <= offset)
-    }
-
-    /// Returns the last block that begins at or before a position in the segment.
-    pub(crate) fn block_of_position(&self, position: u64) -> Option<IndexBlock> {
-        self.last_block(|start| start.position <= position)
-    }
-
-    fn last_block(&self, is_before: impl Fn(&BlockStart) -> bool) -> Option<IndexBlock> {
-        self.block(self.starts.partition_point(is_before).checked_sub(1)?)
+        self.block(self.starts.partition_point(|start| start.base_offset <= offset).checked_sub(1)?)
     }
 
     fn block(&self, nth: usize) -> Option<IndexBlock> {

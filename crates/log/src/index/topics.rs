@@ -8,12 +8,11 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use aklight_common::record::put_varint;
+use aklight_common::varint::{VarintReader, put_length_prefixed, put_varint};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 
 use super::UNKNOWN_TOPIC;
-use crate::varint::{VarintReader, put_length_prefixed};
 
 /// A search blocks the writer while it examines the topics of the segment being written. This many topics take about a
 /// millisecond. If the segment has more, the search skips the check and assumes that any block may match.
@@ -138,16 +137,16 @@ impl TopicIndex {
     /// `bytes`, because the position of each topic is calculated from the number of bytes that remain in `reader`.
     pub(super) fn decode(bytes: &Bytes, reader: &mut VarintReader<'_>) -> Option<Self> {
         let last_range = |reader: &VarintReader<'_>, len: usize| {
-            let end = bytes.len() - reader.remaining();
+            let end = bytes.len() - reader.remaining().len();
             end - len..end
         };
         let mut entries = Vec::new();
-        for _ in 0..reader.next()? {
-            let len = reader.next_str()?.len();
+        for _ in 0..reader.unsigned()? {
+            let len = reader.text()?.len();
             let name = last_range(reader, len);
-            let records = reader.next()?;
-            let last_block = usize::try_from(reader.next()?).ok()?;
-            let len = reader.next_bytes()?.len();
+            let records = reader.unsigned()?;
+            let last_block = usize::try_from(reader.unsigned()?).ok()?;
+            let len = reader.bytes()?.len();
             let deltas = last_range(reader, len);
             entries.push(TopicEntry { name, records, last_block, deltas });
         }
@@ -217,7 +216,7 @@ impl<'a> Postings<'a> {
     /// Returns the positions, in the segment's list of blocks, of the blocks that hold records of the topic.
     pub(super) fn blocks(self) -> impl Iterator<Item = usize> + use<'a> {
         let mut deltas = VarintReader::new(self.deltas);
-        let deltas = std::iter::from_fn(move || deltas.next());
+        let deltas = std::iter::from_fn(move || deltas.unsigned());
         deltas.scan(0_usize, |ordinal, delta| {
             *ordinal += usize::try_from(delta).unwrap_or(usize::MAX);
             Some(*ordinal)

@@ -379,23 +379,13 @@ fn a_scan_by_time_works_when_segments_outnumber_cached_indexes() {
             append(&log, vec![records_on(topic, index, term, 2, size)]).expect("appended");
         }
         // The first pass loads the indexes. In the second pass, the cache holds only the sparse index of most segments.
-        let mut unsearched = 0;
         for index in [0; 2].into_iter().flat_map(|_| (0..380).step_by(20)) {
             let (first, end) = (Offset(2 * index), Offset(800));
-            let mut search = log.topic_search(&rare);
-            let start = search.start_short_scan(Offset(0), index * 1000);
-            assert!(
-                (first.0.saturating_sub(2)..=first.0).contains(&start.0),
-                "{start} for {first}"
-            );
+            assert_eq!(log.offset_at_time(Offset(0), index * 1000), first);
             let read = log.read_offsets(first, end, 1).expect("read");
             assert_eq!((read[0].header.base_offset, read[0].header.term), (first, Term(term)));
-            unsearched += usize::from(search.next(first, end) == first);
         }
-        assert!(unsearched >= 5, "{unsearched} scans began without an index");
-        let mut search = log.topic_search(&rare);
-        search.start_short_scan(Offset(0), 0);
-        let next = search.next(Offset(30), Offset(800));
+        let next = log.topic_search(&rare).next(Offset(30), Offset(800));
         assert!((58..=60).contains(&next.0), "later blocks are skipped");
     }
 }

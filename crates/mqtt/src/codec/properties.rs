@@ -161,7 +161,7 @@ impl<'a> Properties<'a> {
 }
 
 pub(crate) fn put_varint(out: &mut Vec<u8>, value: usize) {
-    aklight_common::record::put_varint(out, value as u64);
+    aklight_common::varint::put_varint(out, value as u64);
 }
 
 /// Appends a string or binary data of at most 65,535 bytes.

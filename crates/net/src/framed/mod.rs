@@ -51,16 +51,25 @@ pub struct FramedServerState {
     pub store: Arc<Store>,
     /// How long a client may read nothing of its pending output.
     pub stall_timeout: Duration,
+    protocol: &'static str,
+    connections_max: usize,
     frame_budget: Arc<Semaphore>,
     state_locks: [Mutex<()>; 32],
 }
 
 impl FramedServerState {
     /// Creates the state, with a full budget for large frames.
-    pub fn new(store: Arc<Store>, limits: ClientLimits) -> Self {
+    pub fn new(store: Arc<Store>, protocol: &'static str, limits: ClientLimits) -> Self {
         let frame_budget = Arc::new(Semaphore::new(LARGE_FRAMES_BYTES));
-        let stall_timeout = limits.stall_timeout;
-        Self { store, stall_timeout, frame_budget, state_locks: Default::default() }
+        let ClientLimits { stall_timeout, connections_max, .. } = limits;
+        Self {
+            store,
+            stall_timeout,
+            protocol,
+            connections_max,
+            frame_budget,
+            state_locks: Default::default(),
+        }
     }
 
     /// Returns the two halves of a connection. `length` returns the length of a frame from its first bytes.
@@ -102,7 +111,7 @@ impl FramedServerState {
         };
         let principal =
             self.store.authenticate(&AuthRequest { credential, from: peer_ip, action }).await?;
-        let connection_guard = principal.connect()?;
+        let connection_guard = principal.connect(self.protocol, self.connections_max)?;
         Ok((self.store.handle(principal), connection_guard))
     }
 
@@ -180,6 +189,14 @@ impl FrameReader {
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
         Some(Frame { bytes, _permit: permit })
+    }
+
+    /// After [`Self::next`] has reported a frame that is too long, returns its length and a reader of its bytes. When
+    /// that reader is at its end, `next` continues with the following frame.
+    pub fn oversized_frame(&mut self) -> (usize, impl AsyncRead + Unpin + '_) {
+        let length = (self.length)(&self.buffer).ok().flatten().unwrap_or_default();
+        let buffered = io::Cursor::new(self.buffer.split_to(length.min(self.buffer.len())));
+        (length, buffered.chain(&mut self.reader).take(length as u64))
     }
 
     /// Reads and discards input until the client closes the connection. If the broker closed a socket with unread

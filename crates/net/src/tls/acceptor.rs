@@ -123,9 +123,16 @@ impl MaybeTlsStream {
 pub struct MaybeTlsAcceptor {
     pub(super) configs: SharedConfigs,
     pub(super) is_required: bool,
+    pub(super) alpn_protocols: &'static [&'static str],
 }
 
 impl MaybeTlsAcceptor {
+    /// Offers these application protocols (RFC 7301). The first one that a client supports is chosen.
+    #[must_use]
+    pub fn with_alpn(self, alpn_protocols: &'static [&'static str]) -> Self {
+        Self { alpn_protocols, ..self }
+    }
+
     /// Whether clients must use TLS. The caller must then refuse plain connections itself, because only the caller can
     /// explain the refusal in the client's protocol.
     #[must_use]
@@ -156,10 +163,14 @@ impl MaybeTlsAcceptor {
         }
         let config = self.configs.read().clients.clone();
         let encrypted = async {
-            let Some(config) = config else {
+            let Some(mut config) = config else {
                 refuse(socket, &HANDSHAKE_FAILURE).await;
                 return Err(io::Error::other("the client wants TLS, but there is no certificate"));
             };
+            if !self.alpn_protocols.is_empty() {
+                Arc::make_mut(&mut config).alpn_protocols =
+                    self.alpn_protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
+            }
             handshake(socket, config).await
         };
         // The handshake's future is large. It is boxed, so that it does not enlarge the task of every plain connection.

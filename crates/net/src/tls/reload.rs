@@ -116,7 +116,7 @@ impl CertificateReloader {
 
     /// Returns the acceptor for the ports of clients.
     pub fn acceptor(&self, is_required: bool) -> MaybeTlsAcceptor {
-        MaybeTlsAcceptor { configs: self.configs.clone(), is_required }
+        MaybeTlsAcceptor { configs: self.configs.clone(), is_required, alpn_protocols: &[] }
     }
 
     /// Returns the handle that opens and accepts TLS connections between brokers, or `None` if the broker has no

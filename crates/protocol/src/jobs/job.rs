@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use aklight_common::PartitionOffsets;
+use aklight_common::partitioner::djb2;
 use serde::{Deserialize, Serialize};
 
-use super::{COMMITS, STATUS};
+use super::{COMMITS, PRIVATE, STAGED, STATUS};
 
 /// The maximum length of the name of a job or table, in bytes. A job's name becomes part of a producer id, whose length
 /// is limited.
@@ -30,6 +31,9 @@ pub struct Job {
     pub ends: PartitionOffsets,
     /// The directory against which the job's relative paths are resolved.
     pub dir: PathBuf,
+    /// The account whose permissions the job has. Brokers verify it. `None` without authentication.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 /// What a job computes.
@@ -104,7 +108,31 @@ impl Job {
     /// Returns the topic of the job's commits.
     #[must_use]
     pub fn commit_topic(&self) -> String {
-        self.name.as_ref().map_or_else(|| COMMITS.to_owned(), |_| format!("{COMMITS}/{}", self.id))
+        let topic = self.owned_topic(COMMITS);
+        if self.name.is_some() { format!("{topic}/{}", self.id) } else { topic }
+    }
+
+    /// Returns the topic of the job's staged output.
+    #[must_use]
+    pub fn staged_topic(&self) -> String {
+        self.owned_topic(STAGED)
+    }
+
+    /// Returns the producer id of the job's commits. It depends on the owner, because another account could submit a job
+    /// with the same id and use up its sequence numbers. The owner's name itself would be too long.
+    #[must_use]
+    pub fn producer_id(&self) -> String {
+        match &self.owner {
+            Some(owner) => format!("jobs.{:08x}.{}", djb2(owner.as_bytes()), self.id),
+            None => format!("jobs.{}", self.id),
+        }
+    }
+
+    fn owned_topic(&self, shared: &str) -> String {
+        match &self.owner {
+            Some(owner) => shared.replacen("jobs", &format!("{PRIVATE}/{owner}"), 1),
+            None => shared.to_owned(),
+        }
     }
 }
 

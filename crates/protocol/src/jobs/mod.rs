@@ -9,6 +9,9 @@
 //! | [`SERVER`] | [`JobsServerLease`]: the active server and its workers | the server |
 //! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs` |
 //!
+//! A job that an account has submitted has its commits, its staged output and its errors below `$jobs/ACCOUNT/` instead,
+//! which only that account and administrators may read.
+//!
 //! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so that they are ordered. The offsets
 //! of commands, statuses and leases are compared with each other, so these [`ORDERED_TOPICS`] cannot be claimed by a
 //! stream. Definitions are in the stream `state`, which keeps the newest one of each table beyond its retention.
@@ -23,8 +26,8 @@ mod records;
 
 pub use job::{Computation, Job, OutputTarget, RowFormat, check_name};
 pub use records::{
-    JobAction, JobCommand, JobDeadLetter, JobState, JobStatus, JobsServerLease, RunCommit,
-    StageProgress, WorkerStatus, unretried,
+    JobAction, JobCommand, JobDeadLetter, JobState, JobStatus, JobsServerLease, RecordLocation,
+    RunCommit, StageProgress, WorkerStatus, unretried,
 };
 
 /// The record key of all records about jobs, except staged output. It keeps them in one partition, and so in order.
@@ -41,5 +44,9 @@ pub const STAGED: &str = "jobs/staged";
 pub const SERVER: &str = "jobs/server";
 /// The definition of each table is stored in a topic below this one: `jobs/tables/NAME`.
 pub const TABLES: &str = "jobs/tables";
+/// The topics below `$jobs/ACCOUNT` hold the results of an account's jobs.
+pub const PRIVATE: &str = "$jobs";
+/// The topic of the certificate with which a server and its workers connect to each other. No account has this name.
+pub const WORKER_IDENTITY: &str = "$jobs/~workers";
 /// The patterns of the topics that must stay together in one partition.
 pub const ORDERED_TOPICS: [&str; 3] = [COMMANDS, "jobs/status/#", SERVER];

@@ -68,10 +68,10 @@ pub fn unretried(mut commits: Vec<RunCommit>) -> Vec<RunCommit> {
     commits
 }
 
-/// An input for which a program has failed in every attempt.
+/// An input for which a program has failed in every attempt, or a record that does not fit the table of a continuous job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobDeadLetter {
-    /// The command that failed.
+    /// The command that failed, or `sql`.
     pub command: String,
     /// The beginning of the input that caused the failure. The input is a line for `map`, and a key for `reduce`.
     pub record: String,
@@ -79,6 +79,20 @@ pub struct JobDeadLetter {
     pub exit_code: Option<i32>,
     /// The last line that the process wrote to standard error, or why it ended.
     pub error: String,
+    /// Where the record is, for SQL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<RecordLocation>,
+}
+
+/// Where a record is in the log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordLocation {
+    /// The record's topic.
+    pub topic: String,
+    /// Its partition.
+    pub partition: u32,
+    /// Its offset.
+    pub offset: u64,
 }
 
 /// The state of a job.
@@ -142,6 +156,10 @@ pub struct JobStatus {
     pub stages: Vec<StageProgress>,
     /// Why the job has failed, or why its run is being repeated.
     pub error: Option<String>,
+    /// The position of the staged error of a job that has an owner. An error may quote data, so `error` is then stored
+    /// without details.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub staged_error: Vec<(u32, u64)>,
     /// The server processes ([`JobsServerLease::instance`]) that have begun the current run and have not ended it. A
     /// server that takes over learns from this list how many servers have died during the run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -169,6 +187,7 @@ impl JobStatus {
             retries: 0,
             stages: Vec::new(),
             error: None,
+            staged_error: Vec::new(),
             attempted_by: Vec::new(),
         }
     }
@@ -247,8 +266,13 @@ mod tests {
     #[test]
     fn only_runs_with_unretried_dead_letters_are_returned() {
         let text = String::new;
-        let dead_letter =
-            JobDeadLetter { command: text(), record: text(), exit_code: None, error: text() };
+        let dead_letter = JobDeadLetter {
+            command: text(),
+            record: text(),
+            exit_code: None,
+            error: text(),
+            location: None,
+        };
         let commit = |run, dead, repeats| RunCommit {
             run,
             dead: vec![dead_letter.clone(); dead],

@@ -15,7 +15,7 @@ use aklight_common::queue::{
 };
 use aklight_common::record::RecordAttributesBuf;
 use aklight_common::topic::check_topic;
-use aklight_common::{Offset, PartitionId};
+use aklight_common::{Offset, PartitionId, PartitionOffsets};
 
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
@@ -43,6 +43,18 @@ pub struct ProduceOptions {
     pub attributes: RecordAttributesBuf,
 }
 
+/// A page of HISTORY ends with the row at which its topics and payloads reach this many bytes. A shorter page is the last.
+pub const HISTORY_PAGE_BYTES: usize = 4 << 20;
+
+/// Selects among the samples that HISTORY finds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HistoryScope {
+    /// All samples, except those of the records from these offsets on.
+    Before(PartitionOffsets),
+    /// The last row of each topic.
+    Last,
+}
+
 /// A command. [`Command::decode`] checks everything that does not depend on the broker's state, such as the form of
 /// topics and patterns, and unescapes keys and payloads.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +63,8 @@ pub enum Command<'a> {
     Auth {
         /// A JWT or an API token.
         token: &'a [u8],
+        /// An account. The connection gets only the permissions on topics that this account has too.
+        restriction: Option<&'a str>,
     },
     /// Registers the producer of this connection.
     RegisterProducer {
@@ -199,6 +213,33 @@ pub enum Command<'a> {
         /// The time in Unix milliseconds, by the broker's clock.
         ms: u64,
     },
+    /// Evaluates a PromQL query. Times are Unix milliseconds.
+    Query {
+        /// The times of the first and the last evaluation.
+        times: RangeInclusive<u64>,
+        /// The time between two evaluations.
+        step_ms: u64,
+        /// The query.
+        promql: Cow<'a, [u8]>,
+    },
+    /// Requests a page of rows from the series store, ordered by topic and time.
+    History {
+        /// The pattern of the topics.
+        pattern: &'a str,
+        /// The times of the samples, in Unix milliseconds.
+        times: RangeInclusive<u64>,
+        /// Which of these samples are returned.
+        scope: HistoryScope,
+        /// The topic and the time of the last row of the previous page.
+        after: Option<(&'a str, u64)>,
+    },
+    /// Requests the days for which the series store may have samples.
+    Days,
+    /// Requests a checksum of samples in the series store.
+    Digest {
+        /// Their times in Unix milliseconds.
+        times: RangeInclusive<u64>,
+    },
     /// Closes the connection.
     Quit,
 }
@@ -267,8 +308,21 @@ impl<'a> Command<'a> {
                 let [ms] = split_exact(rest, "SINCE|ms")?;
                 Ok(Self::Since { ms: parse_number(ms, "a time in Unix milliseconds")? })
             }
+            b"QUERY" => {
+                let [from, to, step, promql] =
+                    split_with_rest(rest, "QUERY|from_ms|to_ms|step_ms|promql")?;
+                let (step_ms, promql) = (
+                    parse_number(step, "a step in milliseconds")?,
+                    unescape(promql).map_err(|_| bad_escape("query"))?,
+                );
+                Ok(Self::Query { times: times_field(from, to)?, step_ms, promql })
+            }
+            b"HISTORY" => decode_history(rest),
+            b"DAYS" => split_exact(rest, "DAYS").map(|[]| Self::Days),
+            b"DIGEST" => split_exact(rest, "DIGEST|from_ms|to_ms")
+                .and_then(|[from, to]| Ok(Self::Digest { times: times_field(from, to)? })),
             b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
-            b"AUTH" => split_exact(rest, "AUTH|token").map(|[token]| Self::Auth { token }),
+            b"AUTH" => decode_auth(rest),
             b"REGISTER_PRODUCER" => decode_register_producer(rest),
             b"REGISTER_CONSUMER" => decode_register_consumer(rest),
             b"FORGET_CONSUMER" => {
@@ -302,6 +356,15 @@ fn decode_produce_with<'a>(
     let (topic, key, payload) = record_fields(topic, key, payload)?;
     let options = Box::new(ProduceOptions { sequence, attributes });
     Ok(Command::ProduceWith { options, topic, key, payload })
+}
+
+fn decode_auth(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    const SYNTAX: &str = "AUTH|token or AUTH|token|account";
+    if let Ok([token]) = split_exact(rest, SYNTAX) {
+        return Ok(Command::Auth { token, restriction: None });
+    }
+    let [token, account] = split_exact(rest, SYNTAX)?;
+    Ok(Command::Auth { token, restriction: Some(client_id_field(account)?) })
 }
 
 fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
@@ -351,6 +414,36 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
         max: parse_number(max, "a number of records")?,
         wait_ms: parse_number(wait_ms, "a wait in milliseconds")?,
     })
+}
+
+fn decode_history(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    let [pattern, from, to, scope, topic, ms] =
+        split_at_least(3, rest, "HISTORY|pattern|from_ms|to_ms|scope|after_topic|after_ms")?;
+    let invalid = || {
+        ErrorCode::BadNumber
+            .with_message("the scope must be empty, last, or offsets as in 0:17,1:4")
+    };
+    let scope = match scope {
+        b"last" => HistoryScope::Last,
+        ends => HistoryScope::Before(
+            super::reply::parse_positions(ends).ok_or_else(invalid)?.into_iter().collect(),
+        ),
+    };
+    let after = match (topic, ms) {
+        ([], []) => None,
+        _ => Some((topic_field(topic)?, parse_number(ms, "a time in Unix milliseconds")?)),
+    };
+    Ok(Command::History {
+        pattern: pattern_field(pattern)?,
+        times: times_field(from, to)?,
+        scope,
+        after,
+    })
+}
+
+fn times_field(from: &[u8], to: &[u8]) -> Result<RangeInclusive<u64>, WireError> {
+    let [from, to] = [from, to].map(|field| parse_number(field, "a time in Unix milliseconds"));
+    Ok(from?..=to?)
 }
 
 const PRODUCE_SYNTAX: &str = "PRODUCE|topic|key|payload";
@@ -513,7 +606,10 @@ impl Command<'_> {
     /// Appends the command as a line, newline included.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Auth { token } => put_fields(out, &[b"AUTH", token]),
+            Self::Auth { token, restriction: None } => put_fields(out, &[b"AUTH", token]),
+            Self::Auth { token, restriction: Some(account) } => {
+                put_fields(out, &[b"AUTH", token, account.as_bytes()])
+            }
             Self::RegisterProducer { id, mode } => {
                 put_fields(out, &[b"REGISTER_PRODUCER", id.as_bytes()]);
                 if *mode == ProducerMode::Cumulative {
@@ -580,6 +676,26 @@ impl Command<'_> {
             Self::Ping { token } => put_fields(out, &[b"PING", token]),
             Self::Time => out.extend_from_slice(b"TIME"),
             Self::Since { ms } => out.extend_from_slice(format!("SINCE|{ms}").as_bytes()),
+            Self::Query { times, step_ms, promql } => {
+                out.extend_from_slice(
+                    format!("QUERY|{}|{}|{step_ms}", times.start(), times.end()).as_bytes(),
+                );
+                put_escaped(out, promql);
+            }
+            Self::History { pattern, times, scope, after } => {
+                let scope = match scope {
+                    HistoryScope::Before(ends) => ends.to_string(),
+                    HistoryScope::Last => "last".to_owned(),
+                };
+                let after = after.map(|(topic, ms)| format!("|{topic}|{ms}")).unwrap_or_default();
+                out.extend_from_slice(
+                    format!("HISTORY|{pattern}|{}|{}|{scope}{after}", times.start(), times.end())
+                        .as_bytes(),
+                );
+            }
+            Self::Days => out.extend_from_slice(b"DAYS"),
+            Self::Digest { times } => out
+                .extend_from_slice(format!("DIGEST|{}|{}", times.start(), times.end()).as_bytes()),
             Self::Quit => out.extend_from_slice(b"QUIT"),
         }
         out.push(b'\n');

@@ -15,7 +15,7 @@ pub mod line_decoder;
 mod line_encoder;
 pub mod reply;
 
-pub use command::{Command, ProduceOptions, ProducerMode};
+pub use command::{Command, HISTORY_PAGE_BYTES, HistoryScope, ProduceOptions, ProducerMode};
 pub use error::{ErrorCode, WireError};
 pub use line_decoder::{Line, LineDecoder, Lines};
 pub use line_encoder::{AckLineEncoder, MessageLineEncoder};

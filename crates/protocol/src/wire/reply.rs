@@ -9,7 +9,7 @@ use aklight_common::{BrokerId, Offset, PartitionId};
 
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
-use super::field::{format_digits, parse_number, put_fields, put_nullable};
+use super::field::{format_digits, parse_number, put_escaped, put_fields, put_nullable};
 use super::headers::{self, NULL};
 
 /// A line that a broker sends.
@@ -95,6 +95,15 @@ pub enum Reply<'a> {
     },
     /// The reply to a PING. It confirms that all earlier commands of the connection are done.
     Pong(&'a [u8]),
+    /// A line of the reply to QUERY, HISTORY, DAYS or DIGEST.
+    Row {
+        /// The series or the topic.
+        name: Cow<'a, [u8]>,
+        /// The time in Unix milliseconds.
+        ms: u64,
+        /// JSON.
+        payload: Cow<'a, [u8]>,
+    },
     /// The broker's time, in Unix milliseconds.
     Time(u64),
     /// The broker closes the connection.
@@ -148,6 +157,12 @@ impl<'a> Reply<'a> {
             Self::Partition { id, leader, start, end } => {
                 let leader = leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
                 out.extend_from_slice(format!("PARTITION|{id}|{leader}|{start}|{end}").as_bytes());
+            }
+            Self::Row { name, ms, payload } => {
+                out.extend_from_slice(b"ROW");
+                put_escaped(out, name);
+                put_number(out, *ms);
+                put_escaped(out, payload);
             }
             Self::Pong(token) => put_fields(out, &[b"PONG", token]),
             Self::Time(ms) => {
@@ -232,6 +247,11 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             start: Offset(parse_u64(parts.next()?)?),
             end: Offset(parse_u64(parts.next()?)?),
         },
+        b"ROW" => Reply::Row {
+            name: unescape(parts.next()?).ok()?,
+            ms: parse_u64(parts.next()?)?,
+            payload: unescape(parts.next()?).ok()?,
+        },
         b"PONG" => Reply::Pong(parts.next()?),
         b"TIME" => Reply::Time(parse_u64(parts.next()?)?),
         b"BYE" => Reply::Bye,
@@ -304,7 +324,7 @@ fn parse_partition(field: &[u8]) -> Option<PartitionId> {
     u32::try_from(parse_u64(field)?).ok().map(PartitionId)
 }
 
-fn parse_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
+pub(super) fn parse_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
     if field.is_empty() {
         return Some(Vec::new());
     }

@@ -25,7 +25,7 @@ use aklight_log::disk::{read_exact_at, remove_if_exists, write_all_at};
 use aklight_log::{Batch, BatchKind, Disk, DiskFile};
 use serde::{Deserialize, Serialize};
 
-use crate::replication::{PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SNAPSHOT_FILE_SUFFIX, SnapshotFile};
+use crate::replication::{BASE_FILE_SUFFIX, PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SnapshotFile};
 
 const MAGIC: [u8; 4] = *b"AKS1";
 
@@ -43,13 +43,13 @@ impl BaseDir {
     /// Whether there is a file of a base that is not in `files`.
     pub fn has_unused(&self, files: &[Arc<BaseFile>]) -> bool {
         let names = self.disk.list(&self.path).unwrap_or_default();
-        names.iter().filter(|name| name.ends_with(SNAPSHOT_FILE_SUFFIX)).count() > files.len()
+        names.iter().filter(|name| name.ends_with(BASE_FILE_SUFFIX)).count() > files.len()
     }
     /// Removes the unfinished files, and the files of a base that are not in `files`.
     pub fn remove_unused(&self, files: &[Arc<BaseFile>]) -> io::Result<()> {
         let used: Vec<_> = files.iter().map(|file| file.stored.name()).collect();
         for name in self.disk.list(&self.path)? {
-            let is_unused = name.ends_with(SNAPSHOT_FILE_SUFFIX) && !used.contains(&name);
+            let is_unused = name.ends_with(BASE_FILE_SUFFIX) && !used.contains(&name);
             if is_unused || name.ends_with(PARTIAL_SUFFIX) {
                 remove_if_exists(&*self.disk, &self.path.join(name))?;
             }
@@ -72,7 +72,7 @@ pub struct StoredFile {
 
 impl StoredFile {
     fn name(&self) -> String {
-        format!("{:020}-{:08x}{SNAPSHOT_FILE_SUFFIX}", self.first, self.crc)
+        format!("{:020}-{:08x}{BASE_FILE_SUFFIX}", self.first, self.crc)
     }
 
     pub fn to_snapshot_file(self) -> SnapshotFile {

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use super::messages::{FetchEntriesRequest, to_json};
 use crate::events::EventLog;
-use crate::partition::base_manifest;
+use crate::partition::snapshot_files;
 use crate::peer_message::{get_bytes, verify_checksum};
 use crate::replication::{
     GroupId, PeerError, Peers, RpcKind, decode_entries, end_of_snapshot, fetch_snapshot_files,
@@ -198,9 +198,8 @@ impl ReplicaRepair<'_> {
         let fetched = async {
             let files = match id {
                 GroupId::Metadata => Vec::new(),
-                GroupId::Partition(_) => base_manifest(state_of_checkpoint(&state)?)?.files,
+                GroupId::Partition(_) => snapshot_files(state_of_checkpoint(&state)?)?,
             };
-            let files: Vec<_> = files.into_iter().map(|file| file.to_snapshot_file()).collect();
             fetch_snapshot_files(self.peers, (peer, id), self.log, &files).await
         };
         if let Err(error) = fetched.await {

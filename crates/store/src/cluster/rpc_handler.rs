@@ -321,6 +321,14 @@ impl PeerRpcHandler {
                 let transferred = self.group(id)?.transfer_to(BrokerId(to)).await;
                 transferred.map(|()| Bytes::new()).map_err(PeerError::refused)
             }
+            RpcKind::FetchBlocks => {
+                let partitions = self.components.read().partitions.clone();
+                crate::series::serve_blocks(
+                    &find_partition(partitions.as_deref(), id)?,
+                    &message.body,
+                )
+                .await
+            }
             RpcKind::Queue | RpcKind::Receive => {
                 let partitions = self.components.read().partitions.clone();
                 queues::serve_peer(&*find_partition(partitions.as_deref(), id)?, &message.body)

@@ -82,7 +82,7 @@ async fn move_batch(
         // Sequence numbers must be written in order, so no message is added after one was refused.
         let (Some(moving), Ok(())) = (&slice.moving, &added) else { return };
         let headers = if moving.is_dead_letter {
-            dead_letter_headers(partition, queue, slice, id)
+            dead_letter_headers(partition, queue, slice, id, record)
         } else {
             Vec::new()
         };
@@ -117,15 +117,19 @@ fn dead_letter_headers(
     queue: &QueueName,
     slice: &MessageSlice,
     id: u64,
+    record: &Record<'_>,
 ) -> Vec<(&'static str, String)> {
     let table = partition.queues.table();
     let history = table.get(queue.as_str()).and_then(|queue| queue.history(id));
     let (lines, reason) = history.unwrap_or(("", "not recorded"));
+    let origin =
+        record.attributes.header(header::ORIGIN).map(|it| String::from_utf8_lossy(it).into_owned());
     vec![
         (header::FROM, queue.to_string()),
         (header::REASON, reason.to_owned()),
         (header::ATTEMPTS, slice.receipt.attempt.to_string()),
         (header::HISTORY, lines.to_owned()),
+        (header::ORIGIN, origin.unwrap_or_else(|| format!("{queue}/{id}"))),
     ]
 }
 

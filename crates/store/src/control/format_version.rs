@@ -12,7 +12,9 @@ use aklight_common::BrokerId;
 
 use crate::cluster::GroupStatus;
 use crate::error::StoreError;
-use crate::metadata::{FORMAT_ACCOUNTS, FORMAT_HOST_KEYS, FORMAT_STREAMS, MetadataCommand};
+use crate::metadata::{
+    FORMAT_ACCOUNTS, FORMAT_HOST_KEYS, FORMAT_SERIES, FORMAT_STREAMS, MetadataCommand,
+};
 use crate::read::barrier::READ_TIMEOUT;
 use crate::store::Store;
 
@@ -46,9 +48,10 @@ pub async fn raise_format_version(store: &Store, version: u32) -> Result<(), Sto
     let reported =
         reported.map(|(id, (heartbeat, _))| (id, heartbeat.status.format_version)).collect();
     // Otherwise the first clients of a new cluster would see the behavior of an older release for a moment.
-    let supports_streams =
-        first_unsupported(FORMAT_STREAMS, others.iter().copied(), &reported).is_none();
-    let version = if supports_streams { version.max(FORMAT_STREAMS) } else { version };
+    let is_supported =
+        |version: &u32| first_unsupported(*version, others.iter().copied(), &reported).is_none();
+    let version =
+        [FORMAT_STREAMS, FORMAT_SERIES].into_iter().filter(is_supported).fold(version, u32::max);
     match first_unsupported(version, others.into_iter(), &reported) {
         None => {}
         Some((broker, Some(_))) => {

@@ -14,13 +14,14 @@ use super::format_version::raise_format_version;
 use super::quorum::RPC_TIMEOUT;
 use crate::cluster::{request_status, request_streams_version};
 use crate::error::StoreError;
-use crate::metadata::{FORMAT_STREAMS, MetadataCommand};
+use crate::metadata::{FORMAT_SERIES, FORMAT_STREAMS, MetadataCommand};
 use crate::partition::Partition;
 use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use crate::replication::{GroupId, Role};
 use crate::store::Store;
 use crate::streams::{
-    AUDIT_STREAM, STATE_STREAM, STATE_TOPICS, Stream, StreamChange, StreamDefinition,
+    AUDIT_STREAM, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM, STATE_TOPICS, Stream,
+    StreamChange, StreamDefinition,
 };
 
 /// The backoff of the steps that wait for a leader or for other brokers.
@@ -119,7 +120,7 @@ pub async fn wait_until_closed(store: &Store, stream: &Stream) -> Result<(), Sto
     ))
 }
 
-/// Raises the format version, and creates the streams `audit` and `state` unless they exist.
+/// Raises the format version, and creates the built-in streams unless they exist.
 ///
 /// # Errors
 /// When a broker runs a release without streams, or the metadata cannot be written.
@@ -131,22 +132,60 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
         }
         raise_format_version(store, FORMAT_STREAMS).await?;
         store.metadata.barrier(READ_TIMEOUT).await?;
-        let stream = Stream {
-            id: rand::random::<u64>().max(1),
-            name: name.to_owned(),
-            topics: topics.iter().filter_map(|text| Pattern::new(text).ok()).collect(),
-            owner: String::new(),
-            mqtt_partition_levels: 0,
-            settings: StreamSettings::default(),
-            ranges: Vec::new(),
-        };
-        let definition =
-            StreamDefinition { stream, partitions: 1, members: initial_members(store) };
-        let created = change_streams(store, StreamChange::Create(Box::new(definition))).await;
+        let creation =
+            built_in_stream(store, rand::random::<u64>().max(SERIES_STREAM_ID + 1), name, topics);
         // Another broker may have created it.
-        created.or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
+        change_streams(store, creation)
+            .await
+            .or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
+    }
+    // Creating it here gives it the same partition in every new cluster.
+    if store.metadata.state().format_version() >= FORMAT_SERIES {
+        enable_series(store).await?;
     }
     Ok(())
+}
+
+fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> StreamChange {
+    let stream = Stream {
+        id,
+        name: name.to_owned(),
+        topics: topics.iter().filter_map(|text| Pattern::new(text).ok()).collect(),
+        owner: String::new(),
+        mqtt_partition_levels: 0,
+        settings: StreamSettings::default(),
+        ranges: Vec::new(),
+    };
+    StreamChange::Create(Box::new(StreamDefinition {
+        stream,
+        partitions: 1,
+        members: initial_members(store),
+    }))
+}
+
+/// Raises the format version, and creates the stream `series` unless it exists.
+async fn enable_series(store: &Store) -> Result<(), StoreError> {
+    let exists = || store.partitions.streams().by_id(SERIES_STREAM_ID).is_some();
+    if exists() {
+        return Ok(());
+    }
+    raise_format_version(store, FORMAT_SERIES).await?;
+    store.metadata.barrier(READ_TIMEOUT).await?;
+    let streams = store.partitions.streams();
+    // If the claim of a user's stream is in the way, the series stay in the streams that they are in.
+    let creations = [&SERIES_TOPICS[..], &SERIES_TOPICS[1..]].map(|topics| {
+        built_in_stream(store, SERIES_STREAM_ID, &streams.name_for_topic("series"), topics)
+    });
+    match creations
+        .into_iter()
+        .find(|creation| streams.apply(creation).is_ok())
+        .filter(|_| !exists())
+    {
+        Some(creation) => change_streams(store, creation)
+            .await
+            .or_else(|error| if exists() { Ok(()) } else { Err(error) }),
+        None => Ok(()),
+    }
 }
 
 /// Like [`enable_streams`], but also waits until the streams that it has created accept records.
@@ -162,12 +201,16 @@ pub async fn enable_streams_now(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Creates the built-in streams as soon as all brokers support streams.
+/// Creates the built-in streams as soon as all brokers support them.
 pub async fn create_built_in_streams(store: Arc<Store>) {
-    while store.partitions.streams().get(STATE_STREAM).is_none() {
+    while store.partitions.streams().by_id(SERIES_STREAM_ID).is_none() {
         let is_leader = matches!(store.metadata.group().role(), Role::Leader(_));
-        let is_refused =
-            is_leader && matches!(enable_streams(&store).await, Err(StoreError::Refused(_)));
+        let enable = async {
+            enable_streams(&store).await?;
+            enable_series(&store).await
+        };
+        // A success without the stream means that the table of streams is full.
+        let is_refused = is_leader && matches!(enable.await, Ok(()) | Err(StoreError::Refused(_)));
         sleep(if is_refused { UPGRADE_CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_auth::{Acl, AuthError, Permission};
+use aklight_auth::{Acl, AuthError, Permission, SharedResource};
 use aklight_common::Pattern;
 use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::Record;
@@ -233,8 +233,16 @@ impl ClientStateHandle {
         let version = |state: Option<&ClientState>| state.map_or(0, |state| state.version);
         let (replaces, new_version) = (version(old), version(state.as_deref()));
         self.handle.enable_client_states().await?;
-        let change = ClientStateChange { key: self.key.to_string(), replaces, state };
         let metadata = &self.handle.store.metadata;
+        // A state that exists may grow, and one that ends with its connection is limited by the quota of connections.
+        if let Some(new) = state.as_ref().filter(|new| old.is_none() && new.keep_ms > 0) {
+            let usage = metadata.state().states(|table| table.usage(&new.account));
+            self.handle
+                .principal
+                .check_quota(SharedResource::Sessions, usage, new.bytes)
+                .map_err(StoreError::Busy)?;
+        }
+        let change = ClientStateChange { key: self.key.to_string(), replaces, state };
         if metadata.state().states(|table| table.leaves_account_reserve(&change)) {
             metadata.write(&MetadataCommand::States(vec![change])).await?;
         }

@@ -5,7 +5,7 @@
 //!                                    ├─ read               records out: live, latest, scans, by time
 //!                                    ├─ offsets            a topic as a log of its own; retained records
 //!                                    ├─ client_state       sessions and groups of Kafka and MQTT clients
-//!                                    ├─ series             topics by name, for metrics with labels
+//!                                    ├─ series             queries of the series stores; samples with labels in
 //!                                    ├─ consumers          registered consumers, and their positions
 //!                                    ├─ consumer_lag       the consumers of all protocols, and their lag
 //!                                    ├─ consumer_reset     new positions for these consumers
@@ -320,8 +320,18 @@ impl StoreHandle {
     #[must_use]
     pub fn is_visible(&self, id: PartitionId) -> bool {
         let partitions = &self.store.partitions;
-        let is_readable =
-            |stream: &Arc<Stream>| stream.topics.iter().any(|claim| self.may_read_any(claim));
+        // Every broker writes its own metrics to the stream `series`. They alone do not make it visible.
+        let has_records = |claim: &Pattern| {
+            !claim.as_str().starts_with('$')
+                && partitions
+                    .get(id)
+                    .is_some_and(|it| it.topics.search(claim).flatten().next().is_some())
+        };
+        let is_readable = |stream: &Arc<Stream>| {
+            stream.topics.iter().any(|claim| {
+                self.may_read_any(claim) && (!stream.is_series() || has_records(claim))
+            })
+        };
         partitions.is_default(id)
             || partitions.get(id).is_some_and(|it| it.end().0 > 0)
                 && partitions.streams().for_partition(id).is_some_and(is_readable)

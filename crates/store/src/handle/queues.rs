@@ -18,7 +18,7 @@ use aklight_common::queue::{
 };
 use aklight_common::record::{Record, RecordAttributes};
 use aklight_common::{Offset, Pattern};
-use aklight_queue::{QueueEvent, SendOptions};
+use aklight_queue::{IdRange, QueueEvent, SendOptions};
 use tokio::time::{sleep, timeout};
 
 use super::StoreHandle;
@@ -213,7 +213,9 @@ impl QueueHandle {
         if self.exists().await? {
             return Ok(false);
         }
-        self.partition().queues.remaining_bytes(self.name.as_str())?;
+        let (StoreHandle { store, principal, .. }, name) = (&self.handle, self.name.as_str());
+        store.write_quotas.queue_bytes_left(principal, self.partition(), name)?;
+        self.partition().queues.remaining_bytes(name)?;
         let event = QueueEvent::Settings { settings, expected_offset: None };
         let written = self.write_and_catch_up(event).await?;
         self.audit("create");
@@ -471,11 +473,13 @@ impl QueueHandle {
     }
 
     /// Moves the messages that are not in flight to the queue `to`. Without `to`, each message goes to the queue that
-    /// it came from. Returns the number of messages whose move has started.
+    /// it came from. With `id`, moves only that message, even if it is in flight. Returns the number of messages whose
+    /// move has started.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be retried.
-    pub async fn redrive(&self, to: Option<QueueName>) -> Result<u64, StoreError> {
+    /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be retried. `NoQueue`
+    /// if the queue has no message `id`.
+    pub async fn redrive(&self, to: Option<QueueName>, id: Option<u64>) -> Result<u64, StoreError> {
         self.authorize_work("redrive")?;
         to.as_ref().map_or(Ok(()), |to| self.handle.authorize_write(&to.topic()))?;
         self.catch_up().await?;
@@ -483,6 +487,19 @@ impl QueueHandle {
             return Err(self.not_found());
         }
         self.audit("redrive");
+        if let Some(id) = id {
+            let event =
+                QueueEvent::Move { messages: vec![IdRange(id, 1)], to, is_dead_letter: false };
+            // The leader of an older release does not confirm a move.
+            let exists = self.with_queue(|queue| queue.offset_of(id))?.flatten().is_some();
+            if !exists || self.write(event).await?.confirmed == [false] {
+                return Err(StoreError::NoQueue(format!(
+                    "queue {} has no message {id}",
+                    self.name
+                )));
+            }
+            return Ok(1);
+        }
         // Only messages before the current end of the log are moved. So a message that fails again and returns to this
         // queue is not moved a second time.
         let (partition, mut moved) = (self.partition(), 0);

@@ -13,7 +13,6 @@ use tokio::sync::watch;
 
 use super::StoreHandle;
 use crate::error::StoreError;
-use crate::history::{self, HistoryQuery, SeriesSet, TimeGrid};
 use crate::partition::Partition;
 use crate::read::barrier::{READ_TIMEOUT, ReadScope};
 use crate::read::latest::{self, LatestRecord, LatestRecords};
@@ -309,42 +308,6 @@ impl StoreHandle {
             self.store.partitions.covering(patterns).into_iter().map(prepare).collect(),
         ))
     }
-
-    /// Returns the number of matching topics that had a record since `from_ms`. Only these topics get a line in
-    /// the chart that [`Self::history`] returns.
-    ///
-    /// # Errors
-    /// When the principal may read none of these topics.
-    pub fn history_series_count(
-        &self,
-        patterns: &[Pattern],
-        from_ms: u64,
-    ) -> Result<usize, StoreError> {
-        Ok(history::series_count(&self.store, &self.readable(patterns)?, from_ms))
-    }
-
-    /// Divides the period `range` (in Unix milliseconds) into at most `points` time steps for a chart.
-    ///
-    /// # Errors
-    /// When the principal may read none of these topics.
-    pub fn history_grid(
-        &self,
-        patterns: &[Pattern],
-        range: Range<u64>,
-        points: u64,
-    ) -> Result<TimeGrid, StoreError> {
-        Ok(history::grid(&self.store, &self.readable(patterns)?, range, points))
-    }
-
-    /// Returns the values of the requested topics in a period. The values may come from a topic's rollups. The
-    /// permission to read the topic itself is enough for that.
-    ///
-    /// # Errors
-    /// When the principal may read none of these topics, or a disk read fails.
-    pub fn history(&self, query: &HistoryQuery) -> Result<Vec<SeriesSet>, StoreError> {
-        let patterns = self.readable(&query.patterns)?;
-        history::read(&self.store, &HistoryQuery { patterns, ..query.clone() })
-    }
 }
 
 /// A reader that selects records by time period. For each partition, the reader holds the topics to read and the number
@@ -361,25 +324,6 @@ impl TimeRangeReader {
         let mut complete = true;
         for (partition, topics, budget) in &mut self.0 {
             complete &= time_range::read_range(partition, topics, range.clone(), budget, sink)?;
-        }
-        Ok(complete)
-    }
-
-    /// Like [`Self::read`], but stops in each partition once a record of every selected topic was read, or at
-    /// `window_us` microseconds after the first record that was read.
-    ///
-    /// # Errors
-    /// When a disk read fails.
-    pub fn read_first_samples(
-        &mut self,
-        range: &Range<u64>,
-        window_us: u64,
-        sink: RecordSink<'_>,
-    ) -> Result<bool, StoreError> {
-        let mut complete = true;
-        for (partition, topics, budget) in &mut self.0 {
-            let span = (range.clone(), window_us);
-            complete &= time_range::read_first_samples(partition, topics, span, budget, sink)?;
         }
         Ok(complete)
     }

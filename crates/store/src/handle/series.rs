@@ -1,99 +1,198 @@
-//! Operations that the protocol servers for metrics use to write and query many topics by their exact names.
+//! Queries the series stores, stores samples with labels, and flushes and compacts on request.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use aklight_auth::Permission;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, series};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
-use super::{StoreHandle, TimeRangeReader};
+use super::StoreHandle;
 use crate::error::StoreError;
-use crate::history::{self, HourlyRollup};
+use crate::history::{HistoryReader, Rejections, SampleBatch};
+use crate::read::barrier::ReadScope;
+use crate::replication::spawn_blocking_io;
+use crate::series::{self as stores, sample_patterns};
+use crate::store::Store;
+use crate::writer::BatchWriter;
 
-use crate::partition::Partition;
-use crate::read::latest::read_latest_by_name;
-use crate::read::time_range::TopicSet;
+/// How long a request to store samples waits for the series store. Senders time out after ten seconds.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An account with a limit on bytes may store as much in one request as it may in this many seconds.
+const THROTTLE_SECONDS_MAX: u64 = 8;
+
+/// The records of a request are stored in chunks of about this size, so that other clients are served between them.
+const CHUNK_BYTES: usize = 4 << 20;
+
+/// Runs blocking work on another thread. Its token is cancelled if the returned future is dropped.
+async fn run_cancellable<T: Send + 'static>(
+    work: impl FnOnce(CancellationToken) -> T + Send + 'static,
+) -> Result<T, StoreError> {
+    let cancelled = CancellationToken::new();
+    let _cancel_on_drop = cancelled.clone().drop_guard();
+    spawn_blocking_io(move || Ok(work(cancelled)))
+        .await
+        .map_err(|error| StoreError::Internal(format!("the request has failed: {error}")))
+}
+
+async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError> {
+    let mut behind = store.partitions.covering(patterns);
+    behind.retain(|partition| {
+        partition.series().has_samples_from(partition.series().tsdb.next_offset())
+    });
+    if behind.is_empty() {
+        return Ok(());
+    }
+    run_cancellable(move |cancelled| {
+        behind
+            .iter()
+            .try_for_each(|it| stores::catch_up(it, &|| cancelled.is_cancelled()).map(drop))
+    })
+    .await?
+}
 
 impl StoreHandle {
-    /// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. The server uses
-    /// these records to detect duplicates before it writes. Only the permission to write is checked, so the records
-    /// must not be shown to the client.
+    /// Runs a query on another thread. It sees every sample that any broker had acknowledged before, as far as the
+    /// principal may read it. Dropping the future cancels the query.
+    ///
+    /// An account has a separate share of the running queries for each `protocol`. So dashboards cannot keep rules
+    /// waiting where authentication is off.
     ///
     /// # Errors
-    /// When the principal may not write one of the topics, or a disk read fails.
-    pub fn latest_for_dedup(
+    /// `Unavailable` if this broker cannot confirm that it is up to date, or cannot read a block. `Refused` if the query
+    /// needs too much memory or time.
+    pub async fn query<T: Send + 'static, E: From<StoreError> + Send + 'static>(
         &self,
-        topics: &[&str],
-        sink: &mut dyn FnMut(usize, &Record<'_>),
+        protocol: &str,
+        query: impl FnOnce(&HistoryReader) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E> {
+        let permit =
+            self.store.queries.acquire(&format!("{protocol} {}", self.principal.name())).await;
+        self.strict_read_barrier(ReadScope::Patterns(&sample_patterns())).await?;
+        let (store, acl) = (self.store.clone(), self.principal.acl().map_err(StoreError::from)?);
+        run_cancellable(move |cancelled| {
+            // The permit is held until the query has ended, even if the client no longer waits for the response.
+            let _permit = permit;
+            query(&HistoryReader::open(store, acl, cancelled)?)
+        })
+        .await?
+    }
+
+    /// Stores the samples that `decode` adds to a batch, on another thread. Returns the rejections. All other samples
+    /// are stored.
+    ///
+    /// # Errors
+    /// The error of `decode`. `Invalid` if the request is too large for the account's limit on bytes. Otherwise, when it
+    /// is not certain that the samples are stored. The request may then be sent again.
+    pub async fn store_samples<E: From<StoreError> + Send + 'static>(
+        &self,
+        decode: impl FnOnce(&mut SampleBatch) -> Result<(), E> + Send + 'static,
+    ) -> Result<Rejections, E> {
+        let (store, topics) =
+            (&self.store, Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX))));
+        let lagging = |_| {
+            StoreError::Unavailable("the series store lags behind the log: try again".to_owned())
+        };
+        timeout(CATCH_UP_TIMEOUT, catch_up(store, &topics)).await.map_err(lagging)??;
+        let mut batch = SampleBatch::new(store.clone(), self.principal.clone());
+        let decoded =
+            run_cancellable(move |_| decode(&mut batch).map(|()| (batch.take_records(), batch)))
+                .await?;
+        let (records, batch) = decoded.inspect_err(|_| store.recent_metadata.clear())?;
+        Box::pin(self.write_sample_records(&records))
+            .await
+            .inspect_err(|_| store.recent_metadata.clear())?;
+        store.stats.series.refused_samples.inc_by(batch.rejections.count() as u64);
+        // The reservation must last until the stores count the new series.
+        if !batch.reservation.is_empty() {
+            let _ = timeout(CATCH_UP_TIMEOUT, catch_up(store, &topics)).await;
+        }
+        Ok(batch.rejections)
+    }
+
+    async fn write_sample_records(&self, records: &[(String, Vec<u8>)]) -> Result<(), StoreError> {
+        // The size of the request says little, because it is compressed and shares labels among samples.
+        let bytes: u64 =
+            records.iter().map(|(topic, payload)| (topic.len() + payload.len()) as u64).sum();
+        let limit = self.principal.account()?.and_then(|account| account.limits.bytes_per_second);
+        if let Some(limit) =
+            limit.filter(|limit| bytes > THROTTLE_SECONDS_MAX * u64::from(limit.get()))
+        {
+            return Err(StoreError::Invalid(format!(
+                "the request would store {bytes} bytes, and the account may store {limit} a second: send smaller batches"
+            )));
+        }
+        self.principal.throttle(0, bytes).await;
+        let (mut writer, mut chunk_bytes) = (self.writer().with_series_checked(), 0);
+        for (topic, payload) in records {
+            writer.add(&Record::new(
+                topic,
+                series::source(topic).unwrap_or_default().as_bytes(),
+                payload,
+            ))?;
+            chunk_bytes += payload.len();
+            if chunk_bytes >= CHUNK_BYTES {
+                chunk_bytes = 0;
+                writer.flush().await?;
+            }
+        }
+        writer.flush().await?;
+        self.store.stats.records_stored.inc_by(records.len() as u64);
+        Ok(())
+    }
+
+    /// Writes the heads of this broker's series stores to blocks. With `compacts`, each day then becomes one block.
+    ///
+    /// # Errors
+    /// When the principal is not an administrator, a block cannot be read, or the disk fails or is full.
+    pub async fn flush_series(&self, compacts: bool) -> Result<(), StoreError> {
+        let action = if compacts { "compact the series store" } else { "flush the series store" };
+        self.principal
+            .authorize(action, "admin #", |acl| acl.has(Permission::Admin, &Pattern::all()))?;
+        self.audit(action);
+        self.strict_read_barrier(ReadScope::Patterns(&sample_patterns())).await?;
+        let partitions = self.store.partitions.covering(&sample_patterns());
+        // The task holds the locks until its work has ended, even if the request is cancelled.
+        let task = tokio::spawn(async move {
+            for partition in &partitions {
+                let files = partition.group().lock_files().await;
+                stores::flush_before(partition, partition.end())
+                    .await
+                    .map_err(aklight_tsdb::TsdbError::Io)?;
+                drop(files);
+                if compacts {
+                    stores::compact(partition, i64::MAX).await?;
+                }
+            }
+            Ok(())
+        });
+        task.await.map_err(|error| StoreError::Internal(error.to_string()))?
+    }
+}
+
+impl Store {
+    /// Stores the payloads of a scrape of the metrics of this broker or its cluster. `instance` is one topic level.
+    ///
+    /// # Errors
+    /// When it is not certain that they are stored, or the cluster has no stream for them yet.
+    pub async fn write_own_metrics(
+        self: &Arc<Self>,
+        instance: &str,
+        payloads: &[Vec<u8>],
     ) -> Result<(), StoreError> {
-        self.authorize_write_all(topics)?;
-        read_latest_by_name(&self.store.partitions, topics, sink)
-    }
-
-    /// Like [`Self::time_range_reader_for_topics`], for detecting duplicates of older records. As with
-    /// [`Self::latest_for_dedup`], the records must not be shown to the client.
-    ///
-    /// # Errors
-    /// When the principal may not write one of the topics.
-    pub fn time_range_reader_for_dedup(
-        &self,
-        topics: &[&str],
-        budget: usize,
-    ) -> Result<TimeRangeReader, StoreError> {
-        self.authorize_write_all(topics)?;
-        Ok(self.time_range_reader_unchecked(topics, budget))
-    }
-
-    fn authorize_write_all(&self, topics: &[&str]) -> Result<(), StoreError> {
-        let acl = self.principal.acl()?;
-        let denied = topics.iter().find(|topic| !acl.can_write(topic.as_bytes()));
-        denied.map_or(Ok(()), |topic| self.authorize_write(topic))
-    }
-
-    /// Returns the number of time series in the log. If `source` (`job/instance`) is given, only its series count.
-    #[must_use]
-    pub fn series_count(&self, source: Option<&str>) -> usize {
-        let pattern = format!("{}{}/#", series::PREFIX, source.unwrap_or("+"));
-        let Ok(pattern) = Pattern::new(&pattern) else { return 0 };
-        let partitions = self.store.partitions.covering(std::slice::from_ref(&pattern));
-        partitions.iter().flat_map(|it| it.topics.search(&pattern)).map(|topics| topics.len()).sum()
-    }
-
-    /// Like [`Self::time_range_reader`], for topics that are given by name. Those that the principal may not read are
-    /// left out.
-    ///
-    /// # Errors
-    /// When the principal's credential was revoked.
-    pub fn time_range_reader_for_topics(
-        &self,
-        topics: &[&str],
-        budget: usize,
-    ) -> Result<TimeRangeReader, StoreError> {
-        Ok(self.time_range_reader_unchecked(&self.readable_topics(topics)?, budget))
-    }
-
-    fn time_range_reader_unchecked(&self, topics: &[&str], budget: usize) -> TimeRangeReader {
-        let partitions = self.store.partitions.for_topics(topics);
-        let prepare =
-            |it: &Arc<Partition>| (it.clone(), TopicSet::from_existing(it, topics), budget);
-        TimeRangeReader(partitions.iter().map(prepare).collect())
-    }
-
-    /// Passes hourly rollups to `sink`, for the hours since `from_ms` whose raw samples retention has already deleted.
-    /// Topics that the principal may not read are left out.
-    ///
-    /// # Errors
-    /// When the principal's credential was revoked, or a disk read fails.
-    pub fn hourly_rollups(
-        &self,
-        topics: &[&str],
-        from_ms: u64,
-        sink: &mut dyn FnMut(&str, HourlyRollup),
-    ) -> Result<(), StoreError> {
-        history::hourly_rollups(&self.store, &self.readable_topics(topics)?, from_ms, sink)
-    }
-
-    fn readable_topics<'a>(&self, topics: &[&'a str]) -> Result<Vec<&'a str>, StoreError> {
-        let acl = self.principal.acl()?;
-        Ok(topics.iter().copied().filter(|topic| acl.can_read(topic.as_bytes())).collect())
+        let (topic, mut writer) =
+            (format!("{}{instance}", series::OWN_PREFIX), BatchWriter::new(self.clone(), None));
+        if !self.partitions.streams().for_topic(&topic).is_series() {
+            return Err(StoreError::Unavailable(
+                "the stream for series is not created yet".to_owned(),
+            ));
+        }
+        payloads
+            .iter()
+            .try_for_each(|payload| writer.add(&Record::new(&topic, b"", payload)).map(drop))?;
+        writer.flush().await
     }
 }

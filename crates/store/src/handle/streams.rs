@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use aklight_auth::SharedResource;
 use aklight_auth::{Acl, Permission};
+use aklight_common::quota::QuotaUsage;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::api::{NewStream, StreamPartitionView, StreamSettings, StreamView};
 
@@ -341,6 +343,13 @@ impl StoreHandle {
         control::wait_until_closed(&self.store, &stream).await
     }
 
+    /// Returns the accounts that this broker has recently refused for a quota, each with the resource. The caller checks
+    /// the permissions.
+    #[must_use]
+    pub fn exceeded_quotas(&self) -> Vec<(String, SharedResource)> {
+        self.store.authenticator.exceeded_quotas()
+    }
+
     /// Returns the table of streams as it would be after a change.
     fn check_change(&self, change: &StreamChange) -> Result<StreamTable, StoreError> {
         let (old, partitions_max) =
@@ -353,6 +362,23 @@ impl StoreHandle {
                 self.store.broker
             )));
         }
+        let owned = |table: &StreamTable| -> u64 {
+            table
+                .iter()
+                .filter(|it| it.owner == self.principal.name())
+                .map(|it| u64::from(it.partition_count()))
+                .sum()
+        };
+        let (own, used) = (owned(&old), old.partitions().count() as u64);
+        let usage = QuotaUsage {
+            own,
+            used,
+            limit: (partitions_max as u64).min(crate::streams::PARTITIONS_MAX.into()),
+        };
+        let added = owned(&new).saturating_sub(own);
+        self.principal
+            .check_quota(SharedResource::Partitions, usage, added)
+            .map_err(StoreError::Refused)?;
         Ok(new)
     }
 

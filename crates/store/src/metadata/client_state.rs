@@ -183,6 +183,13 @@ impl ClientStateTable {
         })
     }
 
+    /// Returns the bytes of an account's states and of all states.
+    pub fn usage(&self, account: &str) -> aklight_common::quota::QuotaUsage {
+        let (own, used) =
+            (self.bytes.get(account).copied().unwrap_or(0), self.bytes.values().sum());
+        aklight_common::quota::QuotaUsage { own, used, limit: STATES_BYTES_MAX }
+    }
+
     fn remaining_bytes(&self, account: &str, reserve: u64) -> u64 {
         let total_remaining =
             (STATES_BYTES_MAX - reserve).saturating_sub(self.bytes.values().sum());

@@ -17,7 +17,12 @@ use crate::replication::unsupported_format_error;
 /// | 4 | `MetadataCommand::States`; retained records; producers that may not skip sequence numbers |
 /// | 5 | the permission `machine NAME` |
 /// | 6 | streams; the base of a partition; producers' timestamps; `MetadataCommand::SetPatterns` and `SetPositions` |
-pub const FORMAT_VERSION: u32 = 6;
+/// | 7 | the blocks of the series store in checkpoints and snapshots; the stream `series` |
+pub const FORMAT_VERSION: u32 = 7;
+
+/// The first format version with the series store. It is used as soon as every member supports it, because an earlier
+/// release would forget the blocks, which hold the only copy of purged samples.
+pub const FORMAT_SERIES: u32 = 7;
 
 /// The first format version with streams. Unlike the earlier ones, it is used as soon as every member supports it,
 /// because retention and the audit log depend on it.

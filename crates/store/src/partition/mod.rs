@@ -29,6 +29,7 @@ pub mod queues;
 pub mod retained;
 pub mod scrub;
 pub mod sequences;
+pub mod series;
 mod set;
 mod state_machine;
 pub mod topics;
@@ -53,7 +54,9 @@ use queues::PartitionQueues;
 use retained::RetainedRecords;
 pub use set::{Partitions, find_in, newest_retained};
 use state_machine::{AppliedState, PartitionCommand};
-pub use state_machine::{PartitionContext, PartitionStateMachine, base_manifest};
+pub use state_machine::{
+    PartitionContext, PartitionStateMachine, base_manifest, series_manifest, snapshot_files,
+};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use topics::TopicIndex;
@@ -172,6 +175,10 @@ impl Partition {
     /// Returns the records before the start of the Raft log.
     pub fn base(&self) -> Arc<PartitionBase> {
         self.state_machine.base.read().clone()
+    }
+
+    pub fn series(&self) -> &series::PartitionSeries {
+        &self.state_machine.series
     }
 
     pub fn base_dir(&self) -> &BaseDir {

@@ -146,14 +146,18 @@ impl PartitionQueues {
         self.retention_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Returns how many bytes retention lets the partition keep.
+    pub fn retention_bytes(&self) -> u64 {
+        self.retention_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns how many more bytes a queue accepts.
     ///
     /// # Errors
     /// When the queue is full.
     pub fn remaining_bytes(&self, queue: &str) -> Result<u64, StoreError> {
-        let retention_bytes = self.retention_bytes.load(Ordering::Relaxed);
         self.table()
-            .remaining_capacity(queue, retention_bytes, self.now())
+            .remaining_capacity(queue, self.retention_bytes(), self.now())
             .map_err(StoreError::Busy)
     }
 

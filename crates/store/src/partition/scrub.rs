@@ -1,5 +1,5 @@
-//! Scrubs every sealed segment and every file of a base once a week, at a limited rate. The aim is to find corruption
-//! on the disk while other brokers still have an intact replica.
+//! Scrubs every sealed segment, every file of a base and every block once a week, at a limited rate. The aim is to find
+//! corruption on the disk while other brokers still have an intact replica.
 //!
 //! The first pass begins soon after the start, because the progress of an earlier pass is not stored. If a pass finds
 //! corruption, the same happens as when a reader finds it: this broker restarts itself, and gets the lost records from
@@ -13,7 +13,7 @@ use aklight_common::clock::SharedClock;
 
 use super::Partitions;
 use crate::events::EventLog;
-use crate::replication::{GroupId, RaftGroup, spawn_blocking_io};
+use crate::replication::{GroupId, RaftGroup, ReplicatedStateMachine, spawn_blocking_io};
 use crate::stats::Stats;
 
 /// How long a broker waits before its first scrub, because it has other work after its start.
@@ -46,7 +46,7 @@ impl Scrubber {
             let ids: Vec<_> = self.partitions.streams().partitions().collect();
             for id in ids {
                 self.scrub_log(GroupId::Partition(id)).await;
-                self.scrub_base(id).await;
+                self.scrub_files(id).await;
             }
             let now = i64::try_from(self.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
             self.stats.scrub_finished.set(now);
@@ -61,20 +61,18 @@ impl Scrubber {
         }
     }
 
-    /// Reads all files of one base.
-    async fn scrub_base(&self, id: PartitionId) {
-        let files =
-            self.partitions.get(id).map(|it| it.base().manifest().files).unwrap_or_default();
-        for stored in files {
+    /// Reads the files of a partition's base, and its blocks.
+    async fn scrub_files(&self, id: PartitionId) {
+        for file in self.partitions.get(id).map(|it| it.state_machine.files()).unwrap_or_default() {
             let Some(partition) = self.partitions.get(id) else { return };
-            let file = stored.to_snapshot_file();
+            let bytes = file.bytes;
             let text = format!("{} is missing or has a wrong checksum", file.name);
             let is_intact = spawn_blocking_io(move || partition.group().verify_file(&file));
             // Compaction may have replaced the file in the meantime, or its stream may have been deleted.
             let is_intact = is_intact.await.ok().filter(|_| self.partitions.get(id).is_some());
             let Some(is_intact) = is_intact else { continue };
             let corruption = (!is_intact).then_some(text);
-            self.report(GroupId::Partition(id), stored.bytes, corruption).await;
+            self.report(GroupId::Partition(id), bytes, corruption).await;
         }
     }
 

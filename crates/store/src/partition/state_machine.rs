@@ -10,6 +10,7 @@ use aklight_common::record::RawRecord;
 use aklight_common::{Offset, PartitionId, RaftIndex};
 use aklight_log::{BatchKind, TopicCounts};
 use aklight_queue::QueueTable;
+use aklight_tsdb::Manifest;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,9 @@ use super::admission::AdmissionControl;
 use super::queues::PartitionQueues;
 use super::retained::{RetainedCheckpoint, RetainedRecords};
 use super::sequences::{ProducerCheckpoint, ProducerSequences, SequenceCheckpointV1};
+use super::series::{
+    PartitionSeries, SharedSeriesState, block_file, is_sample_topic, may_have_samples,
+};
 use super::topics::{TopicIndex, TopicsCheckpoint};
 use crate::base::{BaseBounds, BaseDir, BaseManifest, PartitionBase};
 use crate::replication::{CommittedEntry, ReplicatedStateMachine, SnapshotFile};
@@ -35,6 +39,7 @@ pub struct PartitionContext {
     pub dir: BaseDir,
     /// See [`super::Partitions::shared_quota_bytes`].
     pub shared_quota_bytes: Arc<AtomicI64>,
+    pub series: Arc<SharedSeriesState>,
 }
 
 /// An entry of a partition's log that holds no records. It is stored as JSON.
@@ -80,6 +85,7 @@ pub struct PartitionStateMachine {
     /// A checkpoint holds this lock too, so that it has the topic counts that belong to the base.
     pub(super) base: RwLock<Arc<PartitionBase>>,
     pub(super) dir: BaseDir,
+    pub(super) series: PartitionSeries,
     high_watermark: watch::Sender<Offset>,
     commits: Arc<watch::Sender<u64>>,
 }
@@ -101,6 +107,8 @@ struct PartitionCheckpoint {
     base: Option<BaseManifest>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fence_version: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    series: Option<Manifest>,
 }
 
 /// Splits the state of a partition into its two parts, and decodes the first.
@@ -121,9 +129,26 @@ pub fn base_manifest(state: &[u8]) -> io::Result<BaseManifest> {
     Ok(decode_state(state)?.0.base.unwrap_or_default())
 }
 
+/// Returns the blocks that the state in a partition's checkpoint or snapshot names.
+///
+/// # Errors
+/// When the bytes are not such a state.
+pub fn series_manifest(state: &[u8]) -> io::Result<Manifest> {
+    Ok(decode_state(state)?.0.series.unwrap_or_default())
+}
+
+/// Returns all files that the state in a partition's checkpoint or snapshot names.
+///
+/// # Errors
+/// When the bytes are not such a state.
+pub fn snapshot_files(state: &[u8]) -> io::Result<Vec<SnapshotFile>> {
+    let base = base_manifest(state)?.files.into_iter().map(|file| file.to_snapshot_file());
+    Ok(base.chain(series_manifest(state)?.blocks.iter().map(block_file)).collect())
+}
+
 impl PartitionStateMachine {
     pub fn new(context: PartitionContext) -> Self {
-        let PartitionContext { id, timestamps, commits, streams, dir, shared_quota_bytes } =
+        let PartitionContext { id, timestamps, commits, streams, dir, shared_quota_bytes, series } =
             context;
         let (topics, base, sequences, retained, latest_us) = Default::default();
         let queues = Arc::new(PartitionQueues::new(timestamps.clone()));
@@ -140,6 +165,7 @@ impl PartitionStateMachine {
             topics,
             applied_state,
             base,
+            series: PartitionSeries::new(&dir, series),
             dir,
             high_watermark: watch::channel(Offset(0)).0,
             commits,
@@ -161,6 +187,7 @@ impl PartitionStateMachine {
             streams,
             dir,
             shared_quota_bytes: Arc::default(),
+            series: SharedSeriesState::new(Default::default()),
         })
     }
 
@@ -199,8 +226,9 @@ impl PartitionStateMachine {
         let mut corruption = None;
         let mut latest_us = entry.body.first_time_us;
         let mut sequenced = Vec::new();
-        let (mut has_queues, mut has_headers) = (false, false);
-        let records = decode_records(entry, &mut corruption, &mut has_queues);
+        let (mut kinds, mut has_headers, mut has_sample_payload) =
+            (TopicKinds::default(), false, false);
+        let records = decode_records(entry, &mut corruption, &mut kinds);
         let records = records.map(|(offset, record)| {
             latest_us = latest_us.max(record.time_us);
             if let Some(sequence) = record.sequence {
@@ -208,6 +236,7 @@ impl PartitionStateMachine {
             }
             has_headers |=
                 !record.attributes.is_none() && record.attributes.headers().next().is_some();
+            has_sample_payload = has_sample_payload || may_have_samples(record.payload);
             (record.topic, offset, record.time_us)
         });
         self.topics.count(records);
@@ -215,7 +244,13 @@ impl PartitionStateMachine {
             self.applied_state.sequences.store(sequenced.into_iter());
         }
         self.observe_timestamp(latest_us);
-        if has_queues {
+        if kinds.has_samples && has_sample_payload {
+            self.series.observe(
+                Offset(entry.base_offset.0 + u64::from(entry.body.records)),
+                entry.body.bytes.len(),
+            );
+        }
+        if kinds.has_queues {
             self.applied_state.queues.apply(entry.base_offset, entry.body);
         }
         if has_headers {
@@ -251,6 +286,7 @@ impl PartitionStateMachine {
             base: Some(base).filter(|base| base.bounds != BaseBounds::default()),
             fence_version: Some(self.applied_state.admission.fence_version.load(Ordering::Acquire))
                 .filter(|version| *version > 0),
+            series: Some(self.series.tsdb.manifest()).filter(|manifest| manifest.next_offset > 0),
         };
         let (mut bytes, queue_state) =
             (serde_json::to_vec(&checkpoint)?, self.applied_state.queues.table().save()?);
@@ -269,17 +305,24 @@ impl PartitionStateMachine {
     }
 }
 
-/// Returns the records of an entry. Stops at the first corrupt record, and stores the error in `corruption`. Sets
-/// `has_queues` if a record belongs to a queue.
+/// Which special topics an entry has.
+#[derive(Default)]
+struct TopicKinds {
+    has_queues: bool,
+    has_samples: bool,
+}
+
+/// Returns the records of an entry. Stops at the first corrupt record, and stores the error in `corruption`.
 fn decode_records<'a>(
     entry: &CommittedEntry<'a>,
     corruption: &mut Option<aklight_common::record::BatchDecodeError>,
-    has_queues: &mut bool,
+    kinds: &mut TopicKinds,
 ) -> impl Iterator<Item = (Offset, RawRecord<'a, &'a [u8]>)> {
     let mut records = entry.body.raw_records();
     let records = std::iter::from_fn(move || {
         records.next(|topic| {
-            *has_queues |=
+            kinds.has_samples = kinds.has_samples || is_sample_topic(topic);
+            kinds.has_queues |=
                 topic.first() == Some(&b'$') && topic.starts_with(TOPIC_PREFIX.as_bytes());
             Some(topic)
         })
@@ -334,6 +377,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         *queues.table() = QueueTable::restore(queue_state, queues.now())?;
         self.topics.restore(saved.topics, &base);
         self.applied_state.retained.restore(saved.retained);
+        self.series.restore(saved.series.as_ref(), next_offset);
         match saved.sequences {
             Some(sequences) => self.applied_state.sequences.restore(sequences),
             None => self.applied_state.sequences.restore_v1(&saved.producers),
@@ -346,18 +390,24 @@ impl ReplicatedStateMachine for PartitionStateMachine {
 
     /// The snapshot holds no list of topics and their record counts. The broker that receives the snapshot builds this
     /// list from the files of the base, and from the records that it applies from `start` on. The snapshot holds the
-    /// current state of the queues, and the receiver's queues ignore the records that this state already covers.
+    /// current state of the queues and the current blocks, and the receiver ignores the records that these already cover.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         let base = self.base.read().manifest_at(start);
         Some(self.save(TopicsCheckpoint::default(), base, start))
     }
 
     fn files(&self) -> Vec<SnapshotFile> {
-        self.base.read().files.iter().map(|file| file.stored.to_snapshot_file()).collect()
+        let base = self.base.read().clone();
+        let base = base.files.iter().map(|file| file.stored.to_snapshot_file());
+        base.chain(self.series.tsdb.manifest().blocks.iter().map(block_file)).collect()
+    }
+
+    fn repairs_file(&self, file: &SnapshotFile) -> bool {
+        self.series.tsdb.mark_corrupt(&file.name)
     }
 
     fn files_of(&self, snapshot: &[u8]) -> io::Result<Vec<SnapshotFile>> {
-        Ok(base_manifest(snapshot)?.files.into_iter().map(|file| file.to_snapshot_file()).collect())
+        snapshot_files(snapshot)
     }
 }
 

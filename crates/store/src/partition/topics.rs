@@ -21,7 +21,7 @@ const NODES_PER_STEP: usize = 4096;
 
 /// The maximum number of topics in a partition. A limit is needed because clients can invent any number of
 /// topics, and each takes a few hundred bytes of memory.
-const TOPICS_MAX: usize = 1 << 20;
+pub const TOPICS_MAX: usize = 1 << 20;
 
 /// The maximum number of topics without records whose end offset a partition remembers.
 const EMPTIED_TOPICS_MAX: usize = 4096;

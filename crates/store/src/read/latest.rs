@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, Pattern};
 use foldhash::fast::RandomState;
 
@@ -69,43 +68,6 @@ pub fn find_latest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<LatestR
         }
     }
     latest.into_iter().collect()
-}
-
-/// Passes the newest record of each of these topics to `sink`, with the topic's index in the list. A topic must not be
-/// listed twice. Records that were deleted or corrupt are skipped.
-///
-/// # Errors
-/// When a disk read fails, or the stored records do not decode.
-pub fn read_latest_by_name(
-    partitions: &Partitions,
-    topics: &[&str],
-    sink: &mut dyn FnMut(usize, &Record<'_>),
-) -> Result<(), StoreError> {
-    let mut latest = vec![None; topics.len()];
-    for partition in &partitions.for_topics(topics) {
-        let times = IngestTimes::new(partition);
-        for (index, stats) in partition.topics.lookup_many(topics) {
-            let offset = Offset(stats.last);
-            let time_us = times.ingest_time_us(offset, stats.last_time_us);
-            if latest[index].is_none_or(|(current_us, _)| current_us < time_us) {
-                latest[index] = Some((time_us, (partition.id, offset, index)));
-            }
-        }
-    }
-    let mut positions: Vec<_> =
-        latest.into_iter().flatten().map(|(_, position)| position).collect();
-    positions.sort_unstable();
-    for candidate in positions.chunk_by(|one, next| one.0 == next.0) {
-        let offsets: Vec<_> = candidate.iter().map(|(_, offset, _)| *offset).collect();
-        let mut rest = candidate.iter();
-        let Some(partition) = partitions.get(candidate[0].0) else { continue };
-        reader::read_at_offsets(&partition, &offsets, &mut |_, offset, record| {
-            if let Some((.., index)) = rest.find(|(_, target, _)| *target == offset) {
-                sink(*index, record);
-            }
-        })?;
-    }
-    Ok(())
 }
 
 /// Passes the records in `latest_records` to `sink` in the order of the log, and returns how many were passed. Each

@@ -69,7 +69,22 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch
 /// # Errors
 /// Fails in the same cases as [`read`].
 pub fn read_one(partition: &Partition, offset: Offset) -> Result<Vec<Batch>, StoreError> {
-    read_base_or_log(partition, offset..Offset(u64::MAX), 1, |_| Offset(0))
+    read_base_or_log(partition, offset..Offset(u64::MAX), 1, |partition, _| {
+        partition.deleted_before()
+    })
+}
+
+/// Reads like [`read_with_byte_limit`], but also the records before the log start offset that are still stored.
+///
+/// # Errors
+/// Fails in the same cases as [`read`].
+pub fn read_including_deleted(
+    partition: &Partition,
+    from: Offset,
+    to: Offset,
+    bytes_max: usize,
+) -> Result<Vec<Batch>, StoreError> {
+    read_base_or_log(partition, from..to, bytes_max, |_, _| Offset(0))
 }
 
 /// Reads like [`read`], but stops after about `bytes_max` bytes.
@@ -82,15 +97,17 @@ pub fn read_with_byte_limit(
     to: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, StoreError> {
-    read_base_or_log(partition, from..to, bytes_max, |base| Offset(base.bounds.start))
+    read_base_or_log(partition, from..to, bytes_max, |partition, base| {
+        Offset(base.bounds.start).max(partition.deleted_before())
+    })
 }
 
-/// Reads from the base or from the log. `start` returns the first offset that may be read from the base.
+/// Reads from the base or from the log. `start` returns the first offset that may be read.
 fn read_base_or_log(
     partition: &Partition,
     Range { start: from, end: to }: Range<Offset>,
     bytes_max: usize,
-    start: fn(&PartitionBase) -> Offset,
+    start: fn(&Partition, &PartitionBase) -> Offset,
 ) -> Result<Vec<Batch>, StoreError> {
     if from >= to {
         return Ok(Vec::new());
@@ -103,7 +120,7 @@ fn read_base_or_log(
             text: format!("the start offset of partition {id} is {resume}"),
         })
     };
-    let first = start(&base).max(partition.deleted_before());
+    let first = start(partition, &base);
     if from < first {
         return Err(deleted(first));
     }

@@ -47,12 +47,6 @@ impl TopicSet {
         Self::new(selected.map(|(topic, _)| topic))
     }
 
-    /// Returns the set of the names in `topics` that exist in the partition.
-    pub fn from_existing(partition: &Partition, topics: &[&str]) -> Self {
-        let existing = partition.topics.lookup_many(topics).into_iter();
-        Self::new(existing.map(|(index, _)| topics[index].to_owned()))
-    }
-
     fn new(topics: impl Iterator<Item = String>) -> Self {
         let names = topics.map(|topic| topic.into_bytes().into_boxed_slice()).collect();
         let prefix = Finder::new(&common_prefix(&names)).into_owned();
@@ -80,13 +74,6 @@ fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
         prefix.truncate(common_len);
     }
     prefix
-}
-
-/// Returns the time at which the partition's oldest record was received, in microseconds since the Unix epoch.
-pub fn first_us(partition: &Partition) -> Option<u64> {
-    let start = partition.start();
-    let batches = reader::read_with_byte_limit(partition, start, partition.end(), 1).ok()?;
-    Some(IngestTimes::new(partition).ingest_time_us(start, batches.first()?.header.first_time_us))
 }
 
 /// Returns the offset of the first record that was received at or after `time_us`, or else the partition's end.
@@ -120,55 +107,12 @@ pub fn read_range(
     budget: &mut usize,
     sink: RecordSink<'_>,
 ) -> Result<bool, StoreError> {
-    run_scan(partition, names, &mut RangeScan { time_range, first_samples: None }, budget, sink)
-}
-
-/// Like [`read_range`], but stops early: once it has read a record of every topic in `names`, or when it reaches
-/// records that are `window_us` microseconds newer than the first one.
-///
-/// # Errors
-/// When a disk read fails.
-pub fn read_first_samples(
-    partition: &Partition,
-    names: &TopicSet,
-    (time_range, window_us): (Range<u64>, u64),
-    budget: &mut usize,
-    sink: RecordSink<'_>,
-) -> Result<bool, StoreError> {
-    let first_samples = Some((window_us, HashSet::default()));
-    run_scan(partition, names, &mut RangeScan { time_range, first_samples }, budget, sink)
-}
-
-/// The state of a read by time, which determines the records that remain to be read.
-struct RangeScan<'a> {
-    time_range: Range<u64>,
-    /// Set by `read_first_samples`: the maximum duration in microseconds, and the topics seen so far.
-    first_samples: Option<(u64, HashSet<&'a [u8], RandomState>)>,
-}
-
-impl<'a> RangeScan<'a> {
-    /// For `read_first_samples`: marks a record's topic as seen, and ends the span at most `window_us` after that
-    /// record.
-    fn observe(&mut self, names: &'a TopicSet, topic: &str, time_us: u64) {
-        let Some((window_us, found_topics)) = &mut self.first_samples else { return };
-        found_topics.extend(names.names.get(topic.as_bytes()).map(|name| &**name));
-        self.time_range.end = self.time_range.end.min(time_us.saturating_add(*window_us));
-    }
-}
-
-fn run_scan<'a>(
-    partition: &Partition,
-    names: &'a TopicSet,
-    scan: &mut RangeScan<'a>,
-    budget: &mut usize,
-    sink: RecordSink<'_>,
-) -> Result<bool, StoreError> {
     if names.names.is_empty() {
         return Ok(true);
     }
     let times = IngestTimes::new(partition);
     for range in times.ranges() {
-        if !scan_monotonic_range(partition, names, &times, range, scan, budget, sink)? {
+        if !scan_monotonic_range(partition, names, &times, range, &time_range, budget, sink)? {
             return Ok(false);
         }
     }
@@ -176,36 +120,24 @@ fn run_scan<'a>(
 }
 
 /// Reads the records whose timestamps are in the requested range from one monotonic range of the partition.
-fn scan_monotonic_range<'a>(
+fn scan_monotonic_range(
     partition: &Partition,
-    names: &'a TopicSet,
+    names: &TopicSet,
     times: &IngestTimes<'_>,
     range: &MonotonicRange,
-    scan: &mut RangeScan<'a>,
+    time_range: &Range<u64>,
     budget: &mut usize,
     sink: RecordSink<'_>,
 ) -> Result<bool, StoreError> {
     let selected = |topic: &str| names.contains(topic.as_bytes());
     let end = partition.end().min(range.end);
     let mut search = partition.log.topic_search(&selected);
-    let start = match scan.first_samples {
-        Some(_) if range.from >= partition.base().end() => {
-            search.start_short_scan(range.from, scan.time_range.start)
-        }
-        // `start_short_scan` is not used here. It may read blocks without a matching topic, which could use up
-        // `budget`.
-        _ => offset_at_time(partition, range.from, scan.time_range.start),
-    };
+    let start = offset_at_time(partition, range.from, time_range.start);
     let mut next = start.max(partition.start());
     let mut read_ahead = ReadAheadSize::default();
     while next < end {
         let from =
             Some(search.next(next, end)).filter(|_| partition.is_indexed(next)).unwrap_or(next);
-        if scan.first_samples.is_some() {
-            // `read_first_samples` needs only a few records, so its reads stay small. A larger read would mostly
-            // decompress non-matching records.
-            read_ahead = ReadAheadSize::default();
-        }
         let batches =
             match reader::read_with_byte_limit(partition, from, end, read_ahead.next(next, from)) {
                 // Lost records cannot be shown, but the records after them can.
@@ -226,9 +158,8 @@ fn scan_monotonic_range<'a>(
             // arrival time was estimated. `range` is a part of the log in which timestamps never decrease. Its
             // remaining batches are therefore in the future too, and get the same estimate. If that estimate is before
             // `time_range`, none of them matches.
-            let is_before =
-                ingest_time_us < first_time_us && ingest_time_us < scan.time_range.start;
-            if is_before || ingest_time_us >= scan.time_range.end {
+            let is_before = ingest_time_us < first_time_us && ingest_time_us < time_range.start;
+            if is_before || ingest_time_us >= time_range.end {
                 return Ok(true);
             }
             read += batch.body.len();
@@ -239,17 +170,9 @@ fn scan_monotonic_range<'a>(
             for record in reader::filtered_records(batch, from, |name| names.contains(name)) {
                 let (offset, record) = record?;
                 let time_us = times.ingest_time_us(offset, record.time_us);
-                if scan.time_range.contains(&time_us) && offset < end {
+                if time_range.contains(&time_us) && offset < end {
                     sink(partition.id, offset, &Record { time_us, ..record });
-                    scan.observe(names, record.topic, time_us);
                 }
-            }
-            if scan
-                .first_samples
-                .as_ref()
-                .is_some_and(|(_, found_topics)| found_topics.len() == names.names.len())
-            {
-                return Ok(true);
             }
         }
         if *budget < read {

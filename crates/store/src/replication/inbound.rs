@@ -164,7 +164,7 @@ impl RaftGroup {
     async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Bytes, PeerError> {
         let raft = self.raft().ok_or_else(single_replica_error)?;
         let files = self.state.files_of(&snapshot.snapshot).map_err(PeerError::refused)?;
-        let guard = self.files.lock.clone().lock_owned().await;
+        let guard = self.lock_files().await;
         let sender = (BrokerId(vote.leader_id.voted_for), self.id);
         fetch_snapshot_files(&self.peers, sender, &self.log, &files).await.map_err(|error| {
             tracing::warn!(group = %self.id, %error, "the files of a snapshot are not complete yet");

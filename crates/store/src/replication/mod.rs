@@ -52,7 +52,7 @@ pub use peers::Peers;
 pub use quiescence::{IdlePosition, confirm_current};
 pub use role::Role;
 pub use snapshot_files::{
-    PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SNAPSHOT_FILE_SUFFIX, SnapshotFile, fetch_snapshot_files,
+    BASE_FILE_SUFFIX, PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SnapshotFile, fetch_snapshot_files,
 };
 pub use state_machine::{CommittedEntry, ReplicatedStateMachine};
 pub(crate) use state_machine::{end_of_snapshot, spawn_blocking_io, state_of_checkpoint};

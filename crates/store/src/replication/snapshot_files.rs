@@ -23,8 +23,8 @@ use super::peers::Peers;
 use super::state_machine::spawn_blocking_io;
 use super::transport::{GroupId, PeerError, RpcKind};
 
-/// The end of the name of every file that a snapshot may name. No other file is sent to another broker.
-pub const SNAPSHOT_FILE_SUFFIX: &str = ".base";
+/// The end of the name of a file that holds records.
+pub const BASE_FILE_SUFFIX: &str = ".base";
 
 /// Appended to the name of a file that is not complete yet.
 pub const PARTIAL_SUFFIX: &str = ".partial";
@@ -105,6 +105,11 @@ impl RaftGroup {
         self.files.lock.clone().try_lock_owned().ok()
     }
 
+    /// Like [`Self::try_lock_files`], but waits for the lock.
+    pub async fn lock_files(&self) -> tokio::sync::OwnedMutexGuard<()> {
+        self.files.lock.clone().lock_owned().await
+    }
+
     /// Whether another broker is fetching files. Replacing them would make it start again.
     pub fn is_sending_files(&self) -> bool {
         self.files.last_sent_at.lock().is_some_and(|at| at.elapsed() < TRANSFER_IDLE_TIMEOUT)
@@ -120,11 +125,14 @@ impl RaftGroup {
         self.files.requested.swap(0, Ordering::Relaxed).checked_sub(1).map(RaftIndex)
     }
 
-    /// Reports a corrupt file. If there are other replicas, the file is renamed, so that the broker restarts and
-    /// replaces its files with those of another replica.
+    /// Reports a corrupt file. If there are other replicas, a file of the base is renamed, so that the broker restarts
+    /// and replaces its files with those of another replica.
     pub fn quarantine(&self, file: &SnapshotFile) {
-        tracing::error!(group = %self.id, file = file.name, "a file of the base is corrupt");
-        if self.is_replicated() {
+        tracing::error!(group = %self.id, file = file.name, "a file is corrupt");
+        if !self.state.repairs_file(file)
+            && file.name.ends_with(BASE_FILE_SUFFIX)
+            && self.is_replicated()
+        {
             let dir = self.log.dir();
             // If the rename fails, the corruption is found again after the restart.
             let _ = self.log.disk().rename(&file.path(dir, ""), &file.path(dir, QUARANTINE_SUFFIX));

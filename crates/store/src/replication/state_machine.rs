@@ -33,7 +33,7 @@ use tokio::runtime::RuntimeFlavor;
 use tokio::sync::watch;
 
 use super::codec;
-use super::snapshot_files::SnapshotFile;
+use super::snapshot_files::{BASE_FILE_SUFFIX, SnapshotFile};
 use super::types::{
     AppliedEntry, Entry, LogId, RaftTypes, Snapshot, SnapshotMeta, StoredMembership, log_id,
 };
@@ -88,6 +88,13 @@ pub trait ReplicatedStateMachine: Send + Sync + 'static {
     /// Returns the files that the current state consists of, besides its checkpoint.
     fn files(&self) -> Vec<SnapshotFile> {
         Vec::new()
+    }
+
+    /// Reports that one of [`ReplicatedStateMachine::files`] is corrupt. Returns whether the state machine's owner
+    /// repairs it without a restart.
+    fn repairs_file(&self, file: &SnapshotFile) -> bool {
+        let _ = file;
+        false
     }
 
     /// Returns the files that must exist before [`ReplicatedStateMachine::restore`] gets this snapshot.
@@ -240,6 +247,10 @@ impl StateMachineAdapter {
 
     pub(super) fn files(&self) -> Vec<SnapshotFile> {
         self.state_machine.files()
+    }
+
+    pub(super) fn repairs_file(&self, file: &SnapshotFile) -> bool {
+        self.state_machine.repairs_file(file)
     }
 
     pub(super) fn files_of(&self, snapshot: &[u8]) -> io::Result<Vec<SnapshotFile>> {
@@ -452,9 +463,9 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        // If the snapshot has files, readers get the records before its end from them. Hiding these offsets would show
+        // If the snapshot has a base, readers get the records before its end from them. Hiding these offsets would show
         // them as deleted until the files are open.
-        if self.files_of(&snapshot)?.is_empty() {
+        if !self.files_of(&snapshot)?.iter().any(|file| file.name.ends_with(BASE_FILE_SUFFIX)) {
             self.log.hide_before(end_of_snapshot(&snapshot)?.end_offset);
         }
         self.restore(&snapshot)?;

@@ -77,6 +77,8 @@ pub enum RpcKind {
     ActiveStatus = 21,
     /// Fetches the index of the last entry of several groups.
     LastIndexes = 22,
+    /// Requests the list of a day's blocks, to replace a corrupt one.
+    FetchBlocks = 23,
 }
 
 /// The connections to a broker. They are separate so that small, urgent messages never wait for large ones.
@@ -95,7 +97,7 @@ pub enum RpcLane {
 }
 
 impl RpcKind {
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 23] = [
         Self::Append,
         Self::Vote,
         Self::PreVote,
@@ -118,6 +120,7 @@ impl RpcKind {
         Self::IdleGroups,
         Self::ActiveStatus,
         Self::LastIndexes,
+        Self::FetchBlocks,
     ];
 
     /// Returns the message kind that is encoded as `number`, or `None` if this release does not know it.
@@ -131,9 +134,11 @@ impl RpcKind {
     pub const fn lane(self) -> RpcLane {
         match self {
             Self::Append => RpcLane::Append,
-            Self::Snapshot | Self::FetchEntries | Self::FetchSnapshot | Self::FetchFile => {
-                RpcLane::Bulk
-            }
+            Self::Snapshot
+            | Self::FetchEntries
+            | Self::FetchSnapshot
+            | Self::FetchFile
+            | Self::FetchBlocks => RpcLane::Bulk,
             Self::Produce | Self::Command | Self::Queue => RpcLane::Forward,
             Self::Receive => RpcLane::LongPoll,
             _ => RpcLane::Control,

@@ -124,6 +124,8 @@ pub(super) async fn clean(
         return Ok(());
     }
 
+    // Compaction and the purge both remove records, whose samples must be in blocks by then.
+    crate::series::flush_before(partition, end).await?;
     for file in partition.base().files.clone() {
         let stale = file.clone();
         if cleaner.run(move |cleaner| cleaner.needs_rewrite(&stale)).await? {

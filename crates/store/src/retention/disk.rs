@@ -9,7 +9,8 @@
 //!
 //! When space is short, the stream that uses most loses its oldest records. The streams of one account count as one, so
 //! that more streams give an account no larger share. The streams `audit` and `state` are never shortened, and neither
-//! is a stream without limits. Such a stream refuses records instead, before other streams lose theirs.
+//! is a stream without limits. Such a stream refuses records instead, before other streams lose theirs. The blocks of the
+//! series stores count as used space, and `series/maintenance.rs` keeps them within half of it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -105,7 +106,9 @@ impl RetentionTask {
         let (streams, mut shares) = (self.partitions.streams(), BTreeMap::<_, DiskShare>::new());
         for partition in self.partitions.all().iter() {
             let stream = streams.for_partition(partition.id);
-            let Some(stream) = stream.filter(|it| it.is_default() || !it.is_built_in()) else {
+            let Some(stream) =
+                stream.filter(|it| it.is_default() || it.is_series() || !it.is_built_in())
+            else {
                 continue;
             };
             let key = (stream.owner.as_str(), if stream.owner.is_empty() { stream.id } else { 0 });
@@ -228,7 +231,11 @@ impl RetentionTask {
     }
 
     fn used_bytes(&self) -> u64 {
-        self.partitions.all().iter().map(|partition| partition.bytes()).sum()
+        self.partitions
+            .all()
+            .iter()
+            .map(|partition| partition.bytes() + partition.series().tsdb.stats().block_bytes)
+            .sum()
     }
 
     /// Whether a segment can be compressed, so that its partition will soon use less space.

@@ -104,7 +104,9 @@ impl StreamTable {
             }
             StreamChange::AddPartitions { stream, total, members } => {
                 let old = self.by_id(*stream).ok_or_else(deleted_error)?;
-                refuse_built_in(old, "get more partitions")?;
+                if !old.is_series() {
+                    refuse_built_in(old, "get more partitions")?;
+                }
                 let count = old.partition_count();
                 if *total <= count {
                     return Err(StoreError::Invalid(format!(
@@ -237,7 +239,9 @@ impl StreamTable {
                 let name = &stream.name;
                 let reason = match (other.covers(claim), claim.covers(other)) {
                     (true, true) => format!("the stream {name} already claims {other}"),
-                    (true, false) if stream.is_built_in() && !stream.is_default() => {
+                    (true, false)
+                        if stream.is_built_in() && !stream.is_default() && !stream.is_series() =>
+                    {
                         format!(
                             "{claim} belongs to the built-in stream {name}, which claims {other}"
                         )
@@ -344,7 +348,7 @@ mod tests {
 
     fn create(table: &StreamTable, name: &str, topics: &[&str]) -> Result<StreamTable, StoreError> {
         let stream = Stream {
-            id: table.version() + 1,
+            id: table.version() + 100,
             name: name.to_owned(),
             topics: topics.iter().map(|it| Pattern::new(it).expect("valid")).collect(),
             ranges: Vec::new(),
@@ -372,7 +376,7 @@ mod tests {
     fn a_key_moves_only_to_a_new_partition() {
         let mut table = create(&StreamTable::new(2), "logs", &["logs/#"]).expect("disjoint");
         for total in 2..=5 {
-            let change = StreamChange::AddPartitions { stream: 1, total, members: Vec::new() };
+            let change = StreamChange::AddPartitions { stream: 100, total, members: Vec::new() };
             let grown = table.apply(&change).expect("applies");
             let route = |table: &StreamTable, hash| table.for_topic("logs/a").partition_for(hash);
             let moved = (0..60).filter(|hash| route(&grown, *hash) != route(&table, *hash));
@@ -405,7 +409,7 @@ mod tests {
             range.fences.clone().into_iter().collect::<Vec<_>>()
         };
         let fence = |partition, version| StreamChange::Fence { partition, version, offset: 7 };
-        let changes = [fence(0, 3), fence(1, 2), StreamChange::Delete { stream: 1 }];
+        let changes = [fence(0, 3), fence(1, 2), StreamChange::Delete { stream: 100 }];
         let table = changes.iter().fold(nested(), |table, it| table.apply(it).expect("applies"));
         assert_eq!(fences(&table), [(0, Some(7)), (1, None), (3, None)]);
         let numbered = table.numbered_partitions(&Pattern::all());

@@ -33,6 +33,13 @@ pub const AUDIT_STREAM: &str = "audit";
 /// The stream of [`STATE_TOPICS`].
 pub const STATE_STREAM: &str = "state";
 
+/// The id of the stream of [`SERIES_TOPICS`]. Its name does not identify it, because a user may have taken that name.
+pub const SERIES_STREAM_ID: u64 = 1;
+
+/// The topics of applications' metrics, and of the brokers' own. Their history is in blocks, so their records are kept
+/// only for subscribers.
+pub const SERIES_TOPICS: [&str; 2] = ["metrics/series/#", "$SYS/metrics/#"];
+
 /// The topics whose newest record is kept beyond retention, until its writer clears it. A consumer's probes
 /// (`consumers/ID/probe`) are left out, because they test the partitions of `default`.
 pub const STATE_TOPICS: [&str; 4] = ["alerts/#", "actions/#", "consumers/+", "jobs/tables/#"];
@@ -116,8 +123,13 @@ impl Stream {
         self.id == 0
     }
 
+    pub const fn is_series(&self) -> bool {
+        self.id == SERIES_STREAM_ID
+    }
+
     pub fn is_built_in(&self) -> bool {
-        [DEFAULT_STREAM, AUDIT_STREAM, STATE_STREAM].contains(&self.name.as_str())
+        self.is_series()
+            || [DEFAULT_STREAM, AUDIT_STREAM, STATE_STREAM].contains(&self.name.as_str())
     }
 
     /// Returns the only topic of the stream, if it claims only one.
@@ -154,27 +166,29 @@ pub struct StreamTable {
     stored: StoredStreams,
     /// Maps each claim, except that of `default`, to itself and to the index of its stream.
     claims: PatternTree<(Pattern, usize)>,
-    /// Whether some claim can match a topic that begins with a byte. Most topics need no search of `claims`.
-    claimed_first_bytes: [bool; 256],
+    /// The text of the claims before their first wildcard, sorted, without any that begins with another. Most topics
+    /// begin with none of them, and so need no search of `claims`.
+    claim_prefixes: Vec<String>,
     /// The index of each partition's stream.
     owners: BTreeMap<PartitionId, usize>,
 }
 
 impl From<StoredStreams> for StreamTable {
     fn from(stored: StoredStreams) -> Self {
-        let (mut claims, mut claimed_first_bytes) = (PatternTree::new(), [false; 256]);
+        let (mut claims, mut claim_prefixes) = (PatternTree::new(), Vec::new());
         let mut owners = BTreeMap::new();
         for (index, stream) in stored.streams.iter().enumerate() {
             owners.extend(stream.partitions().map(|id| (id, index)));
             for claim in stream.topics.iter().filter(|_| !stream.is_default()) {
                 claims.insert(claim, (claim.clone(), index));
-                match claim.as_str().bytes().next() {
-                    Some(b'+' | b'#') | None => claimed_first_bytes.fill(true),
-                    Some(first) => claimed_first_bytes[usize::from(first)] = true,
-                }
+                let prefix = claim.as_str().split(['+', '#']).next().unwrap_or_default();
+                // `a/#` matches `a` too.
+                claim_prefixes.push(prefix.trim_end_matches('/').to_owned());
             }
         }
-        Self { stored, claims, claimed_first_bytes, owners }
+        claim_prefixes.sort_unstable();
+        claim_prefixes.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
+        Self { stored, claims, claim_prefixes, owners }
     }
 }
 
@@ -254,8 +268,9 @@ impl StreamTable {
     /// Returns the stream to which a topic is written.
     #[inline]
     pub fn for_topic(&self, topic: &str) -> &Arc<Stream> {
-        match topic.bytes().next() {
-            Some(first) if self.claimed_first_bytes[usize::from(first)] => self.search(topic),
+        let preceding = self.claim_prefixes.partition_point(|prefix| prefix.as_str() <= topic);
+        match self.claim_prefixes[..preceding].last() {
+            Some(prefix) if topic.starts_with(prefix.as_str()) => self.search(topic),
             _ => self.default_stream(),
         }
     }

@@ -17,6 +17,10 @@ const COMPACTION_LAG_MS: u64 = HOUR_MS;
 /// The default retention of the audit log. Incidents are often investigated weeks later.
 const AUDIT_RETENTION_MS: u64 = 90 * 24 * HOUR_MS;
 
+/// The default limits of the stream `series`. A subscriber that is away for longer finds the samples only by queries.
+const SERIES_RETENTION_MS: u64 = 6 * HOUR_MS;
+const SERIES_BYTES: u64 = 1 << 30;
+
 /// The default size limit of the streams `audit` and `state`. A lack of disk space never shortens them, so the limit
 /// is also at most `1 / BUILT_IN_DISK_DIVISOR` of the disk.
 const BUILT_IN_BYTES: u64 = 256 << 20;
@@ -73,10 +77,15 @@ impl RetentionPolicy {
 impl Stream {
     pub fn policy(&self, defaults: &StreamDefaults) -> RetentionPolicy {
         let settings = &self.settings;
+        let series_ms = SERIES_RETENTION_MS
+            .min(defaults.retention.age_us.map_or(u64::MAX, |us| us.div_ceil(1000)));
         let age_ms =
             settings.retention_ms.or((self.name == AUDIT_STREAM).then_some(AUDIT_RETENTION_MS));
+        let age_ms = age_ms.or(self.is_series().then_some(series_ms));
         let age_us = age_ms.map(|ms| ms.saturating_mul(1000)).or(defaults.retention.age_us);
-        let default_bytes = if self.is_built_in() && !self.is_default() {
+        let default_bytes = if self.is_series() {
+            Some(SERIES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
+        } else if self.is_built_in() && !self.is_default() {
             let share = defaults.disk_bytes.map_or(u64::MAX, |bytes| bytes / BUILT_IN_DISK_DIVISOR);
             Some(BUILT_IN_BYTES.min(share))
         } else {

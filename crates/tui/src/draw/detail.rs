@@ -14,7 +14,7 @@ use super::theme::Theme;
 use super::{draw_placeholder, format_ago, section_title};
 use crate::app::App;
 use crate::container::{Container, ContainerEvent, ContainerInfo, Throughput};
-use crate::detail::{ContainerDetail, RxTxSeries, TIME_RANGES, TimeRange};
+use crate::detail::{ContainerDetail, TIME_RANGES};
 use crate::rows::{ContainerRow, StatusLevel};
 use crate::series::Series;
 
@@ -33,10 +33,9 @@ const WIDE_SCREEN_WIDTH: u16 = 130;
 /// metric's name, and the right label is the metric's highest value.
 const LABELS_WIDTH: usize = 11;
 
-/// A chart connects two points with a line only if they are at most this far apart in time. The first limit applies to
-/// samples, and the second to rollups.
+/// A chart connects two points with a line only if they are at most this far apart in time, or this many steps.
 const SAMPLE_GAP_MS: u64 = 15_000;
-const ROLLUP_GAP_MS: u64 = 180_000;
+const GAP_STEPS: u64 = 3;
 
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let Some(detail) = &app.detail else { return };
@@ -124,10 +123,18 @@ fn summary(
     let mut spans = vec![Span::styled("Charts ", theme.accent())];
     for range in TIME_RANGES {
         let style = if range == detail.range { theme.selected() } else { dim };
-        spans.push(Span::styled(format!(" {} ", range.name()), style));
+        spans.push(Span::styled(format!(" {} ", range.name), style));
     }
     if !detail.loaded {
         spans.push(Span::styled(" reading stored records…", dim));
+    } else if !detail.range.is_live() {
+        spans.push(match &detail.charts {
+            None => Span::styled(" reading the history…", dim),
+            Some(Ok(charts)) => {
+                Span::styled(format!(" peaks of {} ", duration(charts.step_ms)), dim)
+            }
+            Some(Err(error)) => Span::styled(format!(" {error} "), theme.level(StatusLevel::Bad)),
+        });
     }
     Text::from(vec![Line::from(first), Line::from(second), section_title(theme, spans, width)])
 }
@@ -139,15 +146,16 @@ fn chart_specs<'a>(
 ) -> [ChartSpec<'a>; 4] {
     let usage = &container.usage;
     let (primary, second, dim) = (theme.primary_line(), theme.secondary_line(), theme.dim());
-    let live = detail.range == TimeRange::Minutes5;
+    let charts = detail.charts.as_ref().and_then(|charts| charts.as_ref().ok());
     let spec = |title, series, scale, max| ChartSpec {
         title,
         series,
         scale,
         max,
-        span_ms: detail.range.ms(),
-        gap_ms: usage.staleness_timeout_ms(if live { SAMPLE_GAP_MS } else { ROLLUP_GAP_MS }),
-        start_label: format!("-{}", detail.range.name()),
+        span_ms: detail.range.ms,
+        gap_ms: usage
+            .staleness_timeout_ms(charts.map_or(SAMPLE_GAP_MS, |it| it.step_ms * GAP_STEPS)),
+        start_label: format!("-{}", detail.range.name),
     };
     let title_span = |name: &'static str| Span::styled(format!("─ {name} "), theme.accent());
     let info = container.info();
@@ -190,7 +198,7 @@ fn chart_specs<'a>(
     };
     let network = throughput_title("Network", usage.network.get(), ["received", "sent"]);
     let disk = throughput_title("Disk", usage.disk.get(), ["read", "written"]);
-    if live {
+    if detail.range.is_live() {
         let pair = |(into, out): &'a (Series, Series)| vec![(into, primary), (out, second)];
         [
             spec(cpu, vec![(&usage.cpu_series, primary)], AxisUnit::Percent, None),
@@ -199,15 +207,25 @@ fn chart_specs<'a>(
             spec(disk, pair(&usage.disk_series), AxisUnit::Bytes, None),
         ]
     } else {
-        let rx_tx = |rx_tx: &'a RxTxSeries| {
-            let RxTxSeries { inbound, outbound, combined } = rx_tx;
-            vec![(&combined.series, dim), (&inbound.series, primary), (&outbound.series, second)]
+        let lines = |names: &[&str]| {
+            let styled = names.iter().zip([primary, second]);
+            styled.filter_map(|(name, style)| Some((charts?.lines.get(*name)?, style))).collect()
         };
         [
-            spec(cpu, vec![(&detail.cpu.series, primary)], AxisUnit::Percent, None),
-            spec(memory, vec![(&detail.memory.series, primary)], AxisUnit::Percent, Some(100.0)),
-            spec(network, rx_tx(&detail.network), AxisUnit::Bytes, None),
-            spec(disk, rx_tx(&detail.disk), AxisUnit::Bytes, None),
+            spec(cpu, lines(&["cpu/value"]), AxisUnit::Percent, None),
+            spec(memory, lines(&["memory/value"]), AxisUnit::Percent, Some(100.0)),
+            spec(
+                network,
+                lines(&["network/rx_bytes_s", "network/tx_bytes_s"]),
+                AxisUnit::Bytes,
+                None,
+            ),
+            spec(
+                disk,
+                lines(&["disk/read_bytes_s", "disk/written_bytes_s"]),
+                AxisUnit::Bytes,
+                None,
+            ),
         ]
     }
 }

@@ -21,7 +21,7 @@ const KEYS: [(&str, &str); 20] = [
     ("s  S", "sort by the next column, the previous one"),
     ("r", "reverse the order"),
     ("n c m u", "sort by name, CPU, memory, uptime"),
-    ("t  T", "in a container: charts of 5m, 1h, 6h, 24h"),
+    ("t  T", "in a container: charts of 5 minutes to a year"),
     ("", "Alerts"),
     ("a", "acknowledge"),
     ("m  u", "mute for an hour, unmute"),

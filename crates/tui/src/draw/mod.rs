@@ -29,19 +29,12 @@ use super::app::{App, ConnectionState, PAGES, Page};
 use super::metrics::InputMode;
 use super::rows::{self, StatusLevel};
 
-/// The smallest screen on which everything fits.
-const COLUMNS_MIN: u16 = 80;
-const LINES_MIN: u16 = 24;
-
 /// The program's name and the number of running containers are shown only if the screen is at least this wide.
 const WIDE_SCREEN_WIDTH: u16 = 108;
 
 /// Draws the whole screen.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
     let area = frame.area();
-    if area.width < COLUMNS_MIN || area.height < LINES_MIN {
-        return draw_too_small(frame);
-    }
     let rows = [Constraint::Length(1), Constraint::Min(1), Constraint::Length(1)];
     let [top, page, bottom] = Layout::vertical(rows).areas(area);
     draw_header(app, theme, frame, top);
@@ -58,15 +51,6 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
     if app.shows_help {
         help::draw(theme, frame, page);
     }
-}
-
-fn draw_too_small(frame: &mut Frame<'_>) {
-    let area = frame.area();
-    let text = format!(
-        "aklight top needs {COLUMNS_MIN} columns and {LINES_MIN} lines.\nThis terminal has {} and {}.\n\nq quits",
-        area.width, area.height
-    );
-    frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
 }
 
 fn draw_header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {

@@ -6,6 +6,8 @@ use super::*;
 use crate::host::fixture::{FakeFs, at};
 use crate::record::{PipeMessage, parse_line};
 
+const ENGINE: &str = "unix:///run/docker.sock";
+
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f";
 
 /// Returns fake `/proc` and `/sys` files for a host that runs one container.
@@ -74,7 +76,7 @@ impl Fixture {
             scrape_interval: std::time::Duration::from_secs(15),
             send_logs: true,
             producer: "p".to_owned(),
-            address: None,
+            addresses: Vec::new(),
             filter: filter.clone(),
             host: tree.root(),
             state_dir: dir.path().to_owned(),
@@ -97,7 +99,7 @@ impl Fixture {
     }
 
     fn apply(&mut self, update: DockerUpdate) -> Records {
-        self.containers.apply(update, at(self.seconds), &mut self.lines);
+        self.containers.apply(ENGINE, update, at(self.seconds), &mut self.lines);
         self.take_records()
     }
 
@@ -320,7 +322,7 @@ fn an_exit_is_reported_before_the_state_shows_it() {
     (0..3).for_each(|_| drop(fixture.tick()));
     let die = ContainerEvent { action: EngineEventKind::Die(Some(137)), ts_ms: 3500 };
     let update = DockerUpdate::Inspected(Box::new(exited(137)), Some(die));
-    fixture.containers.apply(update, at(3), &mut fixture.lines);
+    fixture.containers.apply(ENGINE, update, at(3), &mut fixture.lines);
     let records = fixture.tick();
     let state = "metrics/docker/p/web/state";
     assert_eq!(topics(&records), ["events/docker/p/web", state, state]);
@@ -451,7 +453,7 @@ fn a_clock_that_is_set_back_suppresses_no_records() {
     let mut fixture = Fixture::new();
     let hour = |seconds: u64| ClockReading { wall_ms: 3_600_000 + seconds * 1000, ..at(seconds) };
     let apply = |fixture: &mut Fixture, update, now| {
-        fixture.containers.apply(update, now, &mut fixture.lines);
+        fixture.containers.apply(ENGINE, update, now, &mut fixture.lines);
         fixture.take_records()
     };
     apply(&mut fixture, DockerUpdate::Inspected(Box::new(running(ID, "web")), None), hour(1));
@@ -543,7 +545,7 @@ fn a_container_without_cgroup_files_is_measured_by_the_engine() {
     let mut fixture = Fixture::new();
     let records = fixture.inspected(running("ffff", "far"), None);
     assert_eq!(records[0].1["source"], "engine");
-    let targets: Vec<&String> = fixture.containers.stats_targets().collect();
+    let targets: Vec<_> = fixture.containers.stats_targets().map(|(_, id)| id).collect();
     assert_eq!(targets, ["ffff"]);
     let stats = |n: u64| {
         let stats = serde_json::json!({"cpu_stats": {"cpu_usage": {"total_usage": n * 1_000_000_000},
@@ -661,7 +663,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
         details.pid = Some(pid);
         network_mode.clone_into(&mut details.network_mode);
         let update = DockerUpdate::Inspected(Box::new(details), None);
-        fixture.containers.apply(update, at(0), &mut fixture.lines);
+        fixture.containers.apply(ENGINE, update, at(0), &mut fixture.lines);
     };
     put("db", 6, "bridge", 5);
     put("app", 7, "container:dbdbdbdbdbdbdbdb", 5);
@@ -726,4 +728,30 @@ fn with_a_legacy_state_file_a_crash_is_reported_but_an_old_exit_is_not() {
         fixture.restart();
         assert_eq!(events(&fixture.inspected(details, None)), expected);
     }
+}
+
+#[test]
+fn two_engines_keep_their_own_containers_and_names() {
+    const PODMAN: &str = "unix:///run/user/1000/podman/podman.sock";
+    let from_podman = |fixture: &mut Fixture, update| {
+        fixture.containers.apply(PODMAN, update, at(0), &mut fixture.lines);
+        topics(&fixture.take_records()).join(" ")
+    };
+    let web = || DockerUpdate::Inspected(Box::new(running("ffff", "web")), None);
+    let listed = || DockerUpdate::Listed(["ffff".to_owned()].into());
+    let mut fixture = Fixture::with_web();
+    assert_eq!(from_podman(&mut fixture, listed()), "");
+    assert_eq!(from_podman(&mut fixture, web()), "info/docker/p/web@podman-1000");
+    fixture.tick();
+
+    // After a restart, Podman responds first.
+    fixture.restart();
+    fixture.containers.add_engine(ENGINE);
+    assert_eq!(from_podman(&mut fixture, listed()), "");
+    assert_eq!(from_podman(&mut fixture, web()), "info/docker/p/web@podman-1000");
+    fixture.apply(DockerUpdate::Disconnected("idle".to_owned()));
+    assert_eq!(fixture.containers.engine_error(), "");
+    assert_eq!(topics(&fixture.apply(DockerUpdate::Listed(HashSet::new()))), ["info/docker/p/web"]);
+    from_podman(&mut fixture, DockerUpdate::Disconnected("lost".to_owned()));
+    assert_eq!(fixture.containers.engine_error(), "lost");
 }

@@ -1,4 +1,13 @@
 //! The fuzz targets. They form one binary, because each binary takes seconds to link.
 
+mod block;
 mod decode;
 mod promql;
+
+/// Returns how long a target runs.
+#[allow(clippy::disallowed_methods, reason = "a test reads its own settings")]
+fn duration() -> std::time::Duration {
+    std::time::Duration::from_secs(
+        std::env::var("FUZZ_SECONDS").map_or(5, |text| text.parse().expect("seconds")),
+    )
+}

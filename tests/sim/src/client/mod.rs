@@ -14,6 +14,7 @@ mod producer;
 mod queues;
 mod reader;
 mod sender;
+pub mod series;
 pub mod streams;
 mod worker;
 
@@ -73,10 +74,11 @@ pub struct ClientProgress {
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
     pub delivered: Mutex<BTreeMap<u32, ConsumerProgress>>,
-    /// The violations of Kafka and MQTT guarantees that clients have found. The oracle does not know these protocols.
+    /// The violations of guarantees for Kafka, MQTT and series that clients have found. The oracle does not know these.
     pub violations: Mutex<Vec<String>>,
     /// The number of requests to change a stream that have succeeded.
     pub stream_changes: AtomicU64,
+    pub samples: Mutex<series::SampleHistory>,
 }
 
 /// The progress of a persistent consumer.

@@ -96,5 +96,6 @@ fn config(tail_cache_bytes: usize) -> StoreConfig {
         consumer_expiry: None,
         disk_bytes: None,
         inflight_bytes_max: 256 << 20,
+        series: aklight_store::SeriesConfig::default(),
     }
 }

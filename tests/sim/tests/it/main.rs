@@ -35,6 +35,17 @@ fn one_seed_has_one_trace() {
 }
 
 #[test]
+fn a_run_with_series_has_one_trace() {
+    let flags = ["--series", "--single-replica"];
+    let (first, second) = std::thread::scope(|scope| {
+        let other = scope.spawn(|| run(3, &flags));
+        (run(3, &flags), other.join().expect("ran"))
+    });
+    assert_eq!(first, second);
+    assert!(first["samples_acked"] != "0" && first["queries"] != "0", "{first:?}");
+}
+
+#[test]
 fn a_run_with_streams_has_one_trace() {
     // A single replica keeps the run short.
     let flags = ["--streams", "--single-replica"];

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpStream};
 
+use aklight_common::clock::{Clock, SystemClock};
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::partitioner::Partitioner;
 use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets, Pattern};
@@ -195,6 +196,9 @@ impl BrokerState {
                 Reply::Topic { name: "metrics/a", records: 3 }.encode(out);
                 Reply::End { count: 1, next: None }
             }
+            // The fake broker has no series, so every result is empty.
+            Command::Query { .. } | Command::History { .. } => Reply::End { count: 0, next: None },
+            Command::Time => Reply::Time(SystemClock::new().wall_ms()),
             other => panic!("the fake broker does not know {other:?}"),
         };
         reply.encode(out);

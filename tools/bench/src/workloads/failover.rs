@@ -4,7 +4,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::{Measurement, Unit, WorkloadContext, measure};
 use crate::clock::{now_ns, seconds_since};
@@ -34,7 +34,7 @@ const RECOVERY_ACKS: u64 = 100;
 /// When the cluster does not recover.
 pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut servers = ctx.start(3)?;
-    let leader = ctx.driver.leader(servers.address(0))?.context("the cluster has no leader")?;
+    let leader = ctx.wait_for_leader(servers.address(0))?;
     let follower = usize::from(leader == 0);
     let mut sender = connect(ctx, &servers, follower)?;
     let begin_ns = now_ns();

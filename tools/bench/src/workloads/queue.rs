@@ -118,7 +118,7 @@ pub fn receive(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
 pub fn cluster(ctx: &WorkloadContext<'_>, leader_distance: usize) -> Result<Vec<Measurement>> {
     const BROKERS: usize = 3;
     let mut fixture = QueueFixture::start(ctx, BROKERS)?;
-    let leader = ctx.driver.leader(fixture.address)?.context("the queue has no leader")?;
+    let leader = ctx.wait_for_leader(fixture.address)?;
     fixture.address = fixture.servers.address((leader + leader_distance) % BROKERS);
     let (messages, sending) = fixture.fill(ctx)?;
     let acking = fixture.drain(messages)?;

@@ -59,11 +59,13 @@ fn timestamp(at_ms: u64) -> String {
     jiff::Timestamp::from_millisecond((START_MS + at_ms).cast_signed()).expect("a time").to_string()
 }
 
+const ENGINE: &str = "unix:///run/docker.sock";
+
 fn collector(spool: &tempfile::TempDir) -> ContainerRegistry {
     let host = FsRoot::new(spool.path());
     let config = DockerConfig {
         producer: "vm".to_owned(),
-        address: None,
+        addresses: Vec::new(),
         filter: Default::default(),
         host: host.clone(),
         state_dir: spool.path().to_owned(),
@@ -101,7 +103,7 @@ impl Pipeline {
             ContainerDetails::new(serde_json::from_value(self.inspected.clone()).expect("valid"));
         let cause = action.map(|action| ContainerEvent { action, ts_ms: now.wall_ms });
         let update = DockerUpdate::Inspected(Box::new(details), cause);
-        self.containers.apply(update, now, &mut self.lines);
+        self.containers.apply(ENGINE, update, now, &mut self.lines);
     }
 
     fn set_health(&mut self, status: &str) {
@@ -134,7 +136,7 @@ impl Pipeline {
     fn remove(&mut self) {
         let (now, id) = (self.now(), self.inspected["Id"].as_str().expect("an id").to_owned());
         let destroyed = ContainerEvent { action: EngineEventKind::Destroy, ts_ms: now.wall_ms };
-        self.containers.apply(DockerUpdate::Event(id, destroyed), now, &mut self.lines);
+        self.containers.apply(ENGINE, DockerUpdate::Event(id, destroyed), now, &mut self.lines);
     }
 
     /// Starts a new container of the same name.
@@ -151,7 +153,7 @@ impl Pipeline {
         let stats = json!({"memory_stats": {"usage": memory_percent, "limit": 100}});
         let stats = Box::new(serde_json::from_value(stats).expect("valid"));
         let update = DockerUpdate::Stats("ab".to_owned(), stats, now);
-        self.containers.apply(update, now, &mut self.lines);
+        self.containers.apply(ENGINE, update, now, &mut self.lines);
         self.containers.tick(now, &mut self.lines);
         self.lines.write(self.pipe.1.as_fd(), &self.clock).expect("written");
         let mut bytes = [0; 1 << 15];

@@ -1,7 +1,10 @@
 //! Every form of rule against the payloads that every source stores, with an injected clock. `protocols` sends the
 //! same payloads through a real broker.
 
-use aklight_common::series::{MetricFamily, MetricType as SeriesKind, Series};
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::series::{
+    MetricMetadata, MetricType as SeriesKind, sample_payload, series_topic,
+};
 use aklight_consumer::rules::ChangeKind;
 use aklight_producer::sample::{Sample, mark_interval};
 use serde_json::{Value, json};
@@ -34,10 +37,12 @@ fn text(topic: &str, payload: impl ToString) -> (String, Vec<u8>) {
 }
 
 fn series(point: &Measurement, kind: SeriesKind, interval_ms: u64) -> (String, Vec<u8>) {
-    let series =
-        Series::new(MetricFamily { name: "errors", kind, unit: "" }, vec![("job", "shop")]);
-    let series = series.expect("a series");
-    (series.topic().to_owned(), series.payload(point.ts, Some(point.number), interval_ms))
+    let labels = Labels::new([(NAME, "errors"), ("job", "shop")]);
+    let metadata = MetricMetadata { r#type: kind, ..MetricMetadata::default() };
+    let payload = sample_payload(&labels, point.ts.cast_signed(), &point.number.into(), &metadata);
+    let mut payload: Value = serde_json::from_slice(&payload).expect("JSON");
+    payload["interval_ms"] = interval_ms.into();
+    (series_topic(&labels), payload.to_string().into_bytes())
 }
 
 const VALUE: (Option<&str>, Option<&str>) = (Some("value"), None);

@@ -31,13 +31,12 @@ const DEPTH_MAX: usize = 32;
 const ONEOF_VALUES_MAX: usize = 1 << 16;
 
 /// The fields that the broker does not store. They are skipped, so that their form cannot make a request fail.
-#[rustfmt::skip]
-const IGNORED_FIELDS: [&str; 8] = [
-    "droppedAttributesCount", "entityRefs", "exemplars", "max", "min", "negative", "zeroCount", "zeroThreshold",
-];
+const IGNORED_FIELDS: [&str; 5] =
+    ["droppedAttributesCount", "entityRefs", "exemplars", "max", "min"];
 
 /// The fields that hold doubles. Some other fields with these names hold objects.
-const DOUBLE_FIELDS: [&str; 5] = ["doubleValue", "explicitBounds", "quantile", "sum", "value"];
+const DOUBLE_FIELDS: [&str; 6] =
+    ["doubleValue", "explicitBounds", "quantile", "sum", "value", "zeroThreshold"];
 
 /// Reads a `Metric`.
 pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
@@ -45,6 +44,7 @@ pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
     #[serde(default, rename_all = "camelCase")]
     struct MetricFields {
         name: String,
+        description: String,
         unit: String,
         gauge: Option<Gauge>,
         sum: Option<Sum>,
@@ -67,13 +67,24 @@ pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
             "a metric must have only one kind of data, such as gauge or sum",
         ));
     };
-    Ok(Metric { name: fields.name, unit: fields.unit, data, ..Metric::default() })
+    Ok(Metric {
+        name: fields.name,
+        description: fields.description,
+        unit: fields.unit,
+        data,
+        ..Metric::default()
+    })
 }
 
 pub fn resource<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Resource>, D::Error> {
     let field = |json: &'de RawValue| JsonField { name: "resource", json: json.get(), depth: 0 };
     let resource = Option::deserialize(json)?.map(field).map(Resource::deserialize);
     resource.transpose().map_err(D::Error::custom)
+}
+
+/// Reads a string for which an encoder may write `null`.
+pub fn text<'de, D: Deserializer<'de>>(json: D) -> Result<String, D::Error> {
+    Option::deserialize(json).map(Option::unwrap_or_default)
 }
 
 /// Returns the unparsed text of each object in an array.

@@ -1,4 +1,4 @@
-//! `POST /v1/metrics`: OTLP over HTTP (<https://opentelemetry.io/docs/specs/otlp/>), as Protocol Buffers or JSON.
+//! OTLP (<https://opentelemetry.io/docs/specs/otlp/>) over gRPC, and over HTTP as Protocol Buffers or JSON.
 //!
 //! `json` decodes the JSON form, `names` converts metric names to those of Prometheus, and `series` turns
 //! points into samples. The response has the encoding of the request.
@@ -6,9 +6,11 @@
 mod json;
 mod names;
 mod series;
+mod start_times;
 
 use std::io::Read;
 
+use aklight_store::StoreHandle;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -19,15 +21,17 @@ use flate2::read::MultiGzDecoder;
 use opentelemetry_proto::tonic::collector::metrics::v1::{
     ExportMetricsPartialSuccess, ExportMetricsServiceResponse,
 };
+use opentelemetry_proto::tonic::metrics::v1::Metric;
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
+pub(super) use start_times::StartTimes;
 
 use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, too_large};
 use crate::body::{header_text, media_type};
 use crate::problem::Problem;
-use crate::{AuthenticatedStore, SharedState};
+use crate::{AuthenticatedStore, SharedState, grpc};
 
 const PROTOBUF: &str = "application/x-protobuf";
 
@@ -62,19 +66,8 @@ pub(crate) async fn export(
         "" | "identity" => false,
         _ => return unsupported("compress the body with gzip, or not at all"),
     };
-    let decode_metric = move |bytes: &[u8]| match is_json {
-        true => json::parse_metric(bytes).map_err(|error| invalid("a metric", &error)),
-        false => decode(bytes),
-    };
-    let add = move |batch: &mut _| {
-        series::add(&parse_request(body, is_json, is_gzip)?, decode_metric, batch)
-    };
-    Ok(match super::store(state, store, add).await {
-        Ok(rejections) => {
-            let partial_success = (rejections.count() > 0).then(|| ExportMetricsPartialSuccess {
-                rejected_data_points: rejections.count() as i64,
-                error_message: rejections.to_string(),
-            });
+    Ok(match store_request(state, store, body, is_json, is_gzip).await {
+        Ok(partial_success) => {
             // The generated type would write `"partialSuccess": null`.
             let json =
                 partial_success.as_ref().map_or(json!({}), |it| json!({ "partialSuccess": it }));
@@ -86,6 +79,67 @@ pub(crate) async fn export(
             problem.with_body(encode_response(&status, json, is_json))
         }
     })
+}
+
+/// Stores metrics that OpenTelemetry sends by OTLP/gRPC.
+///
+/// The request needs HTTP/2. Errors are gRPC statuses.
+#[utoipa::path(post, path = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
+    request_body(content = String, content_type = "application/grpc"),
+    responses((status = 200, description = "An `ExportMetricsServiceResponse`", body = String, content_type = "application/grpc"),
+        (status = 415, description = "The request is not gRPC")))]
+pub(crate) async fn export_grpc(
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response, Problem> {
+    let (message, is_gzip) = grpc::parse_request(&headers, &body)?;
+    let partial_success = store_request(state, store, message, false, is_gzip).await?;
+    Ok(grpc::response(&ExportMetricsServiceResponse { partial_success }))
+}
+
+/// Stores a request. Returns what was rejected, if anything was.
+async fn store_request(
+    state: SharedState,
+    store: StoreHandle,
+    body: Bytes,
+    is_json: bool,
+    is_gzip: bool,
+) -> Result<Option<ExportMetricsPartialSuccess>, Problem> {
+    let (shared, account) = (state.clone(), store.principal().name().to_owned());
+    let add = move |batch: &mut _| {
+        let request = parse_request(body, is_json, is_gzip)?;
+        series::add(
+            &request,
+            series::RequestContext {
+                is_json,
+                account: &account,
+                start_times: &shared.ingest.start_times,
+            },
+            batch,
+        )
+    };
+    let rejections = super::store(&state, store, add).await?;
+    Ok((rejections.count() > 0).then(|| ExportMetricsPartialSuccess {
+        rejected_data_points: rejections.count() as i64,
+        error_message: rejections.to_string(),
+    }))
+}
+
+fn parse_metric(bytes: &[u8], is_json: bool) -> Result<Metric, Problem> {
+    if is_json {
+        json::parse_metric(bytes).map_err(|error| invalid("a metric", &error))
+    } else {
+        decode(bytes)
+    }
+}
+
+/// Returns the name of a metric without decoding its points. It is empty if the metric is not valid.
+fn parse_name(bytes: &[u8], is_json: bool) -> String {
+    let name: Option<Named> =
+        if is_json { serde_json::from_slice(bytes).ok() } else { decode(bytes).ok() };
+    name.unwrap_or_default().name
 }
 
 fn parse_request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportRequest, Problem> {
@@ -151,10 +205,30 @@ struct ResourceMetrics {
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ScopeMetrics {
+    #[prost(message, optional, tag = "1")]
+    scope: Option<Scope>,
     /// The metrics, not decoded yet. Each holds a `Metric` as JSON or Protocol Buffers, like the request itself.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     #[serde(deserialize_with = "json::objects")]
     metrics: Vec<Bytes>,
+}
+
+#[derive(Message, Deserialize, PartialEq)]
+#[serde(default)]
+struct Scope {
+    #[prost(string, tag = "1")]
+    #[serde(deserialize_with = "json::text")]
+    name: String,
+    #[prost(string, tag = "2")]
+    #[serde(deserialize_with = "json::text")]
+    version: String,
+}
+
+/// The name of a `Metric`.
+#[derive(Message, Deserialize)]
+struct Named {
+    #[prost(string, tag = "1")]
+    name: String,
 }
 
 /// `google.rpc.Status`, the body of an error.

@@ -4,20 +4,25 @@
 //! |---|---|
 //! | `service.namespace` and `service.name` | the label `job` |
 //! | `service.instance.id`, or else the names of the host, pod and container and the process id | the label `instance` |
-//! | the other attributes of the resource | the labels of `target_info` |
+//! | attributes of the resource that may distinguish it from another with that job and instance | labels of all its series |
+//! | all other attributes of the resource than those for `job` and `instance` | the labels of `target_info` |
+//! | the name and the version of the scope, if two scopes have a metric of the same name | `otel_scope_name` and `otel_scope_version` |
 //! | a gauge or a sum | one series |
 //! | a histogram | `…_bucket` for each bound `le`, `…_sum` and `…_count` |
-//! | an exponential histogram | the same, with powers of two as bounds |
+//! | an exponential histogram | a native histogram |
 //! | a summary | a series for each `quantile`, `…_sum` and `…_count` |
 
 use std::borrow::Cow;
-use std::ops::RangeInclusive;
 
-use aklight_common::series::{
-    DESCRIPTION_BYTES_MAX, MetricFamily, MetricType, SeriesError, sanitized,
-};
+use aklight_common::histogram::{BUCKETS_MAX, EXPONENTIAL_SCHEMAS, Histogram};
+use aklight_common::labels::NAME;
+use aklight_common::sample::{self, STALE, format_float};
+use aklight_common::series::{LABELS_BYTES_MAX, MetricType, SeriesError, sanitized};
+use aklight_store::history::{Point, SampleBatch};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use foldhash::HashMap;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value};
+use opentelemetry_proto::tonic::metrics::v1::exponential_histogram_data_point::Buckets;
 use opentelemetry_proto::tonic::metrics::v1::metric::Data;
 use opentelemetry_proto::tonic::metrics::v1::number_data_point::Value::{AsDouble, AsInt};
 use opentelemetry_proto::tonic::metrics::v1::{
@@ -25,8 +30,8 @@ use opentelemetry_proto::tonic::metrics::v1::{
 };
 use serde_json::Value;
 
-use super::{ExportRequest, names};
-use crate::ingest::batch::{Point, SampleBatch};
+use super::{ExportRequest, ResourceMetrics, StartTimes, names, parse_metric, parse_name};
+use crate::ingest::too_large;
 use crate::problem::Problem;
 
 /// The attributes of a resource that become `job` and `instance`.
@@ -43,51 +48,91 @@ const INSTANCE_ATTRIBUTES: [&str; 6] = [
     "process.pid",
 ];
 
-/// The bucket bounds of exponential histograms are 2 to these powers. 2^-10 seconds is about a millisecond, and 2^30
-/// bytes is a GiB.
-const EXPONENTS: RangeInclusive<i32> = -10..=30;
+/// The beginnings of the attributes that only describe a process or a host. They never become labels of its series.
+const DESCRIPTIVE_PREFIXES: &str = "telemetry. otel. os. process. webengine. browser. host.arch host.cpu. host.image. \
+    host.ip host.mac host.type container.command container.image. container.label. container.runtime";
+
+/// The namespaces of the semantic conventions that say where a service runs. `service.instance.id` is unique, so they
+/// become labels only without it. Other namespaces name what a collector observes, such as a database.
+const LOCATION_PREFIXES: &str =
+    "service. deployment. host. device. container. k8s. cloud. faas. aws. azure. gcp. heroku.";
+
+/// An attribute of a resource with a longer value is a description, and does not become a label of all its series.
+const PROMOTED_BYTES_MAX: usize = 256;
+
+const OVERLAP: &str = "two processes send the same series (set service.instance.id)";
 
 type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
+
+/// What is known about a request besides its content.
+#[derive(Clone, Copy)]
+pub(super) struct RequestContext<'a> {
+    pub is_json: bool,
+    pub account: &'a str,
+    pub start_times: &'a StartTimes,
+}
 
 /// Adds the data points of one OTLP resource, such as a service instance, to the batch.
 struct ResourceConverter<'a> {
     batch: &'a mut SampleBatch,
-    job: String,
-    instance: String,
+    request: RequestContext<'a>,
+    /// The labels `job` and `instance`, as far as the resource has them.
+    source: Labels<'a>,
+    /// The labels that the resource and the current scope add to a point which does not have them.
+    inherited: Labels<'a>,
     /// The index of the current point in the request.
     ordinal: usize,
-    newest_ms: u64,
+    newest_ns: u64,
 }
 
 /// The data that all samples of one point share.
 struct PointContext<'a> {
-    family: MetricFamily<'a>,
+    name: &'a str,
     labels: Labels<'a>,
-    ts_ms: u64,
+    /// The start and the end of the point's period, in Unix nanoseconds.
+    period_ns: (u64, u64),
+    temporality: AggregationTemporality,
     is_stale: bool,
-    /// The start and the end of the point's period if it is a delta, in nanoseconds.
-    delta_ns: Option<(u64, u64)>,
 }
 
 pub(super) fn add(
     request: &ExportRequest,
-    decode: impl Fn(&[u8]) -> Result<Metric, Problem>,
+    context: RequestContext<'_>,
     batch: &mut SampleBatch,
 ) -> Result<(), Problem> {
     let mut ordinal = 0;
-    for resource_metrics in &request.resource_metrics {
-        let attributes = resource_metrics.resource.as_ref().map_or(&[][..], |it| &it.attributes);
+    for resource in &request.resource_metrics {
+        let attributes = resource.resource.as_ref().map_or(&[][..], |it| &it.attributes);
         let find = |key| {
             attributes.iter().find(|it| it.key == key).map(to_text).filter(|it| !it.is_empty())
         };
         let [namespace, name, instance] = IDENTITY_KEYS.map(find);
         let job = [namespace, name].into_iter().flatten().collect::<Vec<_>>().join("/");
-        let fallback_instance =
-            || INSTANCE_ATTRIBUTES.into_iter().filter_map(find).collect::<Vec<_>>().join(":");
-        let instance = instance.map_or_else(fallback_instance, Cow::into_owned);
-        let mut converter = ResourceConverter { batch, job, instance, ordinal, newest_ms: 0 };
-        let mut metrics = resource_metrics.scope_metrics.iter().flat_map(|scope| &scope.metrics);
-        metrics.try_for_each(|metric| converter.add_metric(&decode(metric)?))?;
+        let has_id = instance.is_some();
+        let is_promoted = |it: &&KeyValue| {
+            let has_prefix =
+                |prefixes: &str| prefixes.split(' ').any(|prefix| it.key.starts_with(prefix));
+            let is_known = if has_id {
+                has_prefix(LOCATION_PREFIXES)
+            } else {
+                INSTANCE_ATTRIBUTES.contains(&&*it.key)
+            };
+            !is_known
+                && !IDENTITY_KEYS.contains(&&*it.key)
+                && !has_prefix(DESCRIPTIVE_PREFIXES)
+                && to_text(it).len() <= PROMOTED_BYTES_MAX
+        };
+        let instance = instance.unwrap_or_else(|| {
+            INSTANCE_ATTRIBUTES.into_iter().filter_map(find).collect::<Vec<_>>().join(":").into()
+        });
+        let source = [("job".into(), Cow::from(job)), ("instance".into(), instance)]
+            .into_iter()
+            .filter(|it| !it.1.is_empty())
+            .collect();
+        let inherited = to_labels(attributes.iter().filter(is_promoted));
+        let mut converter =
+            ResourceConverter { batch, request: context, source, inherited, ordinal, newest_ns: 0 };
+        converter.add_scopes(resource)?;
         converter.add_target_info(attributes)?;
         ordinal = converter.ordinal;
     }
@@ -135,26 +180,64 @@ fn to_json(value: &AnyValue) -> Option<Value> {
     })
 }
 
-/// Merges the buckets of an exponential histogram into buckets whose bounds are powers of two. Returns the bound and
-/// the count of each. The first bucket also counts all smaller values.
-///
-/// The original bounds differ from point to point, but `sum by (le)` needs the same bounds in every series.
-fn log2_buckets(point: &ExponentialHistogramDataPoint) -> Vec<(f64, f64)> {
-    let (offset, counts) =
-        point.positive.as_ref().map_or((0, &[][..]), |it| (it.offset, &it.bucket_counts));
-    let mut buckets: Vec<_> = EXPONENTS.map(|power| (f64::from(power).exp2(), 0.0)).collect();
-    buckets[0].1 =
-        (point.count as f64 - counts.iter().map(|count| *count as f64).sum::<f64>()).max(0.0);
-    for (index, count) in (i64::from(offset)..).zip(counts) {
-        let power = ((index + 1) as f64 / f64::from(point.scale).exp2()).ceil();
-        if let Some((_, sum)) = buckets.get_mut((power - f64::from(*EXPONENTS.start())) as usize) {
-            *sum += *count as f64;
-        }
+/// Converts an exponential histogram. Its bucket `i` begins where the native bucket `i` ends. A scale that native
+/// histograms lack is reduced to their finest one, whose buckets are 0.3 % wide.
+fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
+    let side = |buckets: &Option<Buckets>| {
+        let buckets =
+            buckets.iter().flat_map(|it| (i64::from(it.offset) + 1..).zip(&it.bucket_counts));
+        let filled = buckets.filter(|(_, count)| **count > 0).take(BUCKETS_MAX << 4);
+        filled
+            .map(|(index, count)| (index.try_into().unwrap_or(i32::MAX), *count as f64))
+            .collect::<Vec<_>>()
+    };
+    let mut histogram = Histogram {
+        schema: point.scale,
+        count: point.count as f64,
+        sum: point.sum.unwrap_or_default(),
+        zero_threshold: point.zero_threshold,
+        zero_count: point.zero_count as f64,
+        positive: side(&point.positive),
+        negative: side(&point.negative),
+        ..Histogram::default()
+    };
+    // A histogram with more buckets than were taken keeps its scale, and is then refused for its size.
+    if histogram.positive.len().max(histogram.negative.len()) < BUCKETS_MAX << 4 {
+        histogram.reduce_schema(*EXPONENTIAL_SCHEMAS.end());
     }
-    buckets
+    histogram
 }
 
-impl ResourceConverter<'_> {
+impl<'a> ResourceConverter<'a> {
+    fn add_scopes(&mut self, resource: &'a ResourceMetrics) -> Result<(), Problem> {
+        let (scopes, is_json) = (&resource.scope_metrics, self.request.is_json);
+        // For each name of a metric, the index of its scope, or `None` if several scopes have it.
+        let mut owners = HashMap::default();
+        for (index, scope) in scopes.iter().enumerate().filter(|_| scopes.len() > 1) {
+            for metric in &scope.metrics {
+                let owner = owners.entry(parse_name(metric, is_json)).or_insert(Some(index));
+                owner.take_if(|owner| scopes[*owner].scope != scope.scope);
+            }
+        }
+        for scope in scopes {
+            for metric in &scope.metrics {
+                let (metric, resource_labels) =
+                    (parse_metric(metric, is_json)?, self.inherited.len());
+                if let Some(scope) =
+                    scope.scope.as_ref().filter(|_| owners.get(&metric.name) == Some(&None))
+                {
+                    self.inherited.extend([
+                        ("otel_scope_name".into(), (&scope.name).into()),
+                        ("otel_scope_version".into(), (&scope.version).into()),
+                    ]);
+                }
+                self.add_metric(&metric)?;
+                self.inherited.truncate(resource_labels);
+            }
+        }
+        Ok(())
+    }
+
     fn add_metric(&mut self, metric: &Metric) -> Result<(), Problem> {
         let Some(data) = &metric.data else { return Ok(()) };
         let kind = match data {
@@ -168,97 +251,103 @@ impl ResourceConverter<'_> {
         let unit =
             if matches!(data, Data::Sum(_)) && metric.unit == "1" { "" } else { &metric.unit };
         let (name, unit) = names::prometheus_name(&metric.name, unit, kind);
-        let family = MetricFamily { name: &name, kind, unit: &unit };
         let temporality = match data {
-            Data::Sum(it) => it.aggregation_temporality,
-            Data::Histogram(it) => it.aggregation_temporality,
-            Data::ExponentialHistogram(it) => it.aggregation_temporality,
-            Data::Gauge(_) | Data::Summary(_) => AggregationTemporality::Unspecified as i32,
+            Data::Sum(it) => it.aggregation_temporality(),
+            Data::Histogram(it) => it.aggregation_temporality(),
+            Data::ExponentialHistogram(it) => it.aggregation_temporality(),
+            Data::Gauge(_) | Data::Summary(_) => AggregationTemporality::Unspecified,
         };
-        let context = |attributes, (start, nanos): (u64, u64), flags: u32| PointContext {
-            family,
+        let context = |attributes, period_ns, flags: u32| PointContext {
+            name: &name,
             labels: to_labels(attributes),
-            ts_ms: nanos / 1_000_000,
+            period_ns,
+            temporality,
             is_stale: flags & DataPointFlags::NoRecordedValueMask as u32 != 0,
-            delta_ns: (temporality == AggregationTemporality::Delta as i32)
-                .then_some((start, nanos)),
         };
         match data {
             Data::Gauge(Gauge { data_points }) | Data::Sum(Sum { data_points, .. }) => {
                 for it in data_points {
-                    let period = (it.start_time_unix_nano, it.time_unix_nano);
-                    let context = context(&it.attributes, period, it.flags);
+                    let context = context(
+                        &it.attributes,
+                        (it.start_time_unix_nano, it.time_unix_nano),
+                        it.flags,
+                    );
                     let value = it.value.map(|value| match value {
                         AsDouble(number) => number,
                         AsInt(number) => number as f64,
                     });
-                    match value.or(context.is_stale.then_some(f64::NAN)) {
+                    match value.or(context.is_stale.then_some(STALE)) {
                         Some(value) if value < 0.0 && kind == MetricType::Counter => {
-                            self.reject(&context, "a monotonic sum cannot be negative");
+                            self.reject(&name, "a monotonic sum cannot be negative")
                         }
-                        Some(value) => self.add_point(&context, [("", None, value)])?,
-                        None => self.reject(&context, "a point needs asDouble or asInt"),
+                        Some(value) => self.add_point(&context, [("", None, value.into())])?,
+                        None => self.reject(&name, "a point needs asDouble or asInt"),
                     }
                 }
             }
             Data::Histogram(histogram) => {
                 for it in &histogram.data_points {
-                    let period = (it.start_time_unix_nano, it.time_unix_nano);
-                    let context = context(&it.attributes, period, it.flags);
                     if ![0, it.explicit_bounds.len() + 1].contains(&it.bucket_counts.len()) {
-                        let reason = "a histogram needs one bucket count more than bounds";
-                        self.reject(&context, reason);
+                        self.reject(&name, "a histogram needs one bucket count more than bounds");
                         continue;
                     }
-                    let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
-                    let buckets = buckets.map(|(bound, n)| (*bound, *n as f64));
-                    self.add_histogram(&context, buckets, it.count, it.sum)?;
+                    let finite = it
+                        .explicit_bounds
+                        .iter()
+                        .zip(&it.bucket_counts)
+                        .filter(|(bound, _)| bound.is_finite());
+                    let cumulative = finite.scan(0.0, |total, (bound, count)| {
+                        *total += *count as f64;
+                        Some((*bound, *total))
+                    });
+                    let buckets = cumulative
+                        .chain([(f64::INFINITY, it.count as f64)])
+                        .map(|(bound, count)| ("_bucket", Some(("le", bound)), count.into()));
+                    let totals = [("_count", None, (it.count as f64).into())]
+                        .into_iter()
+                        .chain(it.sum.map(|sum| ("_sum", None, sum.into())));
+                    self.add_point(
+                        &context(
+                            &it.attributes,
+                            (it.start_time_unix_nano, it.time_unix_nano),
+                            it.flags,
+                        ),
+                        buckets.chain(totals),
+                    )?;
                 }
             }
             Data::ExponentialHistogram(histogram) => {
                 for it in &histogram.data_points {
-                    let period = (it.start_time_unix_nano, it.time_unix_nano);
-                    let context = context(&it.attributes, period, it.flags);
-                    self.add_histogram(&context, log2_buckets(it).into_iter(), it.count, it.sum)?;
+                    let context = context(
+                        &it.attributes,
+                        (it.start_time_unix_nano, it.time_unix_nano),
+                        it.flags,
+                    );
+                    self.add_point(&context, [("", None, to_native(it).into())])?;
                 }
             }
             Data::Summary(summary) => {
                 for it in &summary.data_points {
-                    let context = context(&it.attributes, (0, it.time_unix_nano), it.flags);
-                    let quantiles = it.quantile_values.iter();
-                    let quantiles =
-                        quantiles.map(|it| ("", Some(("quantile", it.quantile)), it.value));
-                    let totals = [("_sum", None, it.sum), ("_count", None, it.count as f64)];
-                    self.add_point(&context, quantiles.chain(totals))?;
+                    let quantiles = it
+                        .quantile_values
+                        .iter()
+                        .map(|it| ("", Some(("quantile", it.quantile)), it.value.into()));
+                    let totals =
+                        [("_sum", None, it.sum.into()), ("_count", None, (it.count as f64).into())];
+                    self.add_point(
+                        &context(&it.attributes, (0, it.time_unix_nano), it.flags),
+                        quantiles.chain(totals),
+                    )?;
                 }
             }
         }
+        self.batch.describe(&name, kind, &unit, &metric.description);
         Ok(())
     }
 
-    fn reject(&mut self, context: &PointContext<'_>, reason: &str) {
+    fn reject(&mut self, name: &str, reason: &str) {
         self.ordinal += 1;
-        self.batch.rejections.add(reason, context.family.name, [self.ordinal]);
-    }
-
-    /// Adds a histogram. Each bucket is given as its upper bound and its count, which is not cumulative.
-    fn add_histogram(
-        &mut self,
-        context: &PointContext<'_>,
-        buckets: impl Iterator<Item = (f64, f64)>,
-        count: u64,
-        sum: Option<f64>,
-    ) -> Result<(), Problem> {
-        let finite =
-            buckets.filter(|(bound, _)| bound.is_finite()).scan(0.0, |total, (bound, n)| {
-                *total += n;
-                Some((bound, *total))
-            });
-        let buckets = finite.chain([(f64::INFINITY, count as f64)]);
-        let buckets = buckets.map(|(bound, count)| ("_bucket", Some(("le", bound)), count));
-        let totals =
-            [("_count", None, count as f64)].into_iter().chain(sum.map(|sum| ("_sum", None, sum)));
-        self.add_point(context, buckets.chain(totals))
+        self.batch.rejections.add(reason, name, [self.ordinal]);
     }
 
     /// Adds the samples of one point. Each sample is given as a suffix for the metric's name, an optional extra label,
@@ -266,33 +355,64 @@ impl ResourceConverter<'_> {
     fn add_point(
         &mut self,
         context: &PointContext<'_>,
-        samples: impl IntoIterator<Item = (&'static str, Option<(&'static str, f64)>, f64)>,
+        samples: impl IntoIterator<Item = (&'static str, Option<(&'static str, f64)>, sample::Value)>,
     ) -> Result<(), Problem> {
-        let PointContext { family, ts_ms, .. } = *context;
-        (self.ordinal, self.newest_ms) = (self.ordinal + 1, self.newest_ms.max(ts_ms));
-        // The name is checked before it is copied for each sample.
-        if !(1..DESCRIPTION_BYTES_MAX).contains(&family.name.len()) {
-            let error =
-                if family.name.is_empty() { SeriesError::NoName } else { SeriesError::TooLong };
-            self.batch.rejections.add(&error.to_string(), family.name, [self.ordinal]);
+        let PointContext { name, period_ns, temporality, is_stale, .. } = *context;
+        (self.ordinal, self.newest_ns) = (self.ordinal + 1, self.newest_ns.max(period_ns.1));
+        // The sizes are checked first, because the work below is repeated for each point and each sample.
+        let has_label =
+            |labels: &Labels<'_>, name: &str| labels.iter().any(|label| label.0 == name);
+        if self.inherited.len() > LABELS_BYTES_MAX / 2 {
+            return Err(too_large());
+        } else if !(1..LABELS_BYTES_MAX).contains(&name.len())
+            || context.labels.len() > LABELS_BYTES_MAX / 2
+        {
+            let error = if name.is_empty() { SeriesError::NoName } else { SeriesError::TooLong };
+            self.batch.rejections.add(&error.to_string(), name, [self.ordinal]);
+            return Ok(());
+        }
+        let inherited = self
+            .inherited
+            .iter()
+            .filter(|(name, _)| context.labels.binary_search_by(|own| own.0.cmp(name)).is_err());
+        let own = context.labels.iter().chain(inherited).map(|(name, value)| match &**name {
+            "job" if has_label(&self.source, name) => ("exported_job", &**value),
+            "instance" if has_label(&self.source, name) => ("exported_instance", &**value),
+            name => (name, &**value),
+        });
+        let shared: Vec<_> =
+            own.chain(self.source.iter().map(|(name, value)| (&**name, &**value))).collect();
+        let is_checked = temporality == AggregationTemporality::Cumulative
+            && shared.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+                <= LABELS_BYTES_MAX;
+        if is_checked
+            && !self.request.start_times.admit(&(self.request.account, name, &shared), period_ns)
+        {
+            self.batch.rejections.add(OVERLAP, name, [self.ordinal]);
+            return Ok(());
+        }
+        let delta = Some(period_ns).filter(|_| temporality == AggregationTemporality::Delta);
+        // A delta without a value adds nothing to its total.
+        if delta.is_some() && is_stale {
             return Ok(());
         }
         for (suffix, extra_label, value) in samples {
-            let name = Cow::from(family.name) + suffix;
-            let extra_label =
-                extra_label.map(|(name, number)| (name, number.to_string().replace("inf", "+Inf")));
-            let mut labels = Vec::with_capacity(context.labels.len() + 3);
-            labels.extend(context.labels.iter().map(|(name, value)| (&**name, &**value)));
-            let source = [("job", self.job.as_str()), ("instance", &self.instance)];
-            labels.extend(source.into_iter().filter(|(_, value)| !value.is_empty()));
-            labels.extend(extra_label.iter().map(|(name, value)| (*name, value.as_str())));
-            let unit = if matches!(suffix, "_bucket" | "_count") { "" } else { family.unit };
-            let delta = context.delta_ns.map(|(start, end)| {
-                crc32c::crc32c([start, end, value.to_bits()].map(u64::to_le_bytes).as_flattened())
-            });
-            let value = Some(value).filter(|_| !context.is_stale);
-            let point = Point { ts_ms, value, ordinal: self.ordinal, delta };
-            self.batch.add(MetricFamily { name: &name, unit, ..family }, labels, vec![point])?;
+            let (name, extra_label) = (
+                Cow::from(name) + suffix,
+                extra_label.map(|(name, number)| (name, format_float(number))),
+            );
+            let extra_label = extra_label.iter().map(|(name, value)| (*name, value.as_str()));
+            let mut labels =
+                shared.iter().copied().chain([(NAME, &*name)]).chain(extra_label).collect();
+            let (ms, value) = (
+                (period_ns.1 / 1_000_000).cast_signed(),
+                if is_stale { STALE.into() } else { value },
+            );
+            crate::ingest::add(
+                self.batch,
+                &mut labels,
+                &[Point { ms, value, ordinal: self.ordinal, delta }],
+            )?;
         }
         Ok(())
     }
@@ -305,14 +425,29 @@ impl ResourceConverter<'_> {
         let mut bytes = 0;
         labels.retain(|(name, value)| {
             bytes += name.len() + value.len() + r#""":"","#.len();
-            bytes <= DESCRIPTION_BYTES_MAX / 2
+            bytes <= LABELS_BYTES_MAX / 2
         });
-        if labels.is_empty() || self.newest_ms == 0 {
+        if labels.is_empty() || self.newest_ns == 0 {
             return Ok(());
         }
-        let family = MetricFamily { name: "target_info", kind: MetricType::Gauge, unit: "" };
-        let ts_ms = self.newest_ms;
-        let context = PointContext { family, labels, ts_ms, is_stale: false, delta_ns: None };
-        self.add_point(&context, [("", None, 1.0)])
+        self.inherited.clear();
+        let (name, temporality) = ("target_info", AggregationTemporality::Unspecified);
+        self.add_point(
+            &PointContext {
+                name,
+                labels,
+                period_ns: (0, self.newest_ns),
+                temporality,
+                is_stale: false,
+            },
+            [("", None, 1.0.into())],
+        )?;
+        self.batch.describe(
+            name,
+            MetricType::Gauge,
+            "",
+            "The attributes of an OpenTelemetry resource.",
+        );
+        Ok(())
     }
 }

@@ -1,0 +1,189 @@
+//! Reads the records of a source, and those that earlier releases wrote for single samples.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::de::{DeserializeSeed, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+
+use super::writer::HEADER_FIELDS;
+use super::{
+    MetricMetadata, MetricType, OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, json_float,
+    level_value, normalize, parts, put_field, series_topic, source, source_topic,
+};
+use crate::histogram::Histogram;
+use crate::labels::{Labels, NAME, ParsedLabel, parse_text};
+use crate::sample::Value;
+
+/// A record below `metrics/series/`.
+#[derive(Debug, Default)]
+pub struct SeriesRecord {
+    /// What the samples share. It has the job and the instance, unless a recording rule has written the record.
+    pub header: RecordHeader,
+    /// The topic to which the series belong. Permissions apply to it.
+    pub source_topic: String,
+    /// Whether an earlier release has written the record to a series topic.
+    pub is_single_sample: bool,
+    /// The names of all fields.
+    fields: String,
+    /// For each sample, the end of its name in `fields`, and its value if that is valid.
+    samples: Vec<(usize, Option<Value>)>,
+}
+
+/// The payload of a series topic.
+#[derive(Deserialize)]
+struct SingleSample {
+    ts: Option<i64>,
+    #[serde(with = "json_float")]
+    value: f64,
+    metric: String,
+    #[serde(default)]
+    unit: String,
+    #[serde(default)]
+    r#type: MetricType,
+    #[serde(default)]
+    labels: Labels,
+}
+
+impl SeriesRecord {
+    /// Parses a record. Returns `None` if the payload is not valid, or if its labels belong to another topic.
+    /// Permissions are checked only for the topic, so a client could otherwise forge the series of another client.
+    #[must_use]
+    pub fn parse(topic: &str, payload: &[u8]) -> Option<Self> {
+        if parts(topic).is_some() {
+            return Self::from_single_sample(topic, serde_json::from_slice(payload).ok()?);
+        }
+        let mut record = Self { fields: String::with_capacity(payload.len()), ..Self::default() };
+        let mut json = serde_json::Deserializer::from_str(std::str::from_utf8(payload).ok()?);
+        json.deserialize_map(&mut record).and_then(|()| json.end()).ok()?;
+        record.source_topic = topic
+            .strip_prefix(OWN_PREFIX)
+            .map_or_else(|| topic.to_owned(), |broker| source_topic(OWN_JOB, broker));
+        let (topic, RecordHeader { job, instance, .. }) =
+            (&record.source_topic, &mut record.header);
+        if let Some(group) = topic.strip_prefix(RULES_PREFIX) {
+            return (job.is_empty() && instance.is_empty() && !group.contains('/'))
+                .then_some(record);
+        }
+        for (label, level) in [&mut *job, &mut *instance].into_iter().zip(source(topic)?.split('/'))
+        {
+            if label.is_empty() {
+                *label = level_value(level)?;
+            }
+        }
+        (source_topic(job, instance) == *topic).then_some(record)
+    }
+
+    fn from_single_sample(topic: &str, sample: SingleSample) -> Option<Self> {
+        let SingleSample { ts, value, metric, unit, r#type, labels } = sample;
+        let labels = Some(labels)
+            .filter(|_| metric.len() + unit.len() < super::LABELS_BYTES_MAX)?
+            .with(NAME, &metric);
+        if parts(&series_topic(&labels))?[..3] != parts(topic)?[..3] {
+            return None;
+        }
+        let [job, instance] = ["job", "instance"].map(|name| labels.get(name).to_owned());
+        let metadata = Some((metric, MetricMetadata { r#type, unit, help: String::new() }));
+        let metadata = BTreeMap::from_iter(metadata.filter(|it| it.1 != MetricMetadata::default()));
+        let mut fields = String::new();
+        put_field(&mut fields, labels.iter());
+        let source_topic = source_topic(&job, &instance);
+        let (header, samples) = (
+            RecordHeader { ts, job, instance, metadata, ..RecordHeader::default() },
+            vec![(fields.len(), Some(value.into()))],
+        );
+        Some(Self { header, source_topic, is_single_sample: true, fields, samples })
+    }
+
+    /// Returns the name of each field that is a sample, and its value if that is valid.
+    pub fn samples(&self) -> impl Iterator<Item = (&str, Option<&Value>)> {
+        self.samples.iter().scan(0, |start, (end, value)| {
+            Some((&self.fields[std::mem::replace(start, *end)..*end], value.as_ref()))
+        })
+    }
+
+    /// Replaces `labels` by the [normalized](normalize) labels of a field. Returns whether the field is a valid series.
+    pub fn parse_labels<'a>(&'a self, field: &'a str, labels: &mut Vec<ParsedLabel<'a>>) -> bool {
+        labels.clear();
+        let mut is_valid = parse_text(field, labels) == Some("");
+        if !self.source_topic.starts_with(RULES_PREFIX) {
+            is_valid &= labels.iter().all(|(name, _)| name != "job" && name != "instance");
+            labels.push(("instance".into(), self.header.instance.as_str().into()));
+            labels.push(("job".into(), self.header.job.as_str().into()));
+        }
+        is_valid && normalize(labels).is_ok()
+    }
+
+    /// Returns the labels of a field, if it is a valid series.
+    #[must_use]
+    pub fn labels(&self, field: &str) -> Option<Labels> {
+        let mut labels = Vec::new();
+        self.parse_labels(field, &mut labels)
+            .then(|| Labels::new(labels.iter().map(|(name, value)| (&**name, &**value))))
+    }
+}
+
+impl<'de> Visitor<'de> for &mut SeriesRecord {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let mut header = serde_json::Map::new();
+        while let Some(start) = map.next_key_seed(FieldName(&mut self.fields))? {
+            if HEADER_FIELDS.contains(&&self.fields[start..]) {
+                let (name, value) =
+                    (self.fields.split_off(start), map.next_value::<serde_json::Value>()?);
+                let ms = value.as_f64().filter(|_| name == "ts");
+                header.insert(name, ms.map_or(value, |ms| (ms as i64).into()));
+            } else {
+                let value = value_from_json(map.next_value::<&RawValue>()?.get());
+                self.samples.push((self.fields.len(), value));
+            }
+        }
+        self.header = RecordHeader::deserialize(header).map_err(serde::de::Error::custom)?;
+        Ok(())
+    }
+}
+
+/// Appends the name of a field to a buffer, and yields the position at which it begins.
+struct FieldName<'a>(&'a mut String);
+
+impl<'de> DeserializeSeed<'de> for FieldName<'_> {
+    type Value = usize;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<usize, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for FieldName<'_> {
+    type Value = usize;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<usize, E> {
+        self.0.push_str(text);
+        Ok(self.0.len() - text.len())
+    }
+}
+
+/// Parses the JSON of a value in a record. Returns `None` if it is not a valid sample.
+#[must_use]
+pub fn value_from_json(json: &str) -> Option<Value> {
+    match json.as_bytes().first()? {
+        b'"' => {
+            json_float::from_text(&serde_json::from_str::<String>(json).ok()?).map(Value::Float)
+        }
+        b'{' => serde_json::from_str::<Histogram>(json)
+            .ok()
+            .filter(|it| it.validate().is_ok())
+            .map(Value::from),
+        _ => json.parse().ok().filter(|value: &f64| value.is_finite()).map(Value::Float),
+    }
+}

@@ -1,0 +1,137 @@
+//! Decides whether a server's certificate is trusted, for every outgoing connection.
+//!
+//! A certificate is trusted if a trusted authority signed it, or if it is itself one of the trusted certificates. The
+//! second rule is that of OpenSSL and Go. webpki alone refuses what `openssl req -x509` creates: a certificate with
+//! `CA:TRUE`, whose only name may be the common name.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
+use x509_cert::ext::pkix::SubjectAltName;
+
+/// Verifies servers against a set of trusted certificates.
+#[derive(Debug)]
+pub struct CertificateVerifier {
+    trusted: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+    provider: Arc<CryptoProvider>,
+    skips_verification: bool,
+}
+
+impl CertificateVerifier {
+    /// Trusts those of the certificates that can be parsed.
+    #[must_use]
+    pub fn new(trusted: Vec<CertificateDer<'static>>) -> Self {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.iter().cloned());
+        let provider = Arc::new(aws_lc_rs::default_provider());
+        Self { trusted, roots, provider, skips_verification: false }
+    }
+
+    /// Trusts every certificate, for the setting `insecure_skip_verify`.
+    #[must_use]
+    pub fn insecure() -> Self {
+        Self { skips_verification: true, ..Self::new(Vec::new()) }
+    }
+
+    /// Returns the trusted authorities.
+    #[must_use]
+    pub fn roots(&self) -> &RootCertStore {
+        &self.roots
+    }
+
+    /// Begins the configuration of a client that uses this verifier, with TLS 1.2 and 1.3.
+    #[must_use]
+    pub fn client_config(
+        self: Arc<Self>,
+    ) -> rustls::ConfigBuilder<rustls::ClientConfig, rustls::client::WantsClientCert> {
+        rustls::ClientConfig::builder_with_provider(self.provider.clone())
+            .with_safe_default_protocol_versions()
+            .expect("aws-lc-rs supports the default versions")
+            .dangerous()
+            .with_custom_certificate_verifier(self)
+    }
+}
+
+/// Checks the validity period and the name of a certificate that is itself trusted.
+fn verify_trusted(
+    der: &CertificateDer<'_>,
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), Error> {
+    let certificate = Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)?;
+    let certificate = certificate.tbs_certificate();
+    let validity = certificate.validity();
+    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+        return Err(CertificateError::NotValidYet.into());
+    }
+    if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+        return Err(CertificateError::Expired.into());
+    }
+    // The common name counts only if there are no alternative names (RFC 6125, section 6.4.4).
+    let common_name = certificate.subject().common_name().ok().flatten();
+    if matches!(certificate.get_extension::<SubjectAltName>(), Ok(None))
+        && common_name.is_some_and(|it| it.value().eq_ignore_ascii_case(&name.to_str()))
+    {
+        return Ok(());
+    }
+    verify_server_name(&ParsedCertificate::try_from(der)?, name)
+}
+
+impl ServerCertVerifier for CertificateVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.trusted.iter().any(|it| it == end_entity) {
+            verify_trusted(end_entity, name, now)?;
+        } else if !self.skips_verification {
+            let (parsed, roots) = (ParsedCertificate::try_from(end_entity)?, &self.roots);
+            let algorithms = self.provider.signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                roots,
+                intermediates,
+                now,
+                algorithms,
+            )?;
+            verify_server_name(&parsed, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signature, algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,124 @@
+//! Replaces a flood of alerts with a summary, so that other alerts are not delayed behind it.
+//!
+//! When [`WAITING_MAX`] alerts of one rule and one source wait for a destination, further ones are only counted. The count
+//! is sent as one alert. Every alert is still recorded, printed on the console, and listed in the web UI.
+
+use std::collections::HashMap;
+
+use super::Dispatcher;
+use crate::alerts::state::GROUP_MAX;
+use crate::alerts::{Alert, Destination, PendingNotification};
+use crate::rules::evaluator::quota::sources_of;
+use crate::rules::{ChangeKind, Channel};
+
+/// The number of alerts that are sent with their details. They fill two notifications.
+const WAITING_MAX: usize = 2 * GROUP_MAX;
+
+/// A flood ends after this time without an alert, in milliseconds, unless its alerts still wait.
+const PAUSE_MS: u64 = 10_000;
+
+/// The minimum time between two summaries of a flood that continues, in milliseconds.
+const SUMMARY_INTERVAL_MS: u64 = 300_000;
+
+/// The floods by destination, rule and source.
+pub(super) type Floods = HashMap<(Destination, String, String), FloodSummary>;
+
+/// The newest summary of a flood.
+#[derive(Default)]
+pub(super) struct FloodSummary {
+    pub(super) notification_id: Option<u64>,
+    due_ms: u64,
+    fired: u64,
+    resolved: u64,
+    last_alert_ms: u64,
+}
+
+impl Dispatcher {
+    /// Counts an alert in a summary if it is a part of a flood. Returns whether it is.
+    pub(super) fn summarize_flood(
+        &mut self,
+        destination: &Destination,
+        alert: &Alert,
+        fallback: &[Channel],
+        (due_ms, now_ms): (u64, u64),
+    ) -> bool {
+        let source = sources_of(&alert.topic).last().unwrap_or_default();
+        let key = (destination.clone(), alert.rule.clone(), source.to_owned());
+        if self.floods.get(&key).is_none_or(|it| now_ms.abs_diff(it.last_alert_ms) >= PAUSE_MS) {
+            self.floods.retain(|_, it| {
+                now_ms < it.due_ms + PAUSE_MS || now_ms.abs_diff(it.last_alert_ms) < PAUSE_MS
+            });
+            let pending = self
+                .notifications
+                .iter()
+                .filter(|it| it.destination == *destination && it.sid.is_none());
+            let is_similar =
+                |it: &&Alert| it.rule == alert.rule && sources_of(&it.topic).last() == Some(source);
+            if pending
+                .flat_map(PendingNotification::alerts)
+                .filter(is_similar)
+                .nth(WAITING_MAX - 1)
+                .is_none()
+            {
+                return false;
+            }
+        }
+        let mut flood = self.floods.remove(&key).unwrap_or_default();
+        let open_id = flood
+            .notification_id
+            .filter(|id| self.mutable_notifications().any(|it| it.id == *id && it.unsent));
+        if open_id.is_none() {
+            let next_ms = flood.notification_id.map_or(0, |_| flood.due_ms + SUMMARY_INTERVAL_MS);
+            // The first summary waits for a second even without `--group-wait`, so that it counts more than one alert.
+            flood = FloodSummary {
+                due_ms: due_ms.max(next_ms).max(now_ms + 1000),
+                ..FloodSummary::default()
+            };
+        }
+        *if alert.kind == ChangeKind::Resolved { &mut flood.resolved } else { &mut flood.fired } +=
+            1;
+        flood.last_alert_ms = now_ms;
+        let summary = flood.to_alert(alert, source, now_ms);
+        flood.notification_id = Some(match open_id {
+            Some(id) => {
+                self.update_notification(id, vec![summary], now_ms);
+                id
+            }
+            None => {
+                let new = PendingNotification::new(0, destination.clone(), summary);
+                let id = self.add(PendingNotification {
+                    due_ms: flood.due_ms,
+                    fallback: fallback.to_vec(),
+                    unsent: true,
+                    ..new
+                });
+                self.publish_delivery(id, "queued", serde_json::json!({}), now_ms);
+                id
+            }
+        });
+        self.floods.insert(key, flood);
+        true
+    }
+}
+
+impl FloodSummary {
+    fn to_alert(&self, newest: &Alert, source: &str, now_ms: u64) -> Alert {
+        let Self { fired, resolved, due_ms, .. } = self;
+        let (rule, severity) = (newest.rule.clone(), newest.severity);
+        Alert {
+            kind: if *fired > 0 { ChangeKind::Fired } else { ChangeKind::Resolved },
+            // Each summary has a topic of its own, so that two are not coalesced.
+            topic: format!("floods/{source}/{due_ms}"),
+            custom_text: format!(
+                "a flood of alerts from {source}: {fired} more have fired and {resolved} have ended; `aklight alerts list` shows those that fire"
+            ),
+            value: (fired + resolved) as f64,
+            unit: String::new(),
+            since_ms: None,
+            at_ms: now_ms,
+            rule,
+            severity,
+            ..Alert::example()
+        }
+    }
+}

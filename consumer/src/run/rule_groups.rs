@@ -1,0 +1,300 @@
+//! Evaluates the groups of PromQL rules at a broker, while this consumer is the active one.
+//!
+//! A group is evaluated for each multiple of its interval on the broker's clock. So a consumer that takes over computes
+//! the same recorded samples again, and the broker stores them once.
+//!
+//! Invariant: an alerting rule has a result only if its query has succeeded, and so have the recording rules that it
+//! reads. Otherwise its alerts keep their state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_client::{ClientError, ConnectionPool};
+use aklight_common::clock::SharedClock;
+use aklight_common::sample::STALE;
+use aklight_common::series::{self, RecordHeader, RecordWriter};
+use aklight_protocol::rule_groups::GroupStatus;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use super::MainLoop;
+use crate::rules::evaluator::warnings::RuleWarning;
+use crate::rules::query::{QueryRule, RuleEvaluation, RuleGroup, recording_dependencies};
+
+/// How far evaluations are behind the clock, in milliseconds, so that the scrape of their time has usually arrived.
+const DELAY_MS: u64 = 2_000;
+
+/// The number of groups that are evaluated at a time. It leaves a broker's query slots to other users.
+const CONCURRENT_GROUPS_MAX: usize = 3;
+
+/// A request is tried at each broker of a usual cluster, and then fails. Waiting for a repair or an election would delay
+/// the other rules, and the next evaluation tries again anyway.
+const RETRIES_MAX: u32 = 2;
+
+/// The delay before the broker's time is requested again after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The definition of a group is stored again after this many milliseconds, because retention deletes its record.
+const REPUBLISH_MS: u64 = 600_000;
+
+/// A rule that fails this often in a row is reported as an error. Single failures are normal during an election.
+const ERROR_AFTER_FAILURES: u32 = 3;
+
+/// The tasks that evaluate the groups. They end when this is dropped.
+pub(super) struct GroupRunner {
+    shared: Arc<RunnerState>,
+    pub(super) evaluations: mpsc::Receiver<RuleEvaluation>,
+    _tasks: JoinSet<()>,
+}
+
+struct RunnerState {
+    groups: Arc<[RuleGroup]>,
+    version: u32,
+    consumer: String,
+    /// Whether the definitions and the results of the groups are stored for the HTTP API.
+    publishes: bool,
+    pool: ConnectionPool,
+    clock: SharedClock,
+    permits: Semaphore,
+    evaluations: mpsc::Sender<RuleEvaluation>,
+    /// For each rule of each group.
+    health: Mutex<Vec<Vec<RuleHealth>>>,
+}
+
+#[derive(Clone, Default)]
+struct RuleHealth {
+    /// The number of consecutive evaluations that have succeeded, or that have failed if there is an error.
+    count: u32,
+    error: Option<String>,
+}
+
+impl MainLoop {
+    /// Starts or stops the evaluation of the groups, depending on whether this consumer may evaluate rules.
+    pub(super) fn update_group_runner(&mut self) {
+        if self.subscription.is_none() || !self.holds_lease() {
+            self.group_runner = None;
+            return;
+        }
+        self.group_runner.get_or_insert_with(|| {
+            // Consumers that share the work by patterns must not all report the same dead letters.
+            let is_selected =
+                |group: &&RuleGroup| !self.args.has_custom_patterns() || !group.is_built_in();
+            let groups: Arc<[RuleGroup]> =
+                self.groups.iter().filter(is_selected).cloned().collect();
+            let (sender, evaluations) = mpsc::channel(CONCURRENT_GROUPS_MAX);
+            let shared = Arc::new(RunnerState {
+                health: Mutex::new(
+                    groups.iter().map(|it| vec![RuleHealth::default(); it.rules.len()]).collect(),
+                ),
+                version: crc32c::crc32c(format!("{groups:?}").as_bytes()),
+                groups,
+                consumer: self.args.id.clone(),
+                publishes: self.args.persistent,
+                pool: ConnectionPool::with_retries(self.config.clone(), RETRIES_MAX),
+                clock: Arc::clone(&self.clock),
+                permits: Semaphore::new(CONCURRENT_GROUPS_MAX),
+                evaluations: sender,
+            });
+            let tasks = (0..shared.groups.len())
+                .map(|index| Arc::clone(&shared).run_group(index))
+                .collect();
+            GroupRunner { shared, evaluations, _tasks: tasks }
+        });
+    }
+
+    pub(super) fn on_evaluation(&mut self, evaluation: &RuleEvaluation) {
+        if self.can_evaluate() {
+            let now_ms = self.now_ms();
+            self.engine.on_evaluation(evaluation, now_ms);
+        }
+    }
+}
+
+impl GroupRunner {
+    /// Returns a checksum of the groups, which tells their records from those of earlier rules.
+    pub(super) fn version(&self) -> u32 {
+        self.shared.version
+    }
+
+    /// Returns a warning for each rule whose last evaluation has failed.
+    pub(super) fn warnings(&self) -> Vec<RuleWarning> {
+        let health = self.shared.health.lock();
+        let rules =
+            self.shared.groups.iter().flat_map(|group| &group.rules).zip(health.iter().flatten());
+        let warning = |(rule, health): (&QueryRule, &RuleHealth)| {
+            let text = format!(
+                "rule {} cannot be evaluated: {}",
+                rule.definition.name,
+                health.error.as_ref()?
+            );
+            Some(RuleWarning::new(&text, health.count >= ERROR_AFTER_FAILURES))
+        };
+        rules.filter_map(warning).collect()
+    }
+}
+
+/// Returns the next result of an alerting rule. Waits forever if no groups are evaluated.
+pub(super) async fn next_evaluation(runner: &mut Option<GroupRunner>) -> Option<RuleEvaluation> {
+    match runner {
+        Some(runner) => runner.evaluations.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl RunnerState {
+    async fn run_group(self: Arc<Self>, index: usize) {
+        let group = &self.groups[index];
+        let topic = format!("consumers/{}/rules/{index}", self.consumer);
+        let dependencies: Vec<_> =
+            group.rules.iter().map(|rule| recording_dependencies(&self.groups, rule)).collect();
+        let mut recorded = vec![BTreeSet::new(); group.rules.len()];
+        let (mut last_ms, mut published_ms) = (0, 0_u64);
+        loop {
+            let permit = self.permits.acquire().await;
+            let start_ms = self.clock.monotonic_ms();
+            let Ok(now_ms) = self
+                .pool
+                .time_ms()
+                .await
+                .inspect_err(|error| debug!(%error, "no time for the rules"))
+            else {
+                drop(permit);
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let due_ms = now_ms.saturating_sub(DELAY_MS + group.query_offset_ms);
+            let at_ms = due_ms - due_ms % group.interval_ms;
+            // Another broker's clock may be a little behind. A larger step back is a correction of the clock.
+            if at_ms > last_ms || at_ms + group.interval_ms < last_ms {
+                let mut status =
+                    GroupStatus { version: self.version, ts: at_ms, ..GroupStatus::default() };
+                for (position, rule) in group.rules.iter().enumerate() {
+                    let start_us = self.clock.monotonic_us();
+                    let result = match &rule.definition.alert_id {
+                        Some(_) => {
+                            self.evaluate_alerts(index, rule, &dependencies[position], at_ms).await
+                        }
+                        None => self.record(group, rule, &mut recorded[position], at_ms).await,
+                    };
+                    status.seconds.push((self.clock.monotonic_us() - start_us) as f64 / 1e6);
+                    status.errors.extend(result.clone().err().map(|error| (position, error)));
+                    self.set_health((index, position), result.err());
+                }
+                let is_due = published_ms.abs_diff(at_ms) >= REPUBLISH_MS;
+                if is_due && self.publish(&topic, &group.definition(self.version)).await {
+                    published_ms = at_ms;
+                }
+                self.publish(&format!("{topic}/status"), &status).await;
+                last_ms = at_ms;
+            }
+            drop(permit);
+            let elapsed_ms = self.clock.monotonic_ms() - start_ms;
+            sleep(Duration::from_millis(
+                (at_ms + group.interval_ms - due_ms).saturating_sub(elapsed_ms) + 1,
+            ))
+            .await;
+        }
+    }
+
+    async fn evaluate_alerts(
+        &self,
+        group_index: usize,
+        rule: &QueryRule,
+        dependencies: &BTreeSet<(usize, usize)>,
+        at_ms: u64,
+    ) -> Result<(), String> {
+        for &(other_group, position) in dependencies {
+            let RuleHealth { count, error } = self.health.lock()[other_group][position].clone();
+            if let Some(error) = error {
+                let name = &self.groups[other_group].rules[position].definition.name;
+                return Err(format!("it reads {name}, whose recording rule has failed: {error}"));
+            }
+            // Groups are not ordered, so the first evaluation of another group may have lacked its own input.
+            if count < if other_group == group_index { 1 } else { 2 } {
+                return Ok(());
+            }
+        }
+        let result =
+            self.pool.query(&rule.definition.expr, at_ms..=at_ms, 1).await.map_err(describe)?;
+        let evaluation = rule.evaluate(&self.groups[group_index], at_ms, &result)?;
+        // The receiver is closed only together with this task.
+        let _ = self.evaluations.send(evaluation).await;
+        Ok(())
+    }
+
+    /// Evaluates a recording rule, and stores its samples before the next rule runs. `previous` holds the series of its
+    /// last result; those that have left it get a staleness marker.
+    async fn record(
+        &self,
+        group: &RuleGroup,
+        rule: &QueryRule,
+        previous: &mut BTreeSet<String>,
+        at_ms: u64,
+    ) -> Result<(), String> {
+        let result =
+            self.pool.query(&rule.definition.expr, at_ms..=at_ms, 1).await.map_err(describe)?;
+        let samples = rule.record(group, result)?;
+        let header = RecordHeader {
+            ts: Some(at_ms.cast_signed()),
+            interval_ms: Some(group.interval_ms),
+            ..RecordHeader::default()
+        };
+        let mut writer = RecordWriter::new(header);
+        let stale = STALE.into();
+        let ended = previous
+            .iter()
+            .filter(|field| !samples.contains_key(*field))
+            .map(|field| (field, &stale));
+        for (field, value) in samples.iter().chain(ended) {
+            writer.push(field, value);
+        }
+        let topic = series::rules_topic(&group.name);
+        for payload in writer.finish().1 {
+            self.pool.produce(&topic, topic.as_bytes(), &payload).await.map_err(describe)?;
+        }
+        *previous = samples.into_keys().collect();
+        Ok(())
+    }
+
+    fn set_health(&self, (group, position): (usize, usize), error: Option<String>) {
+        let (health, rule) = (
+            &mut self.health.lock()[group][position],
+            &self.groups[group].rules[position].definition.name,
+        );
+        match (&health.error, &error) {
+            (None, Some(error)) => {
+                warn!(rule, error, "a rule cannot be evaluated: its alerts keep their state")
+            }
+            (Some(_), None) => info!(rule, "the rule is evaluated again"),
+            _ => {}
+        }
+        let count = if health.error.is_some() == error.is_some() {
+            health.count.saturating_add(1)
+        } else {
+            1
+        };
+        *health = RuleHealth { count, error };
+    }
+
+    /// Stores a record for the HTTP API. Returns whether that has succeeded.
+    async fn publish(&self, topic: &str, payload: &(impl serde::Serialize + Sync)) -> bool {
+        let Some(payload) = serde_json::to_vec(payload).ok().filter(|_| self.publishes) else {
+            return false;
+        };
+        let stored = self.pool.produce(topic, self.consumer.as_bytes(), &payload).await;
+        stored
+            .inspect_err(|error| debug!(%error, topic, "cannot store the status of a group"))
+            .is_ok()
+    }
+}
+
+fn describe(error: ClientError) -> String {
+    match error {
+        ClientError::Rejected(error) => error.text,
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,158 @@
+//! The quotas of accounts on the resources that they share. [`QuotaUsage`] has the rule.
+//!
+//! The owner of a resource reports its usage to [`Principal::check_quota`]. A refusal is audited, and is kept for the
+//! metric `aklight_quota_exceeded`, on which a built-in rule fires. `root`, and clients without authentication, have no
+//! quota.
+
+use std::collections::BTreeMap;
+
+use aklight_common::quota::QuotaUsage;
+use parking_lot::Mutex;
+
+use crate::account::ROOT;
+use crate::error::AuthError;
+use crate::principal::Principal;
+
+/// How long an account counts as over its quota after a refusal, in milliseconds.
+const REFUSAL_TTL_MS: u64 = 300_000;
+
+/// The minimum time between two audit entries about one account and resource, in milliseconds.
+const AUDIT_INTERVAL_MS: u64 = 10_000;
+
+/// A resource that accounts share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SharedResource {
+    /// The topics of a partition.
+    Topics,
+    /// The active series of a broker.
+    Series,
+    /// The partitions of the cluster.
+    Partitions,
+    /// What retention keeps of a partition of the stream `default`.
+    StoredBytes,
+    /// The queues of a partition.
+    Queues,
+    /// The size of a partition's unfinished messages.
+    QueueBytes,
+    /// The memory for a partition's unfinished messages and deduplication ids.
+    QueueEntries,
+    /// The size of all retained messages.
+    RetainedBytes,
+    /// The size of the saved MQTT sessions and Kafka groups.
+    Sessions,
+    /// The memory for the members of Kafka groups.
+    GroupMembers,
+    /// The connections to one port of a broker.
+    Connections,
+}
+
+impl SharedResource {
+    /// Returns the value of the label `resource`, the unit of the limit, and how capacity is freed.
+    const fn describe(self) -> (&'static str, &'static str, &'static str) {
+        const FINISH: &str = "let workers finish messages, or purge the queue";
+        match self {
+            Self::Topics => (
+                "topics",
+                "topics in a partition",
+                "use existing topics, or ask an administrator to delete old records",
+            ),
+            Self::Series => ("series", "active series (--max-series)", "send fewer label values"),
+            Self::Partitions => (
+                "partitions",
+                "partitions",
+                "delete a stream, or ask an administrator to create this one",
+            ),
+            Self::StoredBytes => (
+                "stored_bytes",
+                "bytes that a partition of the stream default keeps",
+                "write more slowly, or create a stream for these topics",
+            ),
+            Self::Queues => ("queues", "queues in a partition", "delete a queue"),
+            Self::QueueBytes => {
+                ("queue_bytes", "bytes of unfinished messages in a partition", FINISH)
+            }
+            Self::QueueEntries => (
+                "queue_entries",
+                "bytes for tracking messages and deduplication ids in a partition",
+                FINISH,
+            ),
+            Self::RetainedBytes => (
+                "retained_bytes",
+                "bytes of retained messages",
+                "clear some with an empty retained message",
+            ),
+            Self::Sessions => (
+                "sessions",
+                "bytes of sessions and groups",
+                "delete some with `aklight consumers remove`, or wait until they expire",
+            ),
+            Self::GroupMembers => {
+                ("group_members", "bytes of members of Kafka groups", "stop some consumers")
+            }
+            Self::Connections => (
+                "connections",
+                "connections to this port (--max-connections)",
+                "close one, or use another broker",
+            ),
+        }
+    }
+
+    /// Returns the value of the label `resource`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        self.describe().0
+    }
+}
+
+/// The monotonic time of the last audited refusal of each account and resource.
+#[derive(Default)]
+pub(crate) struct QuotaRefusals(Mutex<BTreeMap<(String, SharedResource), u64>>);
+
+impl QuotaRefusals {
+    /// Returns the accounts and resources with a recent refusal.
+    pub(crate) fn recent(&self, now_ms: u64) -> Vec<(String, SharedResource)> {
+        let mut refusals = self.0.lock();
+        refusals.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS);
+        refusals.keys().cloned().collect()
+    }
+}
+
+impl Principal {
+    /// Returns the name of the account, if quotas apply to it.
+    #[must_use]
+    pub fn quota_account(&self) -> Option<&str> {
+        self.account_name().filter(|name| *name != ROOT)
+    }
+
+    /// Checks that the account may take `added` more of a resource.
+    ///
+    /// # Errors
+    /// A message for the client, which names the limit.
+    pub fn check_quota(
+        &self,
+        resource: SharedResource,
+        usage: QuotaUsage,
+        added: u64,
+    ) -> Result<(), String> {
+        if self.quota_account().is_none() || added <= usage.remaining() {
+            return Ok(());
+        }
+        Err(self.refuse_over_quota(resource, usage.limit))
+    }
+
+    /// Records that a request was refused for the account's quota. Returns a message for the client.
+    #[cold]
+    pub fn refuse_over_quota(&self, resource: SharedResource, limit: u64) -> String {
+        let (name, unit, remedy) = resource.describe();
+        let text = format!("{} has used its quota of the {limit} {unit}: {remedy}", self.name());
+        let (key, now_ms) = ((self.name().to_owned(), resource), self.state.clock.monotonic_ms());
+        let mut refusals = self.state.quota_refusals.0.lock();
+        if refusals.get(&key).is_none_or(|at_ms| now_ms.saturating_sub(*at_ms) >= AUDIT_INTERVAL_MS)
+        {
+            refusals.insert(key, now_ms);
+            drop(refusals);
+            drop(self.deny(&format!("use more {name}"), AuthError::Forbidden(text.clone())));
+        }
+        text
+    }
+}

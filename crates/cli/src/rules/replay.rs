@@ -1,0 +1,189 @@
+//! Reads what a backtest needs from the brokers.
+//!
+//! Threshold rules get the samples of the series store as rows, and all other records from the log. PromQL rules get the
+//! results of range queries, at the times for which a consumer would have evaluated them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
+
+use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
+use aklight_client::{Client, ConnectionPool, HistoryRequest, QuerySample};
+use aklight_common::{PartitionOffsets, Pattern, Topic, series};
+use aklight_consumer::backtest::{Backtest, BacktestAlert};
+use aklight_consumer::rules::RuleSet;
+use aklight_consumer::rules::query::{QueryRule, RuleGroup, recording_dependencies};
+use aklight_protocol::wire::HistoryScope;
+use anyhow::{anyhow, bail};
+
+/// The rows of this many milliseconds are in memory at a time, to be sorted by time.
+const WINDOW_MS: u64 = 600_000;
+
+/// The number of evaluations in one range query.
+const STEPS_PER_QUERY: u64 = 500;
+
+/// The topics whose records the series store represents completely.
+const STORED_PREFIXES: [&str; 2] = ["metrics/docker/", series::PREFIX];
+
+/// The result of a backtest.
+#[derive(Default)]
+pub struct ReplayReport {
+    /// The number of records and rows that threshold rules were given.
+    pub records: u64,
+    /// Ordered by time.
+    pub alerts: Vec<BacktestAlert>,
+    pub label_errors: Vec<String>,
+    /// Why rules could not be tested.
+    pub rule_errors: Vec<String>,
+}
+
+/// Replays the time since `from`. Threshold rules read only topics that match `scope`.
+pub async fn replay(
+    client: Client,
+    pool: &ConnectionPool,
+    rules: RuleSet,
+    from: StartPosition,
+    scope: &Pattern,
+) -> anyhow::Result<ReplayReport> {
+    let mut log = MergeReader::open(client, scope, from, None).await?;
+    let mut next = log.next().await?;
+    let now_ms = pool.time_ms().await?;
+    let from_ms = match from {
+        StartPosition::Time(ms) => ms,
+        StartPosition::Offset(0) => 0,
+        _ => next.as_ref().map_or(now_ms, |(ms, _)| *ms),
+    };
+    let days = pool
+        .days()
+        .await?
+        .into_iter()
+        .map(|day| from_ms.max(*day.start())..=now_ms.min(*day.end()));
+    let days: Vec<_> = days.filter(|day| !day.is_empty()).collect();
+
+    let (mut report, mut backtest) = (ReplayReport::default(), Backtest::new(rules.clone()));
+    let patterns = row_patterns(&rules, scope)?;
+    // Users' topics may have texts and nested fields that only the log keeps, so rows are used only before its records.
+    let mut first_in_log = HashMap::<Topic, u64>::new();
+    let windows = days.iter().flat_map(|day| split(day, WINDOW_MS)).map(Some);
+    for window in windows.chain([None]) {
+        let mut records = Vec::new();
+        while let Some((at_ms, message)) =
+            next.take_if(|(ms, _)| window.as_ref().is_none_or(|it| *ms <= *it.end()))
+        {
+            if !STORED_PREFIXES.iter().any(|prefix| message.topic.as_str().starts_with(prefix)) {
+                first_in_log.entry(message.topic.clone()).or_insert(at_ms);
+                records.push((at_ms, message.topic, message.payload.to_vec()));
+            }
+            next = log.next().await?;
+        }
+        let mut rows = BTreeMap::new();
+        for (pattern, window) in patterns.iter().zip(window.iter().cycle()) {
+            let request = HistoryRequest::new(
+                pattern.clone(),
+                window.clone(),
+                HistoryScope::Before(PartitionOffsets::default()),
+            );
+            rows.extend(
+                pool.history(&request)
+                    .await?
+                    .into_iter()
+                    .map(|(topic, ms, payload)| ((ms, topic), payload)),
+            );
+        }
+        rows.retain(|(ms, topic), _| first_in_log.get(topic).is_none_or(|first_ms| ms < first_ms));
+        records.extend(rows.into_iter().map(|((ms, topic), payload)| (ms, topic, payload)));
+        records.sort_by_key(|record| record.0);
+        report.records += records.len() as u64;
+        report.alerts.extend(
+            records
+                .iter()
+                .flat_map(|(ms, topic, payload)| backtest.process_record(topic, payload, *ms)),
+        );
+    }
+    report.label_errors = backtest.label_errors().to_vec();
+
+    let times = days.first().map_or(now_ms, |day| *day.start())..=now_ms;
+    for (group, rule) in
+        rules.groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)))
+    {
+        match replay_query(pool, &rules, group, rule, &times).await {
+            Ok(alerts) => report.alerts.extend(alerts),
+            Err(error) => report
+                .rule_errors
+                .push(format!("rule {} was not tested: {error}", rule.definition.name)),
+        }
+    }
+    report.alerts.sort_by_key(|it| it.alert.at_ms);
+    Ok(report)
+}
+
+/// Returns the patterns of the rows that the threshold rules and the labels of containers may need.
+fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>> {
+    let (metrics, mut patterns) = (Pattern::new("metrics/#")?, Vec::<Pattern>::new());
+    for pattern in [&Pattern::new("metrics/docker/#")?]
+        .into_iter()
+        .chain(rules.list.iter().map(|rule| &rule.pattern))
+    {
+        let needed = pattern.intersection(&metrics).and_then(|it| it.intersection(scope));
+        patterns.extend(needed.filter(|needed| !patterns.iter().any(|it| it.covers(needed))));
+    }
+    Ok(patterns)
+}
+
+fn split(
+    times: &RangeInclusive<u64>,
+    length_ms: u64,
+) -> impl Iterator<Item = RangeInclusive<u64>> + use<> {
+    let end_ms = *times.end();
+    times
+        .clone()
+        .step_by(usize::try_from(length_ms).unwrap_or(usize::MAX))
+        .map(move |ms| ms..=ms.saturating_add(length_ms - 1).min(end_ms))
+}
+
+async fn replay_query(
+    pool: &ConnectionPool,
+    rules: &RuleSet,
+    group: &RuleGroup,
+    rule: &QueryRule,
+    times: &RangeInclusive<u64>,
+) -> anyhow::Result<Vec<BacktestAlert>> {
+    let Some(own) = rules.list.iter().find(|it| rule.is_evaluated_for(it)) else {
+        return Ok(Vec::new());
+    };
+    for (other, index) in recording_dependencies(&rules.groups, rule) {
+        let (other, length_ms) =
+            (&rules.groups[other].rules[index].definition, times.end() - times.start() + 1);
+        let stored = format!("count_over_time({{__name__={:?}}}[{length_ms}ms])", other.name);
+        if pool.query(&stored, *times.end()..=*times.end(), 1).await?.is_empty() {
+            bail!(
+                "it reads {}, for which its recording rule has stored nothing in this time",
+                other.name
+            );
+        }
+    }
+    let mut backtest = Backtest::new(RuleSet {
+        list: vec![own.clone()],
+        quiet_hours: rules.quiet_hours.clone(),
+        ..RuleSet::default()
+    });
+    let (step_ms, mut alerts) = (group.interval_ms, Vec::new());
+    for part in split(
+        &(times.start().next_multiple_of(step_ms)..=*times.end()),
+        step_ms.saturating_mul(STEPS_PER_QUERY),
+    ) {
+        let mut by_time = BTreeMap::<u64, Vec<QuerySample>>::new();
+        for sample in pool.query(&rule.definition.expr, part.clone(), step_ms).await? {
+            by_time.entry(sample.ms).or_default().push(sample);
+        }
+        for at_ms in split(&part, step_ms).map(|step| *step.start()) {
+            let evaluation =
+                rule.evaluate(group, at_ms, &by_time.remove(&at_ms).unwrap_or_default());
+            alerts.extend(
+                evaluation
+                    .and_then(|it| backtest.process_evaluation(&it))
+                    .map_err(|error| anyhow!(error))?,
+            );
+        }
+    }
+    Ok(alerts)
+}

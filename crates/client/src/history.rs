@@ -1,0 +1,168 @@
+//! The requests that read a broker's series store.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use aklight_common::labels::{self, Labels};
+use aklight_common::sample::Value;
+use aklight_common::series::value_from_json;
+use aklight_common::{Pattern, Topic};
+use aklight_protocol::wire::{Command, HISTORY_PAGE_BYTES, HistoryScope, Reply};
+
+use super::{Client, ClientError};
+
+/// How long a broker may work on a query. It is added to the timeout of the request.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const DAY_MS: u64 = 86_400_000;
+
+/// A value in the result of a PromQL query.
+#[derive(Debug, Clone, PartialEq)]
+pub struct QuerySample {
+    /// The labels of the series.
+    pub labels: Labels,
+    /// The time of the evaluation, in Unix milliseconds.
+    pub ms: u64,
+    /// The value.
+    pub value: Value,
+}
+
+/// A request for rows: the JSON objects with the fields that a topic below `metrics/` had at one time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HistoryRequest {
+    /// The pattern of the topics.
+    pub pattern: Pattern,
+    /// The times of the samples, in Unix milliseconds.
+    pub times: RangeInclusive<u64>,
+    /// Which of these samples are returned.
+    pub scope: HistoryScope,
+    /// The topic and the time of the last row that was received.
+    after: Option<(String, u64)>,
+}
+
+impl HistoryRequest {
+    /// Creates the request for the first page.
+    #[must_use]
+    pub const fn new(pattern: Pattern, times: RangeInclusive<u64>, scope: HistoryScope) -> Self {
+        Self { pattern, times, scope, after: None }
+    }
+}
+
+/// Receives the name, the time and the payload of a row. Returns `None` if the row is not valid.
+type RowVisitor<'a> = &'a mut (dyn FnMut(&str, u64, &[u8]) -> Option<()> + Send);
+
+impl Client {
+    async fn request_rows(
+        &mut self,
+        command: &Command<'_>,
+        visit: RowVisitor<'_>,
+    ) -> Result<(), ClientError> {
+        let mut on_line = |reply: Reply<'_>| {
+            let Reply::Row { name, ms, payload } = reply else { return false };
+            std::str::from_utf8(&name).ok().and_then(|name| visit(name, ms, &payload)).is_some()
+        };
+        self.config.request_timeout += QUERY_TIMEOUT;
+        let result = self.request_list(command, &mut on_line).await;
+        self.config.request_timeout -= QUERY_TIMEOUT;
+        result.map(drop)
+    }
+
+    /// Evaluates a PromQL query at each step of a range of Unix milliseconds. The result is ordered by series and time.
+    pub async fn query(
+        &mut self,
+        promql: &str,
+        times: RangeInclusive<u64>,
+        step_ms: u64,
+    ) -> Result<Vec<QuerySample>, ClientError> {
+        let (mut samples, mut series) = (Vec::new(), (String::new(), Labels::default()));
+        let mut visit = |name: &str, ms, payload: &[u8]| {
+            if series.0 != name {
+                let mut pairs = Vec::new();
+                labels::parse_text(name, &mut pairs)?;
+                series = (
+                    name.to_owned(),
+                    Labels::new(pairs.iter().map(|(name, value)| (&**name, &**value))),
+                );
+            }
+            // A computed histogram may be one that could not be stored, for example with negative counts.
+            let value = value_from_json(std::str::from_utf8(payload).ok()?)
+                .or_else(|| Some(Value::Histogram(serde_json::from_slice(payload).ok()?)))?;
+            samples.push(QuerySample { labels: series.1.clone(), ms, value });
+            Some(())
+        };
+        self.request_rows(
+            &Command::Query { times, step_ms, promql: promql.as_bytes().into() },
+            &mut visit,
+        )
+        .await?;
+        Ok(samples)
+    }
+
+    /// Returns the topic, the time and the payload of all rows that a request selects, ordered by topic and time.
+    pub async fn history(
+        &mut self,
+        request: &HistoryRequest,
+    ) -> Result<Vec<(Topic, u64, Vec<u8>)>, ClientError> {
+        let (mut rows, mut next) = (Vec::<(Topic, _, _)>::new(), Some(request.clone()));
+        while let Some(request) = next {
+            let mut visit = |topic: &str, ms, payload: &[u8]| {
+                let previous =
+                    rows.last().map(|row| &row.0).filter(|previous| previous.as_str() == topic);
+                rows.extend(
+                    previous
+                        .cloned()
+                        .or_else(|| Topic::new(topic).ok())
+                        .map(|topic| (topic, ms, payload.to_vec())),
+                );
+            };
+            next = self.history_page(&request, &mut visit).await?;
+        }
+        Ok(rows)
+    }
+
+    /// Passes the rows of one page to `visit`. Returns the request for the next page if there may be one.
+    pub(super) async fn history_page(
+        &mut self,
+        request: &HistoryRequest,
+        visit: &mut (dyn FnMut(&str, u64, &[u8]) + Send),
+    ) -> Result<Option<HistoryRequest>, ClientError> {
+        let HistoryRequest { pattern, times, scope, after } = request;
+        let after = after.as_ref().map(|(topic, ms)| (topic.as_str(), *ms));
+        let command = Command::History {
+            pattern: pattern.as_str(),
+            times: times.clone(),
+            scope: scope.clone(),
+            after,
+        };
+        let (mut bytes, mut last) = (0, None);
+        let mut visit = |topic: &str, ms, payload: &[u8]| {
+            bytes += topic.len() + payload.len();
+            last = (bytes >= HISTORY_PAGE_BYTES).then(|| (topic.to_owned(), ms));
+            visit(topic, ms, payload);
+            Some(())
+        };
+        self.request_rows(&command, &mut visit).await?;
+        Ok(last.map(|last| HistoryRequest { after: Some(last), ..request.clone() }))
+    }
+
+    /// Returns the UTC days that may have samples, in ascending order. Each is a range of Unix milliseconds.
+    pub async fn days(&mut self) -> Result<Vec<RangeInclusive<u64>>, ClientError> {
+        let mut days = Vec::new();
+        let mut visit = |_: &str, ms: u64, _: &[u8]| {
+            ms.checked_add(DAY_MS - 1).map(|last_ms| days.push(ms..=last_ms))
+        };
+        self.request_rows(&Command::Days, &mut visit).await?;
+        Ok(days)
+    }
+
+    /// Returns the number of samples in a range of Unix milliseconds, and a checksum of them.
+    pub async fn digest(&mut self, times: RangeInclusive<u64>) -> Result<(u64, u64), ClientError> {
+        let mut result = (0, 0);
+        let mut visit = |_: &str, _, payload: &[u8]| {
+            let json: serde_json::Value = serde_json::from_slice(payload).ok()?;
+            json["samples"].as_u64().zip(json["digest"].as_u64()).map(|found| result = found)
+        };
+        self.request_rows(&Command::Digest { times }, &mut visit).await?;
+        Ok(result)
+    }
+}

@@ -1,0 +1,105 @@
+//! `GET /api/series` lists what the series store has, and `POST /api/series/flush` writes its head to blocks.
+
+use aklight_common::Pattern;
+use aklight_common::labels::Labels;
+use aklight_common::record::Record;
+use axum::Json;
+use axum::extract::Query;
+use axum::response::Response;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::record_json::RecordList;
+use super::{AuthenticatedStore, Patterns, ReadContext, UnixMillis};
+use crate::body::DoneResponse;
+use crate::problem::Problem;
+use crate::schemas::Records;
+
+/// By default, a topic is listed for this long after its last sample.
+const DEFAULT_RANGE_MS: u64 = 7 * 86_400_000;
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct SeriesQuery {
+    /// One topic pattern. `+` matches one level, and `#` all remaining levels.
+    #[param(example = "metrics/series/#")]
+    r#match: String,
+    /// Only topics that have a sample since this time, in Unix milliseconds. The default is seven days ago.
+    #[param(value_type = Option<u64>)]
+    from: Option<UnixMillis>,
+    /// The maximum number of topics. The first ones by name are returned.
+    limit: Option<usize>,
+    /// Words separated by spaces. Each must occur in the topic or in a label, ignoring case.
+    search: Option<String>,
+    /// Topic patterns to exclude, separated by `|`.
+    #[param(value_type = Option<String>)]
+    except: Option<Patterns>,
+}
+
+/// Returns the last sample of each topic below `metrics/`, ordered by topic.
+///
+/// Each series of an application or an exporter has a topic of its own here. `time` is the time of the sample.
+#[utoipa::path(get, path = "/api/series", params(SeriesQuery),
+    responses((status = 200, description = "The samples", body = Records),
+        (status = 409, description = "The query needs too much memory or time")))]
+pub(crate) async fn list(
+    context: ReadContext,
+    Query(query): Query<SeriesQuery>,
+) -> Result<Response, Problem> {
+    let SeriesQuery { r#match, from, limit, search, except } = query;
+    let pattern = Pattern::new(&r#match)
+        .map_err(|error| Problem::bad_request(format!("'{match}' is not a pattern: {error}")))?;
+    context.authorize_series(std::slice::from_ref(&pattern))?;
+    let (now_ms, words) =
+        (context.store.now_us() / 1000, search.unwrap_or_default().to_lowercase());
+    let from_ms = from.map_or(now_ms.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
+    let is_listed = move |topic: &str, labels: Option<&Labels>| {
+        let has_words = || {
+            let text = format!("{topic} {}", labels.map(Labels::to_string).unwrap_or_default())
+                .to_lowercase()
+                .replace('"', "");
+            words.split_whitespace().all(|word| text.contains(&word.replace('"', "")))
+        };
+        except.as_ref().is_none_or(|except| !except.matches(topic))
+            && (words.is_empty() || has_words())
+    };
+    let read = context.query(move |reader| {
+        let mut rows =
+            reader.last_rows(&pattern, from_ms.cast_signed()..=i64::MAX / 2, &is_listed)?;
+        let (mut list, mut left) = (RecordList::default(), limit.unwrap_or(usize::MAX));
+        if left > 0 {
+            rows.read(&mut |topic, ms, payload| {
+                list.push(&Record {
+                    time_us: ms.cast_unsigned() * 1000,
+                    ..Record::new(topic, b"", payload)
+                });
+                left -= 1;
+                left > 0 && list.omitted == 0
+            })?;
+        }
+        list.omitted += rows.topics_left();
+        Ok(list.into_response_body(now_ms))
+    });
+    read.await
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct FlushQuery {
+    /// Whether the blocks of each day are then merged into one.
+    compact: Option<bool>,
+}
+
+/// Writes the samples that this broker has in memory to blocks.
+///
+/// A broker does this by itself, and the log has the samples meanwhile. The request shortens the next start.
+#[utoipa::path(post, path = "/api/series/flush", params(FlushQuery), responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn flush(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Query(query): Query<FlushQuery>,
+) -> Result<Json<DoneResponse>, Problem> {
+    store.flush_series(query.compact.unwrap_or_default()).await?;
+    Ok(DoneResponse::json("the samples of this broker are in blocks"))
+}

@@ -1,0 +1,163 @@
+//! The Query protocol of SQS, which SDKs used until November 2023: a form as the request, and XML as the response.
+//!
+//! Both are converted from and to the JSON protocol, so that each action is implemented once. The names are the
+//! `locationName`s in the SDKs' model of the API version 2012-11-05.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use serde_json::{Map, Value};
+
+use super::error::SqsError;
+
+/// The maximum number of parameters. A batch of ten messages with ten attributes each has about 400.
+const PARAMETERS_MAX: usize = 2000;
+
+/// The maximum number of parts of a name, as in `SendMessageBatchRequestEntry.1.MessageAttribute.1.Value.DataType`.
+const NAME_PARTS_MAX: usize = 6;
+
+const NUMBERS: [&str; 6] = [
+    "DelaySeconds",
+    "MaxNumberOfMessages",
+    "MaxNumberOfMessagesPerSecond",
+    "MaxResults",
+    "VisibilityTimeout",
+    "WaitTimeSeconds",
+];
+
+/// The parameters, as a tree of the parts of their names.
+#[derive(Default)]
+struct ParameterTree {
+    value: String,
+    children: BTreeMap<String, ParameterTree>,
+}
+
+/// Returns the action of a form, and its parameters in JSON. `queue` is the queue that the request's path names.
+pub(super) fn to_json(form: &[u8], queue: Option<&str>) -> Result<(String, Vec<u8>), SqsError> {
+    let mut root = ParameterTree::default();
+    for (count, (name, value)) in form_urlencoded::parse(form).enumerate() {
+        if count == PARAMETERS_MAX || name.split('.').nth(NAME_PARTS_MAX).is_some() {
+            return Err(SqsError::invalid("The request has too many parameters."));
+        }
+        let node = name
+            .split('.')
+            .fold(&mut root, |it, part| it.children.entry(part.to_owned()).or_default());
+        node.value = value.into_owned();
+    }
+    // The parser has replaced invalid UTF-8, which would change a message.
+    if percent_encoding::percent_decode(form).decode_utf8().is_err() {
+        return Err(SqsError::invalid("The parameters must be UTF-8."));
+    }
+    let action = root.children.remove("Action").ok_or_else(|| SqsError::missing("Action"))?.value;
+    if let Some(queue) = queue {
+        let from_path = || ParameterTree { value: queue.to_owned(), ..ParameterTree::default() };
+        root.children.entry("QueueUrl".to_owned()).or_insert_with(from_path);
+    }
+    let json = root.into_json("", &action).to_string();
+    Ok((action, json.into_bytes()))
+}
+
+impl ParameterTree {
+    fn into_json(self, name: &str, action: &str) -> Value {
+        if self.children.is_empty() && !name.is_empty() {
+            let number = self.value.parse::<i64>().ok().filter(|_| NUMBERS.contains(&name));
+            return number.map_or(self.value.into(), Value::from);
+        }
+        let field = |(name, node): (String, Self)| match &*name {
+            "Attribute" | "MessageAttribute" | "MessageSystemAttribute" | "Tag" => {
+                let entry = |mut it: Self| {
+                    let key = it.children.remove("Name").or_else(|| it.children.remove("Key"));
+                    let value = it.children.remove("Value").unwrap_or_default();
+                    (key.unwrap_or_default().value, value.into_json("Value", action))
+                };
+                let is_lower_case = name == "Tag" && action == "CreateQueue";
+                let name = if is_lower_case { "tags".to_owned() } else { name + "s" };
+                (name, Value::Object(node.into_items().map(entry).collect()))
+            }
+            "AttributeName" | "MessageAttributeName" | "MessageSystemAttributeName" | "TagKey" => {
+                (name + "s", node.into_items().map(|it| it.value).collect())
+            }
+            _ if name.ends_with("BatchRequestEntry") => (
+                "Entries".to_owned(),
+                node.into_items().map(|it| it.into_json("", action)).collect(),
+            ),
+            _ => (name.clone(), node.into_json(&name, action)),
+        };
+        Value::Object(self.children.into_iter().map(field).collect())
+    }
+
+    /// Returns the items of a list in the order of their numbers. A single item may have no number.
+    fn into_items(self) -> impl Iterator<Item = Self> {
+        let is_numbered = self.children.keys().all(|it| it.parse::<u32>().is_ok());
+        if !is_numbered || (self.children.is_empty() && !self.value.is_empty()) {
+            return vec![self].into_iter();
+        }
+        let mut items: Vec<_> = self.children.into_iter().collect();
+        items.sort_by_key(|(number, _)| number.parse::<u32>().ok());
+        items.into_iter().map(|(_, item)| item).collect::<Vec<_>>().into_iter()
+    }
+}
+
+/// Converts the JSON result of an action.
+pub(super) fn to_xml(action: &str, json: &[u8], request_id: u64) -> String {
+    let mut out = format!(
+        r#"<{action}Response xmlns="http://queue.amazonaws.com/doc/2012-11-05/"><{action}Result>"#
+    );
+    put_fields(&mut out, &serde_json::from_slice(json).unwrap_or_default(), action);
+    let metadata =
+        format!("<ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>");
+    out + &format!("</{action}Result>{metadata}</{action}Response>")
+}
+
+fn put_fields(out: &mut String, fields: &Map<String, Value>, action: &str) {
+    for (name, value) in fields {
+        let (element, key) = match &**name {
+            "Attributes" => ("Attribute", Some("Name")),
+            "MessageAttributes" => ("MessageAttribute", Some("Name")),
+            "Tags" => ("Tag", Some("Key")),
+            "Messages" => ("Message", None),
+            "QueueUrls" | "queueUrls" => ("QueueUrl", None),
+            "Failed" => ("BatchResultErrorEntry", None),
+            "Successful" | "Results" => (&*format!("{action}ResultEntry"), None),
+            name => (name, None),
+        };
+        match (value, key) {
+            (Value::Object(map), Some(key)) => {
+                for (name, value) in map {
+                    put_element(
+                        out,
+                        element,
+                        &serde_json::json!({ key: name, "Value": value }),
+                        action,
+                    );
+                }
+            }
+            (Value::Array(items), _) => {
+                items.iter().for_each(|it| put_element(out, element, it, action))
+            }
+            (Value::Null, _) => {}
+            _ => put_element(out, element, value, action),
+        }
+    }
+}
+
+fn put_element(out: &mut String, name: &str, value: &Value, action: &str) {
+    let _ = write!(out, "<{name}>");
+    match value {
+        Value::Object(fields) => put_fields(out, fields, action),
+        Value::String(text) => out.push_str(&escape(text)),
+        other => out.push_str(&other.to_string()),
+    }
+    let _ = write!(out, "</{name}>");
+}
+
+/// Whether XML 1.0 can hold a character (section 2.2). SQS allows the same ones in a message.
+pub(super) fn is_xml_char(c: char) -> bool {
+    matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
+}
+
+/// Escapes text. A parser would change a literal carriage return to a line feed.
+pub(super) fn escape(text: &str) -> String {
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    text.replace('\r', "&#xD;").replace(|c| !is_xml_char(c), "\u{fffd}")
+}

@@ -1,0 +1,58 @@
+//! Detects how the CSV or JSON files of a table are written, unless the table's options say so.
+
+use std::collections::HashMap;
+
+use anyhow::Result;
+use csv_nose::Sniffer;
+use datafusion::datasource::listing::ListingTableUrl;
+use datafusion::prelude::SessionContext;
+use futures::TryStreamExt;
+use object_store::ObjectStoreExt;
+
+/// How much of the first file is examined, in bytes.
+const SAMPLE_BYTES: u64 = 64 << 10;
+
+/// The delimiters that spreadsheets and databases export. The library would also split text at spaces and colons.
+const DELIMITERS: &[u8] = b",;\t|";
+
+/// Adds the options with which the files at `location` are read. `format` is that of `STORED AS`.
+pub async fn complete_options(
+    context: &SessionContext,
+    location: &str,
+    format: &str,
+    options: &mut HashMap<String, String>,
+) -> Result<()> {
+    let key = match format {
+        "CSV" => {
+            // A line break in a quoted field may come after any sample. With this option, one task reads a whole file.
+            options.entry("format.newlines_in_values".to_owned()).or_insert("true".to_owned());
+            "format.delimiter"
+        }
+        "JSON" => "format.newline_delimited",
+        _ => return Ok(()),
+    };
+    if options.contains_key(key) || options.contains_key("format.compression") {
+        return Ok(());
+    }
+    let (url, state) = (ListingTableUrl::parse(location)?, context.state());
+    let store = state.runtime_env().object_store(&url)?;
+    let files = url.list_all_files(&state, &*store, "").await?;
+    let mut files = files.try_filter(|file| std::future::ready(file.size > 0));
+    // A table may be declared before its files exist. DataFusion reports any other failure when it lists them again.
+    let Ok(Some(file)) = files.try_next().await else { return Ok(()) };
+    let sample = store.get_range(&file.location, 0..file.size.min(SAMPLE_BYTES)).await?;
+    let value = match format {
+        "CSV" => detect_delimiter(&sample).map(|delimiter| char::from(delimiter).into()),
+        _ => sample.trim_ascii_start().starts_with(b"[").then(|| "false".to_owned()),
+    };
+    options.extend(value.map(|value| (key.to_owned(), value)));
+    Ok(())
+}
+
+fn detect_delimiter(sample: &[u8]) -> Option<u8> {
+    let header = sample.split(|byte| *byte == b'\n').next()?;
+    // A delimiter that the first line lacks is a part of the values, such as a decimal comma.
+    let mut candidates = DELIMITERS.iter().copied().filter(|delimiter| header.contains(delimiter));
+    let detected = Sniffer::new().sniff_bytes(sample).ok().map(|it| it.dialect.delimiter);
+    candidates.clone().find(|it| Some(*it) == detected).or_else(|| candidates.next())
+}

@@ -1,0 +1,177 @@
+//! Handles the commands that read the series store: QUERY, HISTORY, DAYS and DIGEST.
+//!
+//! A reply is computed completely before it is sent, so a client that reads slowly holds no query permit. HISTORY is
+//! divided into pages for that reason.
+
+use std::ops::RangeInclusive;
+
+use aklight_common::series::{self, value_to_json};
+use aklight_promql::{Annotations, Error, EvalSteps, Query};
+use aklight_protocol::wire::{Command, ErrorCode, HISTORY_PAGE_BYTES, HistoryScope, Reply};
+use aklight_store::history::HistoryReader;
+use aklight_store::{StoreError, StoreHandle};
+
+use super::fetch::CommandError;
+use super::handler::parse_pattern;
+use super::write_buffer::WriteBuffer;
+
+/// The maximum size of the reply to a QUERY, in bytes. PromQL over HTTP has the same limit.
+const QUERY_BYTES_MAX: usize = 64 << 20;
+
+/// The end of the year 9999 in Unix milliseconds. No sample is later, and sums of such times cannot overflow.
+const MS_MAX: u64 = 253_402_300_799_999;
+
+const DAY_MS: i64 = 86_400_000;
+
+/// The lines of a reply.
+#[derive(Default)]
+struct Rows {
+    /// The names and the payloads.
+    bytes: Vec<u8>,
+    /// For each row, the length of its name, its time, and the length of its payload.
+    rows: Vec<(usize, u64, usize)>,
+}
+
+impl Rows {
+    fn push(&mut self, name: &str, ms: i64, payload: &[u8]) {
+        self.bytes.extend_from_slice(name.as_bytes());
+        self.bytes.extend_from_slice(payload);
+        self.rows.push((name.len(), ms.try_into().unwrap_or_default(), payload.len()));
+    }
+}
+
+impl From<Error> for CommandError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Querier(error) => error
+                .downcast()
+                .map_or_else(|error| StoreError::Internal(error.to_string()), |error| *error)
+                .into(),
+            error => {
+                ErrorCode::BadCommand.with_message(&format!("{:.4096}", error.to_string())).into()
+            }
+        }
+    }
+}
+
+fn signed(times: RangeInclusive<u64>) -> RangeInclusive<i64> {
+    let [from_ms, to_ms] =
+        <[u64; 2]>::from(times.into_inner()).map(|ms| ms.min(MS_MAX).cast_signed());
+    from_ms..=to_ms
+}
+
+async fn read(
+    store: &StoreHandle,
+    work: impl FnOnce(&HistoryReader, &mut Rows) -> Result<(), CommandError> + Send + 'static,
+) -> Result<Rows, CommandError> {
+    let mut rows = Rows::default();
+    match store.query("line", move |reader| work(reader, &mut rows).map(|()| rows)).await {
+        // The store refuses a query that needs too much memory or time. Other permissions would not help.
+        Err(CommandError::Refused(error))
+            if error.code == ErrorCode::Forbidden && store.principal().acl().is_ok() =>
+        {
+            Err(ErrorCode::TooLarge.with_message(&error.text).into())
+        }
+        result => result,
+    }
+}
+
+fn query(
+    reader: &HistoryReader,
+    promql: &[u8],
+    steps: EvalSteps,
+    rows: &mut Rows,
+) -> Result<(), CommandError> {
+    let promql = std::str::from_utf8(promql)
+        .map_err(|_| Error::Invalid("the query is not UTF-8".to_owned()))?;
+    for series in Query::parse(promql)?.range_query(steps, reader, &mut Annotations::default())? {
+        let name = series.labels.to_string();
+        for (ms, value) in steps.times().zip(&series.values) {
+            value.as_ref().inspect(|value| rows.push(&name, ms, &value_to_json(value)));
+            if rows.bytes.len() + size_of_val(&rows.rows[..]) > QUERY_BYTES_MAX {
+                let text = format!(
+                    "the result has over {} MiB: select fewer series, or a shorter time",
+                    QUERY_BYTES_MAX >> 20
+                );
+                return Err(ErrorCode::TooLarge.with_message(&text).into());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Handles one of the commands.
+///
+/// # Errors
+/// When the command is refused, or the client has disconnected.
+pub(crate) async fn handle(
+    store: &StoreHandle,
+    command: Command<'_>,
+    out: &mut WriteBuffer,
+) -> Result<(), CommandError> {
+    let pattern =
+        parse_pattern(if let Command::History { pattern, .. } = command { pattern } else { "#" })?;
+    let sources = series::split_pattern(&pattern).map(|(sources, _)| sources);
+    store.authorize_read(&Vec::from_iter([pattern.clone()].into_iter().chain(sources)))?;
+    let Rows { bytes, rows } = match command {
+        Command::Query { times, step_ms, promql } => {
+            let (times, promql) = (signed(times), promql.into_owned());
+            let steps = EvalSteps::new(
+                *times.start(),
+                *times.end(),
+                step_ms.try_into().unwrap_or(i64::MAX),
+            )?;
+            read(store, move |reader, rows| query(reader, &promql, steps, rows)).await?
+        }
+        Command::History { times, scope, after, .. } => {
+            let after = after.map(|(topic, ms)| (topic.to_owned(), ms.min(MS_MAX).cast_signed()));
+            let page = read(store, move |reader, rows| {
+                let mut found = match scope {
+                    HistoryScope::Before(ends) => reader.rows(&pattern, signed(times), &ends)?,
+                    HistoryScope::Last => {
+                        reader.last_rows(&pattern, signed(times), &|_, _| true)?
+                    }
+                };
+                after.inspect(|(topic, ms)| found.skip_to(topic, *ms));
+                Ok(found.read(&mut |topic, ms, payload| {
+                    rows.push(topic, ms, payload);
+                    rows.bytes.len() < HISTORY_PAGE_BYTES
+                })?)
+            });
+            page.await?
+        }
+        Command::Digest { times } => {
+            let digest = read(store, move |reader, rows| {
+                let times = signed(times);
+                let (samples, digest) = reader.digest(times.clone())?;
+                rows.push(
+                    "",
+                    *times.start(),
+                    format!(r#"{{"samples":{samples},"digest":{digest}}}"#).as_bytes(),
+                );
+                Ok(())
+            });
+            digest.await?
+        }
+        _ => {
+            let days = read(store, |reader, rows| {
+                reader.days().into_iter().for_each(|day| rows.push("", day * DAY_MS, b""));
+                Ok(())
+            });
+            days.await?
+        }
+    };
+    let (count, mut rest) = (rows.len() as u64, &bytes[..]);
+    for (name_bytes, ms, payload_bytes) in rows {
+        let (row, later) = rest.split_at(name_bytes + payload_bytes);
+        out.push(&Reply::Row {
+            name: row[..name_bytes].into(),
+            ms,
+            payload: row[name_bytes..].into(),
+        });
+        out.flush_when_large().await?;
+        rest = later;
+    }
+    out.push(&Reply::End { count, next: None });
+    Ok(())
+}

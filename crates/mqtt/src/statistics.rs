@@ -1,0 +1,46 @@
+//! The topics below `$SYS/broker/`, which health checks subscribe to. They have the names and the forms of Mosquitto's.
+//!
+//! They describe the broker that the client is connected to, so they are not stored in the log.
+
+use std::time::Duration;
+
+use aklight_store::StoreHandle;
+
+use super::codec::reply::{OutgoingPublish, PacketEncoder};
+use super::server::MqttServer;
+use super::session::Session;
+use super::topic_names::{FilterKind, parse_filter};
+
+/// The time between two messages of a topic, as in Mosquitto.
+pub(super) const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Appends a message with QoS 0 for each topic that the session has subscribed to. Returns whether there is one.
+pub(super) fn publish(
+    server: &MqttServer,
+    handle: &StoreHandle,
+    session: &Session,
+    (encoder, out): (&mut PacketEncoder, &mut Vec<u8>),
+) -> bool {
+    let filters = session.subscriptions.keys().filter(|filter| filter.starts_with("$SYS/"));
+    let patterns: Vec<_> = filters.filter_map(|filter| parse_filter(filter).ok()).collect();
+    if patterns.is_empty() {
+        return false;
+    }
+    let length = out.len();
+    for (topic, payload) in [
+        ("$SYS/broker/uptime", format!("{} seconds", server.started.elapsed().as_secs())),
+        ("$SYS/broker/version", concat!("AKLight version ", env!("CARGO_PKG_VERSION")).to_owned()),
+        ("$SYS/broker/clients/connected", server.connection_count().to_string()),
+    ] {
+        if patterns
+            .iter()
+            .any(|(kind, pattern)| *kind == FilterKind::Plain && pattern.matches(topic))
+            && handle.principal().acl().is_ok_and(|acl| acl.can_read(topic.as_bytes()))
+        {
+            let (properties, payload) = (Vec::new(), payload.as_bytes());
+            encoder
+                .publish(out, OutgoingPublish { flags: 0, id: None, topic, properties, payload });
+        }
+    }
+    out.len() > length
+}

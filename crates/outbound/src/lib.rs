@@ -1,0 +1,43 @@
+//! Connections to servers that are not AKLight: exporters, webhooks and mail servers.
+//!
+//! Invariant: they all trust the same certificates (`aklight_common::tls`), and connecting is limited by a timeout.
+//! Proxies are named as for curl: `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`, also in lower case.
+
+mod tcp;
+mod tls;
+
+use std::error::Error;
+use std::time::Duration;
+
+pub use tcp::connect;
+pub use tls::{TlsError, TlsSettings, check_system_roots, start_tls};
+
+/// Begins an HTTP client that follows no redirects and uses the proxies of the environment. `timeout` limits a whole
+/// request. An `https://` URL uses `tls`.
+///
+/// # Errors
+/// When a file of `tls` cannot be used.
+pub fn http_client(
+    tls: &TlsSettings,
+    connect_timeout: Duration,
+    timeout: Duration,
+) -> Result<reqwest::ClientBuilder, TlsError> {
+    Ok(reqwest::Client::builder()
+        .tls_backend_preconfigured(tls.client_config()?)
+        // Some web application firewalls refuse a request without this header.
+        .user_agent(concat!("AKLight/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(connect_timeout)
+        .timeout(timeout)
+        .redirect(reqwest::redirect::Policy::none()))
+}
+
+/// Returns the innermost cause, because "connection refused" says more than "error sending request". The outermost
+/// error of reqwest is never used, because its URL may hold a secret.
+#[must_use]
+pub fn root_cause(error: &reqwest::Error) -> String {
+    innermost(error).map_or_else(|| "no cause given".to_owned(), ToString::to_string)
+}
+
+fn innermost<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    std::iter::successors(error.source(), |&cause| cause.source()).last()
+}

@@ -1,0 +1,96 @@
+//! The TLS settings of one server, with the names of Prometheus's `tls_config`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+
+use aklight_common::tls::CertificateVerifier;
+use rustls::ClientConfig;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// The certificates of the operating system, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
+static SYSTEM_VERIFIER: LazyLock<Arc<CertificateVerifier>> = LazyLock::new(|| {
+    Arc::new(CertificateVerifier::new(rustls_native_certs::load_native_certs().certs))
+});
+
+/// The default trusts the certificates of the system.
+#[derive(Debug, Clone, Default, serde::Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TlsSettings {
+    /// The certificates to trust instead of the system's, in PEM.
+    pub ca_file: Option<PathBuf>,
+    /// The client's certificate chain, in PEM.
+    pub cert_file: Option<PathBuf>,
+    /// The client's private key, in PEM.
+    pub key_file: Option<PathBuf>,
+    /// The name that the server's certificate must have. The caller must connect under this name.
+    pub server_name: Option<String>,
+    /// Whether any certificate is accepted.
+    pub insecure_skip_verify: bool,
+}
+
+/// Why TLS cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// The system has no trusted certificates.
+    #[error(
+        "there are no root certificates: install ca-certificates. If SSL_CERT_FILE or SSL_CERT_DIR is set, can it be read?"
+    )]
+    NoRoots,
+    /// A file cannot be read, or does not hold what its setting names.
+    #[error("{0} cannot be read as PEM: {1}")]
+    File(PathBuf, pem::Error),
+    /// The client's certificate or key is missing or unusable.
+    #[error("cert_file and key_file must name a certificate and its private key")]
+    Identity,
+}
+
+/// Checks that the system has trusted certificates, so that their lack is reported at startup.
+///
+/// # Errors
+/// [`TlsError::NoRoots`]
+pub fn check_system_roots() -> Result<(), TlsError> {
+    if SYSTEM_VERIFIER.roots().is_empty() { Err(TlsError::NoRoots) } else { Ok(()) }
+}
+
+/// Performs the handshake on an open connection, and trusts the system's certificates. `host` is written as in a URL.
+///
+/// # Errors
+/// When the connection fails, or the server is not trusted for `host`.
+pub async fn start_tls(stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+    let config = SYSTEM_VERIFIER.clone().client_config().with_no_client_auth();
+    TlsConnector::from(Arc::new(config)).connect(name.map_err(io::Error::other)?, stream).await
+}
+
+impl TlsSettings {
+    pub(crate) fn client_config(&self) -> Result<ClientConfig, TlsError> {
+        let verifier = match &self.ca_file {
+            _ if self.insecure_skip_verify => Arc::new(CertificateVerifier::insecure()),
+            Some(path) => Arc::new(CertificateVerifier::new(read_certificates(path)?)),
+            None => SYSTEM_VERIFIER.clone(),
+        };
+        let builder = verifier.client_config();
+        match (&self.cert_file, &self.key_file) {
+            (None, None) => Ok(builder.with_no_client_auth()),
+            (Some(chain), Some(path)) => {
+                let key = PrivateKeyDer::from_pem_file(path);
+                let key = key.map_err(|error| TlsError::File(path.clone(), error))?;
+                let config = builder.with_client_auth_cert(read_certificates(chain)?, key);
+                config.map_err(|_| TlsError::Identity)
+            }
+            _ => Err(TlsError::Identity),
+        }
+    }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) })
+        .map_err(|error| TlsError::File(path.to_owned(), error))
+}

@@ -1,0 +1,402 @@
+//! Turns the samples of one request into records, one for each source and time, and names those that are refused.
+//!
+//! A sample is compared with the series store only if it is not newer than its series. If the store has it, it is
+//! skipped, so a request can be sent again. If the store has another value for that time, it is refused. Two requests
+//! that run at the same time do not see each other, and the first in the log wins.
+
+use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
+use std::fmt;
+use std::hash::BuildHasher;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use aklight_auth::Principal;
+use aklight_common::labels::NAME;
+use aklight_common::sample::{Value, is_stale};
+use aklight_common::series::{
+    self, LABELS_BYTES_MAX, MetricMetadata, MetricType, RecordHeader, RecordWriter,
+};
+use aklight_tsdb::{DAY_MS, Samples, Tsdb};
+use foldhash::quality::RandomState;
+use foldhash::{HashMap, HashMapExt, HashSet};
+
+use crate::error::StoreError;
+use crate::partition::Partition;
+use crate::series::decode::{TIME_WINDOW_MS, kind_of};
+use crate::series::limits::SeriesReservation;
+use crate::series::{KIND, TOPIC, kind, put_series_key};
+use crate::store::Store;
+use crate::writer::authorize_topic;
+
+/// The maximum size of all records of a request.
+const RECORDS_BYTES_MAX: usize = 64 << 20;
+
+/// How far a sample's time may be ahead of the broker's clock. A later time is usually in the wrong unit.
+const CLOCK_SKEW_MS_MAX: i64 = DAY_MS;
+
+/// The default of `max_samples_per_send` in Prometheus.
+const USUAL_SAMPLES: usize = 2000;
+
+/// The longest unit and help text that are stored, in bytes.
+const METADATA_BYTES_MAX: usize = 1000;
+
+/// A response lists at most `LISTED_NAMES_MAX` rejected metrics per reason. Each name is truncated to `NAME_CHARS_MAX`
+/// characters.
+const LISTED_NAMES_MAX: usize = 10;
+const NAME_CHARS_MAX: usize = 200;
+
+const CONFLICT: &str = "another point has the same name, labels and time (set service.instance.id)";
+
+/// A sample of a request.
+#[derive(Debug, Clone)]
+pub struct Point {
+    /// The time in Unix milliseconds.
+    pub ms: i64,
+    /// The value.
+    pub value: Value,
+    /// The index of the data point in the request. The samples of one classic histogram share it.
+    pub ordinal: usize,
+    /// If the value is a change instead of a total: the start and the end of its period, in Unix nanoseconds.
+    pub delta: Option<(u64, u64)>,
+}
+
+/// The points of a request that were rejected, and the reasons.
+#[derive(Debug, Default)]
+pub struct Rejections {
+    points: HashSet<usize>,
+    names_by_reason: BTreeMap<String, Vec<String>>,
+}
+
+/// The records of one source.
+struct SourceRecords {
+    job: String,
+    instance: String,
+    topic: String,
+    /// The partitions that may have its series, the current one first.
+    partitions: Vec<Arc<Partition>>,
+    /// Those of them whose head has any of its series.
+    active_partitions: Vec<Arc<Partition>>,
+    /// The highest [`Tsdb::untracked_until_ms`] of the partitions.
+    untracked_until_ms: i64,
+    /// Whether a head has histograms. If none has, a new number cannot conflict with one.
+    has_histograms: bool,
+    writers: BTreeMap<(i64, Option<(u64, u64)>), RecordWriter>,
+    metadata: BTreeMap<String, MetricMetadata>,
+}
+
+impl SourceRecords {
+    /// Adds the stored samples of a series that may have the time of a point to `stored`. Returns whether the series is
+    /// active.
+    fn find_stored(&self, key: &str, points: &[Point], stored: &mut Vec<Samples>) -> bool {
+        let stores = || self.partitions.iter().map(|partition| &partition.series().tsdb);
+        let newest_ms =
+            self.active_partitions.iter().filter_map(|it| it.series().tsdb.newest_ms(key)).max();
+        let until_ms = newest_ms.unwrap_or_default().max(self.untracked_until_ms);
+        let times = points.iter().map(|point| point.ms).filter(|ms| (1..=until_ms).contains(ms));
+        if let Some((min, max)) = times.clone().min().zip(times.max()) {
+            // A sample that cannot be compared is stored again, which changes nothing.
+            stored.extend(stores().filter_map(|tsdb| tsdb.samples(key, min..=max).ok()));
+        }
+        newest_ms.is_some()
+    }
+}
+
+/// The samples of one request. Its methods block.
+pub struct SampleBatch {
+    /// The points that were refused.
+    pub rejections: Rejections,
+    store: Arc<Store>,
+    principal: Principal,
+    /// The times that are accepted, in Unix milliseconds.
+    times: RangeInclusive<i64>,
+    now_ms: i64,
+    sources: Vec<SourceRecords>,
+    source_indexes: HashMap<(String, String), usize>,
+    /// The index of the source of the previous series.
+    current: usize,
+    /// Series are identified by two hashes, which is much faster than by copies of their labels.
+    hashers: [RandomState; 2],
+    /// The hash of each value by its series and time, and the new series.
+    added: HashMap<([u64; 2], i64), u64>,
+    new_series: HashSet<[u64; 2]>,
+    pub(crate) reservation: SeriesReservation,
+    bytes: usize,
+    key: String,
+    field: String,
+}
+
+impl SampleBatch {
+    pub(crate) fn new(store: Arc<Store>, principal: Principal) -> Self {
+        let (now_ms, limiter) =
+            ((store.timestamps.now_us() / 1000).cast_signed(), store.series_limiter.clone());
+        let retention_ms = limiter
+            .config
+            .retention
+            .and_then(|it| i64::try_from(it.as_millis()).ok())
+            .unwrap_or(i64::MAX);
+        // A day is left before the limit of all records, because the samples arrive in the log later.
+        let times = now_ms - retention_ms.min(-TIME_WINDOW_MS.start() - DAY_MS)
+            ..=now_ms + CLOCK_SKEW_MS_MAX;
+        let reservation = SeriesReservation::new(limiter, principal.quota_account());
+        let (rejections, sources, source_indexes, hashers, new_series, key, field) =
+            Default::default();
+        Self {
+            rejections,
+            store,
+            principal,
+            times,
+            now_ms,
+            sources,
+            source_indexes,
+            current: 0,
+            hashers,
+            added: HashMap::with_capacity(USUAL_SAMPLES),
+            new_series,
+            reservation,
+            bytes: 0,
+            key,
+            field,
+        }
+    }
+
+    /// Whether the request has become too large to be stored. The caller must then stop adding to it.
+    #[must_use]
+    pub const fn is_too_large(&self) -> bool {
+        self.bytes > RECORDS_BYTES_MAX
+    }
+
+    /// Makes a source the current one.
+    fn select_source(&mut self, job: &str, instance: &str) -> Result<(), StoreError> {
+        if self
+            .sources
+            .get(self.current)
+            .is_some_and(|source| source.job == job && source.instance == instance)
+        {
+            return Ok(());
+        }
+        self.current = match self.source_indexes.entry((job.to_owned(), instance.to_owned())) {
+            Entry::Occupied(index) => *index.get(),
+            Entry::Vacant(new) => {
+                let topic = series::source_topic(job, instance);
+                authorize_topic(&self.principal, &topic)?;
+                let partitions: Vec<_> =
+                    self.store.partitions.for_topics(&[&topic]).into_iter().rev().collect();
+                let stores = || partitions.iter().map(|partition| &partition.series().tsdb);
+                let untracked_until_ms = stores().map(Tsdb::untracked_until_ms).fold(0, i64::max);
+                let has_histograms =
+                    stores().any(|tsdb| tsdb.head_has_label(KIND, kind::HISTOGRAM));
+                let mut active_partitions = partitions.clone();
+                active_partitions.retain(|it| it.series().tsdb.head_has_label(TOPIC, &topic));
+                self.bytes += size_of::<SourceRecords>() + job.len() + instance.len();
+                let (job, instance, (writers, metadata)) =
+                    (job.to_owned(), instance.to_owned(), Default::default());
+                self.sources.push(SourceRecords {
+                    job,
+                    instance,
+                    topic,
+                    partitions,
+                    active_partitions,
+                    untracked_until_ms,
+                    has_histograms,
+                    writers,
+                    metadata,
+                });
+                *new.insert(self.sources.len() - 1)
+            }
+        };
+        Ok(())
+    }
+
+    /// Adds samples of a series, or records why they are rejected. `labels` include the name, and may be in any order.
+    ///
+    /// # Errors
+    /// When the principal may not write the series.
+    pub fn add<'a>(
+        &mut self,
+        labels: &mut Vec<(&'a str, &'a str)>,
+        points: &[Point],
+    ) -> Result<(), StoreError> {
+        let normalized = series::normalize(labels);
+        let [name, job, instance] = [NAME, "job", "instance"]
+            .map(|name| labels.iter().find(|label| label.0 == name).map_or("", |label| label.1));
+        if let Err(error) = normalized {
+            // Checking the labels has cost time, although they are not stored.
+            self.bytes += LABELS_BYTES_MAX + labels.len();
+            self.rejections.add(&error.to_string(), name, points.iter().map(|point| point.ordinal));
+            return Ok(());
+        }
+        self.select_source(job, instance)?;
+        self.field.clear();
+        series::put_field(&mut self.field, labels.iter().copied());
+        for points in points.chunk_by(|one, next| kind_of(&one.value) == kind_of(&next.value)) {
+            let (source, mut stored) = (&self.sources[self.current], Vec::new());
+            let own_kind = kind_of(&points[0].value);
+            let may_be_untracked = points.iter().any(|point| point.ms <= source.untracked_until_ms);
+            if own_kind == kind::HISTOGRAM || source.has_histograms || may_be_untracked {
+                let other_kind =
+                    if own_kind == kind::NUMBER { kind::HISTOGRAM } else { kind::NUMBER };
+                put_series_key(&mut self.key, labels, &source.topic, other_kind);
+                source.find_stored(&self.key, points, &mut stored);
+            }
+            put_series_key(&mut self.key, labels, &source.topic, own_kind);
+            let is_active = source.find_stored(&self.key, points, &mut stored);
+            self.add_points(name, points, &stored, is_active);
+        }
+        Ok(())
+    }
+
+    fn add_points(&mut self, name: &str, points: &[Point], stored: &[Samples], is_active: bool) {
+        let Self { field, hashers, times, current, .. } = self;
+        let id = hashers.each_ref().map(|hasher| hasher.hash_one((*current, &*field)));
+        let source = &mut self.sources[*current];
+        let hash_float = |value: f64| {
+            if value.is_nan() && !is_stale(value) { f64::NAN } else { value }.to_bits()
+        };
+        let hash_object = |object: &[u8]| hashers[0].hash_one(object);
+        for Point { ms, value, ordinal, delta } in points {
+            let hash = value.histogram().map_or_else(
+                || hash_float(value.float().unwrap_or_default()),
+                |it| hash_object(&it.encode()),
+            );
+            let stored_hash = stored.iter().find_map(|samples| {
+                let value = samples.values[samples.times.binary_search(ms).ok()?];
+                Some(if samples.objects.is_empty() {
+                    hash_float(value)
+                } else {
+                    hash_object(samples.object(value))
+                })
+            });
+            let reason = match (value, stored_hash.or_else(|| self.added.get(&(id, *ms)).copied()))
+            {
+                _ if self.bytes > RECORDS_BYTES_MAX => return,
+                _ if *ms > *times.end() || *ms <= 0 => {
+                    "their time is missing, or over a day ahead of the broker's clock"
+                }
+                _ if *ms < *times.start() => {
+                    "they are older than the retention (--series-retention)"
+                }
+                (Value::Float(value), _) if delta.is_some() && !value.is_finite() => {
+                    "a delta must be a finite number"
+                }
+                (Value::Histogram(histogram), _) if let Err(reason) = histogram.validate() => {
+                    reason
+                }
+                (_, Some(known)) if delta.is_none() && known == hash => continue,
+                (_, Some(_)) if delta.is_none() => CONFLICT,
+                _ => "",
+            };
+            if !reason.is_empty() {
+                self.rejections.add(reason, name, [*ordinal]);
+                continue;
+            }
+            if !is_active && !self.new_series.contains(&id) {
+                if let Err(limit) = self.reservation.reserve(&source.topic, &source.partitions) {
+                    self.rejections.add(
+                        &self.store.series_limiter.refuse(&self.principal, limit),
+                        name,
+                        [*ordinal],
+                    );
+                    continue;
+                }
+                self.new_series.insert(id);
+            }
+            self.added.insert((id, *ms), hash);
+            let writer = source.writers.entry((*ms, *delta)).or_insert_with(|| {
+                self.bytes +=
+                    size_of::<RecordWriter>() + 2 * (source.job.len() + source.instance.len());
+                let (job, instance) = (source.job.clone(), source.instance.clone());
+                RecordWriter::new(RecordHeader {
+                    ts: Some(*ms),
+                    job,
+                    instance,
+                    delta: *delta,
+                    ..RecordHeader::default()
+                })
+            });
+            self.bytes += writer.push(&self.field, value);
+        }
+    }
+
+    /// Describes the metric `name` of the source to which samples were last added. The description is stored unless that
+    /// was done within the hour.
+    pub fn describe(&mut self, name: &str, r#type: MetricType, unit: &str, help: &str) {
+        let [unit, help] =
+            [unit, help].map(|text| &text[..text.floor_char_boundary(METADATA_BYTES_MAX)]);
+        let Some(source) =
+            self.sources.get_mut(self.current).filter(|source| !source.writers.is_empty())
+        else {
+            return;
+        };
+        if name.len() <= LABELS_BYTES_MAX
+            && self
+                .store
+                .recent_metadata
+                .is_new(self.now_ms, &(&source.topic, name, r#type, unit, help))
+        {
+            self.bytes += name.len() + unit.len() + help.len();
+            source.metadata.insert(
+                name.to_owned(),
+                MetricMetadata { r#type, unit: unit.to_owned(), help: help.to_owned() },
+            );
+        }
+    }
+
+    /// Returns the topic and the payload of each record.
+    pub(crate) fn take_records(&mut self) -> Vec<(String, Vec<u8>)> {
+        let mut records = Vec::new();
+        for SourceRecords { job, instance, topic, writers, metadata, .. } in self.sources.drain(..)
+        {
+            let Some(&(ms, _)) = writers.keys().next() else { continue };
+            self.reservation.assign(&topic);
+            let header = (!metadata.is_empty()).then(|| RecordHeader {
+                ts: Some(ms),
+                job,
+                instance,
+                metadata,
+                ..RecordHeader::default()
+            });
+            for writer in header.map(RecordWriter::new).into_iter().chain(writers.into_values()) {
+                records
+                    .extend(writer.finish().1.into_iter().map(|payload| (topic.clone(), payload)));
+            }
+        }
+        records
+    }
+}
+
+impl Rejections {
+    /// Records that the points with these ordinals were refused. `name` is their metric.
+    pub fn add(&mut self, reason: &str, name: &str, points: impl IntoIterator<Item = usize>) {
+        self.points.extend(points);
+        let names = self.names_by_reason.entry(reason.to_owned()).or_default();
+        if names.len() <= LISTED_NAMES_MAX {
+            let name = name.chars().take(NAME_CHARS_MAX).collect();
+            names.extend(Some(name).filter(|name| !names.contains(name)));
+        }
+    }
+
+    /// Whether the point with this ordinal was refused.
+    #[must_use]
+    pub fn contains(&self, ordinal: usize) -> bool {
+        self.points.contains(&ordinal)
+    }
+
+    /// Returns the number of points that were refused.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.points.len()
+    }
+}
+
+impl fmt::Display for Rejections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} points were refused, and the others are stored.", self.count())?;
+        for (reason, names) in &self.names_by_reason {
+            let suffix = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
+            let names = names[..names.len().min(LISTED_NAMES_MAX)].join(", ");
+            write!(f, " Refused because {reason}: {names}{suffix}.")?;
+        }
+        Ok(())
+    }
+}

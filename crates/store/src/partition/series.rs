@@ -1,0 +1,120 @@
+//! The series store of a replica, and how far it lags behind the log. `crate::series` fills and maintains it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use aklight_common::Offset;
+use aklight_tsdb::{BlockCache, BlockMeta, Manifest, Tsdb};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Notify;
+
+use crate::base::BaseDir;
+use crate::replication::SnapshotFile;
+
+/// The beginnings of the topics from which samples are derived. Rollups exist only in the logs of earlier releases.
+pub const SAMPLE_PREFIXES: [&str; 5] =
+    ["metrics/", "info/docker/", "alerts/", "rollup/30d/", aklight_common::series::OWN_PREFIX];
+
+/// Writers of metrics wait while this many bytes of records are not in the series store. Appending them takes about a
+/// tenth of a second. The limit also bounds by how much a burst can exceed the limit of series.
+const LAG_BYTES_MAX: u64 = 8 << 20;
+
+/// The memory for the index pages of all blocks, in bytes.
+const CACHE_BYTES: usize = 32 << 20;
+
+/// The longest text of a number.
+const NUMBER_BYTES_MAX: usize = 32;
+
+/// What the series stores of all partitions share.
+pub struct SharedSeriesState {
+    cache: Arc<BlockCache>,
+    /// Notified when a store should not wait for its next regular update.
+    pub wake: Notify,
+    /// Notified when a store has appended records.
+    pub progress: Notify,
+    /// The samples in records that were not valid.
+    pub skipped_samples: Counter,
+}
+
+impl SharedSeriesState {
+    pub fn new(skipped_samples: Counter) -> Arc<Self> {
+        let cache = Arc::new(BlockCache::new(CACHE_BYTES));
+        Arc::new(Self { cache, wake: Notify::new(), progress: Notify::new(), skipped_samples })
+    }
+}
+
+pub struct PartitionSeries {
+    pub tsdb: Tsdb,
+    pub shared: Arc<SharedSeriesState>,
+    /// Held while records are read from the log and appended.
+    pub append_lock: Mutex<()>,
+    /// Held while blocks are compacted.
+    pub compaction_lock: tokio::sync::Mutex<()>,
+    /// The arrival time of the last appended record, in Unix milliseconds.
+    pub appended_ms: AtomicI64,
+    /// About how many bytes of records are not appended yet.
+    pub lag_bytes: AtomicU64,
+    /// No committed record from this offset on has a sample.
+    samples_end: AtomicU64,
+}
+
+/// Whether samples are derived from the records of a topic.
+#[inline]
+pub fn is_sample_topic(topic: &[u8]) -> bool {
+    SAMPLE_PREFIXES.iter().any(|prefix| topic.starts_with(prefix.as_bytes()))
+}
+
+/// Whether a payload may be a JSON object, a number, or empty.
+#[inline]
+pub fn may_have_samples(payload: &[u8]) -> bool {
+    payload.len() <= NUMBER_BYTES_MAX || payload[0] == b'{' || payload[0] <= b' '
+}
+
+pub fn block_file(block: &BlockMeta) -> SnapshotFile {
+    SnapshotFile { name: block.file_name(), bytes: block.bytes, crc: block.crc }
+}
+
+impl PartitionSeries {
+    pub(super) fn new(dir: &BaseDir, shared: Arc<SharedSeriesState>) -> Self {
+        let tsdb = Tsdb::new(dir.disk.clone(), dir.path.clone(), shared.cache.clone());
+        let (append_lock, compaction_lock, appended_ms, lag_bytes, samples_end) =
+            Default::default();
+        Self { tsdb, shared, append_lock, compaction_lock, appended_ms, lag_bytes, samples_end }
+    }
+
+    /// Records that a batch of `bytes` bytes which ends at `end` may have samples. Call it before the high watermark
+    /// advances.
+    pub(super) fn observe(&self, end: Offset, bytes: usize) {
+        self.samples_end.store(end.0, Ordering::Release);
+        if self.lag_bytes.fetch_add(bytes as u64, Ordering::Relaxed) >= LAG_BYTES_MAX / 8 {
+            self.shared.wake.notify_one();
+        }
+    }
+
+    /// Restores the state of a checkpoint that ends at `end`. One of an earlier release has no manifest.
+    pub(super) fn restore(&self, manifest: Option<&Manifest>, end: Offset) {
+        manifest.inspect(|manifest| self.tsdb.restore(manifest));
+        self.samples_end.store(end.0, Ordering::Release);
+    }
+
+    /// Whether a committed record from `offset` on may have samples.
+    pub fn has_samples_from(&self, offset: u64) -> bool {
+        self.samples_end.load(Ordering::Acquire) > offset
+    }
+
+    pub fn is_lagging(&self) -> bool {
+        self.lag_bytes.load(Ordering::Relaxed) > LAG_BYTES_MAX
+    }
+
+    /// Waits until the store no longer lags far behind the log.
+    pub async fn wait_for_capacity(&self) {
+        loop {
+            let progress = self.shared.progress.notified();
+            if !self.is_lagging() {
+                return;
+            }
+            progress.await;
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Counts what each account has added to the log, for its quotas (`aklight_auth::SharedResource`).
+//!
+//! The log does not say which account wrote a record. So each broker counts what it accepted itself, in memory. After a
+//! restart or at another broker, an account can again take two thirds of what is free, which still leaves a third.
+
+use aklight_auth::{Principal, SharedResource};
+use aklight_common::PartitionId;
+use aklight_common::quota::QuotaUsage;
+use aklight_queue::{CHECKPOINT_BYTES_MAX, DEDUP_BYTES, QUEUES_MAX, Queue};
+use foldhash::HashMap;
+use parking_lot::Mutex;
+
+use crate::error::StoreError;
+use crate::partition::Partition;
+use crate::partition::topics::TOPICS_MAX;
+
+/// New topics are counted only in a partition that has this many, so that other writes need no lookup of their topic.
+pub const COUNTED_TOPICS_MIN: usize = TOPICS_MAX / 16;
+
+/// Recent writes are those of the current and the previous period of this length, in milliseconds. It is the lifetime of
+/// a deduplication id.
+const PERIOD_MS: u64 = aklight_common::queue::DEDUP_MS;
+
+/// What each account has added to a resource that does not record who holds it.
+#[derive(Default)]
+struct AddedAmounts(HashMap<String, u64>);
+
+impl AddedAmounts {
+    /// Adds to the account's amount if its quota allows that. No account can hold more than the `used` of all.
+    fn add(
+        &mut self,
+        principal: &Principal,
+        resource: SharedResource,
+        (used, limit): (u64, u64),
+        added: u64,
+    ) -> Result<(), StoreError> {
+        let own = self.0.entry(principal.name().to_owned()).or_default();
+        *own = used.min(*own);
+        principal
+            .check_quota(resource, QuotaUsage { own: *own, used, limit }, added)
+            .map_err(StoreError::Refused)?;
+        *own += added;
+        Ok(())
+    }
+}
+
+/// What each account has written in the previous and the current period.
+#[derive(Default)]
+struct RecentAmounts {
+    period: u64,
+    amounts: HashMap<String, [u64; 2]>,
+}
+
+impl RecentAmounts {
+    fn of(&mut self, account: &str, now_ms: u64) -> &mut [u64; 2] {
+        let elapsed = (now_ms / PERIOD_MS).saturating_sub(self.period);
+        if elapsed > 0 {
+            self.period += elapsed;
+            self.amounts.retain(|_, it| {
+                *it = [it[1], 0];
+                elapsed == 1 && it[0] > 0
+            });
+        }
+        if !self.amounts.contains_key(account) {
+            self.amounts.insert(account.to_owned(), [0; 2]);
+        }
+        self.amounts.get_mut(account).expect("it was inserted")
+    }
+}
+
+#[derive(Default)]
+struct PartitionUsage {
+    topics: AddedAmounts,
+    bytes: RecentAmounts,
+    dedup_ids: RecentAmounts,
+    /// The account that last created each queue, or sent to it.
+    queue_senders: HashMap<String, String>,
+}
+
+/// The usage of the accounts that have a quota.
+#[derive(Default)]
+pub struct WriteQuotas {
+    partitions: Mutex<HashMap<PartitionId, PartitionUsage>>,
+    retained: Mutex<AddedAmounts>,
+}
+
+impl WriteQuotas {
+    /// Counts a new topic. `pending` is the number of new topics in the account's batch.
+    pub fn add_topic(
+        &self,
+        principal: &Principal,
+        partition: &Partition,
+        pending: usize,
+    ) -> Result<(), StoreError> {
+        let usage = ((partition.topics.total() + pending) as u64, TOPICS_MAX as u64);
+        let mut partitions = self.partitions.lock();
+        partitions.entry(partition.id).or_default().topics.add(
+            principal,
+            SharedResource::Topics,
+            usage,
+            1,
+        )
+    }
+
+    /// Counts the growth of a retained record. `used` and `limit` are those of all accounts.
+    pub fn add_retained(
+        &self,
+        principal: &Principal,
+        (used, limit): (u64, u64),
+        bytes: u64,
+    ) -> Result<(), StoreError> {
+        self.retained.lock().add(principal, SharedResource::RetainedBytes, (used, limit), bytes)
+    }
+
+    /// Counts a retained record that was cleared or has shrunk.
+    pub fn release_retained(&self, account: &str, bytes: u64) {
+        if let Some(own) = self.retained.lock().0.get_mut(account) {
+            *own = own.saturating_sub(bytes);
+        }
+    }
+
+    /// Counts a batch for a partition of the stream `default`.
+    pub fn add_batch(&self, account: &str, partition: &Partition, bytes: usize, dedup_ids: u64) {
+        let (mut partitions, now_ms) =
+            (self.partitions.lock(), partition.queues.now().monotonic_ms);
+        let usage = partitions.entry(partition.id).or_default();
+        usage.bytes.of(account, now_ms)[1] += bytes as u64;
+        if dedup_ids > 0 {
+            usage.dedup_ids.of(account, now_ms)[1] += dedup_ids;
+        }
+    }
+
+    /// Refuses an account that writes so fast that retention would delete the records of others within minutes. An account
+    /// that is alone in a partition of the stream `default` may write at any rate.
+    pub fn check_stored_bytes(
+        &self,
+        principal: &Principal,
+        partition: &Partition,
+    ) -> Result<(), StoreError> {
+        let (mut partitions, now_ms) =
+            (self.partitions.lock(), partition.queues.now().monotonic_ms);
+        let bytes = &mut partitions.entry(partition.id).or_default().bytes;
+        let own = bytes.of(principal.name(), now_ms).iter().sum();
+        if bytes.amounts.len() == 1 {
+            return Ok(());
+        }
+        let usage = QuotaUsage { own, used: own, limit: partition.queues.retention_bytes() };
+        principal.check_quota(SharedResource::StoredBytes, usage, 1).map_err(StoreError::Busy)
+    }
+
+    /// Returns how many more bytes the account may send to a queue, which need not exist.
+    ///
+    /// # Errors
+    /// `Busy` if the account has used one of its quotas for the queues of the partition.
+    pub fn queue_bytes_left(
+        &self,
+        principal: &Principal,
+        partition: &Partition,
+        name: &str,
+    ) -> Result<u64, StoreError> {
+        let Some(account) = principal.quota_account() else { return Ok(u64::MAX) };
+        let (table, now) = (partition.queues.table(), partition.queues.now());
+        let mut partitions = self.partitions.lock();
+        let PartitionUsage { queue_senders, dedup_ids, .. } =
+            partitions.entry(partition.id).or_default();
+        if queue_senders.len() >= 2 * QUEUES_MAX {
+            queue_senders.retain(|name, _| table.get(name).is_some());
+        }
+        if queue_senders.get(name).is_none_or(|sender| sender != account) {
+            queue_senders.insert(name.to_owned(), account.to_owned());
+        }
+        let is_own = |queue: &Queue| {
+            queue_senders.get(queue.name().as_str()).is_some_and(|it| it == account)
+        };
+        let [mut queues, mut bytes, mut entries] = [
+            QUEUES_MAX as u64,
+            partition.queues.retention_bytes() / 2,
+            CHECKPOINT_BYTES_MAX as u64,
+        ]
+        .map(|limit| QuotaUsage { own: 0, used: 0, limit });
+        for queue in table.iter() {
+            let is_own = is_own(queue);
+            let amounts = [1, queue.bytes(), queue.checkpoint_bytes() as u64];
+            for (usage, amount) in [&mut queues, &mut bytes, &mut entries].into_iter().zip(amounts)
+            {
+                usage.used += amount;
+                usage.own += if is_own { amount } else { 0 };
+            }
+        }
+        let all_ids = table.dedup_count(now) as u64;
+        let own_ids = all_ids.min(dedup_ids.of(account, now.monotonic_ms).iter().sum());
+        entries.used += all_ids * DEDUP_BYTES as u64;
+        entries.own += own_ids * DEDUP_BYTES as u64;
+        let check = |resource, usage, added| {
+            principal.check_quota(resource, usage, added).map_err(StoreError::Busy)
+        };
+        check(SharedResource::Queues, queues, table.get(name).is_none().into())?;
+        check(SharedResource::QueueEntries, entries, 1)?;
+        check(SharedResource::QueueBytes, bytes, 1).map(|()| bytes.remaining())
+    }
+}

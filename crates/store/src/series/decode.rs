@@ -1,0 +1,447 @@
+//! Derives the samples of a record. All replicas apply the same rules, so none of them depends on a setting.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use aklight_common::histogram::{Histogram, ResetHint};
+use aklight_common::labels::{Labels, NAME, ParsedLabel};
+use aklight_common::metrics::VALUE;
+use aklight_common::record::Record;
+use aklight_common::sample::Value;
+use aklight_common::series::{self, SeriesRecord};
+use aklight_tsdb::{Appender, DAY_MS, Samples};
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use super::{ALERT_FIELD, CONTAINER_FIELD, METADATA_FIELD, kind, put_field_key, put_series_key};
+
+/// How far the time of a sample may be before and after its arrival. Each day in between can cost a flush a file, and
+/// retention keeps the latest days, so samples far in the future would displace real ones.
+pub const TIME_WINDOW_MS: RangeInclusive<i64> = -3650 * DAY_MS..=2 * DAY_MS;
+
+/// The maximum number of fields that are stored of a record outside `metrics/series/`, and the maximum length of a
+/// field's name in bytes.
+pub const FIELDS_MAX: usize = 200;
+pub const FIELD_BYTES_MAX: usize = 255;
+
+/// Records without a time of their own that arrive in the same millisecond are moved to the following ones, up to this
+/// far.
+const SHIFT_MS_MAX: i64 = 1000;
+
+/// A total of deltas continues after a pause of up to this length. After a longer one it begins at 0 again.
+const TOTAL_IDLE_MS_MAX: i64 = 7 * DAY_MS;
+
+/// How far a total may be ahead of the broker's clock. Each total gets a later time than the previous one, so one time
+/// far in the future would hide all following totals from queries.
+const TOTAL_AHEAD_MS_MAX: i64 = 10_000;
+
+/// How far a total's initial 0 precedes its first delta at most. A window of one minute then contains both samples.
+const INITIAL_ZERO_MS: i64 = 15_000;
+
+/// The maximum number of different deltas of a series that can be distinguished if they end in the same millisecond.
+const DELTAS_AT_ONCE: i64 = 64;
+
+const HOUR_MS: i64 = 3_600_000;
+
+/// Receives the samples of a record. A series is given by its encoded labels.
+pub trait SampleSink {
+    fn number(&mut self, series: &str, ms: i64, value: f64);
+
+    fn object(&mut self, series: &str, ms: i64, object: &[u8]);
+
+    /// Returns the stored samples of a series in a range.
+    fn samples(&self, _series: &str, _times: RangeInclusive<i64>) -> Samples {
+        Samples::default()
+    }
+
+    /// Returns the last stored sample of a series, if it is not before `from_ms`.
+    fn last(&self, _series: &str, _from_ms: i64) -> Samples {
+        Samples::default()
+    }
+}
+
+// A corrupt block counts as empty here, so a total of deltas begins again. Waiting for the repair would stop all new
+// samples, and the purge of the log.
+impl SampleSink for Appender<'_> {
+    fn number(&mut self, series: &str, ms: i64, value: f64) {
+        self.append(series, ms, value);
+    }
+
+    fn object(&mut self, series: &str, ms: i64, object: &[u8]) {
+        self.append_object(series, ms, object);
+    }
+
+    fn samples(&self, series: &str, times: RangeInclusive<i64>) -> Samples {
+        Appender::samples(self, series, times).unwrap_or_default()
+    }
+
+    fn last(&self, series: &str, from_ms: i64) -> Samples {
+        Appender::last(self, series, from_ms).unwrap_or_default()
+    }
+}
+
+/// Passes the series and the time of each sample to a function.
+pub struct SampleKeys<F>(pub F);
+
+impl<F: FnMut(&str, i64)> SampleSink for SampleKeys<F> {
+    fn number(&mut self, series: &str, ms: i64, _: f64) {
+        self.0(series, ms);
+    }
+
+    fn object(&mut self, series: &str, ms: i64, _: &[u8]) {
+        self.0(series, ms);
+    }
+}
+
+/// The parts of a container's description from which its labels are made.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerInfo {
+    /// The container's id.
+    pub id: String,
+    /// The name of its image.
+    pub image: String,
+    /// Its project in Docker Compose.
+    #[serde(rename = "com.docker.compose.project")]
+    pub project: String,
+    /// Its service in Docker Compose.
+    #[serde(rename = "com.docker.compose.service")]
+    pub service: String,
+    /// When it was started, in Unix milliseconds; 0 if it never was.
+    pub started: f64,
+}
+
+/// The parts of an alert's record from which the series `ALERTS` is made.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AlertSample {
+    pub state: String,
+    pub rule: String,
+    pub severity: String,
+    pub topic: String,
+    /// The labels of an alert of a PromQL rule.
+    pub labels: Labels,
+}
+
+impl AlertSample {
+    /// Returns the labels of the alert.
+    pub fn labels(&self) -> Labels {
+        let short = |text| {
+            Some(text)
+                .filter(|text: &&str| text.len() <= series::LABELS_BYTES_MAX)
+                .unwrap_or_default()
+        };
+        match self.labels.get("alertname") {
+            "" => Labels::new([
+                ("alertname", short(&self.rule)),
+                ("severity", short(&self.severity)),
+                ("topic", short(&self.topic)),
+            ]),
+            _ => self.labels.clone(),
+        }
+    }
+}
+
+/// The payload of `rollup/30d/…`. Each list has a number or null for each hour from `ts` on.
+#[derive(Deserialize)]
+struct MonthlyRollup {
+    ts: i64,
+    hours: BTreeMap<String, Vec<Option<f64>>>,
+}
+
+/// The top-level fields of a payload, in their order.
+struct PayloadFields<'a>(Vec<(Cow<'a, str>, &'a str)>);
+
+impl<'de> Visitor<'de> for PayloadFields<'de> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        #[derive(Deserialize)]
+        struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+        while let Some((FieldName(name), value)) = map.next_entry::<_, &RawValue>()? {
+            self.0.push((name, value.get()));
+        }
+        Ok(self)
+    }
+}
+
+impl<'a> PayloadFields<'a> {
+    /// Parses a JSON object, or a bare number as the field `value`.
+    fn parse(payload: &'a [u8]) -> Option<Self> {
+        let text = std::str::from_utf8(payload).ok()?.trim_ascii();
+        if !text.starts_with('{') {
+            return serde_json::from_str::<f64>(text)
+                .ok()
+                .map(|_| Self(vec![(VALUE.into(), text)]));
+        }
+        let mut json = serde_json::Deserializer::from_str(text);
+        json.deserialize_map(Self(Vec::with_capacity(16))).ok().filter(|_| json.end().is_ok())
+    }
+
+    fn number(&self, name: &str) -> Option<f64> {
+        number(self.0.iter().find(|field| field.0 == name)?.1)
+    }
+}
+
+fn number(json: &str) -> Option<f64> {
+    json.parse().ok().filter(|value: &f64| value.is_finite())
+}
+
+/// Derives the samples of records.
+pub struct SampleDecoder<'a, S> {
+    sink: &'a mut S,
+    key: String,
+    /// When the current record has arrived, in Unix milliseconds.
+    arrival_ms: i64,
+    /// The number of samples that were not valid.
+    pub skipped: u64,
+}
+
+impl<'a, S: SampleSink> SampleDecoder<'a, S> {
+    pub const fn new(sink: &'a mut S) -> Self {
+        Self { sink, key: String::new(), arrival_ms: 0, skipped: 0 }
+    }
+
+    pub const fn sink(&mut self) -> &mut S {
+        self.sink
+    }
+
+    /// Passes the samples of a record to the sink.
+    pub fn decode(&mut self, record: &Record<'_>) {
+        let Record { topic, payload, .. } = *record;
+        self.arrival_ms = (record.time_us / 1000).cast_signed();
+        if topic.starts_with(series::PREFIX) || topic.starts_with(series::OWN_PREFIX) {
+            self.series_record(topic, payload);
+        } else if topic.starts_with("metrics/") {
+            self.field_record(topic, payload);
+        } else if topic.starts_with("info/docker/") {
+            self.container_record(topic, payload);
+        } else if topic.starts_with("alerts/") {
+            self.alert_record(topic, payload);
+        } else if let Some(topic) = topic.strip_prefix("rollup/30d/") {
+            self.rollup_record(topic, payload);
+        }
+    }
+
+    fn is_in_window(&self, ms: i64) -> bool {
+        TIME_WINDOW_MS.contains(&ms.saturating_sub(self.arrival_ms))
+    }
+
+    /// Returns the field `ts` if it is a plausible time in Unix milliseconds.
+    fn stated_ms(&self, fields: &PayloadFields<'_>) -> Option<i64> {
+        fields.number("ts").map(|ms| ms as i64).filter(|ms| self.is_in_window(*ms))
+    }
+
+    /// Returns `ms`, or the time just after the current series' last sample if that is not earlier.
+    fn unused_ms(&self, ms: i64) -> i64 {
+        self.sink.last(&self.key, ms).times.last().map_or(ms, |last_ms| last_ms + 1)
+    }
+
+    fn put_json(&mut self, topic: &str, field: &str, ms: i64, value: &impl Serialize) {
+        put_field_key(&mut self.key, topic, field, kind::JSON);
+        let ms = self.unused_ms(ms.min(self.arrival_ms));
+        self.sink.object(&self.key, ms, &serde_json::to_vec(value).unwrap_or_default());
+    }
+
+    fn field_record(&mut self, topic: &str, payload: &[u8]) {
+        let Some(fields) = PayloadFields::parse(payload) else { return };
+        let stored = fields.0.iter().filter(|(name, json)| name != "ts" && *json != "null");
+        let count = stored.clone().count();
+        let stored =
+            stored.filter(|(name, _)| (1..=FIELD_BYTES_MAX).contains(&name.len())).take(FIELDS_MAX);
+        let mut ms = self.stated_ms(&fields).unwrap_or(self.arrival_ms);
+        // A time that the broker has set says nothing about whether two records are the same sample.
+        if (0..=1).contains(&(self.arrival_ms - ms)) && !topic.starts_with("metrics/docker/") {
+            let stated_ms = ms;
+            for (name, json) in stored.clone() {
+                put_field_key(
+                    &mut self.key,
+                    topic,
+                    name,
+                    number(json).map_or(kind::JSON, |_| kind::NUMBER),
+                );
+                ms = Some(self.unused_ms(ms))
+                    .filter(|ms| ms - stated_ms <= SHIFT_MS_MAX)
+                    .unwrap_or(ms);
+            }
+        }
+        self.skipped += (count - stored.clone().count()) as u64;
+        for (name, json) in stored {
+            let value = number(json);
+            put_field_key(&mut self.key, topic, name, value.map_or(kind::JSON, |_| kind::NUMBER));
+            match value {
+                Some(value) => self.sink.number(&self.key, ms, value),
+                None => self.sink.object(&self.key, ms, json.as_bytes()),
+            }
+        }
+    }
+
+    fn container_record(&mut self, topic: &str, payload: &[u8]) {
+        let Some((fields, info)) = PayloadFields::parse(payload)
+            .zip(serde_json::from_slice::<ContainerInfo>(payload).ok())
+        else {
+            return;
+        };
+        let ms = self.stated_ms(&fields).unwrap_or(self.arrival_ms);
+        put_field_key(&mut self.key, topic, CONTAINER_FIELD, kind::JSON);
+        self.sink.object(&self.key, ms, &serde_json::to_vec(&info).unwrap_or_default());
+        for name in ["started", "limit_bytes", "limit_cpus"] {
+            put_field_key(&mut self.key, topic, name, kind::NUMBER);
+            fields.number(name).inspect(|value| self.sink.number(&self.key, ms, *value));
+        }
+    }
+
+    fn alert_record(&mut self, topic: &str, payload: &[u8]) {
+        // An empty record clears the alert.
+        let alert: AlertSample = serde_json::from_slice(payload).unwrap_or_default();
+        let ms = PayloadFields::parse(payload).and_then(|fields| self.stated_ms(&fields));
+        self.put_json(topic, ALERT_FIELD, ms.unwrap_or(self.arrival_ms), &alert);
+    }
+
+    /// Imports the hours that are not stored yet. Each record has all hours of 30 days.
+    fn rollup_record(&mut self, topic: &str, payload: &[u8]) {
+        let Ok(MonthlyRollup { ts, hours }) = serde_json::from_slice(payload) else { return };
+        for field in
+            aklight_common::metrics::charted_fields().filter(|field| hours.contains_key(*field))
+        {
+            let prefix = if field == VALUE { String::new() } else { format!("{field}_") };
+            let names =
+                [field.to_owned(), prefix.clone() + "min", prefix + "max", "count".to_owned()];
+            for (name, kind) in names.iter().zip(kind::ROLLUPS) {
+                put_field_key(&mut self.key, topic, field, kind);
+                let first_ms = self.unused_ms(ts.max(self.arrival_ms + TIME_WINDOW_MS.start()));
+                for (hour, value) in (0..).zip(hours.get(name).into_iter().flatten()) {
+                    let ms = ts.saturating_add(hour * HOUR_MS);
+                    value
+                        .filter(|_| (first_ms..self.arrival_ms).contains(&ms))
+                        .inspect(|it| self.sink.number(&self.key, ms, *it));
+                }
+            }
+        }
+    }
+
+    fn series_record(&mut self, topic: &str, payload: &[u8]) {
+        let Some(record) = SeriesRecord::parse(topic, payload) else {
+            self.skipped += 1;
+            return;
+        };
+        let (topic, ms) = (&*record.source_topic, record.header.ts.unwrap_or(self.arrival_ms));
+        if !self.is_in_window(ms) {
+            self.skipped += record.samples().count() as u64;
+            return;
+        }
+        if !record.header.metadata.is_empty() {
+            self.metadata(topic, ms, &record);
+        }
+        let mut labels = Vec::new();
+        for (field, value) in record.samples() {
+            match (value.filter(|_| record.parse_labels(field, &mut labels)), record.header.delta) {
+                (None, _) => self.skipped += 1,
+                (Some(value), None) => self.put_value(&labels, topic, ms, value),
+                (Some(value), Some(period)) => self.add_delta(&labels, topic, ms, value, period),
+            }
+        }
+    }
+
+    fn metadata(&mut self, topic: &str, ms: i64, record: &SeriesRecord) {
+        // An earlier release wrote the type into every record, so the same entry would be stored with every sample.
+        if let Some((name, _)) =
+            record.header.metadata.first_key_value().filter(|_| record.is_single_sample)
+        {
+            put_field_key(&mut self.key, topic, &format!("{METADATA_FIELD}/{name}"), kind::JSON);
+            let hour_ms = ms - ms.rem_euclid(HOUR_MS);
+            if self.sink.last(&self.key, hour_ms).times.is_empty() {
+                self.sink.object(
+                    &self.key,
+                    hour_ms,
+                    &serde_json::to_vec(&record.header.metadata).unwrap_or_default(),
+                );
+            }
+        } else {
+            self.put_json(topic, METADATA_FIELD, ms, &record.header.metadata);
+        }
+    }
+
+    fn put_value(&mut self, labels: &[ParsedLabel<'_>], topic: &str, ms: i64, value: &Value) {
+        put_series_key(&mut self.key, labels, topic, kind_of(value));
+        match value {
+            Value::Float(value) => self.sink.number(&self.key, ms, *value),
+            Value::Histogram(histogram) => self.sink.object(&self.key, ms, &histogram.encode()),
+        }
+    }
+
+    /// Adds a delta to the total of its series, because PromQL expects cumulative counters. A delta that was added
+    /// before is ignored, so a sender can repeat a request.
+    fn add_delta(
+        &mut self,
+        labels: &[ParsedLabel<'_>],
+        topic: &str,
+        ms: i64,
+        delta: &Value,
+        period: (u64, u64),
+    ) {
+        let bytes = match delta {
+            Value::Float(value) if !value.is_finite() => return self.skipped += 1,
+            Value::Float(value) => value.to_le_bytes().to_vec(),
+            Value::Histogram(histogram) => histogram.encode(),
+        };
+        let id = f64::from(crc32c::crc32c(
+            &[&period.0.to_le_bytes(), &period.1.to_le_bytes(), &bytes[..]].concat(),
+        ));
+        put_series_key(&mut self.key, labels, topic, kind::DELTA_ID);
+        let known = self.sink.samples(&self.key, ms..=ms + DELTAS_AT_ONCE);
+        if known.values.contains(&id) {
+            return;
+        }
+        self.sink.number(&self.key, (ms..).find(|ms| !known.times.contains(ms)).unwrap_or(ms), id);
+
+        put_series_key(&mut self.key, labels, topic, kind_of(delta));
+        let ms = ms.min(self.arrival_ms + TOTAL_AHEAD_MS_MAX);
+        let stored = self.sink.last(&self.key, ms - TOTAL_IDLE_MS_MAX);
+        let Some((last_ms, last)) = stored.iter().next_back() else {
+            // The total is known to begin at 0. Without this sample, `increase` would miss the first delta.
+            let name = labels.iter().find(|label| label.0 == NAME).map_or("", |label| &label.1);
+            let zero = match delta {
+                Value::Float(_) => {
+                    (series::family_names(name).count() > 1).then_some(Value::Float(0.0))
+                }
+                Value::Histogram(histogram) => {
+                    Some(Histogram::clone(histogram).map(|_| 0.0).into())
+                }
+            };
+            // An earlier total may be in another partition or in a corrupt block. A 0 after it is a counter reset, but a 0
+            // between its samples would count it twice. It ends where this delta's period begins.
+            let start_ms = Some((period.0 / 1_000_000).cast_signed() + 1).filter(|it| *it < ms);
+            let zero_ms = start_ms.unwrap_or_default().max(ms - INITIAL_ZERO_MS);
+            zero.inspect(|zero| self.put_value(labels, topic, zero_ms, zero));
+            return self.put_value(labels, topic, ms, delta);
+        };
+        let total = match delta {
+            Value::Float(delta) => {
+                Value::Float(if last.is_finite() { last + delta } else { *delta })
+            }
+            Value::Histogram(histogram) => {
+                let total = Histogram::decode(stored.object(last))
+                    .and_then(|last| last.add(histogram, 1.0));
+                let total =
+                    total.map(|total| Histogram { reset_hint: ResetHint::Unknown, ..total });
+                total
+                    .filter(|total| total.validate().is_ok())
+                    .map_or_else(|| delta.clone(), Value::from)
+            }
+        };
+        // Each total gets a later time than the previous one. Otherwise the counter would appear to have been reset.
+        self.put_value(labels, topic, ms.max(last_ms + 1), &total);
+    }
+}
+
+pub const fn kind_of(value: &Value) -> &'static str {
+    if matches!(value, Value::Float(_)) { kind::NUMBER } else { kind::HISTOGRAM }
+}

@@ -1,0 +1,301 @@
+//! The background tasks of the series stores: they follow the logs, flush, repair, compact, and delete old days.
+//!
+//! A wrong clock must not delete samples. So a day that is too old by the clock is deleted only if the later days with
+//! samples fill the retention period, or if it has been too old for a grace period by the monotonic clock.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_tsdb::{BlockMeta, DAY_MS, TsdbError};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::follower::{catch_up, flush, log_time_ms, save};
+use super::limits::SeriesLimiter;
+use super::{SeriesConfig, repair, sample_patterns};
+use crate::events::EventLog;
+use crate::partition::series::SharedSeriesState;
+use crate::partition::{Partition, Partitions};
+use crate::replication::spawn_blocking_io;
+use crate::stats::Stats;
+
+/// How often the stores append new records. A query appends them itself, so this only limits its work.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time between two checks for a flush or a repair, and between two checks for a compaction.
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of rounds between two counts of the active series.
+const ROUNDS_PER_EXPIRY: u64 = 12;
+
+/// The pause after a compaction has failed. It may have written much before that.
+const COMPACTION_BACKOFF: Duration = Duration::from_secs(300);
+
+/// The grace period is the retention period divided by `GRACE_DIVISOR`, and at most `GRACE_MAX`, as for the log.
+const GRACE_DIVISOR: u32 = 10;
+const GRACE_MAX: Duration = Duration::from_hours(48);
+
+/// Blocks may take this percentage of the disk space for records.
+const BLOCKS_PERCENT: u64 = 50;
+
+/// What the tasks need.
+pub struct SeriesTasks {
+    pub partitions: Arc<Partitions>,
+    pub shared: Arc<SharedSeriesState>,
+    pub limiter: Arc<SeriesLimiter>,
+    pub config: SeriesConfig,
+    pub events: Arc<EventLog>,
+    pub stats: Stats,
+}
+
+/// Returns the last day whose blocks are to be deleted. `days` has the bytes of each day. `expired` is the last day that
+/// is too old by the clock, and `overdue` the last one that has been so for the grace period.
+fn last_deleted_day(
+    days: &BTreeMap<i64, u64>,
+    config: &SeriesConfig,
+    [expired, overdue]: [Option<i64>; 2],
+) -> Option<i64> {
+    let retention_days =
+        config.retention.map_or(usize::MAX, |it| it.as_millis().div_ceil(DAY_MS as u128) as usize);
+    let mut bytes = 0;
+    let is_deleted = |(later_days, (day, day_bytes)): &(usize, (&i64, &u64))| {
+        bytes += **day_bytes;
+        config.bytes_max.is_some_and(|bytes_max| bytes > bytes_max)
+            || Some(**day) <= overdue.min(expired)
+            || Some(**day) <= expired && *later_days >= retention_days
+    };
+    days.iter().rev().enumerate().find(is_deleted).map(|(_, (day, _))| *day)
+}
+
+/// Runs the compactions of a partition that are due at the time `now_ms`. With `i64::MAX`, each day becomes one block.
+///
+/// # Errors
+/// When a block cannot be read, the disk fails or is nearly full, or the partition is being closed.
+pub async fn compact(partition: &Arc<Partition>, now_ms: i64) -> Result<(), TsdbError> {
+    let _guard = partition.series().compaction_lock.lock().await;
+    for compaction in partition.series().tsdb.compactions(now_ms) {
+        partition.log.check_space(compaction.bytes()).map_err(io::Error::other)?;
+        let stop = partition.stop.clone();
+        let compacted =
+            spawn_blocking_io(move || Ok(compaction.run(&|| stop.is_cancelled()))).await??;
+        // Replacing files would make a transfer to another broker start again.
+        while partition.group().is_sending_files() && !partition.stop.is_cancelled() {
+            sleep(FOLLOW_INTERVAL).await;
+        }
+        let (_files, installing) = (partition.group().lock_files().await, partition.clone());
+        spawn_blocking_io(move || installing.series().tsdb.install(compacted)).await?;
+        save(partition).await?;
+    }
+    Ok(())
+}
+
+impl SeriesTasks {
+    /// Runs the tasks until `stop` is cancelled.
+    pub async fn run(self, stop: CancellationToken) {
+        tokio::join!(self.follow(&stop), self.maintain(&stop), self.compact(&stop));
+    }
+
+    fn partitions(&self) -> Vec<Arc<Partition>> {
+        self.partitions.covering(&sample_patterns())
+    }
+
+    /// Reports an error unless it repeats the last one of that task, or follows from a shutdown.
+    fn report(
+        &self,
+        partition: &Partition,
+        last: &mut Option<String>,
+        action: &str,
+        error: &dyn std::fmt::Display,
+    ) {
+        let text =
+            format!("cannot {action} the series store of partition {}: {error}", partition.id);
+        if !partition.stop.is_cancelled() && last.replace(text.clone()).as_ref() != Some(&text) {
+            self.events.warn("series", text);
+        }
+    }
+
+    async fn follow(&self, stop: &CancellationToken) {
+        let mut last_error = None;
+        while stop
+            .run_until_cancelled(timeout(FOLLOW_INTERVAL, self.shared.wake.notified()))
+            .await
+            .is_some()
+        {
+            let partitions = self.partitions();
+            for partition in &partitions {
+                let (series, end, behind, stop) =
+                    (partition.series(), partition.end(), partition.clone(), stop.clone());
+                // Most rounds of an idle broker need no thread.
+                let is_idle = series
+                    .append_lock
+                    .try_lock()
+                    .is_some_and(|_guard| series.tsdb.next_offset() >= end.0);
+                if is_idle && !series.is_lagging() {
+                    continue;
+                }
+                let appended = spawn_blocking_io(move || {
+                    catch_up(&behind, &|| stop.is_cancelled()).map_err(io::Error::other)
+                });
+                if let Err(error) = appended.await {
+                    self.report(partition, &mut last_error, "update", &error);
+                }
+            }
+            self.limiter.refresh(&partitions);
+        }
+    }
+
+    async fn maintain(&self, stop: &CancellationToken) {
+        let (mut last_error, mut overdue) = (None, None);
+        for round in 1.. {
+            if stop.run_until_cancelled(sleep(ROUND_INTERVAL)).await.is_none() {
+                return;
+            }
+            let partitions = self.partitions();
+            if let Some(Ok(bytes)) = partitions
+                .first()
+                .map(|partition| crate::run_blocking(|| partition.log.free_bytes()))
+            {
+                self.stats.disk_free_bytes.set(bytes.try_into().unwrap_or(i64::MAX));
+            }
+            let last_day = self.plan_retention(&partitions, &mut overdue);
+            for partition in partitions.iter().filter(|_| !stop.is_cancelled()) {
+                if round % ROUNDS_PER_EXPIRY == 0 {
+                    crate::run_blocking(|| {
+                        partition.series().tsdb.expire_series(log_time_ms(partition))
+                    });
+                }
+                if let Err(error) = self.maintain_partition(partition, last_day, stop).await {
+                    self.report(partition, &mut last_error, "maintain", &error);
+                }
+            }
+            if round % ROUNDS_PER_EXPIRY == 0 {
+                self.limiter.forget_inactive(&partitions);
+            }
+        }
+    }
+
+    async fn maintain_partition(
+        &self,
+        partition: &Arc<Partition>,
+        last_day: Option<i64>,
+        stop: &CancellationToken,
+    ) -> io::Result<()> {
+        let tsdb = &partition.series().tsdb;
+        let Some(_guard) = partition.group().try_lock_files() else { return Ok(()) };
+        let is_deleted = |block: &BlockMeta| Some(block.day()) <= last_day;
+        if !partition.group().is_sending_files() && tsdb.manifest().blocks.iter().any(is_deleted) {
+            tsdb.replace(is_deleted, &[]);
+            save(partition).await?;
+        }
+        if tsdb.needs_flush(log_time_ms(partition)) {
+            flush(partition).await?;
+        } else if tsdb.may_have_unused_files() {
+            save(partition).await?;
+        }
+        stop.run_until_cancelled(repair::repair(partition, &self.events)).await.unwrap_or(Ok(()))
+    }
+
+    /// Returns the last day that is to be deleted, if any is. It is the same for all partitions, so that no sum over
+    /// them lacks a part. `overdue` holds the last day that was too old by the clock, and since when it has been.
+    fn plan_retention(
+        &self,
+        partitions: &[Arc<Partition>],
+        overdue: &mut Option<(i64, Instant)>,
+    ) -> Option<i64> {
+        let mut days = BTreeMap::new();
+        for block in
+            partitions.iter().flat_map(|partition| partition.series().tsdb.manifest().blocks)
+        {
+            *days.entry(block.day()).or_default() += block.bytes;
+        }
+        let disk_share =
+            u64::try_from(self.stats.disk_bytes_max.get()).ok().filter(|bytes| *bytes > 0);
+        let bytes_max = self
+            .config
+            .bytes_max
+            .into_iter()
+            .chain(disk_share.map(|it| it / 100 * BLOCKS_PERCENT))
+            .min();
+        let (stats, stores) =
+            (&self.stats.series, || partitions.iter().map(|partition| &partition.series().tsdb));
+        stats.active.set(stores().map(|tsdb| tsdb.stats().active_series as i64).sum());
+        stats
+            .block_samples
+            .set(stores().map(|tsdb| tsdb.stats().block_samples.cast_signed()).sum());
+        stats.corrupt_blocks.set(stores().map(|tsdb| tsdb.corrupt_blocks().len() as i64).sum());
+        stats.block_bytes.set(days.values().sum::<u64>().cast_signed());
+        stats
+            .block_bytes_max
+            .set(bytes_max.map_or(0, |bytes| bytes.try_into().unwrap_or(i64::MAX)));
+        stats.history_seconds.set(days.len() as i64 * 86_400);
+
+        let now_ms = (partitions.first()?.now_us() / 1000).cast_signed();
+        let retention_ms =
+            self.config.retention.and_then(|retention| i64::try_from(retention.as_millis()).ok());
+        let expired = retention_ms.map(|ms| (now_ms - ms).div_euclid(DAY_MS) - 1);
+        let grace =
+            self.config.retention.map_or(GRACE_MAX, |it| (it / GRACE_DIVISOR).min(GRACE_MAX));
+        let due = overdue
+            .take_if(|(day, since)| since.elapsed() >= grace || Some(*day) > expired)
+            .map(|(day, _)| day);
+        *overdue = overdue.or(expired.map(|day| (day, Instant::now())));
+
+        let day =
+            last_deleted_day(&days, &SeriesConfig { bytes_max, ..self.config }, [expired, due])?;
+        if Some(day) > expired {
+            let (kept, mib) = (days.range(day + 1..).count(), bytes_max.unwrap_or_default() >> 20);
+            let text = format!(
+                "the series store has reached its limit of {mib} MiB, and keeps only {kept} days: raise --series-retention-size, or give the broker a larger disk"
+            );
+            self.events.warn("series", text);
+        }
+        Some(day)
+    }
+
+    async fn compact(&self, stop: &CancellationToken) {
+        let (mut last_error, mut pause) = (None, ROUND_INTERVAL);
+        while stop
+            .run_until_cancelled(sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)))
+            .await
+            .is_some()
+        {
+            for partition in self.partitions().iter().filter(|_| !stop.is_cancelled()) {
+                if let Err(error) = compact(partition, log_time_ms(partition)).await {
+                    self.report(partition, &mut last_error, "compact", &error);
+                    pause = COMPACTION_BACKOFF;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_is_deleted_for_its_age_only_with_a_second_reason_and_for_size_at_once() {
+        let days = BTreeMap::from([(10, 5), (11, 5), (12, 5), (13, 5)]);
+        let deleted = |retention_days: u64, bytes_max, limits| {
+            let retention = Some(Duration::from_hours(24 * retention_days));
+            last_deleted_day(
+                &days,
+                &SeriesConfig { retention, bytes_max, ..SeriesConfig::default() },
+                limits,
+            )
+        };
+        assert_eq!(deleted(2, None, [Some(10), None]), Some(10));
+        // The clock has jumped years ahead.
+        assert_eq!(deleted(2, None, [Some(9000), None]), Some(11));
+        assert_eq!(deleted(400, None, [Some(9000), None]), None);
+        assert_eq!(deleted(400, None, [Some(9000), Some(12)]), Some(12));
+        // It was corrected during the grace period.
+        assert_eq!(deleted(400, None, [Some(-387), Some(9000)]), None);
+        assert_eq!(
+            [20, 19, 4].map(|bytes| deleted(400, Some(bytes), [None; 2])),
+            [None, Some(10), Some(13)]
+        );
+    }
+}

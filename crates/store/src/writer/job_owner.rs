@@ -1,0 +1,53 @@
+//! Verifies the owner that a command or a status names for its job.
+//!
+//! A jobs server runs a job with the permissions of its owner, and the log does not say who wrote a record. So only a
+//! client that may write the owner's results may name that owner.
+
+use aklight_auth::Principal;
+use aklight_common::Pattern;
+use aklight_common::record::Record;
+use aklight_protocol::jobs::{COMMANDS, PRIVATE, STATUS};
+use serde::Deserialize;
+
+use crate::error::StoreError;
+
+/// The part of a command or a status that is checked. Like the server's types, it rejects a repeated field.
+#[derive(Deserialize)]
+struct JobRecord {
+    job: OwnedJob,
+}
+
+#[derive(Deserialize)]
+struct OwnedJob {
+    owner: Option<String>,
+}
+
+/// Checks a record whose topic begins with `jobs/`.
+#[cold]
+pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), StoreError> {
+    let is_status =
+        record.topic.strip_prefix(STATUS).is_some_and(|it| it.is_empty() || it.starts_with('/'));
+    if record.topic != COMMANDS && !is_status {
+        return Ok(());
+    }
+    // serde would also read a struct from an array, and this one has other positions than the server's.
+    let is_object = |value: serde_json::Value| value["job"].is_object();
+    let parsed = serde_json::from_slice::<JobRecord>(record.payload)
+        .ok()
+        .filter(|_| serde_json::from_slice(record.payload).is_ok_and(is_object));
+    // A job without an owner has the permissions of the server.
+    let owner = parsed.and_then(|it| it.job.owner);
+    let required =
+        owner.as_ref().map_or_else(|| format!("{PRIVATE}/#"), |it| format!("{PRIVATE}/{it}/#"));
+    let pattern =
+        Pattern::new(&required).map_err(|error| StoreError::Invalid(error.to_string()))?;
+    let action = format_args!(
+        "write {} for a job of {}",
+        record.topic,
+        owner.as_deref().unwrap_or("no account")
+    );
+    principal.authorize(action, format_args!("write {required}"), |acl| {
+        acl.has(aklight_auth::Permission::Write, &pattern)
+    })?;
+    Ok(())
+}

@@ -1,0 +1,125 @@
+//! Describes a chunk: up to 2,048 consecutive samples of a series in a block.
+//!
+//! ```text
+//! chunk   = count first-time duration times kind values       the first time counts from the start of the day
+//! times   = 0, if they are evenly spaced | frame              frame = length position
+//! values  = number (kind 0) | frame (1) | frame summary (2) | frame (3)
+//! summary = first last min max sum reset-sum
+//! ```
+//!
+//! The frame of kind 3 holds objects, in lz4: their number, each with its length, and the column of their indexes.
+
+use aklight_common::sample::{ChunkInfo, Summary};
+use aklight_common::varint::{VarintReader, put_float, put_varint};
+
+use crate::DAY_MS;
+
+/// The maximum number of samples in a chunk. Longer chunks hardly compress better, and a query decodes whole chunks.
+pub const SAMPLES_MAX: usize = 2048;
+
+/// Where a frame is in its file. The length includes the checksum.
+#[derive(Debug, Clone, Copy)]
+pub struct FrameRef {
+    pub position: u64,
+    pub length: u32,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum ChunkValues {
+    Constant(f64),
+    Numbers(FrameRef),
+    Objects(FrameRef),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct ChunkMeta {
+    pub count: usize,
+    pub info: ChunkInfo,
+    pub(super) times: Option<FrameRef>,
+    pub(super) values: ChunkValues,
+}
+
+impl FrameRef {
+    fn encode(self, out: &mut Vec<u8>) {
+        put_varint(out, self.length.into());
+        put_varint(out, self.position);
+    }
+
+    /// Returns `Some(None)` for a length of 0.
+    fn decode(reader: &mut VarintReader<'_>) -> Option<Option<Self>> {
+        Some(match reader.unsigned()?.try_into().ok()? {
+            0 => None,
+            length => Some(Self { length, position: reader.unsigned()? }),
+        })
+    }
+}
+
+impl ChunkMeta {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let ChunkInfo { first_ms, last_ms, summary } = self.info;
+        for number in [self.count as i64, first_ms.rem_euclid(DAY_MS), last_ms - first_ms] {
+            put_varint(out, number.cast_unsigned());
+        }
+        match self.times {
+            Some(frame) => frame.encode(out),
+            None => out.push(0),
+        }
+        match self.values {
+            ChunkValues::Constant(value) => {
+                out.push(0);
+                put_float(out, value);
+            }
+            ChunkValues::Numbers(frame) => {
+                out.push(1 + u8::from(summary.is_some()));
+                frame.encode(out);
+                let numbers =
+                    summary.map(|it| [it.first, it.last, it.min, it.max, it.sum, it.reset_sum]);
+                numbers.into_iter().flatten().for_each(|number| put_float(out, number));
+            }
+            ChunkValues::Objects(frame) => {
+                out.push(3);
+                frame.encode(out);
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut VarintReader<'_>, day: i64) -> Option<Self> {
+        let mut below = |limit: i64| {
+            reader.unsigned().and_then(|it| i64::try_from(it).ok()).filter(|it| *it < limit)
+        };
+        let (count, start_ms) =
+            (below(SAMPLES_MAX as i64 + 1).filter(|count| *count > 0)?, below(DAY_MS)?);
+        let first_ms = day.checked_mul(DAY_MS)?.checked_add(start_ms)?;
+        let last_ms = first_ms.checked_add(below(DAY_MS - start_ms)?)?;
+        let (times, kind) = (FrameRef::decode(reader)?, reader.unsigned()?);
+        let values = match kind {
+            0 => ChunkValues::Constant(reader.float()?),
+            1 | 2 => ChunkValues::Numbers(FrameRef::decode(reader)??),
+            3 => ChunkValues::Objects(FrameRef::decode(reader)??),
+            _ => return None,
+        };
+        let numbers = match values {
+            ChunkValues::Constant(value) => {
+                Some([value, value, value, value, value * count as f64, 0.0])
+            }
+            _ if kind == 2 => {
+                let mut next = || reader.float();
+                Some([next()?, next()?, next()?, next()?, next()?, next()?])
+            }
+            _ => None,
+        };
+        let summary = numbers.map(|[first, last, min, max, sum, reset_sum]| Summary {
+            count: count as u64,
+            first_ms,
+            last_ms,
+            first,
+            last,
+            min,
+            max,
+            sum,
+            reset_sum,
+        });
+        let info = ChunkInfo { first_ms, last_ms, summary: summary.filter(Summary::is_reliable) };
+        Some(Self { count: count as usize, info, times, values })
+    }
+}

@@ -1,0 +1,308 @@
+//! Reads a block. Every frame is checked before it is decoded, and no content of a file causes a panic.
+
+use std::io::{self, ErrorKind};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use aklight_common::varint::VarintReader;
+use aklight_log::disk::read_exact_at;
+
+use super::chunk::{ChunkMeta, ChunkValues, FrameRef};
+use super::{Block, MAGIC, PAGE_ENTRY_BYTES, SEPARATOR, TRAILER_BYTES, frame_crc};
+use crate::TsdbError;
+use crate::codec::{get_integers, get_numbers};
+use crate::index::{Candidates, LabelMatcher};
+use crate::samples::Samples;
+
+/// The highest ratio that lz4 reaches. It limits the memory that a frame can claim.
+const LZ4_RATIO_MAX: usize = 255;
+
+/// The footer is cached like a page at this position.
+const FOOTER_POSITION: u64 = u64::MAX;
+
+type PageEntry = [u8; PAGE_ENTRY_BYTES];
+
+/// Returns the number of a page's first entry, and its frame.
+fn split_page_entry(entry: &PageEntry) -> (u32, FrameRef) {
+    let number = u128::from_le_bytes(*entry);
+    (number as u32, FrameRef { length: (number >> 32) as u32, position: (number >> 64) as u64 })
+}
+
+fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
+    let (size, compressed) = lz4_flex::block::uncompressed_size(bytes).ok()?;
+    (size <= compressed.len() * LZ4_RATIO_MAX)
+        .then(|| lz4_flex::decompress(compressed, size).ok())?
+}
+
+/// Reads the series of a block in the order of their ids, and may skip some.
+pub struct SeriesCursor<'a> {
+    block: &'a Block,
+    footer: Arc<[u8]>,
+    page: Arc<[u8]>,
+    /// The position and the id of the next entry in `page`, and the id after its last one.
+    position: usize,
+    next_id: u32,
+    end_id: u32,
+}
+
+impl SeriesCursor<'_> {
+    /// Returns the encoded labels and the encoded chunks of a series.
+    pub fn get(&mut self, id: u32) -> Result<(&str, &[u8]), TsdbError> {
+        let block = self.block;
+        if !(self.next_id..self.end_id).contains(&id) {
+            let [pages, _] = block.check(tables(&self.footer))?;
+            let after = pages.partition_point(|entry| split_page_entry(entry).0 <= id);
+            let (first_id, frame) = split_page_entry(block.check(pages[..after].last())?);
+            self.end_id =
+                pages.get(after).map_or(block.meta.series, |entry| split_page_entry(entry).0);
+            (self.page, self.position, self.next_id) = (block.page(frame)?, 0, first_id);
+        }
+        let mut reader = VarintReader::new(&self.page[self.position..]);
+        for _ in self.next_id..id {
+            block.check(reader.bytes().and(reader.bytes()))?;
+        }
+        let entry = block.check(reader.text().zip(reader.bytes()))?;
+        (self.position, self.next_id) =
+            (self.page.len() - reader.remaining().len(), id.saturating_add(1));
+        Ok(entry)
+    }
+}
+
+/// Returns the pages of the series and those of the postings.
+fn tables(footer: &[u8]) -> Option<[&[PageEntry]; 2]> {
+    let (count, pages) = footer.split_first_chunk()?;
+    pages.as_chunks().0.split_at_checked(u32::from_le_bytes(*count) as usize).map(Into::into)
+}
+
+impl Block {
+    /// Reports the block as corrupt unless `value` was decoded.
+    fn check<T>(&self, value: Option<T>) -> Result<T, TsdbError> {
+        value.ok_or_else(|| {
+            self.is_corrupt.store(true, Ordering::Relaxed);
+            TsdbError::Corrupt(self.meta)
+        })
+    }
+
+    fn read(&self, position: u64, length: u64) -> Result<Vec<u8>, TsdbError> {
+        self.check(position.checked_add(length).filter(|end| *end <= self.meta.bytes))?;
+        let open = || self.dir.disk.open_read(&self.dir.path.join(self.meta.file_name()));
+        let mut bytes = vec![0; length as usize];
+        let file = self.dir.cache.files.get_or_insert_with(&self.id, open);
+        match file.and_then(|file| read_exact_at(&*file, &mut bytes, position)) {
+            Err(error) if is_corruption(&error) => self.check(None),
+            result => Ok(result.map(|()| bytes)?),
+        }
+    }
+
+    /// Reads a frame, and passes its content to `decode`.
+    fn frame<T>(
+        &self,
+        frame: FrameRef,
+        decode: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> Result<T, TsdbError> {
+        let bytes = self.read(frame.position, frame.length.into())?;
+        let checked = bytes
+            .split_first_chunk()
+            .filter(|(crc, bytes)| u32::from_le_bytes(**crc) == frame_crc(self.meta.day(), bytes));
+        self.check(checked.and_then(|(_, bytes)| decode(bytes)))
+    }
+
+    fn page(&self, frame: FrameRef) -> Result<Arc<[u8]>, TsdbError> {
+        self.dir.cache.pages.get_or_insert_with(&(self.id, frame.position), || {
+            self.frame(frame, decompress).map(Arc::from)
+        })
+    }
+
+    fn footer(&self) -> Result<Arc<[u8]>, TsdbError> {
+        self.dir.cache.pages.get_or_insert_with(&(self.id, FOOTER_POSITION), || {
+            let end = self.meta.bytes.saturating_sub(TRAILER_BYTES);
+            let trailer = self.read(end, TRAILER_BYTES)?;
+            let length = self.check(
+                trailer
+                    .strip_suffix(&MAGIC)
+                    .and_then(|it| it.try_into().ok())
+                    .map(u32::from_le_bytes),
+            )?;
+            let position = self.check(end.checked_sub(length.into()))?;
+            self.frame(FrameRef { position, length }, decompress).map(Arc::from)
+        })
+    }
+
+    /// Passes the entries of a table to `visit`, from the first whose key is at least `from` until it breaks. It also
+    /// gets the number of the entry.
+    fn scan(
+        &self,
+        pages: &[PageEntry],
+        from: &[u8],
+        mut visit: impl FnMut(u32, &[u8], &[u8]) -> Option<ControlFlow<()>>,
+    ) -> Result<(), TsdbError> {
+        let (mut low, mut high) = (0, pages.len());
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            let page = self.page(split_page_entry(&pages[middle]).1)?;
+            *(if self.check(VarintReader::new(&page).bytes())? <= from {
+                &mut low
+            } else {
+                &mut high
+            }) = middle;
+        }
+        for (mut number, frame) in pages[low..].iter().map(split_page_entry) {
+            let page = self.page(frame)?;
+            let mut reader = VarintReader::new(&page);
+            while !reader.is_empty() {
+                let (key, value) = self.check(reader.bytes().zip(reader.bytes()))?;
+                if key >= from && self.check(visit(number, key, value))?.is_break() {
+                    return Ok(());
+                }
+                number = number.wrapping_add(1);
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes each value of a label and its postings to `visit`, from the value `from` on, while it returns true.
+    fn scan_values(
+        &self,
+        name: &str,
+        from: &str,
+        mut visit: impl FnMut(&str, &[u8]) -> Option<bool>,
+    ) -> Result<(), TsdbError> {
+        let (footer, from) =
+            (self.footer()?, [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat());
+        self.scan(self.check(tables(&footer))?[1], &from, |_, key, ids| {
+            let continues = match key.strip_prefix(&from[..=name.len()]) {
+                Some(value) => visit(std::str::from_utf8(value).ok()?, ids)?,
+                None => false,
+            };
+            Some(if continues { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })
+    }
+
+    pub fn cursor(&self) -> Result<SeriesCursor<'_>, TsdbError> {
+        Ok(SeriesCursor {
+            block: self,
+            footer: self.footer()?,
+            page: Arc::default(),
+            position: 0,
+            next_id: 0,
+            end_id: 0,
+        })
+    }
+
+    /// Passes the id, the encoded labels and the encoded chunks of each matching series to `visit`.
+    pub fn select(
+        &self,
+        matchers: &[LabelMatcher<'_>],
+        mut visit: impl FnMut(u32, &str, &[u8]) -> Result<(), TsdbError>,
+    ) -> Result<(), TsdbError> {
+        let candidates = Candidates::find(matchers, self.meta.series, |matcher, out| {
+            self.scan_values(matcher.name, matcher.prefix, |value, ids| {
+                let (mut ids, mut id) =
+                    (VarintReader::new(if matcher.accepts(value) { ids } else { &[] }), 0_u32);
+                while !ids.is_empty() {
+                    id = id.checked_add(ids.unsigned()?.try_into().ok()?)?;
+                    out.push(id);
+                }
+                Some(matcher.may_accept_after(value))
+            })
+        })?;
+        let mut cursor = self.cursor()?;
+        candidates.ids.iter().try_for_each(|id| match cursor.get(*id)? {
+            (labels, chunks) if candidates.matches(labels) => visit(*id, labels, chunks),
+            _ => Ok(()),
+        })
+    }
+
+    /// Returns the id of the series with these encoded labels.
+    pub fn find(&self, encoded: &str) -> Result<Option<u32>, TsdbError> {
+        let (footer, mut found) = (self.footer()?, None);
+        self.scan(self.check(tables(&footer))?[0], encoded.as_bytes(), |id, key, _| {
+            found = (key == encoded.as_bytes()).then_some(id);
+            Some(ControlFlow::Break(()))
+        })?;
+        Ok(found)
+    }
+
+    /// Passes the values of a label to `visit`, or the names of all labels if there is no `name`.
+    pub fn label_texts(
+        &self,
+        name: Option<&str>,
+        visit: &mut dyn FnMut(&str),
+    ) -> Result<(), TsdbError> {
+        if let Some(name) = name {
+            return self.scan_values(name, "", |value, _| {
+                visit(value);
+                Some(true)
+            });
+        }
+        let (footer, mut from) = (self.footer()?, Some(Vec::new()));
+        while let Some(key) = from.take() {
+            self.scan(self.check(tables(&footer))?[1], &key, |_, found, _| {
+                let name = found.split(|byte| *byte == SEPARATOR).next()?;
+                visit(std::str::from_utf8(name).ok()?);
+                from = Some([name, &[SEPARATOR; 2]].concat()).filter(|next| *next > key);
+                Some(ControlFlow::Break(()))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Decodes the descriptions of a series' chunks.
+    pub fn chunks(&self, encoded: &[u8]) -> impl Iterator<Item = Result<ChunkMeta, TsdbError>> {
+        let mut reader = VarintReader::new(encoded);
+        std::iter::from_fn(move || {
+            (!reader.is_empty())
+                .then(|| self.check(ChunkMeta::decode(&mut reader, self.meta.day())))
+        })
+    }
+
+    /// Appends the samples of a chunk to `out`.
+    pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
+        let (start, first_ms, last_ms) = (out.times.len(), chunk.info.first_ms, chunk.info.last_ms);
+        let interval_ms =
+            (last_ms - first_ms).checked_div(chunk.count as i64 - 1).unwrap_or_default();
+        out.times.extend((0..chunk.count as i64).map(|index| first_ms + index * interval_ms));
+        out.values.resize(
+            start + chunk.count,
+            if let ChunkValues::Constant(value) = chunk.values { value } else { 0.0 },
+        );
+        let (times, values) = (&mut out.times[start..], &mut out.values[start..]);
+        if let Some(frame) = chunk.times {
+            self.frame(frame, |bytes| get_integers(bytes, times))?;
+        }
+        self.check(
+            ((times[0], times[times.len() - 1]) == (first_ms, last_ms)
+                && times.is_sorted_by(|a, b| a < b))
+            .then_some(()),
+        )?;
+        match chunk.values {
+            ChunkValues::Constant(_) => {}
+            ChunkValues::Numbers(frame) => self.frame(frame, |bytes| get_numbers(bytes, values))?,
+            ChunkValues::Objects(frame) => {
+                let objects =
+                    self.frame(frame, |bytes| get_objects(&decompress(bytes)?, values))?;
+                out.add_objects(start, &objects);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the distinct objects of a chunk, and writes the index of each sample's object to `values`.
+fn get_objects(bytes: &[u8], values: &mut [f64]) -> Option<Vec<Arc<[u8]>>> {
+    let mut reader = VarintReader::new(bytes);
+    let objects: Vec<_> =
+        (0..reader.unsigned()?).map(|_| reader.bytes().map(Arc::from)).collect::<Option<_>>()?;
+    let mut indexes = vec![0; values.len()];
+    if objects.len() > 1 {
+        get_integers(reader.remaining(), &mut indexes)?;
+    }
+    values.iter_mut().zip(&indexes).for_each(|(value, index)| *value = *index as f64);
+    indexes.iter().all(|index| (0..objects.len() as i64).contains(index)).then_some(objects)
+}
+
+/// Whether an error means that the file is missing or too short. Other errors may be temporary.
+fn is_corruption(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof)
+}

@@ -1,0 +1,125 @@
+//! Merges blocks of one day. Longer chunks compress better, and a query then reads one index.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use aklight_common::labels::Labels;
+
+use crate::block::{Block, BlockDir, BlockWriter};
+use crate::select::{SelectedSeries, SeriesPart};
+use crate::{DAY_MS, TsdbError};
+
+const HOUR_MS: i64 = 3_600_000;
+
+/// A day is complete when it is over, and has had no new block for this long. That is more than one flush interval.
+const COMPLETE_AFTER_MS: i64 = 3 * HOUR_MS;
+
+/// A complete day is rewritten at once for late samples that add this part of its size. Fewer wait for a day, so that a
+/// trickle of them does not cause all history to be rewritten again and again.
+const GROWTH_DIVISOR: u64 = 100;
+
+/// A day that is not complete may have this many blocks, which is more than the regular flushes write.
+const BLOCKS_MAX: usize = 16;
+
+/// A series with more samples in a day is merged an hour at a time, to limit the memory.
+const SAMPLES_AT_ONCE: usize = 1 << 20;
+
+const TEMPORARY_NAME: &str = "compaction.new";
+
+/// Consecutive blocks of one day that are to be merged. A store runs one compaction at a time.
+pub struct Compaction {
+    pub(crate) dir: Arc<BlockDir>,
+    pub(crate) inputs: Vec<Arc<Block>>,
+}
+
+/// The result of a [`Compaction`], which [`Tsdb::install`](crate::Tsdb::install) puts in the place of its inputs.
+pub struct CompactedBlock {
+    pub(crate) inputs: Vec<Arc<Block>>,
+    pub(crate) writer: BlockWriter,
+}
+
+/// Returns the blocks of a day that are due to be merged, if any are.
+pub fn due_blocks(day: &[Arc<Block>], now_ms: i64) -> Option<&[Arc<Block>]> {
+    let bytes = |blocks: &[Arc<Block>]| blocks.iter().map(|block| block.meta.bytes).sum::<u64>();
+    let [first, .., last] = day else { return None };
+    let quiet_ms = now_ms.saturating_sub(last.meta.flushed_ms);
+    let has_grown = bytes(&day[1..]) >= first.meta.bytes / GROWTH_DIVISOR;
+    let is_complete = first.meta.day() < now_ms.div_euclid(DAY_MS)
+        && quiet_ms >= if has_grown { COMPLETE_AFTER_MS } else { DAY_MS };
+    // A large block is left out until the later ones are as large, so a sample is rewritten only a few times.
+    let start = || {
+        (0..day.len() - 2)
+            .find(|index| day[*index].meta.bytes <= bytes(&day[index + 1..]))
+            .unwrap_or(day.len() - 2)
+    };
+    let blocks =
+        if is_complete { day } else { (day.len() >= BLOCKS_MAX).then(|| &day[start()..])? };
+    blocks.iter().all(|block| !block.is_corrupt.load(Ordering::Relaxed)).then_some(blocks)
+}
+
+/// Fails if `is_cancelled` returns true.
+pub fn check_cancelled(is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
+    if is_cancelled() {
+        Err(io::Error::new(io::ErrorKind::Interrupted, "the work was cancelled"))
+    } else {
+        Ok(())
+    }
+}
+
+impl Compaction {
+    /// Returns the size of the inputs in bytes. The result needs at most about as much disk space.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.inputs.iter().map(|block| block.meta.bytes).sum()
+    }
+
+    /// Writes the merged block under a temporary name. The store can be used meanwhile.
+    ///
+    /// # Errors
+    /// When an input cannot be read, the disk fails or is full, or `is_cancelled` returns true.
+    pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> Result<CompactedBlock, TsdbError> {
+        let flushed_ms =
+            self.inputs.iter().map(|block| block.meta.flushed_ms).max().unwrap_or_default();
+        let (mut writer, start_ms) = (
+            BlockWriter::create(&self.dir, TEMPORARY_NAME, self.inputs[0].meta.day(), flushed_ms)?,
+            self.inputs[0].meta.day() * DAY_MS,
+        );
+        let day = start_ms..=start_ms + DAY_MS - 1;
+        let mut cursors =
+            self.inputs.iter().map(|block| block.cursor()).collect::<Result<Vec<_>, _>>()?;
+        let mut read = |input: usize, id: u32| {
+            let labels = (id < self.inputs[input].meta.series)
+                .then(|| cursors[input].get(id))
+                .transpose()?;
+            Ok::<_, TsdbError>(labels.map(|(labels, _)| (Labels::from_encoded(labels), id)))
+        };
+        let mut next =
+            (0..self.inputs.len()).map(|input| read(input, 0)).collect::<Result<Vec<_>, _>>()?;
+        while let Some((labels, _)) =
+            next.iter().flatten().min_by_key(|(labels, _)| labels.encoded()).cloned()
+        {
+            check_cancelled(is_cancelled)?;
+            let mut series = SelectedSeries { labels, parts: Vec::new() };
+            for (input, next) in next.iter_mut().enumerate() {
+                if let Some((_, id)) = next.take_if(|(labels, _)| *labels == series.labels) {
+                    series.parts.push(SeriesPart::Block(self.inputs[input].clone(), id));
+                    *next = read(input, id + 1)?;
+                }
+            }
+            let period_ms = if series.chunks(&day)?.sample_count() > SAMPLES_AT_ONCE {
+                HOUR_MS
+            } else {
+                DAY_MS
+            };
+            for from_ms in day.clone().step_by(period_ms as usize) {
+                let samples = series.samples(&(from_ms..=from_ms + period_ms - 1))?;
+                writer.add_samples(&samples, 0..samples.times.len())?;
+            }
+            writer.finish_series(series.labels.encoded())?;
+        }
+        writer.finish()?;
+        drop(cursors);
+        Ok(CompactedBlock { inputs: self.inputs, writer })
+    }
+}

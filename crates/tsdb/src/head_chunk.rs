@@ -1,0 +1,126 @@
+//! Holds the recent samples of a series in memory, in the order of their arrival.
+//!
+//! As in Gorilla (Pelkonen et al., VLDB 2015), a time is stored as the change of the interval, and a value as its XOR
+//! with the previous one. Whole bytes are used, because they are faster than bits. The format is never written to disk.
+//!
+//! ```text
+//! sample = header [change of the interval] [the bytes of the XOR between its zero bytes]
+//! header = 1 bit: the interval has changed; 3 bits: the trailing zero bytes; 4 bits: the number of bytes
+//! ```
+
+use std::sync::Arc;
+
+use aklight_common::varint::{VarintReader, put_signed};
+
+use crate::samples::Samples;
+
+const INTERVAL_CHANGED: u8 = 0x80;
+
+/// The size of a sample is at most a header, a varint and a float.
+const SAMPLE_BYTES_MAX: usize = 1 + 10 + 8;
+
+/// An object is stored again if it is not among this many most recently added ones.
+const OBJECTS_COMPARED: usize = 4;
+
+/// The memory that an object takes besides its bytes.
+const OBJECT_OVERHEAD_BYTES: usize = 48;
+
+#[derive(Clone, Default)]
+pub struct HeadChunk {
+    bytes: Vec<u8>,
+    #[expect(
+        clippy::box_collection,
+        reason = "few series have objects, and there may be millions of series"
+    )]
+    objects: Option<Box<Vec<Arc<[u8]>>>>,
+    pub count: u32,
+    pub min_ms: i64,
+    pub max_ms: i64,
+    /// The first value that was appended for `max_ms`.
+    newest: f64,
+    previous_ms: i64,
+    interval_ms: i64,
+    previous_bits: u64,
+}
+
+impl HeadChunk {
+    #[inline]
+    pub fn push(&mut self, ms: i64, value: f64) {
+        if self.bytes.capacity() - self.bytes.len() < SAMPLE_BYTES_MAX {
+            // Doubling would waste a quarter of the head's memory on average.
+            self.bytes.reserve_exact(2 * SAMPLE_BYTES_MAX + self.bytes.len() / 4);
+        }
+        let (interval_ms, xor) =
+            (ms.wrapping_sub(self.previous_ms), value.to_bits() ^ self.previous_bits);
+        let trailing = (xor.trailing_zeros() / 8 % 8) as u8;
+        let length = 8 - (xor.leading_zeros() / 8) as u8 - trailing;
+        let has_changed = interval_ms != self.interval_ms;
+        self.bytes.push(if has_changed { INTERVAL_CHANGED } else { 0 } | trailing << 4 | length);
+        if has_changed {
+            put_signed(&mut self.bytes, interval_ms.wrapping_sub(self.interval_ms));
+        }
+        let end = self.bytes.len() + usize::from(length);
+        self.bytes.extend((xor >> (8 * trailing)).to_le_bytes());
+        self.bytes.truncate(end);
+        if self.count == 0 || ms > self.max_ms {
+            (self.max_ms, self.newest) = (ms, value);
+        }
+        self.min_ms = if self.count == 0 { ms } else { self.min_ms.min(ms) };
+        self.interval_ms = if self.count == 0 { 0 } else { interval_ms };
+        (self.previous_ms, self.previous_bits, self.count) = (ms, value.to_bits(), self.count + 1);
+    }
+
+    /// Appends an object. Returns how much memory it has taken, in bytes.
+    pub fn push_object(&mut self, ms: i64, object: &[u8]) -> usize {
+        let objects = self.objects.get_or_insert_default();
+        let known = objects
+            .iter()
+            .enumerate()
+            .rev()
+            .take(OBJECTS_COMPARED)
+            .find(|(_, it)| ***it == *object);
+        let (index, bytes) =
+            known.map_or((objects.len(), OBJECT_OVERHEAD_BYTES + object.len()), |it| (it.0, 0));
+        if index == objects.len() {
+            objects.push(object.into());
+        }
+        self.push(ms, index as f64);
+        bytes
+    }
+
+    /// Returns the size of the encoded times and values, in bytes.
+    pub const fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns a chunk with only the newest sample.
+    pub fn only_newest(&self) -> Self {
+        let mut chunk = Self::default();
+        match &self.objects {
+            Some(objects) => drop(chunk.push_object(self.max_ms, &objects[self.newest as usize])),
+            None => chunk.push(self.max_ms, self.newest),
+        }
+        chunk
+    }
+
+    /// Appends the samples to `out`, in the order of their arrival.
+    pub fn decode(&self, out: &mut Samples) {
+        let (start, mut reader) = (out.times.len(), VarintReader::new(&self.bytes));
+        let (mut ms, mut interval_ms, mut bits) = (0_i64, 0_i64, 0_u64);
+        out.times.reserve(self.count as usize);
+        out.values.reserve(self.count as usize);
+        while let Some(&[header]) = reader.take(1) {
+            if header & INTERVAL_CHANGED != 0 {
+                interval_ms = interval_ms.wrapping_add(reader.signed().unwrap_or_default());
+            }
+            let xor = reader.take(usize::from(header & 15)).unwrap_or_default();
+            bits ^= xor.iter().rev().fold(0, |xor, byte| xor << 8 | u64::from(*byte))
+                << (8 * (header >> 4 & 7));
+            ms = ms.wrapping_add(interval_ms);
+            interval_ms = if out.times.len() == start { 0 } else { interval_ms };
+            out.times.push(ms);
+            out.values.push(f64::from_bits(bits));
+        }
+        out.add_objects(start, self.objects.as_deref().map_or(&[], Vec::as_slice));
+    }
+}

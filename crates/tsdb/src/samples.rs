@@ -1,0 +1,65 @@
+//! Decoded samples of one series.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+/// Samples of one series, in columns.
+#[derive(Debug, Clone, Default)]
+pub struct Samples {
+    /// The times in Unix milliseconds.
+    pub times: Vec<i64>,
+    /// The numbers or, if the series holds objects, the index of each sample's object.
+    pub values: Vec<f64>,
+    /// The objects. It is empty if the series holds numbers.
+    pub objects: Vec<Arc<[u8]>>,
+}
+
+impl Samples {
+    /// Returns the time and the value of each sample.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (i64, f64)> + Clone {
+        self.times.iter().copied().zip(self.values.iter().copied())
+    }
+
+    /// Returns the object for which a value stands. It is empty if the series holds numbers.
+    #[must_use]
+    pub fn object(&self, value: f64) -> &[u8] {
+        self.objects.get(value as usize).map_or(&[], |object| object)
+    }
+
+    /// Removes all samples, and keeps the memory.
+    pub fn clear(&mut self) {
+        self.times.clear();
+        self.values.clear();
+        self.objects.clear();
+    }
+
+    /// Adds the objects of the samples from index `start` on, whose values count from the first of them.
+    pub(crate) fn add_objects(&mut self, start: usize, objects: &[Arc<[u8]>]) {
+        if !objects.is_empty() {
+            let shift = self.objects.len() as f64;
+            self.values[start..].iter_mut().for_each(|value| *value += shift);
+            self.objects.extend_from_slice(objects);
+        }
+    }
+
+    /// Orders the samples by time, and keeps the first of those that have the same time.
+    pub(crate) fn normalize(&mut self) {
+        if self.times.is_sorted_by(|a, b| a < b) {
+            return;
+        }
+        let mut samples: Vec<_> = self.iter().collect();
+        samples.sort_by_key(|sample| sample.0);
+        samples.dedup_by_key(|sample| sample.0);
+        (self.times, self.values) = samples.into_iter().unzip();
+    }
+
+    /// Removes the samples outside a range. They must be ordered by time.
+    pub fn retain(&mut self, range: &RangeInclusive<i64>) {
+        let end = self.times.partition_point(|ms| ms <= range.end());
+        let start = self.times[..end].partition_point(|ms| ms < range.start());
+        self.times.truncate(end);
+        self.values.truncate(end);
+        self.times.drain(..start);
+        self.values.drain(..start);
+    }
+}

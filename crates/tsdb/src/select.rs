@@ -1,0 +1,291 @@
+//! Collects the series that a query selects in the heads and blocks of one or more stores, and merges their samples.
+//!
+//! A selection holds its blocks and a copy of its part of the head. So it is not affected by later appends, flushes,
+//! compactions or retention.
+
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use aklight_common::labels::Labels;
+use aklight_common::sample::ChunkInfo;
+use foldhash::HashMap;
+
+use crate::block::{Block, ChunkMeta};
+use crate::head_chunk::HeadChunk;
+use crate::samples::Samples;
+use crate::{DAY_MS, TsdbError};
+
+/// The samples that are needed of each series.
+#[derive(Debug, Clone)]
+pub struct SelectRange {
+    /// Their times in Unix milliseconds.
+    pub times: RangeInclusive<i64>,
+    /// Whether the last of these samples is enough. Others may then be left out.
+    pub is_last_only: bool,
+}
+
+impl SelectRange {
+    pub(crate) const fn overlaps(&self, min_ms: i64, max_ms: i64) -> bool {
+        min_ms <= *self.times.end() && max_ms >= *self.times.start()
+    }
+}
+
+impl From<RangeInclusive<i64>> for SelectRange {
+    fn from(times: RangeInclusive<i64>) -> Self {
+        Self { times, is_last_only: false }
+    }
+}
+
+/// A place that has samples of a series.
+#[derive(Clone)]
+pub enum SeriesPart {
+    Block(Arc<Block>, u32),
+    Head(Arc<HeadChunk>),
+}
+
+/// A series whose samples are not read yet.
+#[derive(Clone)]
+pub struct SelectedSeries {
+    /// The labels.
+    pub labels: Labels,
+    /// For each store, in the order in which the samples were appended.
+    pub(crate) parts: Vec<SeriesPart>,
+}
+
+/// The series that were selected so far.
+pub struct SeriesSet {
+    pub(crate) range: SelectRange,
+    series: Vec<SelectedSeries>,
+    indexes: HashMap<Labels, usize>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl SeriesSet {
+    /// Creates an empty set, which may take `bytes_max` of memory.
+    #[must_use]
+    pub fn new(range: SelectRange, bytes_max: usize) -> Self {
+        Self { range, series: Vec::new(), indexes: HashMap::default(), bytes: 0, bytes_max }
+    }
+
+    pub(crate) fn add(&mut self, labels: &str, part: SeriesPart) -> Result<(), TsdbError> {
+        self.bytes += 2 * size_of::<SeriesPart>();
+        if let SeriesPart::Head(chunk) = &part {
+            self.bytes += size_of::<HeadChunk>() + chunk.len();
+        }
+        match self.indexes.get(labels) {
+            Some(index) => {
+                let parts = &mut self.series[*index].parts;
+                // Without this, the last samples of all time would take memory for each series and each day.
+                if let SeriesPart::Block(block, _) = &part
+                    && self.range.is_last_only
+                    && block.meta.max_ms <= *self.range.times.end()
+                {
+                    let is_earlier = |part: &mut SeriesPart| matches!(part, SeriesPart::Block(it, _) if it.meta.max_ms < block.meta.min_ms);
+                    self.bytes -=
+                        parts.extract_if(.., is_earlier).count() * 2 * size_of::<SeriesPart>();
+                }
+                parts.push(part);
+            }
+            None => {
+                let labels = Labels::from_encoded(labels);
+                self.bytes += 2 * size_of::<SelectedSeries>() + labels.encoded().len();
+                self.indexes.insert(labels.clone(), self.series.len());
+                self.series.push(SelectedSeries { labels, parts: vec![part] });
+            }
+        }
+        if self.bytes > self.bytes_max { Err(TsdbError::TooManySeries) } else { Ok(()) }
+    }
+
+    /// Returns about how much memory the set takes, in bytes.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the series, in no particular order.
+    #[must_use]
+    pub fn into_series(self) -> Vec<SelectedSeries> {
+        self.series
+    }
+}
+
+enum ChunkSource<'a> {
+    Block(&'a Block, ChunkMeta),
+    /// A range of the decoded samples of the head.
+    Head(Range<usize>),
+}
+
+/// The samples of a series, in chunks that are ordered by time and do not overlap.
+pub struct SeriesChunks<'a> {
+    /// Describes the chunks.
+    pub infos: Vec<ChunkInfo>,
+    /// The stored chunks, ordered by their first time. Each comes with its precedence for equal times.
+    sources: Vec<(usize, ChunkInfo, ChunkSource<'a>)>,
+    /// For each chunk, the end of its stored chunks in `sources`. It has several if they overlap.
+    ends: Vec<usize>,
+    head: Samples,
+}
+
+impl SelectedSeries {
+    /// Returns the chunks that overlap a range. They may also have samples outside it.
+    ///
+    /// # Errors
+    /// When a block cannot be read.
+    pub fn chunks(&self, range: &RangeInclusive<i64>) -> Result<SeriesChunks<'_>, TsdbError> {
+        let (range, mut sources, mut head) =
+            (SelectRange::from(range.clone()), Vec::new(), Samples::default());
+        for part in &self.parts {
+            match part {
+                SeriesPart::Head(chunk) if range.overlaps(chunk.min_ms, chunk.max_ms) => {
+                    chunk.decode(&mut head)
+                }
+                SeriesPart::Block(block, id)
+                    if range.overlaps(block.meta.min_ms, block.meta.max_ms) =>
+                {
+                    for chunk in block.chunks(block.cursor()?.get(*id)?.1) {
+                        let chunk = chunk?;
+                        if range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
+                            sources.push((
+                                sources.len(),
+                                chunk.info,
+                                ChunkSource::Block(block, chunk),
+                            ));
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+        head.normalize();
+        head.retain(&range.times);
+        // The head is divided into days. Otherwise one late sample would make it overlap every chunk since then.
+        for indexes in days(&head.times) {
+            let info = ChunkInfo {
+                first_ms: head.times[indexes.start],
+                last_ms: head.times[indexes.end - 1],
+                summary: None,
+            };
+            sources.push((sources.len(), info, ChunkSource::Head(indexes)));
+        }
+        sources.sort_by_key(|(_, info, _)| info.first_ms);
+        let (mut infos, mut ends) = (Vec::<ChunkInfo>::new(), Vec::new());
+        for (index, (_, info, _)) in sources.iter().enumerate() {
+            match infos.last_mut().filter(|last| last.last_ms >= info.first_ms) {
+                // The summaries of overlapping chunks would count equal times twice.
+                Some(last) => {
+                    *last = ChunkInfo {
+                        last_ms: last.last_ms.max(info.last_ms),
+                        summary: None,
+                        ..*last
+                    }
+                }
+                None => infos.push(*info),
+            }
+            ends.truncate(infos.len() - 1);
+            ends.push(index + 1);
+        }
+        Ok(SeriesChunks { infos, sources, ends, head })
+    }
+
+    /// Returns a time in a range before which the series has no sample there, or `None` if it has none at all there.
+    #[must_use]
+    pub fn first_ms(&self, range: &RangeInclusive<i64>) -> Option<i64> {
+        let bounds = self.parts.iter().map(|part| match part {
+            SeriesPart::Block(block, _) => (block.meta.min_ms, block.meta.max_ms),
+            SeriesPart::Head(chunk) => (chunk.min_ms, chunk.max_ms),
+        });
+        bounds
+            .filter(|(_, max_ms)| max_ms >= range.start())
+            .map(|(min_ms, _)| min_ms.max(*range.start()))
+            .min()
+            .filter(|ms| ms <= range.end())
+    }
+
+    /// Returns about how much memory a clone takes, in bytes.
+    #[must_use]
+    pub const fn memory_bytes(&self) -> usize {
+        self.parts.len() * size_of::<SeriesPart>()
+    }
+
+    /// Returns all samples in a range, ordered by time.
+    ///
+    /// # Errors
+    /// When a block cannot be read.
+    pub fn samples(&self, range: &RangeInclusive<i64>) -> Result<Samples, TsdbError> {
+        let (chunks, mut samples) = (self.chunks(range)?, Samples::default());
+        chunks.append(0..chunks.sources.len(), &mut samples)?;
+        samples.retain(range);
+        Ok(samples)
+    }
+
+    /// Returns the last sample in a range, if there is one.
+    ///
+    /// # Errors
+    /// When a block cannot be read.
+    pub fn last(&self, range: &RangeInclusive<i64>) -> Result<Samples, TsdbError> {
+        let (chunks, mut samples) = (self.chunks(range)?, Samples::default());
+        for index in (0..chunks.infos.len()).rev() {
+            chunks.decode(index, &mut samples)?;
+            samples.retain(range);
+            if let Some(&ms) = samples.times.last() {
+                samples.retain(&(ms..=ms));
+                break;
+            }
+        }
+        Ok(samples)
+    }
+}
+
+/// Divides ordered times into the ranges that belong to one day.
+pub fn days(times: &[i64]) -> impl Iterator<Item = Range<usize>> {
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let (start, day) = (end, times.get(end)?.div_euclid(DAY_MS));
+        end += times[start..].partition_point(|ms| ms.div_euclid(DAY_MS) == day);
+        Some(start..end)
+    })
+}
+
+impl SeriesChunks<'_> {
+    /// Replaces the content of `out` by the samples of a chunk.
+    ///
+    /// # Errors
+    /// When a block cannot be read.
+    pub fn decode(&self, index: usize, out: &mut Samples) -> Result<(), TsdbError> {
+        out.clear();
+        self.append(
+            index.checked_sub(1).map_or(0, |previous| self.ends[previous])..self.ends[index],
+            out,
+        )
+    }
+
+    /// Returns an upper bound for the number of samples.
+    #[must_use]
+    pub fn sample_count(&self) -> usize {
+        let count = |(.., source): &(_, _, ChunkSource<'_>)| match source {
+            ChunkSource::Block(_, chunk) => chunk.count,
+            ChunkSource::Head(indexes) => indexes.len(),
+        };
+        self.sources.iter().map(count).sum()
+    }
+
+    fn append(&self, sources: Range<usize>, out: &mut Samples) -> Result<(), TsdbError> {
+        let mut sources: Vec<_> = self.sources[sources].iter().collect();
+        sources.sort_unstable_by_key(|(precedence, ..)| *precedence);
+        for (.., source) in &sources {
+            match source {
+                ChunkSource::Block(block, chunk) => block.decode(chunk, out)?,
+                ChunkSource::Head(indexes) => {
+                    out.times.extend_from_slice(&self.head.times[indexes.clone()]);
+                    out.values.extend_from_slice(&self.head.values[indexes.clone()]);
+                    out.add_objects(out.times.len() - indexes.len(), &self.head.objects);
+                }
+            }
+        }
+        if sources.len() > 1 {
+            out.normalize();
+        }
+        Ok(())
+    }
+}

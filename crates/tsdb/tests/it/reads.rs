@@ -1,0 +1,135 @@
+//! Tests the index, the summaries, the active series, and when work is due.
+
+use std::collections::BTreeSet;
+
+use aklight_common::labels::NAME;
+use aklight_log::MemoryDisk;
+use aklight_tsdb::{DAY_MS, LabelMatcher, SelectRange, SeriesSet, TsdbError};
+
+use crate::{ALL, START_MS, append, compact, flush, labels, open, select};
+
+const HOUR_MS: i64 = 3_600_000;
+
+#[test]
+fn the_head_and_a_block_find_the_same_series_and_labels() {
+    let tsdb = open(&MemoryDisk::new());
+    for instance in 0..6000 {
+        append(&tsdb, &labels(["a", "b"][instance % 2], instance), [(START_MS, instance as f64)]);
+    }
+    for _ in ["head", "block"] {
+        let count =
+            |matchers: &[LabelMatcher<'_>]| select(&tsdb, matchers).expect("readable").len();
+        let (name, ends_in_zero) =
+            (LabelMatcher::equals(NAME, "a"), |value: &str| value.ends_with('0'));
+        assert_eq!(
+            [count(&[]), count(&[name]), count(&[LabelMatcher::equals(NAME, "c")])],
+            [6000, 3000, 0]
+        );
+        assert_eq!(count(&[name, LabelMatcher::equals("instance", "5998")]), 1);
+        assert_eq!(count(&[name, LabelMatcher::equals("instance", "5999")]), 0);
+        assert_eq!(count(&[name, LabelMatcher::satisfies("instance", "12", &ends_in_zero)]), 11);
+        assert_eq!(count(&[name, LabelMatcher::equals("missing", "")]), 3000);
+        assert_eq!(
+            tsdb.samples(labels("b", 4321).encoded(), ALL).expect("readable").values,
+            [4321.0]
+        );
+        let texts = |name, from_ms| {
+            let mut texts = BTreeSet::new();
+            tsdb.label_texts(name, from_ms..=i64::MAX, &mut |text| {
+                _ = texts.insert(text.to_owned())
+            })
+            .expect("readable");
+            Vec::from_iter(texts)
+        };
+        assert_eq!(texts(None, 0), ["__name__", "__topic__", "instance"]);
+        assert_eq!(
+            (texts(Some("instance"), 0).len(), texts(Some(NAME), START_MS + 1).len()),
+            (6000, 0)
+        );
+        let full = tsdb.select(&[], &mut SeriesSet::new(ALL.into(), 100_000), &|| false);
+        assert!(matches!(full, Err(TsdbError::TooManySeries)));
+        flush(&tsdb);
+    }
+}
+
+#[test]
+fn chunks_are_aligned_and_a_late_sample_costs_only_its_chunk_the_summary() {
+    let (tsdb, series) = (open(&MemoryDisk::new()), labels("m", 1));
+    append(&tsdb, &series, (0..2 * 43_200).map(|n| (START_MS + 2000 * n, (n % 100) as f64)));
+    flush(&tsdb);
+    assert!(tsdb.stats().block_bytes < 2000, "equal columns are stored once");
+    append(&tsdb, &series, [(START_MS + 1, -1.0), (START_MS + 2 * DAY_MS, 5.0)]);
+    let without_summary = || {
+        let selected = select(&tsdb, &[]).expect("readable");
+        let infos = selected[0].chunks(&ALL).expect("readable").infos;
+        assert!(
+            infos
+                .iter()
+                .map(|info| info.first_ms)
+                .eq((0..=48).map(|hour| START_MS + hour * HOUR_MS))
+        );
+        infos.iter().filter(|info| info.summary.is_none()).count()
+    };
+    assert_eq!(without_summary(), 2);
+    flush(&tsdb);
+    compact(&tsdb).expect("the disk works");
+    assert_eq!(without_summary(), 0);
+}
+
+#[test]
+fn the_last_sample_is_found_wherever_it_is() {
+    let (tsdb, series) = (open(&MemoryDisk::new()), labels("m", 1));
+    append(
+        &tsdb,
+        &series,
+        [(START_MS + 5, 5.0), (START_MS + 9, 9.0), (START_MS + 9, 0.0), (START_MS + 7, 7.0)],
+    );
+    for _ in ["head", "block"] {
+        for (end, expected) in [(10, 9.0), (8, 7.0)] {
+            let mut set = SeriesSet::new(
+                SelectRange { times: 0..=START_MS + end, is_last_only: true },
+                usize::MAX,
+            );
+            tsdb.select(&[], &mut set, &|| false).expect("readable");
+            assert_eq!(
+                set.into_series()[0].last(&(0..=START_MS + end)).expect("readable").values,
+                [expected]
+            );
+        }
+        assert_eq!(tsdb.appender().last(series.encoded(), 0).expect("readable").values, [9.0]);
+        flush(&tsdb);
+    }
+}
+
+#[test]
+fn a_series_stops_counting_after_an_hour_and_leaves_the_head_at_a_flush() {
+    let tsdb = open(&MemoryDisk::new());
+    (0..3).for_each(|instance| append(&tsdb, &labels("m", instance), [(START_MS, 1.0)]));
+    let mut appender = tsdb.appender();
+    appender.begin_record(3, START_MS + HOUR_MS);
+    appender.append(labels("m", 2).encoded(), START_MS + 1, 2.0);
+    drop(appender);
+    assert!(!tsdb.needs_flush(START_MS + HOUR_MS) && tsdb.needs_flush(START_MS + 2 * HOUR_MS));
+    assert_eq!(tsdb.active_series(["t"].into_iter()), 3);
+    tsdb.expire_series(START_MS + 3 * HOUR_MS / 2);
+    assert_eq!((tsdb.active_series(["t"].into_iter()), tsdb.stats().active_series), (1, 1));
+    flush(&tsdb);
+    append(&tsdb, &labels("m", 2), [(START_MS + 2, 3.0)]);
+    let selected = select(&tsdb, &[LabelMatcher::equals("instance", "2")]).expect("readable");
+    assert_eq!(selected[0].samples(&ALL).expect("readable").values, [1.0, 2.0, 3.0]);
+    assert_eq!(
+        [0, 2].map(|it| tsdb.newest_ms(labels("m", it).encoded())),
+        [None, Some(START_MS + 2)]
+    );
+}
+
+#[test]
+fn a_day_is_compacted_when_it_is_complete_or_has_many_blocks() {
+    let tsdb = open(&MemoryDisk::new());
+    for count in 1..=16 {
+        append(&tsdb, &labels("m", 1), [(START_MS + count, 1.0)]);
+        flush(&tsdb);
+        assert_eq!(tsdb.compactions(START_MS + DAY_MS - 1).len(), usize::from(count == 16));
+        assert_eq!(tsdb.compactions(START_MS + DAY_MS).len(), usize::from(count > 1));
+    }
+}

@@ -1,0 +1,149 @@
+//! The HTTP request of a scrape.
+#![expect(clippy::disallowed_methods, reason = "reads the files with secrets")]
+
+use std::fmt;
+use std::path::PathBuf;
+
+use aklight_outbound::{http_client, root_cause};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::{ACCEPT, AUTHORIZATION, HOST};
+use reqwest::redirect::Policy;
+use reqwest::{Client, Url};
+
+use super::ScrapeTarget;
+
+/// The maximum size of an exporter's response, in bytes. A response with the most series that a source may have usually
+/// has a fifth of this size.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// The maximum number of redirects in a scrape, as in Prometheus.
+const REDIRECTS_MAX: usize = 10;
+
+/// The hint that is appended to the error of a container that does not respond. Docker drops the packets between two of
+/// its networks, so a missing common network shows as a timeout.
+const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's Compose \
+file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
+
+#[derive(Debug, Clone)]
+pub enum ScrapeCredentials {
+    /// A user and a password.
+    Basic(String, SecretSource),
+    /// A scheme, such as `Bearer`, and its credentials.
+    Token(String, SecretSource),
+}
+
+#[derive(Clone)]
+pub enum SecretSource {
+    Text(String),
+    /// A file that is read for every scrape, because tokens are replaced while the producer runs.
+    File(PathBuf),
+}
+
+impl fmt::Debug for SecretSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretSource")
+    }
+}
+
+impl SecretSource {
+    fn read(&self) -> Result<String, String> {
+        match self {
+            Self::Text(text) => Ok(text.clone()),
+            Self::File(path) => std::fs::read_to_string(path)
+                .map(|text| text.trim().to_owned())
+                .map_err(|error| format!("{} cannot be read: {error}", path.display())),
+        }
+    }
+}
+
+/// Resolves `server_name` to the addresses of the target's host.
+struct ServerNameResolver {
+    server_name: String,
+    host: String,
+}
+
+impl Resolve for ServerNameResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let is_target = name.as_str().eq_ignore_ascii_case(&self.server_name);
+        let address = format!("{}:0", if is_target { &self.host } else { name.as_str() });
+        Box::pin(async move { Ok(Box::new(tokio::net::lookup_host(address).await?) as Addrs) })
+    }
+}
+
+pub struct ScrapeClient {
+    client: Client,
+    /// The target's URL, with `server_name` as its host if that is set.
+    url: Url,
+}
+
+impl ScrapeClient {
+    /// Reads the certificates of a target. It starts no thread, so it may be called before the producer forks.
+    pub fn new(target: &ScrapeTarget) -> anyhow::Result<Self> {
+        let (settings, mut url) = (&target.settings, target.url.clone());
+        let (follows, is_container) = (settings.follow_redirects, target.is_container);
+        let redirects = Policy::custom(move |attempt| {
+            // A container must not make the producer fetch any other address.
+            let is_same_origin =
+                attempt.previous().iter().all(|it| it.origin() == attempt.url().origin());
+            match follows
+                && attempt.previous().len() <= REDIRECTS_MAX
+                && (is_same_origin || !is_container)
+            {
+                true => attempt.follow(),
+                false => attempt.stop(),
+            }
+        });
+        let mut builder =
+            http_client(&settings.tls, settings.timeout, settings.timeout)?.redirect(redirects);
+        builder = match &settings.proxy {
+            Some(proxy) => builder.proxy(proxy.clone()),
+            None if settings.proxy_from_environment => builder,
+            None => builder.no_proxy(),
+        };
+        if let Some(server_name) = settings.tls.server_name.clone() {
+            let host = url.host_str().unwrap_or_default().to_owned();
+            url.set_host(Some(&server_name))?;
+            anyhow::ensure!(url.domain().is_some(), "server_name must be a DNS name");
+            builder = builder.dns_resolver(ServerNameResolver { server_name, host });
+        }
+        Ok(Self { client: builder.build()?, url })
+    }
+
+    /// Returns the body of the target's response. An error does not contain the URL, which may have a password.
+    pub async fn fetch(&self, target: &ScrapeTarget) -> Result<Vec<u8>, String> {
+        let timeout = target.settings.timeout;
+        let describe_error = |error: reqwest::Error| match error.is_timeout() {
+            true if target.is_container => format!("timed out after {timeout:?}{NETWORK_HINT}"),
+            true => format!("timed out after {timeout:?}; see scrape_timeout of --scrape-config"),
+            false => root_cause(&error),
+        };
+        let mut request = (self.client.get(self.url.clone()))
+            .header(ACCEPT, "text/plain;version=0.0.4,*/*;q=0.1")
+            // Exporters that probe other hosts limit their own work by it.
+            .header("X-Prometheus-Scrape-Timeout-Seconds", timeout.as_secs_f64().to_string());
+        if self.url != target.url {
+            request = request.header(HOST, target.url.authority());
+        }
+        request = match &target.settings.authorization {
+            Some(ScrapeCredentials::Basic(user, password)) => {
+                request.basic_auth(user, Some(password.read()?))
+            }
+            Some(ScrapeCredentials::Token(scheme, token)) => {
+                request.header(AUTHORIZATION, format!("{scheme} {}", token.read()?))
+            }
+            None => request,
+        };
+        let mut response = request.send().await.map_err(describe_error)?;
+        if !response.status().is_success() {
+            return Err(format!("server returned HTTP status {}", response.status()));
+        }
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok(body)
+    }
+}

@@ -1,0 +1,85 @@
+//! ZFS: the space that datasets share, and the part of the ARC that the kernel can reclaim.
+//!
+//! `statvfs` reports a dataset's own data as used, and the free space of its pool as available, or less if the dataset
+//! or an ancestor has a quota. So the datasets that share a limit are measured together. Snapshots, volumes and
+//! datasets that are not mounted are not visible here. They reduce the available space, so that the percentage still
+//! reaches 100 when the pool is full.
+
+use super::FsRoot;
+
+const ARCSTATS: &str = "/proc/spl/kstat/zfs/arcstats";
+
+/// Two datasets share a limit if their available space differs by at most this fraction of the pool's size. They are
+/// measured one after the other, while programs write.
+const TOLERANCE_DIVISOR: u64 = 200;
+
+/// A mounted dataset, such as `tank/media`. The sizes are in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct ZfsDataset<'a> {
+    pub name: &'a str,
+    pub used: u64,
+    pub available: u64,
+}
+
+impl<'a> ZfsDataset<'a> {
+    fn is_within(&self, ancestor: &str) -> bool {
+        self.name
+            .strip_prefix(ancestor)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
+    /// Returns the name of the pool or of the dataset with the quota that limits this dataset, and the bytes that are
+    /// used within that limit. `mounted` has each mounted dataset once.
+    pub fn shared_usage(&self, mounted: &[ZfsDataset<'a>]) -> (&'a str, u64) {
+        let within = |name| mounted.iter().filter(move |it| it.is_within(name));
+        let used = |name| within(name).map(|it| it.used).fold(0, u64::saturating_add);
+        let pool = self.name.split('/').next().unwrap_or_default();
+        let pool_available = within(pool).map(|it| it.available).max().unwrap_or_default();
+        let tolerance = used(pool).saturating_add(pool_available) / TOLERANCE_DIVISOR;
+        let has_same_limit = |available: u64| available.abs_diff(self.available) <= tolerance;
+        if has_same_limit(pool_available) {
+            return (pool, used(pool));
+        }
+        let ancestors =
+            mounted.iter().filter(|it| self.is_within(it.name) && has_same_limit(it.available));
+        let limit = ancestors.map(|it| it.name).min_by_key(|name| name.len()).unwrap_or(self.name);
+        (limit, used(limit))
+    }
+}
+
+/// Returns the bytes of the ARC above its minimum size, or 0 without ZFS. `MemAvailable` does not include them.
+pub fn reclaimable_arc_bytes(root: &FsRoot) -> u64 {
+    let text = root.read(ARCSTATS).unwrap_or_default();
+    // A line has a name, a type and a value.
+    let value = |name| {
+        text.lines().find_map(|line| {
+            let mut fields = line.split_ascii_whitespace();
+            fields.next().filter(|it| *it == name).and(fields.nth(1))?.parse::<u64>().ok()
+        })
+    };
+    value("size").zip(value("c_min")).map_or(0, |(size, min)| size.saturating_sub(min))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn datasets_share_the_space_of_their_pool_or_of_a_quota() {
+        let mounted = [
+            ("tank", 4, 400),
+            ("tank/media", 9_000, 398),
+            ("tank/home", 1, 20),
+            ("tank/home/ann", 599, 20),
+            ("tank/home/bob", 10, 20),
+            ("tank2/ROOT/debian", 50, 950),
+            ("tank2/var/log", 7, 3),
+        ]
+        .map(|(name, used, available)| ZfsDataset { name, used, available });
+        let (tank, home) = (("tank", 9_614), ("tank/home", 610));
+        assert_eq!(
+            mounted.map(|it| it.shared_usage(&mounted)),
+            [tank, tank, home, home, home, ("tank2", 57), ("tank2/var/log", 7)]
+        );
+    }
+}

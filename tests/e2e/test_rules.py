@@ -1,0 +1,189 @@
+"""Tests PromQL rules with a real consumer, producer, node_exporter and webhook, with authentication."""
+
+import contextlib
+import json
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from support import free_port, run, wait_for
+from support.prometheus import api, remote_write, results
+from support.receiver import Receiver
+
+# The recording rules that node_exporter's authors publish. Debian installs them.
+PUBLISHED_RULES = Path("/usr/share/doc/prometheus-node-exporter/examples/example-rules.yml")
+FILESYSTEM_RULES = """
+groups:
+  - name: filesystems
+    interval: 1s
+    labels: {team: storage}
+    rules:
+      - record: mount:available:ratio
+        expr: node_filesystem_avail_bytes{mountpoint="MOUNT"} / node_filesystem_size_bytes
+      - alert: FilesystemFull
+        expr: mount:available:ratio < 0.1
+        for: 2s
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.mountpoint }} has {{ $value | humanizePercentage }} left'
+          description: |
+            Delete files,
+              or add a disk.
+"""
+# The join fails while two series have the same instance.
+FAILING_RULES = """
+groups:
+  - name: joins
+    interval: 1s
+    rules:
+      - alert: Hot
+        expr: temperature * on (instance) sensor_info > 50
+      - record: instance:temperature
+        expr: temperature * on (instance) sensor_info
+      - alert: RecordedHot
+        expr: instance:temperature > 50 and timestamp(instance:temperature) > time() - 2
+"""
+
+
+class Installation:
+    """A broker that requires keys, a consumer with the role `consumer`, and the receiver of its webhook."""
+
+    def __init__(self, cluster, receiver):
+        self.cluster, self.broker, self.receiver = cluster, cluster[1], receiver
+        self.rules, self.key = cluster.directory / "rules", cluster.add_key("alerting", "--role=consumer")
+        self.rules.mkdir()
+
+    def start_consumer(self, directory="offsets"):
+        flags = [f"--brokers={self.broker.address}", f"--offsets-dir={self.cluster.directory / directory}"]
+        flags += [f"--rules={self.rules}", "--group-wait=0s"]
+        environment = {"AKLIGHT_KEY": self.key, "AKLIGHT_WEBHOOK_URL": f"{self.receiver.url}/hook"}
+        return self.cluster.processes.start("consumer", self.cluster.program, "consumer", *flags, env=environment)
+
+    def api(self, path, **fields):
+        return api(self.broker.url, path, "GET", key=self.cluster.key, **fields)
+
+    def rule(self, name):
+        rules = [rule for group in self.api("rules")["data"]["groups"] for rule in group["rules"]]
+        return next((rule for rule in rules if rule["name"] == name and "ALERTS" not in rule["query"]), {})
+
+    def notified(self):
+        """Returns the alerts of all notifications so far."""
+        return [alert for text in self.receiver.texts("hook") for alert in json.loads(text)["alerts"]]
+
+    def wait_for_alert(self, rule, state):
+        def find():
+            return next((it for it in self.notified() if (it["rule"], it["state"]) == (rule, state)), None)
+
+        return wait_for(find, what=f"a notification that {rule} is {state}")
+
+    def command(self, *arguments, **options):
+        login = [f"--brokers={self.broker.address}", f"--cluster-secret-file={self.cluster.secret_file}"]
+        return run(self.cluster.program, *arguments, *login, **options)
+
+
+@pytest.fixture
+def installation(start_cluster):
+    with Receiver("127.0.0.1") as receiver:
+        yield Installation(start_cluster(1, "--self-scrape-interval=1s", auth=True), receiver)
+
+
+@contextlib.contextmanager
+def small_filesystem(mount):
+    mount.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=1m", "small", mount)
+    try:
+        yield
+    finally:
+        run("umount", "--lazy", mount)
+
+
+def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, processes, aklight, tmp_path):
+    mount, port = tmp_path / "mount", free_port()
+    (installation.rules / "published.yml").symlink_to(PUBLISHED_RULES)
+    (installation.rules / "own.yml").write_text(FILESYSTEM_RULES.replace("MOUNT", str(mount)))
+    with small_filesystem(mount):
+        flags = [f"--web.listen-address=127.0.0.1:{port}", "--collector.filesystem.mount-points-exclude=^$"]
+        processes.start("node", "prometheus-node-exporter", *flags)
+        flags = [
+            f"--brokers={installation.broker.address}",
+            "--id=here",
+            "--docker=off",
+            f"--spool-dir={tmp_path}/spool",
+        ]
+        flags += [f"--scrape=node=http://127.0.0.1:{port}/metrics", "--scrape-interval=1s"]
+        key = installation.cluster.add_key("here", "--role=producer")
+        processes.start("producer", aklight, "producer", *flags, env={"AKLIGHT_KEY": key})
+        installation.start_consumer()
+        wait_for(lambda: results(installation.api("query", query='mount:available:ratio{team="storage"} == 1')))
+        wait_for(lambda: installation.rule("instance:node_cpus:count").get("health") == "ok")
+
+        (mount / "large").write_bytes(bytes(1000 << 10))
+        alert = installation.wait_for_alert("FilesystemFull", "firing")
+        assert (alert["severity"], alert["annotations"]["summary"]) == ("critical", f"{mount} has 2.344% left")
+        assert alert["text"].endswith("; Delete files, or add a disk.")
+        listed = installation.api("alerts")["data"]["alerts"]
+        assert [it["labels"] for it in listed if it["labels"]["alertname"] == "FilesystemFull"] == [alert["labels"]]
+        assert installation.rule("FilesystemFull")["state"] == "firing"
+        assert results(installation.api("query", query='ALERTS{alertname="FilesystemFull", team="storage"}'))
+        (mount / "large").unlink()
+        installation.wait_for_alert("FilesystemFull", "ok")
+    lines = installation.command("rules", "test", installation.rules / "own.yml", "--from=10m").splitlines()
+    assert [line.split()[1] for line in lines if "FilesystemFull" in line] == ["FIRING", "RESOLVED"], lines
+
+
+def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_muted(installation):
+    def write(name, value, **labels):
+        samples = [(int(time.time() * 1000), value)]
+        remote_write(installation.broker.url, [({"__name__": name, "instance": "a", **labels}, samples)], key)
+
+    def wait_for_evaluations():
+        for _ in range(3):
+            last = installation.rule("Hot").get("lastEvaluation")
+            wait_for(lambda: installation.rule("Hot").get("lastEvaluation") not in (last, None))
+
+    key, names = installation.cluster.key, ("Hot", "RecordedHot")
+    (installation.rules / "joins.yml").write_text(FAILING_RULES)
+    write("temperature", 70)
+    write("sensor_info", 1, model="old")
+    consumer = installation.start_consumer()
+    for name in names:
+        installation.wait_for_alert(name, "firing")
+
+    write("sensor_info", 1, model="new")
+    wait_for(lambda: all(installation.rule(name).get("health") == "err" for name in names))
+    wait_for_evaluations()
+    (installation.rules / "joins.yml").write_text(FAILING_RULES.replace("> 50", "> 60"))
+    consumer.send_signal(signal.SIGHUP)
+    wait_for(lambda: "> 60" in installation.rule("Hot").get("query", ""))
+    wait_for(lambda: "rule Hot cannot be evaluated" in installation.cluster.admin("doctor", check=False))
+    consumer.stop()
+    installation.start_consumer("another host")
+    wait_for_evaluations()
+    assert [installation.rule(name)["state"] for name in names] == ["firing", "firing"]
+    assert len(installation.notified()) == 2
+
+    installation.command("alerts", "mute", "RecordedHot", "--for=1h")
+    wait_for(lambda: "RecordedHot" in str(installation.broker.listing("LAST|consumers/+")).split("mutes")[1])
+    write("sensor_info", "stale", model="old")
+    write("temperature", 20)
+    assert installation.wait_for_alert("Hot", "ok")["labels"] == {"alertname": "Hot", "instance": "a"}
+    wait_for(lambda: installation.rule("RecordedHot").get("state") == "inactive")
+
+
+def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):
+    broker = installation.broker
+    installation.start_consumer()
+    broker.http("/messages/queues", json={"name": "jobs", "attempts": 1})
+    with broker.connect() as connection:
+        for number in range(41):
+            assert connection.request(f"PRODUCE|$queue/jobs||{number}").startswith("ACK")
+        receipt = connection.listing("RECEIVE|jobs|1|0|60000")[0].split("|")[2]
+        assert connection.request(f"RETURN|jobs|{receipt}") == "OK"
+    assert "queue jobs.dead holds dead letters: 1" in installation.wait_for_alert("dead-letters", "firing")["text"]
+    waiting = installation.api("query", query='sum(aklight_queue_messages{queue="jobs"})')
+    assert results(waiting)[0]["value"][1] == "40"
+    for name in ("aklight_consumer_lag", "aklight_log_size_bytes", "aklight_disk_free_bytes"):
+        wait_for(lambda: results(installation.api("query", query=f'{{__name__=~"{name}.*"}}')), what=name)
