@@ -32,6 +32,9 @@ const FAILED_READS_MAX: u32 = 5;
 /// limited because new events also have earlier timestamps if the wall clock is set back.
 const DUPLICATE_EVENT_WINDOW_US: u64 = 30_000_000;
 
+/// How long state samples wait for the event of an exit, in microseconds. The event usually follows within milliseconds.
+const EXIT_EVENT_TIMEOUT_US: u64 = 5_000_000;
+
 /// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
 /// a container may reach its limit within a second.
 const NEAR_LIMIT_PERCENT: f64 = 75.0;
@@ -80,6 +83,9 @@ pub struct Container {
     /// When the producer last inferred missed events from the container's state. If the container engine later delivers
     /// an event from before this time, the event counts as already reported.
     reconciled_at: Option<ClockReading>,
+    /// Until this time of the monotonic clock, no state is sampled, because the details show an exit whose event has not
+    /// arrived. Only that event tells whether the exit is a failure.
+    exit_event_deadline_us: u64,
     /// The time of the newest state sample.
     state_ms: u64,
     pub(super) next_info_us: u64,
@@ -142,6 +148,7 @@ impl Container {
             restarts_measured: None,
             stop_requests: StopRequests::default(),
             reconciled_at: None,
+            exit_event_deadline_us: 0,
             state_ms: 0,
             next_info_us: 0,
             failed_reads: 0,
@@ -174,6 +181,18 @@ impl Container {
         }
         self.details.oom_killed |= self.exited_by_oom;
         before
+    }
+
+    /// Checks whether the details, which were requested after `event`, already show a later exit.
+    pub(super) fn detect_early_exit(
+        &mut self,
+        event: &ContainerEvent,
+        was_running: bool,
+        now: ClockReading,
+    ) {
+        if (was_running || event.action == EngineEventKind::Start) && !self.details.is_running() {
+            self.exit_event_deadline_us = now.monotonic_us + EXIT_EVENT_TIMEOUT_US;
+        }
     }
 
     /// Writes an event record, unless the event was already reported.
@@ -239,6 +258,7 @@ impl Container {
 
     /// Reports the exit of the container: writes the event and a state sample for it.
     fn report_exit(&mut self, code: Option<i64>, ts_ms: u64, out: &mut PipeBuffer) {
+        self.exit_event_deadline_us = 0;
         let exited = self.exit_details(code, ts_ms);
         self.write_event(ReportedEvent::Die, ts_ms, &exited, out);
         // Write an extra state sample, so that the exit is visible even if the container restarts at once. Its
@@ -483,6 +503,9 @@ impl Container {
 
     /// Writes a state sample. Also writes the restart count if the count has changed or this is a slow tick.
     pub(super) fn report_state(&mut self, tick: &TickContext, out: &mut PipeBuffer) {
+        if tick.now.monotonic_us < self.exit_event_deadline_us {
+            return;
+        }
         let ts_ms = tick.now.wall_ms;
         self.state_ms = ts_ms;
         out.push_sample(&self.topics.metric(Metric::State), &self.details.state_sample(ts_ms));

@@ -6,9 +6,9 @@
 //! `super::watcher`.
 //!
 //! An event is written before the first sample that shows its effect. This is possible because the event
-//! and the container's new state come in the same message. If an event was missed because the engine was
-//! not available, it is derived from the container's changed state and written once. If the engine's own
-//! event arrives later, it is ignored.
+//! and the container's new state come in the same message. If that state already shows a later exit, samples wait for
+//! the event of the exit. If an event was missed because the engine was not available, it is derived from the
+//! container's changed state and written once. If the engine's own event arrives later, it is ignored.
 //!
 //! While the engine is not available, containers whose files can be read are still measured, because readable files
 //! show that a container runs. Nothing is written about the other containers, because their state is not known.
@@ -316,6 +316,7 @@ impl ContainerRegistry {
             let before = container.replace_details(details, cause.as_ref());
             match cause {
                 Some(event) => {
+                    container.detect_early_exit(&event, before.is_running(), now);
                     container.infer_oom_kill(&event, self.hierarchies.root());
                     container.report_event(&event, now, out);
                 }
@@ -365,6 +366,7 @@ impl ContainerRegistry {
             container.rename(topics, now, out);
         }
         if let Some(event) = cause {
+            container.detect_early_exit(&event, false, now);
             container.report_event(&event, now, out);
         } else if has_missed_exit {
             container.report_missed_exit(now, out);

@@ -336,6 +336,23 @@ fn an_exit_is_reported_before_the_state_shows_it() {
 }
 
 #[test]
+fn an_exit_in_the_details_of_an_earlier_event_is_sampled_after_its_own_event() {
+    let has_state = |records: Records| topics(&records).iter().any(|it| it.ends_with("/state"));
+    for (mut fixture, earlier) in
+        [(Fixture::with_web(), EngineEventKind::Oom), (Fixture::new(), EngineEventKind::Start)]
+    {
+        fixture.inspected(exited(137), Some(earlier));
+        assert!(!has_state(fixture.tick()));
+        let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
+        assert_eq!(events(&records), ["die"]);
+        assert!(has_state(fixture.tick()));
+    }
+    let mut without_event = Fixture::with_web();
+    without_event.inspected(exited(137), Some(EngineEventKind::Oom));
+    assert_eq!((1..10).find(|_| has_state(without_event.tick())), Some(5));
+}
+
+#[test]
 fn a_late_exit_is_no_older_than_the_previous_state() {
     let mut fixture = Fixture::with_web();
     let before = fixture.tick();
