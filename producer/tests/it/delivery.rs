@@ -157,8 +157,11 @@ fn a_busy_cpu_is_measured() {
 fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     let (dir, broker) = dir_and_broker();
     let producer = ProducerProcess::start(&broker.name(), dir.path());
-    wait_for_each(&broker, 3);
-    assert!(broker.records().iter().all(|record| !record.is_late()));
+    // Samples that were measured before the first connection are late too.
+    wait_for_each(&broker, 1);
+    let connected = now_ms();
+    wait_for_after(&broker, connected + 2 * INTERVAL_MS);
+    assert!(broker.records().iter().all(|record| record.ts() <= connected || !record.is_late()));
     broker.stop();
     let gap_from = now_ms();
     wait_until("the end of the gap", || now_ms() >= gap_from + 5000);

@@ -192,6 +192,7 @@ async fn recorded_states(broker: &TestBroker) -> BTreeMap<String, Vec<String>> {
 async fn wait_until_recorded(broker: &TestBroker, containers: usize, state: &str) {
     let started = Instant::now();
     loop {
+        let read_started = Instant::now();
         let states = recorded_states(broker).await;
         let matching = states.values().filter(|states| states.last().is_some_and(|s| s == state));
         let matching = matching.count();
@@ -202,7 +203,8 @@ async fn wait_until_recorded(broker: &TestBroker, containers: usize, state: &str
             started.elapsed() < TEST_TIMEOUT,
             "{matching} of {containers} are recorded as {state}"
         );
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        // Reading thousands of records without a pause would take the CPU time that the consumer needs.
+        tokio::time::sleep(Duration::from_millis(100) + 2 * read_started.elapsed()).await;
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,6 +19,13 @@ fn up(port: u16, dir: &Path, extra_args: &[&str]) -> RunningProcess {
     let port = port.to_string();
     let args = [&["up", "--samples", "--port", &port, "--dir", dir], extra_args].concat();
     RunningProcess::start(aklight(&args))
+}
+
+/// Waits until no other test runs a cluster with producers and a consumer. Several of those, built without optimization,
+/// need more than two slow cores, and their brokers then miss heartbeats.
+fn cluster_permit() -> MutexGuard<'static, ()> {
+    static CLUSTER: Mutex<()> = Mutex::new(());
+    CLUSTER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 const SINGLE_BROKER: [&str; 1] = ["--brokers=1"];
@@ -57,6 +65,7 @@ fn positions(lines: &[String]) -> Vec<(String, u64)> {
 
 #[test]
 fn all_services_run_and_sigint_stops_them_in_order() {
+    let _permit = cluster_permit();
     let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     for producer in ["producer1", "producer2"] {
@@ -128,6 +137,7 @@ fn the_consumer_resumes_after_a_restart() {
 
 #[test]
 fn a_dead_process_is_reported_and_restarted() {
+    let _permit = cluster_permit();
     let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
@@ -293,6 +303,7 @@ fn a_service_reports_a_producer_that_cannot_start() {
 
 #[test]
 fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
+    let _permit = cluster_permit();
     let dir = temp_dir();
     let rules = dir.path().join("own.toml");
     let mut built_in = include_str!("../../../../config/rules.toml").split("[[rule]]");
@@ -329,6 +340,7 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
 
 #[test]
 fn no_process_outlives_up() {
+    let _permit = cluster_permit();
     let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
