@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use aklight_common::limits::{CLIENT_ID_BYTES_MAX, LINE_BYTES_MAX};
+use aklight_common::limits::{CLIENT_ID_BYTES_MAX, LINE_BYTES_MAX, RECORD_BYTES_MAX};
 use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_protocol::wire::Command;
 use aklight_protocol::wire::command::check_client_id;
@@ -12,6 +12,10 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 
 use super::error::ClientError;
 use super::login::{CaSource, Credentials, KeyOrToken, KeySource, Login, LoginError};
+
+/// The maximum length of a reply in bytes. The longest reply contains a record in which every byte is escaped, plus some
+/// numeric fields. Escaping turns one byte into at most three (`%XX` in a record's header).
+pub(crate) const REPLY_BYTES_MAX: usize = 3 * RECORD_BYTES_MAX + 512;
 
 /// The port of the line protocol if none is given. Brokers serve clients on this port by default.
 const PORT_DEFAULT: u16 = 7000;
@@ -122,14 +126,6 @@ impl ClientConfig {
             line_bytes_max: LINE_BYTES_MAX,
             include_headers: false,
         }
-    }
-
-    /// Returns the maximum length of a reply in bytes. The longest reply contains a record in which every byte is
-    /// escaped, plus the record's topic and some numeric fields. Escaping turns one byte into at most three (`%XX` in a
-    /// record's header).
-    pub(crate) fn reply_bytes_max(&self) -> usize {
-        const OVERHEAD_BYTES_MAX: usize = 512;
-        self.line_bytes_max.saturating_mul(3).saturating_add(OVERHEAD_BYTES_MAX)
     }
 
     /// Returns the `AUTH` line and the id prefix for a new connection to the broker at the address `peer`.

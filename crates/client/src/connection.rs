@@ -19,7 +19,7 @@ use aklight_protocol::wire::{
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::config::ClientConfig;
+use super::config::{ClientConfig, REPLY_BYTES_MAX};
 use super::error::ClientError;
 use super::login::LoginError;
 use super::stream::{DialError, MaybeTlsStream, dial};
@@ -81,7 +81,7 @@ impl Client {
 
     async fn open(config: &ClientConfig, broker: &str) -> Result<Self, DialError> {
         let (stream, handshake) = dial(config, broker).await?;
-        let decoder = LineDecoder::new(config.reply_bytes_max());
+        let decoder = LineDecoder::new(REPLY_BYTES_MAX);
         let (config, broker) = (config.clone(), broker.to_owned());
         let mut client = Self { config, broker, stream, decoder, out: Vec::new() };
         match client.handshake(handshake.auth).await {

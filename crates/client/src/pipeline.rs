@@ -32,7 +32,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use aklight_common::limits::SEQUENCE_WINDOW;
+use aklight_common::limits::{LINE_BYTES_MAX, SEQUENCE_WINDOW};
 use aklight_common::record::RecordAttributes;
 use aklight_common::topic::check_topic;
 use aklight_protocol::wire::command::check_client_id;
@@ -117,7 +117,7 @@ pub(crate) struct ProducerPipeline {
 
 impl ProducerPipeline {
     pub(crate) fn new(config: ClientConfig, next_sequence: u64) -> Self {
-        let decoder = LineDecoder::new(config.reply_bytes_max());
+        let decoder = LineDecoder::new(LINE_BYTES_MAX);
         Self {
             config,
             id_prefix: String::new(),
@@ -266,7 +266,7 @@ impl ProducerPipeline {
     /// Resets the state after the connection was lost. Every unacknowledged record will be sent again.
     pub(crate) fn on_disconnected(&mut self) {
         self.phase = ConnectionPhase::Offline;
-        self.decoder = LineDecoder::new(self.config.reply_bytes_max());
+        self.decoder = LineDecoder::new(LINE_BYTES_MAX);
         self.out.clear();
         self.unsent.extend(self.in_flight.drain(..));
         self.waiting_since_ms = None;

@@ -6,13 +6,16 @@
 use aklight_auth::{Principal, SharedResource};
 use aklight_common::PartitionId;
 use aklight_common::quota::QuotaUsage;
+use aklight_common::record::Record;
 use aklight_queue::{CHECKPOINT_BYTES_MAX, DEDUP_BYTES, QUEUES_MAX, Queue};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 
 use crate::error::StoreError;
 use crate::partition::Partition;
+use crate::partition::retained::retained_bytes;
 use crate::partition::topics::TOPICS_MAX;
+use crate::writer::APPEND_TIMEOUT;
 
 /// New topics are counted only in a partition that has this many, so that other writes need no lookup of their topic.
 pub const COUNTED_TOPICS_MIN: usize = TOPICS_MAX / 16;
@@ -21,26 +24,39 @@ pub const COUNTED_TOPICS_MIN: usize = TOPICS_MAX / 16;
 /// a deduplication id.
 const PERIOD_MS: u64 = aklight_common::queue::DEDUP_MS;
 
-/// What each account has added to a resource that does not record who holds it.
-#[derive(Default)]
-struct AddedAmounts(HashMap<String, u64>);
+/// The minimum time between two recounts of an account's retained records, in milliseconds.
+const RECOUNT_INTERVAL_MS: u64 = 1000;
 
-impl AddedAmounts {
-    /// Adds to the account's amount if its quota allows that. No account can hold more than the `used` of all.
-    fn add(
-        &mut self,
-        principal: &Principal,
-        resource: SharedResource,
-        (used, limit): (u64, u64),
-        added: u64,
-    ) -> Result<(), StoreError> {
-        let own = self.0.entry(principal.name().to_owned()).or_default();
-        *own = used.min(*own);
-        principal
-            .check_quota(resource, QuotaUsage { own: *own, used, limit }, added)
-            .map_err(StoreError::Refused)?;
-        *own += added;
-        Ok(())
+/// The retained records that one account has written.
+#[derive(Default)]
+struct RetainedUsage {
+    /// The size of the record of each topic, and the monotonic time of the write in milliseconds.
+    topics: HashMap<Box<str>, (u64, u64)>,
+    bytes: u64,
+    recounted_ms: u64,
+}
+
+impl RetainedUsage {
+    fn set(&mut self, topic: &str, bytes: u64, now_ms: u64) {
+        let replaced = match bytes {
+            0 => self.topics.remove(topic),
+            _ => self.topics.insert(topic.into(), (bytes, now_ms)),
+        };
+        self.bytes = self.bytes + bytes - replaced.map_or(0, |it| it.0);
+    }
+
+    /// Stops counting what has expired, or what others have cleared. A recent write may not be stored yet, so it stays.
+    fn recount(&mut self, now_ms: u64, stored_bytes: impl Fn(&str) -> u64) {
+        if now_ms < self.recounted_ms + RECOUNT_INTERVAL_MS {
+            return;
+        }
+        self.topics.retain(|topic, (bytes, written_ms)| {
+            if now_ms >= *written_ms + APPEND_TIMEOUT.as_millis() as u64 {
+                *bytes = stored_bytes(topic).min(*bytes);
+            }
+            *bytes > 0
+        });
+        (self.bytes, self.recounted_ms) = (self.topics.values().map(|it| it.0).sum(), now_ms);
     }
 }
 
@@ -70,7 +86,8 @@ impl RecentAmounts {
 
 #[derive(Default)]
 struct PartitionUsage {
-    topics: AddedAmounts,
+    /// The number of topics that each account has added.
+    topics: HashMap<String, u64>,
     bytes: RecentAmounts,
     dedup_ids: RecentAmounts,
     /// The account that last created each queue, or sent to it.
@@ -81,7 +98,7 @@ struct PartitionUsage {
 #[derive(Default)]
 pub struct WriteQuotas {
     partitions: Mutex<HashMap<PartitionId, PartitionUsage>>,
-    retained: Mutex<AddedAmounts>,
+    retained: Mutex<HashMap<String, RetainedUsage>>,
 }
 
 impl WriteQuotas {
@@ -92,31 +109,42 @@ impl WriteQuotas {
         partition: &Partition,
         pending: usize,
     ) -> Result<(), StoreError> {
-        let usage = ((partition.topics.total() + pending) as u64, TOPICS_MAX as u64);
+        let used = (partition.topics.total() + pending) as u64;
         let mut partitions = self.partitions.lock();
-        partitions.entry(partition.id).or_default().topics.add(
-            principal,
-            SharedResource::Topics,
-            usage,
-            1,
-        )
+        let topics = &mut partitions.entry(partition.id).or_default().topics;
+        let own = topics.entry(principal.name().to_owned()).or_default();
+        // Retention deletes topics without regard to accounts, but none can hold more than all do.
+        *own = used.min(*own);
+        let usage = QuotaUsage { own: *own, used, limit: TOPICS_MAX as u64 };
+        principal.check_quota(SharedResource::Topics, usage, 1).map_err(StoreError::Refused)?;
+        *own += 1;
+        Ok(())
     }
 
-    /// Counts the growth of a retained record. `used` and `limit` are those of all accounts.
+    /// Counts a retained record. `used` and `limit` are those of all accounts, and `stored_bytes` returns the size of a
+    /// topic's retained record.
     pub fn add_retained(
         &self,
         principal: &Principal,
+        record: &Record<'_>,
         (used, limit): (u64, u64),
-        bytes: u64,
+        now_ms: u64,
+        stored_bytes: impl Fn(&str) -> u64,
     ) -> Result<(), StoreError> {
-        self.retained.lock().add(principal, SharedResource::RetainedBytes, (used, limit), bytes)
-    }
-
-    /// Counts a retained record that was cleared or has shrunk.
-    pub fn release_retained(&self, account: &str, bytes: u64) {
-        if let Some(own) = self.retained.lock().0.get_mut(account) {
-            *own = own.saturating_sub(bytes);
+        let Some(account) = principal.quota_account() else { return Ok(()) };
+        let bytes = retained_bytes(record);
+        let added = bytes.saturating_sub(stored_bytes(record.topic));
+        let mut accounts = self.retained.lock();
+        let own = accounts.entry(account.to_owned()).or_default();
+        let usage = |own: &RetainedUsage| QuotaUsage { own: own.bytes, used, limit };
+        if added > usage(own).remaining() {
+            own.recount(now_ms, stored_bytes);
         }
+        principal
+            .check_quota(SharedResource::RetainedBytes, usage(own), added)
+            .map_err(StoreError::Refused)?;
+        own.set(record.topic, bytes, now_ms);
+        Ok(())
     }
 
     /// Counts a batch for a partition of the stream `default`.
@@ -197,5 +225,23 @@ impl WriteQuotas {
         check(SharedResource::Queues, queues, table.get(name).is_none().into())?;
         check(SharedResource::QueueEntries, entries, 1)?;
         check(SharedResource::QueueBytes, bytes, 1).map(|()| bytes.remaining())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recount_frees_cleared_records_but_not_pending_ones() {
+        let mut usage = RetainedUsage::default();
+        for topic in ["kept", "cleared by another", "cleared"] {
+            usage.set(topic, 100, 0);
+        }
+        usage.set("cleared", 0, 0);
+        usage.set("pending", 7, 60_000);
+        assert_eq!(usage.bytes, 207);
+        usage.recount(60_001, |topic| if topic == "kept" { 100 } else { 0 });
+        assert_eq!((usage.bytes, usage.topics.len()), (107, 2));
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{AUDIT_TOPIC, Acl, AuthError, Principal};
+use aklight_common::limits::RECORD_BYTES_MAX;
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_common::queue::{QueueName, TOPIC_PREFIX, WORKERS_PREFIX};
 use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
@@ -34,8 +35,8 @@ use crate::store::{Store, permits};
 /// partitions' own timeout, so that the client gets the partition's more precise error message.
 pub const APPEND_TIMEOUT: Duration = PRODUCE_TIMEOUT.saturating_add(Duration::from_secs(1));
 
-/// The maximum size of a record in bytes. It is 4 MiB below the limit for a batch, to leave space for other records.
-const RECORD_BYTES_MAX: usize = aklight_log::BODY_BYTES_MAX - (4 << 20);
+// A batch has space for other records beside the largest one.
+const _: () = assert!(RECORD_BYTES_MAX + (4 << 20) <= aklight_log::BODY_BYTES_MAX);
 
 /// The maximum size in bytes of a record that only the permission `work` allows. A worker's report has at most 2 KiB.
 const WORKER_REPORT_BYTES_MAX: u32 = 4 << 10;
@@ -536,21 +537,17 @@ impl BatchWriter {
     /// always works. The local replicas decide, so the quota can be exceeded by the records that are being written.
     fn check_retained_quota(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
         let partitions = &self.store.partitions;
-        let related = partitions.related(self.router.streams.for_topic(record.topic));
-        let replaced = newest_retained(&related, record.topic).map_or(0, |(_, entry)| entry.bytes);
-        let added = retained_bytes(record).saturating_sub(replaced);
-        let (quotas, principal) =
-            (&self.store.write_quotas, self.principal.as_ref().filter(|_| self.has_account));
-        if added == 0 {
-            principal.inspect(|it| {
-                quotas.release_retained(it.name(), replaced - retained_bytes(record))
-            });
-            return Ok(());
-        }
+        let stored_bytes = |topic: &str| {
+            let related = partitions.related(self.router.streams.for_topic(topic));
+            newest_retained(&related, topic).map_or(0, |(_, entry)| entry.bytes)
+        };
+        let added = retained_bytes(record).saturating_sub(stored_bytes(record.topic));
         let left = self.retained_bytes_left.get_or_insert_with(|| partitions.retained_quota().1);
-        if let Some(principal) = principal {
-            let limit = partitions.retained_quota().0;
-            quotas.add_retained(principal, (limit.saturating_sub(*left), limit), added)?;
+        if let Some(principal) = self.principal.as_ref().filter(|_| self.has_account) {
+            let (limit, now_ms) =
+                (partitions.retained_quota().0, self.store.timestamps.monotonic_ms());
+            let usage = (limit.saturating_sub(*left), limit);
+            self.store.write_quotas.add_retained(principal, record, usage, now_ms, stored_bytes)?;
         }
         *left = left.checked_sub(added).ok_or_else(|| {
             StoreError::Refused(format!(

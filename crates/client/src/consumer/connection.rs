@@ -73,12 +73,8 @@ pub(super) struct ConsumerConnection {
 }
 
 impl ConsumerConnection {
-    pub(super) fn new(
-        stream: MaybeTlsStream,
-        reply_bytes_max: usize,
-        reply_timeout: Duration,
-    ) -> Self {
-        let decoder = LineDecoder::new(reply_bytes_max);
+    pub(super) fn new(stream: MaybeTlsStream, reply_timeout: Duration) -> Self {
+        let decoder = LineDecoder::new(crate::config::REPLY_BYTES_MAX);
         Self { stream, decoder, out: BytesMut::new(), pending: VecDeque::new(), reply_timeout }
     }
 

@@ -119,9 +119,7 @@ impl ConsumerTask {
         let (stream, handshake) = dial(&self.config, &broker).await?;
         let id = prefixed(&handshake.id_prefix, &self.config.id);
         check_client_id(id.as_bytes())?;
-        let (reply_bytes_max, reply_timeout) =
-            (self.config.reply_bytes_max(), self.config.handshake_timeout);
-        let mut connection = ConsumerConnection::new(stream, reply_bytes_max, reply_timeout);
+        let mut connection = ConsumerConnection::new(stream, self.config.handshake_timeout);
         connection.log_in(&handshake.auth);
         if self.config.include_headers {
             connection.request_headers();
