@@ -515,6 +515,21 @@ fn read_until(reader: &mut BufReader<TcpStream>, text: &str) -> String {
 }
 
 #[test]
+fn one_account_cannot_take_all_event_streams() {
+    let fixture = TestBroker::with_auth();
+    let [hog, shop] = ["hog", "shop"].map(|name| bearer(&fixture.create_key(name, &["read a"])));
+    let open = |key: &str, expected| {
+        let mut stream =
+            fixture.send(&format!("GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n{key}\r\n"));
+        assert!(read_until(&mut stream, "HTTP/1.1").contains(expected));
+        stream
+    };
+    let _streams: Vec<_> = (0..22).map(|_| open(&hog, "200")).collect();
+    open(&hog, "429");
+    open(&shop, "200");
+}
+
+#[test]
 fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
     let fixture = TestBroker::with_auth();
     let key = bearer(&fixture.create_key("shop", &["read metrics/shop/#"]));

@@ -44,6 +44,8 @@ pub enum SharedResource {
     GroupMembers,
     /// The connections to one port of a broker.
     Connections,
+    /// The event streams of the web UI at a broker.
+    EventStreams,
 }
 
 impl SharedResource {
@@ -94,6 +96,7 @@ impl SharedResource {
                 "connections to this port (--max-connections)",
                 "close one, or use another broker",
             ),
+            Self::EventStreams => ("event_streams", "event streams", "close a page of the web UI"),
         }
     }
 

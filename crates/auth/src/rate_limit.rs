@@ -144,11 +144,15 @@ impl AccountLimiters {
         let used = counts.values().filter_map(|ports| ports.get(port)).sum();
         let ports = counts.entry(name.to_owned()).or_default();
         let own = ports.get(port).copied().unwrap_or(0);
-        check(ports.values().sum(), QuotaUsage { own, used, limit: limit as u64 })?;
+        let connections = ports.iter().filter(|it| *it.0 != EVENT_STREAMS).map(|it| it.1).sum();
+        check(connections, QuotaUsage { own, used, limit: limit as u64 })?;
         ports.insert(port, own + 1);
         Ok(ConnectionGuard { counts: self.connections.clone(), name: name.to_owned(), port })
     }
 }
+
+/// The name under which event streams are counted like the connections of a port.
+pub(crate) const EVENT_STREAMS: &str = "event streams";
 
 /// A connection that counts towards the limit of its account until this value is dropped.
 pub struct ConnectionGuard {

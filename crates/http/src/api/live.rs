@@ -17,6 +17,7 @@
 
 use std::time::Duration;
 
+use aklight_auth::ConnectionGuard;
 use aklight_common::record::Record;
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_store::StoreError;
@@ -70,6 +71,7 @@ pub(crate) async fn handler(
 ) -> Result<Response, Problem> {
     let Patterns(patterns) = query.r#match;
     store.authorize_read(&patterns)?;
+    let quota = store.principal().open_event_stream(STREAMS_MAX)?;
     let permit = state.api.streams.try_acquire(conn.peer_ip()).ok_or_else(|| {
         Problem::unavailable(format!("{STREAMS_MAX} streams are open already: try again later"))
     })?;
@@ -78,7 +80,7 @@ pub(crate) async fn handler(
     let ends = store.ends(&patterns);
     let commits = store.commits();
     let waiter = SseWaiter::new(store, &patterns, &ends, KEEPALIVE_INTERVAL);
-    let session = SseSession { waiter, commits, phase: SessionPhase::Hello, permit };
+    let session = SseSession { waiter, commits, phase: SessionPhase::Hello, permit, _quota: quota };
     let events = stream::unfold(session, |mut session| async {
         let event = session.next().await?;
         session.waiter.reset_idle_timer();
@@ -102,6 +104,7 @@ struct SseSession {
     commits: watch::Receiver<u64>,
     phase: SessionPhase,
     permit: ConnectionPermit,
+    _quota: ConnectionGuard,
 }
 
 impl SseSession {
