@@ -1,5 +1,6 @@
 """Tests that scrapes, webhooks and mail reach the servers that curl and Prometheus reach."""
 
+import gzip
 import json
 import select
 import socket
@@ -29,6 +30,10 @@ class Handler(BaseHTTPRequestHandler):
             return self.respond(307, Location="/metrics/")
         if self.path == "/token" and self.headers["Authorization"] != "Bearer s3cret":
             return self.respond(401)
+        if self.path == "/compressed":
+            return self.respond(200, gzip.compress(b"compressed 1\n"), **{"Content-Encoding": "gzip"})
+        if self.path == "/unframed":
+            return self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\nunframed 1\n")
         if self.path == "/slow":
             time.sleep(11)
         self.respond(200, b'answer{job="pushed"} 42\ngo_threads 7\n')
@@ -84,7 +89,15 @@ def test_exporters_are_scraped_with_the_settings_of_prometheus(broker, processes
     plain, secure, directory = start_server(), start_server(certificate), processes.directory
     (directory / "token").write_text("s3cret\n")
     target, tls = f"127.0.0.1:{plain.server_port}", {"scheme": "https", "target": f"localhost:{secure.server_port}"}
+    # Without extensions, a certificate that is signed in this way has version 1.
+    old, request = directory / "old.pem", directory / "request.pem"
+    run("openssl", "req", "-new", "-key", certificate[1], "-subj", "/CN=localhost", "-out", request)
+    run("openssl", "x509", "-req", "-in", request, "-CA", certificate[0], "-CAkey", certificate[1], "-out", old)
+    version_1 = tls | {"target": f"localhost:{start_server((old, certificate[1])).server_port}"}
     jobs = {
+        "compressed": {"metrics_path": "/compressed"},
+        "unframed": tls | {"metrics_path": "/unframed", "tls_config": {"ca_file": "cert.pem"}},
+        "version-1": version_1 | {"tls_config": {"ca_file": "old.pem"}},
         "token": {"metrics_path": "/token", "authorization": {"credentials_file": "token"}},
         "slow": {"metrics_path": "/slow", "scrape_interval": "1m", "scrape_timeout": "30s"},
         "trusted": tls | {"tls_config": {"ca_file": "cert.pem"}},

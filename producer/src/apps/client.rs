@@ -1,14 +1,17 @@
 //! The HTTP request of a scrape.
 #![expect(clippy::disallowed_methods, reason = "reads the files with secrets")]
 
+use std::error::Error;
 use std::fmt;
+use std::io::{self, Read};
 use std::path::PathBuf;
 
 use aklight_outbound::{http_client, root_cause};
+use flate2::read::MultiGzDecoder;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::{ACCEPT, AUTHORIZATION, HOST};
+use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_ENCODING, HOST, TRANSFER_ENCODING};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Url};
+use reqwest::{Client, Url, Version};
 
 use super::ScrapeTarget;
 
@@ -137,13 +140,37 @@ impl ScrapeClient {
         if !response.status().is_success() {
             return Err(format!("server returned HTTP status {}", response.status()));
         }
+        let is_gzip = response.headers().get(CONTENT_ENCODING).is_some_and(|it| it == "gzip");
+        let ends_at_close = response.version() < Version::HTTP_2
+            && response.content_length().is_none()
+            && !response.headers().contains_key(TRANSFER_ENCODING);
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
-            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
+        while body.len() <= RESPONSE_BYTES_MAX {
+            match response.chunk().await {
+                Ok(Some(chunk)) => body.extend_from_slice(&chunk),
+                Ok(None) => break,
+                // Many servers close a connection without ending its TLS session. Prometheus and curl accept that.
+                Err(error) if ends_at_close && is_unexpected_eof(&error) => break,
+                Err(error) => return Err(describe_error(error)),
             }
-            body.extend_from_slice(&chunk);
+        }
+        // Some exporters compress although they were not asked to.
+        if is_gzip && body.len() <= RESPONSE_BYTES_MAX {
+            let compressed = std::mem::take(&mut body);
+            MultiGzDecoder::new(&compressed[..])
+                .take(RESPONSE_BYTES_MAX as u64 + 1)
+                .read_to_end(&mut body)
+                .map_err(|error| format!("the response is not valid gzip: {error}"))?;
+        }
+        if body.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
         }
         Ok(body)
     }
+}
+
+fn is_unexpected_eof(error: &reqwest::Error) -> bool {
+    std::iter::successors(error.source(), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::UnexpectedEof)
 }

@@ -15,8 +15,8 @@ use std::time::Duration;
 use aklight_outbound::TlsSettings;
 use anyhow::{Context, anyhow, bail, ensure};
 use reqwest::Url;
-use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
 use tracing::warn;
 
 use super::client::{ScrapeClient, ScrapeCredentials, SecretSource};
@@ -58,10 +58,20 @@ struct ScrapeConfig {
     proxy_url: Option<String>,
     no_proxy: String,
     proxy_from_environment: bool,
+    #[serde(deserialize_with = "null_as_empty")]
     static_configs: Vec<StaticConfig>,
+    #[serde(deserialize_with = "null_as_empty")]
     relabel_configs: Vec<RelabelRule>,
+    #[serde(deserialize_with = "null_as_empty")]
     metric_relabel_configs: Vec<RelabelRule>,
     sample_limit: usize,
+}
+
+/// A list whose items are all commented out is null in YAML.
+fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
 #[derive(Deserialize)]
@@ -277,10 +287,10 @@ mod tests {
     #[test]
     fn relabeling_sends_a_target_to_its_exporter() {
         let targets = load_job(
-            "metrics_path: /snmp, params: {module: [a, b]}, scrape_interval: 1m,
+            "metrics_path: /snmp, params: {module: [a, b]}, scrape_interval: 1m, metric_relabel_configs: null,
              static_configs: [{targets: [switch, printer], labels: {rack: 4}}],
              relabel_configs: [
-               {source_labels: [__address__], regex: 'print.*', action: drop},
+               {source_labels: [__address__], regex: 'print.*', action: Drop},
                {source_labels: [__address__], target_label: __param_target},
                {source_labels: [__param_target], target_label: instance},
                {target_label: __address__, replacement: '127.0.0.1:9116'}]",

@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use regex_lite::Regex;
-use serde::Deserialize;
+use serde::de::IntoDeserializer;
+use serde::{Deserialize, Deserializer};
 
 /// Labels by name.
 pub type LabelMap<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
@@ -18,6 +19,7 @@ pub struct RelabelRule {
     regex: AnchoredRegex,
     target_label: String,
     replacement: String,
+    #[serde(deserialize_with = "ignoring_case")]
     action: RelabelAction,
 }
 
@@ -34,6 +36,11 @@ enum RelabelAction {
     LabelMap,
     LabelKeep,
     LabelDrop,
+}
+
+fn ignoring_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RelabelAction, D::Error> {
+    let name = String::deserialize(deserializer)?.to_lowercase();
+    RelabelAction::deserialize(name.into_deserializer())
 }
 
 /// A regular expression that must match a whole value.
