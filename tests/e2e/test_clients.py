@@ -84,6 +84,12 @@ def test_a_large_retained_message_is_delivered(broker, tmp_path):
     assert len(command(broker, "fetch", "zigbee/devices")) > 1_500_000
 
 
+def test_a_large_message_is_fetched_although_every_byte_is_escaped(broker, tmp_path):
+    (tmp_path / "pipes").write_text("|" * 2_000_000)
+    mosquitto(broker, "pub", "-q", 1, "-t", "escaped", "-f", tmp_path / "pipes")
+    assert command(broker, "fetch", "escaped").count("|") >= 2_000_000
+
+
 def test_a_short_secret_works_for_a_health_check(broker):
     login = broker.cluster.add_key("sensor", "--short", "--permission=read $SYS/broker/#").split(".")
     assert len(login[1]) == 22
@@ -110,6 +116,8 @@ def test_sqs_works_behind_the_documented_proxy(broker, proxy_port, processes, tm
     assert url == f"{endpoint}/123456789012/proxied"
     sqs.send_message(QueueUrl=url, MessageBody="x")
     assert sqs.receive_message(QueueUrl=url)["Messages"][0]["Body"] == "x"
+    # In JSON, this body is longer than what nginx accepts by default.
+    sqs.send_message(QueueUrl=url, MessageBody='"' * 600_000)
 
 
 def test_one_dead_letter_is_recovered(broker):
