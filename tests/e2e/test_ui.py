@@ -313,6 +313,7 @@ def test_a_custom_metric_gets_a_chart_and_a_rule(page, broker):
 
 def test_a_series_is_found_by_a_label_and_gets_a_chart_and_a_rule(page, broker):
     send_series(broker)
+    wait_for(lambda: broker.http("/api/series?match=metrics/series/aklight/%23&limit=1").json()["records"])
     open_view(page, "metrics")
     rows = page.locator(".series tbody tr")
     expect(rows).to_have_count(2)

@@ -7,6 +7,8 @@ import { isNumber } from '../lib/records.js';
 import { decodeLevel } from '../lib/topics.js';
 
 export const SERIES_TOPICS = 'metrics/series/#';
+// The brokers' own series would fill the list, so only a search finds them.
+const OWN_TOPICS = 'metrics/series/aklight/#';
 const TARGET_TOPICS = 'metrics/series/+/+';
 // A slow search is repeated less often.
 const POLL_INTERVAL_MS = 1000;
@@ -58,7 +60,7 @@ export class SeriesList {
     this.isLoading = true;
     try {
       await this.store.clockReady;
-      this.render(await get('api/series', { match: SERIES_TOPICS, search: query, limit: MAX_ROWS }));
+      this.render(await get('api/series', { match: SERIES_TOPICS, except: query.trim() ? undefined : OWN_TOPICS, search: query, limit: MAX_ROWS }));
       this.showFailures(await get('api/last', { match: TARGET_TOPICS, search: '"error":', limit: MAX_ROWS }));
     } catch (error) {
       setText(this.note, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
