@@ -3,7 +3,6 @@
 import json
 import re
 import socket
-import threading
 
 import boto3
 import pytest
@@ -72,8 +71,7 @@ def test_mqtt_works_over_websockets_for_allowed_pages(broker):
     client.on_message = lambda _client, _data, message: payloads.append(message.payload)
     client.subscribe("dashboard", 1)
     client.publish("dashboard", payload, 1)
-    threading.Thread(target=client.loop_forever, daemon=True).start()
-    assert wait_for(lambda: payloads) == [payload]
+    assert wait_for(lambda: client.loop() == paho.MQTT_ERR_SUCCESS and payloads, interval=0) == [payload]
     client.disconnect()
 
 

@@ -102,7 +102,9 @@ def test_a_cpuset_limits_a_container(broker, start_producer, pinned_container):
 
 @pytest.mark.full
 @pytest.mark.exclusive
-def test_podman_is_found_beside_docker(broker, start_producer, pinned_container, processes, tmp_path):
+def test_podman_is_found_beside_docker(broker, start_producer, pinned_container, processes, tmp_path, monkeypatch):
+    # Podman fails if this directory has no config.json.
+    monkeypatch.delenv("DOCKER_CONFIG", raising=False)
     podman = ["podman", f"--root={tmp_path}/storage", "--storage-driver=vfs", "--cgroup-manager=cgroupfs"]
     run("docker", "export", f"--output={tmp_path}/image.tar", pinned_container)
     run(*podman, "import", tmp_path / "image.tar", "local/debian")
