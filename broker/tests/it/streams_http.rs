@@ -169,7 +169,7 @@ fn permissions_and_the_quota_apply_to_streams() {
     assert_eq!(create(&owner, "orders", "shop/orders/#", 2)["owner"], "owner");
     refuse(&outsider, "POST /streams", definition("new", "shop/new", 1), 403);
     let cause = refuse(&owner, "POST /streams", definition("new", "shop/new", 255), 409);
-    assert!(cause.contains("quota"), "{cause}");
+    assert!(cause.contains("owner has used its quota of the 256 partitions"), "{cause}");
     refuse(&owner, "PUT /streams/orders/partitions", json!({"count": 257}), 409);
 
     let cause = refuse(&other, "POST /streams", definition("new", "shop/orders/a", 1), 403);

@@ -19,7 +19,7 @@ use crate::error::StoreError;
 use crate::metadata::FORMAT_STREAMS;
 use crate::read::barrier::{READ_TIMEOUT, ReadScope};
 use crate::retention::release_superseded;
-use crate::streams::{Stream, StreamChange, StreamDefinition, StreamTable};
+use crate::streams::{ACCOUNT_PARTITIONS_MAX, Stream, StreamChange, StreamDefinition, StreamTable};
 
 fn has_all(acl: &Acl, permission: Permission, stream: &Stream) -> bool {
     stream.topics.iter().all(|claim| acl.has(permission, claim))
@@ -354,7 +354,17 @@ impl StoreHandle {
     fn check_change(&self, change: &StreamChange) -> Result<StreamTable, StoreError> {
         let (old, partitions_max) =
             (self.store.partitions.streams(), self.store.partitions_max.load(Ordering::Relaxed));
-        let new = old.apply(change)?;
+        let account = self.principal.name();
+        // The table enforces the limit of one owner, but cannot audit the refusal or raise its alert.
+        let new = old.apply(change).map_err(|error| match error {
+            StoreError::Refused(_) if old.exceeds_account_limit(change, account) => {
+                let limit = ACCOUNT_PARTITIONS_MAX.into();
+                StoreError::Refused(
+                    self.principal.refuse_over_quota(SharedResource::Partitions, limit),
+                )
+            }
+            error => error,
+        })?;
         if new.next_partition() > old.next_partition() && new.partitions().count() > partitions_max
         {
             return Err(StoreError::Refused(format!(
@@ -362,13 +372,7 @@ impl StoreHandle {
                 self.store.broker
             )));
         }
-        let owned = |table: &StreamTable| -> u64 {
-            table
-                .iter()
-                .filter(|it| it.owner == self.principal.name())
-                .map(|it| u64::from(it.partition_count()))
-                .sum()
-        };
+        let owned = |table: &StreamTable| u64::from(table.partitions_of(account));
         let (own, used) = (owned(&old), old.partitions().count() as u64);
         let usage = QuotaUsage {
             own,

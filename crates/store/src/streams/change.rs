@@ -21,7 +21,7 @@ pub const PARTITIONS_MAX: u32 = 10_000;
 const NEW_PARTITIONS_MAX: u32 = 1_000;
 
 /// The maximum number of partitions in the streams of an account that is not an administrator.
-const ACCOUNT_PARTITIONS_MAX: u32 = 256;
+pub const ACCOUNT_PARTITIONS_MAX: u32 = 256;
 
 /// The maximum number of claims of a stream. A new claim is compared with all others.
 const CLAIMS_MAX: usize = 32;
@@ -257,6 +257,25 @@ impl StreamTable {
         Ok(())
     }
 
+    /// Whether a change would give the streams of `account` more than [`ACCOUNT_PARTITIONS_MAX`] partitions.
+    pub(crate) fn exceeds_account_limit(&self, change: &StreamChange, account: &str) -> bool {
+        let mut owned = self.iter().filter(|it| it.owner == account);
+        let added = match change {
+            StreamChange::Create(it) if it.stream.owner == account => it.partitions,
+            StreamChange::AddPartitions { stream, total, .. } => {
+                let stream = owned.find(|it| it.id == *stream);
+                stream.map_or(0, |it| total.saturating_sub(it.partition_count()))
+            }
+            _ => 0,
+        };
+        self.partitions_of(account).saturating_add(added) > ACCOUNT_PARTITIONS_MAX
+    }
+
+    /// Returns the number of partitions in the streams that `account` owns.
+    pub(crate) fn partitions_of(&self, account: &str) -> u32 {
+        self.iter().filter(|it| it.owner == account).map(|it| it.partition_count()).sum()
+    }
+
     /// Assigns ids to `count` new partitions of `stream`.
     fn allocate(
         &self,
@@ -269,8 +288,7 @@ impl StreamTable {
             let text = format!("1 to {NEW_PARTITIONS_MAX} partitions can be created at a time");
             return Err(StoreError::Invalid(text));
         }
-        let owned = self.iter().filter(|other| other.owner == stream.owner);
-        let (owned, total) = (owned.map(|it| it.partition_count()).sum::<u32>(), self.owners.len());
+        let (owned, total) = (self.partitions_of(&stream.owner), self.owners.len());
         if !stream.owner.is_empty() && owned + count > ACCOUNT_PARTITIONS_MAX {
             return Err(StoreError::Refused(format!(
                 "the streams of {} have {owned} partitions, and the quota of an account is {ACCOUNT_PARTITIONS_MAX}: delete a stream, or ask an administrator to create this one",

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use aklight_common::tree::PatternTree;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
-pub use change::{PARTITIONS_MAX, StreamChange, StreamDefinition};
+pub use change::{ACCOUNT_PARTITIONS_MAX, PARTITIONS_MAX, StreamChange, StreamDefinition};
 use serde::{Deserialize, Serialize};
 pub use settings::{RetentionPolicy, SEGMENT_BYTES_MIN, StreamDefaults};
 
