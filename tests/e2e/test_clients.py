@@ -160,8 +160,8 @@ def test_a_repeated_error_is_logged_once(processes, aklight):
     cluster = Cluster(processes, aklight).start(command=["prlimit", "--nofile=64", aklight, "broker"])
     connections = [socket.create_connection(("127.0.0.1", cluster[1].port)) for _ in range(90)]
     wait_for(lambda: "cannot be accepted" in cluster[1].process.output())
-    # Each closed connection lets the broker accept one more, and then fail again.
-    for connection in connections[:20]:
+    # The later ones get a response only after the broker has accepted some more, and has failed again.
+    for connection in connections[:60]:
         connection.sendall(b"QUIT\n")
         connection.recv(100)
         connection.close()
