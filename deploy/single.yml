@@ -65,7 +65,8 @@ services:
       AKLIGHT_BROKERS: "aklight:7000"
       AKLIGHT_KEY_FILE: /app/key/producer.key
       AKLIGHT_CA: /app/key/ca.pem
-    volumes: ["producer-key:/app/key:ro", "spool:/app/spool"]
+    # Without the tmpfs, each new container would leave an unused volume for the image's /app/data.
+    volumes: ["producer-key:/app/key:ro", "spool:/app/spool", { type: tmpfs, target: /app/data }]
 
   # Creates the key of the jobs server, and exits.
   jobs-keys:

@@ -259,6 +259,11 @@ class TestDailyUse:
             run("docker", "exec", "aklight-collector", "test", "-e", path)
         assert "cluster.secret" not in run("docker", "exec", "aklight-collector", "find", "/app")
 
+    def test_the_broker_cannot_make_the_collector_send_a_file_of_the_host(self, server):
+        run("docker", "exec", "aklight", "ln", "-s", "/host/etc/hostname", "/app/data/keys/producer/link")
+        error = run("docker", "exec", "aklight-collector", "aklight", "topics", "--key-file=/app/key/link", fails=True)
+        assert "symbolic link of another user" in error
+
     def test_a_notification_arrives(self, readme, server, receiver):
         server.run(readme.next("alerts test"))
         assert receiver.texts("/my-topic")

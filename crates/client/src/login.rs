@@ -14,13 +14,16 @@ pub(crate) mod args;
 
 use std::fmt;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::net::IpAddr;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use aklight_protocol::wire::WireError;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use nix::fcntl::OFlag;
+use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
 use super::socket::error_text;
@@ -152,7 +155,7 @@ impl Login {
 /// Reads at most `bytes_max` bytes of the file that `flag` names.
 fn read_file(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError> {
     let mut bytes = Vec::new();
-    match File::open(path).and_then(|file| file.take(bytes_max as u64).read_to_end(&mut bytes)) {
+    match open(path).and_then(|file| file.take(bytes_max as u64).read_to_end(&mut bytes)) {
         Ok(_) => Ok(bytes),
         Err(error) => Err(LoginError(format!(
             "{flag} {} cannot be read: {}",
@@ -160,6 +163,19 @@ fn read_file(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, Login
             error_text(&error)
         ))),
     }
+}
+
+/// Root follows no symbolic link of another user. A broker that writes the key file of a privileged collector could
+/// otherwise make it send a file of the host.
+fn open(path: &Path) -> io::Result<File> {
+    if !geteuid().is_root() || path.symlink_metadata()?.uid() == 0 {
+        return File::open(path);
+    }
+    let file = File::options().read(true).custom_flags(OFlag::O_NOFOLLOW.bits()).open(path);
+    file.map_err(|error| match path.is_symlink() {
+        true => io::Error::other("it is a symbolic link of another user: name its target"),
+        false => error,
+    })
 }
 
 /// The key and the TLS settings for one connection.
