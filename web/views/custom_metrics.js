@@ -28,7 +28,7 @@ function instructionsCard() {
     ...instruction('An application that uses OpenTelemetry needs these variables:',
       `export OTEL_EXPORTER_OTLP_ENDPOINT=${baseUrl} OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf`,
       isAuthRequired() && 'export OTEL_EXPORTER_OTLP_HEADERS="Authorization=Bearer%20$KEY"'),
-    ...instruction('To scrape a Prometheus exporter, add it to AKLight’s environment (deploy/.env with Docker), and restart AKLight:', 'AKLIGHT_SCRAPE=NAME=URL'));
+    ...instruction('To scrape a Prometheus exporter, add it to the producer’s environment and restart it. With Docker, add it to deploy/.env and run “up -d” again:', 'AKLIGHT_SCRAPE=NAME=URL'));
 }
 
 export class CustomMetricsView {
