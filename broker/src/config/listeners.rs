@@ -33,7 +33,7 @@ pub struct ListenerArgs {
           value_parser = parse_packet_size)]
     pub mqtt_max_packet_size: usize,
 
-    /// The pages on other hosts that may use MQTT over WebSockets, as in https://dashboard.example.com, or * for all
+    /// The pages on other hosts that may use MQTT over WebSockets, as in `https://dashboard.example.com`, or * for all
     /// [default: none]
     #[arg(long, env = "AKLIGHT_MQTT_ORIGINS", value_name = "ORIGIN,…")]
     pub mqtt_origins: Option<String>,
