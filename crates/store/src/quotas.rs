@@ -12,10 +12,9 @@ use foldhash::HashMap;
 use parking_lot::Mutex;
 
 use crate::error::StoreError;
-use crate::partition::Partition;
 use crate::partition::retained::retained_bytes;
 use crate::partition::topics::TOPICS_MAX;
-use crate::writer::APPEND_TIMEOUT;
+use crate::partition::{PRODUCE_TIMEOUT, Partition};
 
 /// New topics are counted only in a partition that has this many, so that other writes need no lookup of their topic.
 pub const COUNTED_TOPICS_MIN: usize = TOPICS_MAX / 16;
@@ -51,7 +50,7 @@ impl RetainedUsage {
             return;
         }
         self.topics.retain(|topic, (bytes, written_ms)| {
-            if now_ms >= *written_ms + APPEND_TIMEOUT.as_millis() as u64 {
+            if now_ms >= *written_ms + PRODUCE_TIMEOUT.as_millis() as u64 {
                 *bytes = stored_bytes(topic).min(*bytes);
             }
             *bytes > 0
