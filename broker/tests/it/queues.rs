@@ -497,6 +497,19 @@ fn a_full_queue_is_busy_until_messages_are_finished() {
     produce(&mut client, &line);
 }
 
+#[test]
+fn a_limit_that_is_reached_within_a_batch_is_named() {
+    let (_dir, broker) = start_broker(&TWO_SEGMENTS);
+    let mut client = broker.connect();
+    let batch = format!("PRODUCE|$queue/jobs||{}\n", "x".repeat(100)).repeat(100);
+    let refusal = (0..100).find_map(|_| {
+        client.send_bytes(batch.as_bytes());
+        let responses: Vec<_> = (0..100).filter_map(|_| client.line()).collect();
+        responses.into_iter().find(|response| !response.starts_with("ACK|"))
+    });
+    assert!(refusal.as_ref().is_some_and(|it| it.contains("a quarter of")), "{refusal:?}");
+}
+
 /// Fills the disk of every broker, and then empties a queue.
 fn work_on_full_disks(brokers: u64) {
     let mut cluster = Cluster::planned(brokers, &TWO_SEGMENTS);

@@ -129,7 +129,8 @@ impl QueueTable {
         self.iter().map(|queue| queue.ranges.bytes).sum()
     }
 
-    /// Returns how many more bytes a queue accepts. `retention_bytes` is the retention limit of the partition.
+    /// Returns how many more bytes a queue accepts after `pending_bytes`, which are not stored yet.
+    /// `retention_bytes` is the retention limit of the partition.
     ///
     /// One queue may hold a quarter of `retention_bytes`, and all queues together half. Retention keeps the records of
     /// unacknowledged messages, so it could free no space if they filled the partition.
@@ -139,12 +140,13 @@ impl QueueTable {
     pub fn remaining_capacity(
         &self,
         name: &str,
+        pending_bytes: u64,
         retention_bytes: u64,
         now: ClockReading,
     ) -> Result<u64, String> {
         let queue = self.queues.get(name);
-        let (queue_bytes, total_bytes) =
-            (queue.map_or(0, |queue| queue.ranges.bytes), self.bytes());
+        let queue_bytes = queue.map_or(0, |queue| queue.ranges.bytes) + pending_bytes;
+        let total_bytes = self.bytes() + pending_bytes;
         let remedy =
             "let workers finish messages, or give the broker more space (--retention-size)";
         Err(if queue.is_none() && self.queues.len() >= QUEUES_MAX {

@@ -250,7 +250,8 @@ fn in_flight_messages_are_limited() {
     let mut partition = with_messages(&vec![""; IN_FLIGHT_MAX as usize + 1]);
     while !partition.receive(10_000).is_empty() {}
     assert_eq!(partition.counts(), [1, 0, IN_FLIGHT_MAX, 0, 0]);
-    let capacity = |name, bytes| partition.table.remaining_capacity(name, bytes, partition.now());
+    let capacity =
+        |name, bytes| partition.table.remaining_capacity(name, 0, bytes, partition.now());
     assert_eq!(capacity("jobs", 40_000_000), Ok(10_000_000 - 100_001 * 65));
     assert!(capacity("jobs", 26_000_000).is_err());
     assert!(capacity("other", 13_000_000).is_err());

@@ -175,7 +175,8 @@ impl WriteQuotas {
         principal.check_quota(SharedResource::StoredBytes, usage, 1).map_err(StoreError::Busy)
     }
 
-    /// Returns how many more bytes the account may send to a queue, which need not exist.
+    /// Returns how many more bytes the account may send to a queue, which need not exist. `pending_bytes` were sent
+    /// to it, but are not stored yet.
     ///
     /// # Errors
     /// `Busy` if the account has used one of its quotas for the queues of the partition.
@@ -184,6 +185,7 @@ impl WriteQuotas {
         principal: &Principal,
         partition: &Partition,
         name: &str,
+        pending_bytes: u64,
     ) -> Result<u64, StoreError> {
         let Some(account) = principal.quota_account() else { return Ok(u64::MAX) };
         let (table, now) = (partition.queues.table(), partition.queues.now());
@@ -214,6 +216,8 @@ impl WriteQuotas {
                 usage.own += if is_own { amount } else { 0 };
             }
         }
+        bytes.used += pending_bytes;
+        bytes.own += pending_bytes;
         let all_ids = table.dedup_count(now) as u64;
         let own_ids = all_ids.min(dedup_ids.of(account, now.monotonic_ms).iter().sum());
         entries.used += all_ids * DEDUP_BYTES as u64;

@@ -120,7 +120,10 @@ pub struct BatchWriter {
 struct QueueDestination {
     topic: String,
     partition: PartitionId,
-    bytes_left: u64,
+    /// The size of the messages that this writer has added, and that the local replica does not count yet.
+    pending_bytes: u64,
+    /// The value of `pending_bytes` at which a limit is reached.
+    pending_bytes_max: u64,
 }
 
 /// The records that were gathered for one partition.
@@ -312,14 +315,14 @@ impl BatchWriter {
     #[inline(never)]
     fn add_message(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         self.refresh_router();
-        let mut queue = match self.queue.take() {
-            Some(queue) if queue.topic == record.topic => queue,
-            _ => self.authorize(record).and_then(|()| self.destination(record.topic))?,
-        };
-        let added = if queue.bytes_left == 0 {
-            let name = &record.topic[TOPIC_PREFIX.len()..];
-            Err(StoreError::Busy(format!("queue {name} is full: let workers finish messages")))
-        } else if self.principal.is_some()
+        let cached = self.queue.as_ref().filter(|queue| queue.topic == record.topic);
+        if cached.is_none_or(|queue| queue.pending_bytes >= queue.pending_bytes_max) {
+            let pending_bytes = cached.map_or(0, |queue| queue.pending_bytes);
+            self.authorize(record)?;
+            self.queue = Some(self.destination(record.topic, pending_bytes)?);
+        }
+        let mut queue = self.queue.take().expect("it was cached or looked up");
+        let added = if self.principal.is_some()
             && let Err(error) = SendOptions::check(record.attributes)
         {
             Err(StoreError::Invalid(error.0))
@@ -327,7 +330,7 @@ impl BatchWriter {
             self.add_to_batch(queue.partition, record).map(|()| queue.partition)
         };
         if let Ok(partition) = added {
-            queue.bytes_left = queue.bytes_left.saturating_sub(size(record).into());
+            queue.pending_bytes += u64::from(size(record));
             let index = self.batch_index(partition);
             self.batches[index].has_messages = true;
             self.batches[index].dedup_ids +=
@@ -353,7 +356,7 @@ impl BatchWriter {
         Ok(())
     }
 
-    fn destination(&self, topic: &str) -> Result<QueueDestination, StoreError> {
+    fn destination(&self, topic: &str, pending_bytes: u64) -> Result<QueueDestination, StoreError> {
         let name = QueueName::check(&topic.as_bytes()[TOPIC_PREFIX.len()..]).map_err(|error| {
             StoreError::Invalid(format!("send a message to {TOPIC_PREFIX}NAME: {error}"))
         })?;
@@ -365,10 +368,16 @@ impl BatchWriter {
         let quota = self
             .principal
             .as_ref()
-            .map(|it| self.store.write_quotas.queue_bytes_left(it, partition, name));
-        let bytes_left =
-            quota.unwrap_or(Ok(u64::MAX))?.min(partition.queues.remaining_bytes(name)?);
-        Ok(QueueDestination { topic: topic.to_owned(), partition: partition.id, bytes_left })
+            .map(|it| self.store.write_quotas.queue_bytes_left(it, partition, name, pending_bytes));
+        let bytes_left = quota
+            .unwrap_or(Ok(u64::MAX))?
+            .min(partition.queues.remaining_bytes(name, pending_bytes)?);
+        Ok(QueueDestination {
+            topic: topic.to_owned(),
+            partition: partition.id,
+            pending_bytes,
+            pending_bytes_max: pending_bytes + bytes_left,
+        })
     }
 
     #[inline(always)]

@@ -214,8 +214,8 @@ impl QueueHandle {
             return Ok(false);
         }
         let (StoreHandle { store, principal, .. }, name) = (&self.handle, self.name.as_str());
-        store.write_quotas.queue_bytes_left(principal, self.partition(), name)?;
-        self.partition().queues.remaining_bytes(name)?;
+        store.write_quotas.queue_bytes_left(principal, self.partition(), name, 0)?;
+        self.partition().queues.remaining_bytes(name, 0)?;
         let event = QueueEvent::Settings { settings, expected_offset: None };
         let written = self.write_and_catch_up(event).await?;
         self.audit("create");

@@ -151,13 +151,13 @@ impl PartitionQueues {
         self.retention_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns how many more bytes a queue accepts.
+    /// Returns how many more bytes a queue accepts after `pending_bytes`, which are not stored yet.
     ///
     /// # Errors
     /// When the queue is full.
-    pub fn remaining_bytes(&self, queue: &str) -> Result<u64, StoreError> {
+    pub fn remaining_bytes(&self, queue: &str, pending_bytes: u64) -> Result<u64, StoreError> {
         self.table()
-            .remaining_capacity(queue, self.retention_bytes(), self.now())
+            .remaining_capacity(queue, pending_bytes, self.retention_bytes(), self.now())
             .map_err(StoreError::Busy)
     }
 
