@@ -21,9 +21,9 @@ use crate::data::{
     ResultSeries, Sample, SelectRequest, Series, SeriesVisitor,
 };
 use crate::functions::{self, Function, map, map_floats, values_at};
-use crate::histogram_functions::{self, Estimate};
+use crate::histogram_functions::{self, HistogramEstimate};
 use crate::matcher::Matcher;
-use crate::range_functions::{RangeFunction, Window, seconds};
+use crate::range_functions::{RangeFunction, RangeWindow, seconds};
 use crate::statistics::{Statistic, out_of_range};
 
 /// The memory that a series takes besides its labels and its values, in bytes.
@@ -329,7 +329,7 @@ impl Evaluator<'_> {
             let (mut cursor, mut values) = (SeriesCursor::new(chunks, querier, &mut buffers), Vec::with_capacity(steps.count()));
             let uses_summaries = function.accepts_summary() && cursor.has_summaries(range_ms);
             for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
-                let window = Window { start_ms: end_ms - range_ms, end_ms, now_ms };
+                let window = RangeWindow { start_ms: end_ms - range_ms, end_ms, now_ms };
                 let summary = if uses_summaries { cursor.summary(window.start_ms, end_ms)? } else { None };
                 let (value, read) = match summary {
                     Some(summary) => (function.of_summary(&summary, window).map(Value::Float), summary.count as usize),
@@ -419,12 +419,12 @@ impl Evaluator<'_> {
             Function::HistogramQuantile => {
                 self.check_quantiles(&scalars[0]);
                 let estimates: Vec<_> =
-                    scalars[0].iter().copied().map(Estimate::Quantile).collect();
+                    scalars[0].iter().copied().map(HistogramEstimate::Quantile).collect();
                 histogram_functions::estimate(&estimates, results, self.annotations)
             }
             Function::HistogramFraction => {
                 let estimates = (0..steps.count())
-                    .map(|step| Estimate::Fraction(scalar(0, step), scalar(1, step)));
+                    .map(|step| HistogramEstimate::Fraction(scalar(0, step), scalar(1, step)));
                 histogram_functions::estimate(
                     &estimates.collect::<Vec<_>>(),
                     results,

@@ -20,7 +20,7 @@ pub const MIXED_SCHEMAS: &str =
 
 /// What is estimated from each histogram.
 #[derive(Clone, Copy)]
-pub enum Estimate {
+pub enum HistogramEstimate {
     Quantile(f64),
     /// The share of the observations between two values.
     Fraction(f64, f64),
@@ -45,7 +45,7 @@ pub fn add(
 
 /// Evaluates `histogram_quantile` or `histogram_fraction`. `estimates` has an item for each time step.
 pub fn estimate(
-    estimates: &[Estimate],
+    estimates: &[HistogramEstimate],
     vector: Vec<ResultSeries>,
     annotations: &mut Annotations,
 ) -> Vec<ResultSeries> {
@@ -68,7 +68,7 @@ pub fn estimate(
         }
     }
     let series = histograms.into_iter().map(|(labels, (classic, native))| {
-        let value = |(step, estimate): (usize, &Estimate)| {
+        let value = |(step, estimate): (usize, &HistogramEstimate)| {
             let buckets = classic.iter().filter_map(|(bound, counts)| Some((*bound, counts[step].as_ref()?.float()?)));
             let buckets: Vec<_> = buckets.collect();
             let native = native.get(step).and_then(|value| value.as_ref()?.histogram());
@@ -78,10 +78,10 @@ pub fn estimate(
                     annotations.warn("a result was left out, because it has both a classic and a native histogram");
                     return None;
                 }
-                (Some(native), _, Estimate::Quantile(phi)) => native_quantile(phi, native, annotations),
-                (Some(native), _, Estimate::Fraction(lower, upper)) => native_fraction(lower, upper, native, annotations),
-                (None, _, Estimate::Quantile(phi)) => classic_quantile(phi, merge_bounds(buckets), annotations),
-                (None, _, Estimate::Fraction(lower, upper)) => classic_fraction(lower, upper, &merge_bounds(buckets)),
+                (Some(native), _, HistogramEstimate::Quantile(phi)) => native_quantile(phi, native, annotations),
+                (Some(native), _, HistogramEstimate::Fraction(lower, upper)) => native_fraction(lower, upper, native, annotations),
+                (None, _, HistogramEstimate::Quantile(phi)) => classic_quantile(phi, merge_bounds(buckets), annotations),
+                (None, _, HistogramEstimate::Fraction(lower, upper)) => classic_fraction(lower, upper, &merge_bounds(buckets)),
             }))
         };
         ResultSeries { labels: labels.with(NAME, ""), values: estimates.iter().enumerate().map(value).collect() }

@@ -30,7 +30,7 @@ pub enum RangeFunction {
 
 /// The times of one evaluation, in Unix milliseconds.
 #[derive(Clone, Copy)]
-pub struct Window {
+pub struct RangeWindow {
     pub start_ms: i64,
     pub end_ms: i64,
     /// The evaluation time. It differs from the end if the query has the modifier `offset` or `@`.
@@ -85,7 +85,7 @@ impl RangeFunction {
     }
 
     /// Computes the function from the summary of a window.
-    pub fn of_summary(self, summary: &Summary, window: Window) -> Option<f64> {
+    pub fn of_summary(self, summary: &Summary, window: RangeWindow) -> Option<f64> {
         match self {
             Self::Statistic(statistic) => statistic.of_summary().map(|function| function(summary)),
             Self::Delta { is_counter, is_per_second } => {
@@ -108,7 +108,7 @@ impl RangeFunction {
     pub fn evaluate(
         self,
         samples: &[Sample],
-        window: Window,
+        window: RangeWindow,
         parameter: f64,
         floats: &mut Vec<f64>,
         annotations: &mut Annotations,
@@ -232,7 +232,7 @@ fn histogram_delta(
     Some(Histogram { reset_hint: ResetHint::Gauge, ..delta })
 }
 
-impl Window {
+impl RangeWindow {
     /// Returns the factor that extrapolates the change between the first and the last of `count` samples to the whole
     /// window. For a counter, `origin` holds the first value and the change.
     ///

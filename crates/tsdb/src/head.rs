@@ -15,7 +15,7 @@ use hashbrown::HashTable;
 
 use crate::block::BlockMeta;
 use crate::head_chunk::HeadChunk;
-use crate::index::{Candidates, LabelMatcher};
+use crate::index::{CandidateSeries, LabelMatcher};
 use crate::select::SelectRange;
 use crate::{TOPIC, TsdbError};
 
@@ -216,18 +216,19 @@ impl Head {
         matchers: &[LabelMatcher<'_>],
         mut visit: impl FnMut(&HeadSeries) -> Result<(), TsdbError>,
     ) -> Result<(), TsdbError> {
-        let candidates = Candidates::find(matchers, self.series.len() as u32, |matcher, out| {
-            let values = self.postings.get(matcher.name).into_iter();
-            for (value, ids) in values.flat_map(|it| {
-                it.range::<str, _>((Bound::Included(matcher.prefix), Bound::Unbounded))
-            }) {
-                out.extend_from_slice(if matcher.accepts(value) { ids } else { &[] });
-                if !matcher.may_accept_after(value) {
-                    break;
+        let candidates =
+            CandidateSeries::find(matchers, self.series.len() as u32, |matcher, out| {
+                let values = self.postings.get(matcher.name).into_iter();
+                for (value, ids) in values.flat_map(|it| {
+                    it.range::<str, _>((Bound::Included(matcher.prefix), Bound::Unbounded))
+                }) {
+                    out.extend_from_slice(if matcher.accepts(value) { ids } else { &[] });
+                    if !matcher.may_accept_after(value) {
+                        break;
+                    }
                 }
-            }
-            Ok(())
-        })?;
+                Ok(())
+            })?;
         let series = candidates.ids.iter().map(|id| &self.series[*id as usize]);
         series.filter(|series| candidates.matches(series.labels.encoded())).try_for_each(&mut visit)
     }

@@ -49,12 +49,12 @@ impl<'a> LabelMatcher<'a> {
 }
 
 /// The series that may match, and the matchers that they must still be tested with.
-pub struct Candidates<'a> {
+pub struct CandidateSeries<'a> {
     pub ids: Vec<u32>,
     untested: Vec<LabelMatcher<'a>>,
 }
 
-impl<'a> Candidates<'a> {
+impl<'a> CandidateSeries<'a> {
     /// Searches an index of `count` series. `postings` appends the ids of the series that have a label which a matcher
     /// accepts.
     pub fn find(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use aklight_store::StoreHandle;
 use aklight_store::account_semaphore::AccountSemaphore;
-use aklight_store::history::{Point, Rejections, SampleBatch};
+use aklight_store::history::{Point, RejectedPoints, SampleBatch};
 use axum::http::StatusCode;
 use bytes::{Buf, Bytes};
 use otlp::StartTimes;
@@ -58,7 +58,7 @@ async fn store(
     state: &SharedState,
     store: StoreHandle,
     decode: impl FnOnce(&mut SampleBatch) -> Result<(), Problem> + Send + 'static,
-) -> Result<Rejections, Problem> {
+) -> Result<RejectedPoints, Problem> {
     let permit =
         timeout(QUEUE_TIMEOUT, state.ingest.permits.acquire(store.principal().name())).await;
     let permit = permit

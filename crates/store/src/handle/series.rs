@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::StoreHandle;
 use crate::error::StoreError;
-use crate::history::{HistoryReader, Rejections, SampleBatch};
+use crate::history::{HistoryReader, RejectedPoints, SampleBatch};
 use crate::read::barrier::ReadScope;
 use crate::replication::spawn_blocking_io;
 use crate::series::{self as stores, sample_patterns};
@@ -90,7 +90,7 @@ impl StoreHandle {
     pub async fn store_samples<E: From<StoreError> + Send + 'static>(
         &self,
         decode: impl FnOnce(&mut SampleBatch) -> Result<(), E> + Send + 'static,
-    ) -> Result<Rejections, E> {
+    ) -> Result<RejectedPoints, E> {
         let (store, topics) =
             (&self.store, Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX))));
         let lagging = |_| {

@@ -63,7 +63,7 @@ pub struct Point {
 
 /// The points of a request that were rejected, and the reasons.
 #[derive(Debug, Default)]
-pub struct Rejections {
+pub struct RejectedPoints {
     points: HashSet<usize>,
     names_by_reason: BTreeMap<String, Vec<String>>,
 }
@@ -105,7 +105,7 @@ impl SourceRecords {
 /// The samples of one request. Its methods block.
 pub struct SampleBatch {
     /// The points that were refused.
-    pub rejections: Rejections,
+    pub rejections: RejectedPoints,
     store: Arc<Store>,
     principal: Principal,
     /// The times that are accepted, in Unix milliseconds.
@@ -365,7 +365,7 @@ impl SampleBatch {
     }
 }
 
-impl Rejections {
+impl RejectedPoints {
     /// Records that the points with these ordinals were refused. `name` is their metric.
     pub fn add(&mut self, reason: &str, name: &str, points: impl IntoIterator<Item = usize>) {
         self.points.extend(points);
@@ -389,7 +389,7 @@ impl Rejections {
     }
 }
 
-impl fmt::Display for Rejections {
+impl fmt::Display for RejectedPoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} points were refused, and the others are stored.", self.count())?;
         for (reason, names) in &self.names_by_reason {

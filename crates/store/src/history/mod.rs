@@ -23,7 +23,7 @@ use aklight_auth::{Acl, Permission};
 use aklight_common::Pattern;
 use aklight_tsdb::{LabelMatcher, SelectRange, SelectedSeries, SeriesSet, TsdbError};
 pub use chart::{Chart, ChartLine, ChartRequest};
-pub use ingest::{Point, Rejections, SampleBatch};
+pub use ingest::{Point, RejectedPoints, SampleBatch};
 pub use rows::{RowReader, RowSink};
 use tokio_util::sync::CancellationToken;
 

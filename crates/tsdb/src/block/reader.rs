@@ -12,7 +12,7 @@ use super::chunk::{ChunkMeta, ChunkValues, FrameRef};
 use super::{Block, MAGIC, PAGE_ENTRY_BYTES, SEPARATOR, TRAILER_BYTES, frame_crc};
 use crate::TsdbError;
 use crate::codec::{get_integers, get_numbers};
-use crate::index::{Candidates, LabelMatcher};
+use crate::index::{CandidateSeries, LabelMatcher};
 use crate::samples::Samples;
 
 /// The highest ratio that lz4 reaches. It limits the memory that a frame can claim.
@@ -196,7 +196,7 @@ impl Block {
         matchers: &[LabelMatcher<'_>],
         mut visit: impl FnMut(u32, &str, &[u8]) -> Result<(), TsdbError>,
     ) -> Result<(), TsdbError> {
-        let candidates = Candidates::find(matchers, self.meta.series, |matcher, out| {
+        let candidates = CandidateSeries::find(matchers, self.meta.series, |matcher, out| {
             self.scan_values(matcher.name, matcher.prefix, |value, ids| {
                 let (mut ids, mut id) =
                     (VarintReader::new(if matcher.accepts(value) { ids } else { &[] }), 0_u32);
