@@ -574,6 +574,13 @@ fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has()
 }
 
 #[test]
+fn a_scrape_of_a_host_whose_clock_is_not_set_gets_the_time_of_its_arrival() {
+    let (_dir, broker) = start_broker(&[]);
+    produce(&mut broker.connect(), r#"PRODUCE|metrics/series/node/pi||{"ts":5000,"load":2}"#);
+    assert_eq!(instant_query(broker.http, "load", now_ms() + 1), [2.0]);
+}
+
+#[test]
 fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
     let (_dir, broker) = start_broker(&[]);
     let ms = hour_start_ms();

@@ -332,11 +332,8 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             self.skipped += 1;
             return;
         };
-        let (topic, ms) = (&*record.source_topic, record.header.ts.unwrap_or(self.arrival_ms));
-        if !self.is_in_window(ms) {
-            self.skipped += record.samples().count() as u64;
-            return;
-        }
+        let stated_ms = record.header.ts.filter(|ms| self.is_in_window(*ms));
+        let (topic, ms) = (&*record.source_topic, stated_ms.unwrap_or(self.arrival_ms));
         if !record.header.metadata.is_empty() {
             self.metadata(topic, ms, &record);
         }
