@@ -581,6 +581,18 @@ fn a_scrape_of_a_host_whose_clock_is_not_set_gets_the_time_of_its_arrival() {
 }
 
 #[test]
+fn a_custom_metric_cannot_get_a_second_value_for_the_same_time() {
+    let (_dir, broker) = start_broker(&[]);
+    let ms = now_ms() - HOUR_MS;
+    let send = |ms: u64, value: u8| {
+        post(broker.http, "/metrics/shop/orders", &format!(r#"{{"ts":{ms},"value":{value}}}"#)).0
+    };
+    assert_eq!([send(ms, 1), send(ms, 1), send(ms, 2), send(ms + 1, 2)], [200, 200, 409, 200]);
+    flush(broker.http);
+    assert_eq!([send(ms, 1), send(ms, 2)], [200, 409]);
+}
+
+#[test]
 fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
     let (_dir, broker) = start_broker(&[]);
     let ms = hour_start_ms();

@@ -22,7 +22,8 @@ use crate::schemas::Sample;
 /// Stores a custom metric under `metrics/{topic}`.
 #[utoipa::path(post, path = "/metrics/{topic}", request_body = Sample,
     params(("topic" = String, Path, description = "Levels with `/` between them", example = "shop/orders")),
-    responses((status = 200, description = "Done", body = DoneResponse)))]
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The topic has another value at this `ts`")))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(name): Path<String>,
@@ -31,26 +32,40 @@ pub(crate) async fn handler(
     let topic = format!("metrics/{name}");
     check_topic(topic.as_bytes()).map_err(Problem::bad_request)?;
     store.authorize_write(&topic)?;
-    let (payload, value) = parse_sample(&body, (store.now_us() / 1000).cast_signed()).ok_or_else(|| {
+    let ParsedSample { payload, value, stated_ms } = parse_sample(&body, (store.now_us() / 1000).cast_signed()).ok_or_else(|| {
         Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}. Its optional ts is a Unix time or one as in 2026-01-31T12:00:00Z, at most ten years ago or two days ahead")
     })?;
+    if let Some(ms) = stated_ms {
+        store.check_sample_conflict(&topic, ms, value).await?;
+    }
     store.write(&topic, topic.as_bytes(), payload.as_bytes()).await?;
     // The response ends with a line break, because users read it in a terminal.
     let done = json!(*DoneResponse::json(format!("stored: {topic} is {value}")));
     Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
 }
 
-/// Returns the payload for a request body, and its value. If the sample has no timestamp, it gets `now_ms`. The fields
+struct ParsedSample {
+    payload: String,
+    value: f64,
+    /// The time that the client has sent, in Unix milliseconds.
+    stated_ms: Option<i64>,
+}
+
+/// Parses a request body. If the sample has no timestamp, it gets `now_ms`. The fields
 /// are copied as text, because parsing and printing a number may change its last digits.
-fn parse_sample(body: &[u8], now_ms: i64) -> Option<(String, &str)> {
+fn parse_sample(body: &[u8], now_ms: i64) -> Option<ParsedSample> {
     let body: &RawValue = serde_json::from_slice(body).ok()?;
     let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(body.get())
         .unwrap_or_else(|_| BTreeMap::from([("value".to_owned(), body)]));
-    let value = fields.get("value").copied()?.get();
-    serde_json::from_str::<f64>(value).ok()?;
-    let ts = fields.remove("ts").map_or(Some(now_ms), |ts| parse_time(ts.get(), now_ms))?;
+    let value = serde_json::from_str(fields.get("value")?.get()).ok()?;
+    let stated_ms = match fields.remove("ts") {
+        Some(ts) => Some(parse_time(ts.get(), now_ms)?),
+        None => None,
+    };
+    let ts = stated_ms.unwrap_or(now_ms);
     let other_fields = serde_json::to_string(&fields).ok()?;
-    Some((format!("{{\"ts\":{ts},{}", &other_fields[1..]), value))
+    let payload = format!("{{\"ts\":{ts},{}", &other_fields[1..]);
+    Some(ParsedSample { payload, value, stated_ms })
 }
 
 /// Returns a time in Unix milliseconds that the series store accepts. The magnitude of a number shows its unit.
@@ -77,7 +92,7 @@ mod tests {
     #[test]
     fn a_number_or_an_object_with_a_value_is_a_sample() {
         let read = |body: &str| {
-            let (payload, _) = parse_sample(body.as_bytes(), 7)?;
+            let payload = parse_sample(body.as_bytes(), 7)?.payload;
             serde_json::from_str::<serde_json::Value>(&payload).ok()
         };
         assert_eq!(read(" 42\n"), Some(json!({ "ts": 7, "value": 42 })));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::Permission;
+use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, series};
 use tokio::time::timeout;
@@ -14,7 +15,7 @@ use crate::error::StoreError;
 use crate::history::{HistoryReader, RejectedPoints, SampleBatch};
 use crate::read::barrier::ReadScope;
 use crate::replication::spawn_blocking_io;
-use crate::series::{self as stores, sample_patterns};
+use crate::series::{self as stores, kind, put_field_key, sample_patterns};
 use crate::store::Store;
 use crate::writer::BatchWriter;
 
@@ -52,6 +53,12 @@ async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError>
             .try_for_each(|it| stores::catch_up(it, &|| cancelled.is_cancelled()).map(drop))
     })
     .await?
+}
+
+async fn catch_up_in_time(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError> {
+    timeout(CATCH_UP_TIMEOUT, catch_up(store, patterns)).await.map_err(|_| {
+        StoreError::Unavailable("the series store lags behind the log: try again".to_owned())
+    })?
 }
 
 impl StoreHandle {
@@ -93,10 +100,7 @@ impl StoreHandle {
     ) -> Result<RejectedPoints, E> {
         let (store, topics) =
             (&self.store, Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX))));
-        let lagging = |_| {
-            StoreError::Unavailable("the series store lags behind the log: try again".to_owned())
-        };
-        timeout(CATCH_UP_TIMEOUT, catch_up(store, &topics)).await.map_err(lagging)??;
+        catch_up_in_time(store, &topics).await?;
         let mut batch = SampleBatch::new(store.clone(), self.principal.clone());
         let decoded =
             run_cancellable(move |_| decode(&mut batch).map(|()| (batch.take_records(), batch)))
@@ -108,9 +112,42 @@ impl StoreHandle {
         store.stats.series.refused_samples.inc_by(batch.rejections.count() as u64);
         // The reservation must last until the stores count the new series.
         if !batch.reservation.is_empty() {
-            let _ = timeout(CATCH_UP_TIMEOUT, catch_up(store, &topics)).await;
+            let _ = catch_up_in_time(store, &topics).await;
         }
         Ok(batch.rejections)
+    }
+
+    /// Checks that the history of a topic can take `value` at a time in Unix milliseconds: it has no sample then, or the
+    /// same one. Like [`Self::store_samples`], this does not see a request that runs at the same time.
+    ///
+    /// # Errors
+    /// `Refused` if the history has another value. `Unavailable` if this broker cannot confirm that it is up to date, or
+    /// cannot read a block.
+    pub async fn check_sample_conflict(
+        &self,
+        topic: &str,
+        ms: i64,
+        value: f64,
+    ) -> Result<(), StoreError> {
+        self.authorize_write(topic)?;
+        let patterns = Vec::from_iter(Pattern::new(topic));
+        self.strict_read_barrier(ReadScope::Patterns(&patterns)).await?;
+        catch_up_in_time(&self.store, &patterns).await?;
+        let (partitions, mut key) = (self.store.partitions.for_topics(&[topic]), String::new());
+        put_field_key(&mut key, topic, VALUE, kind::NUMBER);
+        let has_conflict = run_cancellable(move |_| {
+            partitions.iter().try_fold(false, |found, partition| {
+                let stored = partition.series().tsdb.samples(&key, ms..=ms)?;
+                Ok::<_, StoreError>(found || stored.values.iter().any(|stored| *stored != value))
+            })
+        })
+        .await??;
+        if has_conflict {
+            return Err(StoreError::Refused(format!(
+                "{topic} already has another value at this time, and the history cannot be changed: send another ts"
+            )));
+        }
+        Ok(())
     }
 
     async fn write_sample_records(&self, records: &[(String, Vec<u8>)]) -> Result<(), StoreError> {
