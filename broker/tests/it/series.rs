@@ -576,7 +576,7 @@ fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has()
 #[test]
 fn a_scrape_of_a_host_whose_clock_is_not_set_gets_the_time_of_its_arrival() {
     let (_dir, broker) = start_broker(&[]);
-    produce(&mut broker.connect(), r#"PRODUCE|metrics/series/node/pi||{"ts":5000,"load":2}"#);
+    produce(&mut broker.connect(), "metrics/series/node/pi", &json!({"ts": 5000, "load": 2}));
     assert_eq!(instant_query(broker.http, "load", now_ms() + 1), [2.0]);
 }
 
