@@ -85,6 +85,11 @@ def test_zfs_is_measured_by_its_pool_and_without_its_cache(broker, start_produce
     start_producer("--docker=off", f"--host-root={root}")
     assert wait_for(lambda: newest(broker, file_system("/tank")))["value"] == pytest.approx(96, abs=0.1)
     assert wait_for(lambda: newest(broker, "memory"))["value"] == pytest.approx(21.9, abs=0.1)
+    assert not newest(broker, file_system("/tank/media"))
+    mounts = root / "proc/1/mountinfo"
+    (tmp_path / "mountinfo").write_text(mounts.read_text().replace("rw - zfs tank/media rw", "ro - zfs tank/media ro"))
+    (tmp_path / "mountinfo").replace(mounts)
+    assert wait_for(lambda: newest(broker, file_system("/tank/media")))["fs_read_only"] == 1
 
 
 @pytest.fixture

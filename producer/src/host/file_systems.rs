@@ -195,7 +195,11 @@ impl DiskConfig {
             let total = used.saturating_add(dataset.available);
             // ZFS allocates inodes from the free space.
             let usage = FsUsage { used, total, inodes_percent: None, ..usages[dataset.name] };
-            (mount.fs_id, mount.shared_usage) = (limit.to_owned(), Some(usage));
+            mount.shared_usage = Some(usage);
+            // A dataset becomes read-only by itself. In its group, another mount would hide that.
+            if !mount.became_read_only {
+                limit.clone_into(&mut mount.fs_id);
+            }
         }
     }
 }
