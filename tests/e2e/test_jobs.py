@@ -4,6 +4,7 @@ The results are compared with DuckDB's, and S3 is moto's server. The deployment 
 transactions. With optimized programs, `pytest -s` then shows the times that docs/benchmarks/features.md reports.
 """
 
+import gzip
 import json
 import random
 import re
@@ -350,6 +351,9 @@ FILES = {
     "quoted.csv": '"a;b","n"\n"say ""x""","2"\n\n"y","3"\n',
     "empty-names.csv": ",n,,\na,2,,\nb,3,,\n",
     "same-names.csv": "a,n,a\nx,2,1\ny,3,2\n",
+    "spaces.csv": "id, n\na,2\nb,3\n",
+    "export.csv.gz": "id;n\n" + "a;2\n" * 30_000,
+    "log.jsonl.gz": '{"n":1}\n{"n":2}\n',
     "windows.json": '{"n":1}\r\n{"n":2}\r\n',
     "array.json": '[\n  {"n": 1},\n  {"n": 2, "t": null}\n]\n',
 }
@@ -358,7 +362,8 @@ FILES = {
 @pytest.mark.parametrize("name", FILES)
 def test_files_are_read_as_duckdb_reads_them(jobs, name):
     jobs.run_only(*WITH_WORKERS)
-    (jobs.directory / name).write_bytes(FILES[name].encode())
+    content = FILES[name].encode()
+    (jobs.directory / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
     query = "select count(*), sum(n) from '{}'"
     expected = duckdb.sql(query.format(jobs.directory / name)).fetchall()[0]
     assert tuple(jobs.rows(query.format(name))[0].values()) == expected

@@ -178,7 +178,7 @@ fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> 
         |column: &ArrayRef| column.as_string::<i32>().iter().flatten().next().map(str::to_owned);
     let names: Vec<_> = header.columns().iter().map(|it| first(it).unwrap_or_default()).collect();
     for (position, (column, name)) in (1..).zip(table.fields().iter().zip(&names)) {
-        let is_column = |name: &String| name.eq_ignore_ascii_case(column.name());
+        let is_column = |name: &String| name.trim().eq_ignore_ascii_case(column.name().trim());
         if !is_column(name) && names.iter().any(is_column) {
             return exec_err!(
                 "the column {} is number {position} in the table, but the header of {path} is {}: the table and all \

@@ -34,6 +34,16 @@ use records::{PayloadDecoder, RecordOpener};
 
 use crate::log::LOG_URL;
 
+/// The extension of each kind of compressed file, and its value for the option `format.compression`.
+const COMPRESSIONS: [(&str, &str); 4] =
+    [(".gz", "gzip"), (".zst", "zstd"), (".bz2", "bzip2"), (".xz", "xz")];
+
+/// Divides the name of a file into its name without compression, and the kind of compression.
+pub fn split_compression(name: &str) -> (&str, Option<&'static str>) {
+    let split = |(extension, kind)| Some((name.strip_suffix(extension)?, Some(kind)));
+    COMPRESSIONS.into_iter().find_map(split).unwrap_or((name, None))
+}
+
 /// Replaces the readers of CSV and JSON in a plan that is ready to be executed. If `invalid` is given, it gets the invalid
 /// records of the log, which otherwise fail the plan.
 pub fn with_exact_scans(
@@ -46,6 +56,14 @@ pub fn with_exact_scans(
         let Some(mut config) = config.filter(|config| needs_exact_reader(config)).cloned() else {
             return Ok(Transformed::no(node));
         };
+        // DataFusion's encoding of a plan omits the compression, so a worker derives it from the name of a file.
+        let file = config.file_groups.iter().flat_map(|group| group.iter()).next();
+        if let Some(kind) = file.and_then(|it| split_compression(it.path().as_ref()).1)
+            && !config.file_compression_type.is_compressed()
+            && !is_log(&config)
+        {
+            config.file_compression_type = kind.parse()?;
+        }
         config.file_source = Arc::new(CustomDecoderSource {
             inner: config.file_source,
             batch_rows: 1,
@@ -54,6 +72,10 @@ pub fn with_exact_scans(
         Ok(Transformed::yes(DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>))
     };
     Ok(plan.transform_up(replace)?.data)
+}
+
+fn is_log(config: &FileScanConfig) -> bool {
+    config.object_store_url.as_str().starts_with(LOG_URL)
 }
 
 fn needs_exact_reader(config: &FileScanConfig) -> bool {
@@ -88,8 +110,7 @@ impl FileSource for CustomDecoderSource {
             schema: selected,
             batch_rows: rows,
         };
-        let (is_log, invalid) =
-            (config.object_store_url.as_str().starts_with(LOG_URL), self.invalid.clone());
+        let (is_log, invalid) = (is_log(config), self.invalid.clone());
         let opener: Arc<dyn FileOpener> = match self.inner.downcast_ref::<CsvSource>() {
             Some(source) if is_log => {
                 let decoder =

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::session::Session;
 use super::{dialect, inference};
+use crate::decode::split_compression;
 use crate::log::{PayloadFormat, TopicTable, builtin};
 
 /// To infer the columns of a JSON table, up to this many records are read from each partition.
@@ -88,7 +89,7 @@ impl Session {
         if let Some(table) = builtin::table(name, &self.snapshot).await? {
             return Ok(Arc::new(table));
         }
-        let definition = match OutputTarget::from_location(name) {
+        let definition = match OutputTarget::from_location(split_compression(name).0) {
             OutputTarget::File(location) => {
                 // The default is Parquet, because a path without an extension is most likely an exported directory.
                 let is_text = location.ends_with(".tsv") || location.ends_with(".txt");
@@ -98,7 +99,7 @@ impl Session {
                     RowFormat::Parquet
                 });
                 let format = format!("{format:?}").to_uppercase();
-                TableDefinition { location, format, ..TableDefinition::default() }
+                TableDefinition { location: name.to_owned(), format, ..TableDefinition::default() }
             }
             _ => {
                 let mut definition = self.definition(name).await?.with_context(|| {

@@ -4,13 +4,16 @@ use std::collections::HashMap;
 
 use anyhow::Result;
 use csv_nose::Sniffer;
+use datafusion::datasource::file_format::file_compression_type::FileCompressionType;
 use datafusion::datasource::listing::ListingTableUrl;
 use datafusion::prelude::SessionContext;
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use object_store::ObjectStoreExt;
 
+use crate::decode::split_compression;
+
 /// How much of the first file is examined, in bytes.
-const SAMPLE_BYTES: u64 = 64 << 10;
+const SAMPLE_BYTES: usize = 64 << 10;
 
 /// The delimiters that spreadsheets and databases export. The library would also split text at spaces and colons.
 const DELIMITERS: &[u8] = b",;\t|";
@@ -31,16 +34,27 @@ pub async fn complete_options(
         "JSON" => "format.newline_delimited",
         _ => return Ok(()),
     };
-    if options.contains_key(key) || options.contains_key("format.compression") {
-        return Ok(());
-    }
     let (url, state) = (ListingTableUrl::parse(location)?, context.state());
     let store = state.runtime_env().object_store(&url)?;
     let files = url.list_all_files(&state, &*store, "").await?;
     let mut files = files.try_filter(|file| std::future::ready(file.size > 0));
     // A table may be declared before its files exist. DataFusion reports any other failure when it lists them again.
     let Ok(Some(file)) = files.try_next().await else { return Ok(()) };
-    let sample = store.get_range(&file.location, 0..file.size.min(SAMPLE_BYTES)).await?;
+    if let (_, Some(kind)) = split_compression(file.location.as_ref()) {
+        options.entry("format.compression".to_owned()).or_insert(kind.to_owned());
+    }
+    if options.contains_key(key) {
+        return Ok(());
+    }
+    let compression: FileCompressionType =
+        options.get("format.compression").map_or("", String::as_str).parse()?;
+    let bytes = store.get(&file.location).await?.into_stream().err_into().boxed();
+    let (mut chunks, mut sample) = (compression.convert_stream(bytes)?, Vec::new());
+    while sample.len() < SAMPLE_BYTES
+        && let Some(chunk) = chunks.try_next().await?
+    {
+        sample.extend(chunk.iter().take(SAMPLE_BYTES - sample.len()));
+    }
     let value = match format {
         "CSV" => detect_delimiter(&sample).map(|delimiter| char::from(delimiter).into()),
         _ => sample.trim_ascii_start().starts_with(b"[").then(|| "false".to_owned()),

@@ -72,8 +72,8 @@ fn with_columns<'a>(
     Ok(Arc::new(ListingTable::try_new(config)?))
 }
 
-/// Returns a distinct name for each field of the first file's header. As in DuckDB, an empty name becomes `column0` at the
-/// first position, and a second `a` becomes `a_1`.
+/// Returns a distinct name for each field of the first file's header. As in DuckDB, spaces around a name are dropped, an
+/// empty name becomes `column0` at the first position, and a second `a` becomes `a_1`.
 async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<Vec<String>> {
     let (state, url, options) = (context.state(), &table.table_paths()[0], table.options());
     let format = options.format.downcast_ref::<CsvFormat>().context("the files are not CSV")?;
@@ -86,8 +86,10 @@ async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<
     let (header, _) = format.infer_schema_from_stream(&state, 0, chunks).await?;
     let mut names = Vec::new();
     for (index, field) in header.fields().iter().enumerate() {
-        let is_empty = field.name().is_empty();
-        let stem = if is_empty { format!("column{index}") } else { field.name().clone() };
+        let stem = match field.name().trim() {
+            "" => format!("column{index}"),
+            name => name.to_owned(),
+        };
         let (mut name, mut suffix) = (stem.clone(), 0);
         while names.contains(&name) || (name != *field.name() && header.index_of(&name).is_ok()) {
             suffix += 1;
