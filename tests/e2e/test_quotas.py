@@ -44,10 +44,11 @@ class Attacker:
                 if error := next((it for it in responses if it.startswith("ERR")), None):
                     return error
 
-    def flood_alerts(self):
+    def report_containers(self, count, is_down):
         with Connection(self.broker.port, self.key) as connection:
-            connection.send(*(f"PRODUCE|metrics/docker/web1/c{n}/down||1" for n in range(3000)))
-            assert all(connection.receive().startswith("ACK") for _ in range(3000))
+            for first in range(0, count, 1000):
+                connection.send(*(f"PRODUCE|metrics/docker/web1/c{first + n}/down||{is_down:d}" for n in range(1000)))
+                assert all(connection.receive().startswith("ACK") for _ in range(1000))
 
     def connections(self, while_held):
         with contextlib.ExitStack() as stack, pytest.raises(ConnectionError) as refusal:
@@ -121,6 +122,29 @@ class Victim:
         self.longest_alert = max(self.longest_alert, request.time - started)
 
 
+def start_consumer(broker, processes, aklight, receiver):
+    directory = processes.directory
+    (directory / "rules.toml").write_text(RULES)
+    key = broker.cluster.add_key("alerting", "--role=consumer")
+    environment = {"AKLIGHT_KEY": key, "AKLIGHT_WEBHOOK_URL": receiver.url}
+    options = [f"--brokers={broker.address}", f"--offsets-dir={directory}/offsets", f"--rules={directory}/rules.toml"]
+    processes.start("consumer", aklight, "consumer", *options, "--group-wait=1s", env=environment)
+    wait_for(lambda: len(broker.listing("LAST|consumers/+")) > 1, what="the consumer runs")
+    wait_for(lambda: broker.request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
+
+
+@pytest.mark.full
+def test_a_host_with_too_many_topics_does_not_silence_another(start_cluster, processes, aklight):
+    broker = start_cluster(1, auth=True)[1]
+    with Receiver("127.0.0.1") as receiver:
+        start_consumer(broker, processes, aklight, receiver)
+        attacker, victim = Attacker(broker), Victim(broker, receiver)
+        attacker.report_containers(101_000, is_down=False)
+        victim.work()
+        wait_for(lambda: any("alert-state-quota" in text and "web1" in text for text in receiver.texts("")))
+    print(f"alert {victim.longest_alert:.2f} s")
+
+
 @pytest.mark.exclusive
 @pytest.mark.parametrize(
     "flags, resources, seconds",
@@ -132,25 +156,12 @@ class Victim:
     ],
 )
 def test_one_account_cannot_hurt_another(start_cluster, processes, aklight, scaled, flags, resources, seconds):
-    cluster = start_cluster(1, "--self-scrape-interval=1s", *flags, auth=True)
-    broker, directory = cluster[1], processes.directory
-    wait_for(lambda: broker.request("PRODUCE|$queue/first||x").startswith("ACK"), what="a queue accepts a message")
-    (directory / "rules.toml").write_text(RULES)
+    broker = start_cluster(1, "--self-scrape-interval=1s", *flags, auth=True)[1]
     with SlowReceiver("127.0.0.1") as receiver, ThreadPoolExecutor(1) as pool:
-        environment = {
-            "AKLIGHT_KEY": cluster.add_key("alerting", "--role=consumer"),
-            "AKLIGHT_WEBHOOK_URL": receiver.url,
-        }
-        options = [
-            f"--brokers={broker.address}",
-            f"--offsets-dir={directory}/offsets",
-            f"--rules={directory}/rules.toml",
-        ]
-        processes.start("consumer", aklight, "consumer", *options, "--group-wait=1s", env=environment)
-        wait_for(lambda: len(broker.listing("LAST|consumers/+")) > 1, what="the consumer runs")
+        start_consumer(broker, processes, aklight, receiver)
         attacker, victim = Attacker(broker), Victim(broker, receiver)
         victim.work()
-        attacker.flood_alerts()
+        attacker.report_containers(3000, is_down=True)
         victim.work()
         refusals, deadline = {"connections": attacker.connections(victim.work)}, time.time() + scaled(seconds)
         for count, resource in enumerate(itertools.cycle(resources)):

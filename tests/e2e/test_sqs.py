@@ -181,9 +181,13 @@ def test_the_aws_cli_sends_receives_and_deletes(cluster):
     assert message["Body"] == "resize 17.png"
 
 
-def test_celery_runs_and_retries_tasks(clients, processes, tmp_path):
+def start_celery(processes):
     command = [sys.executable, "-m", "celery", "-A", "celery_tasks", "--quiet", "worker", "--concurrency=2"]
-    worker = processes.start("celery", *command, cwd=ROOT / "tests/e2e/support", env={"C_FORCE_ROOT": "1"})
+    return processes.start("celery", *command, cwd=ROOT / "tests/e2e/support", env={"C_FORCE_ROOT": "1"})
+
+
+def test_celery_runs_and_retries_tasks(clients, processes, tmp_path):
+    worker = start_celery(processes)
     try:
         for number in range(10):
             square.delay(str(tmp_path), number)
@@ -193,6 +197,28 @@ def test_celery_runs_and_retries_tasks(clients, processes, tmp_path):
     finally:
         # SIGKILL would leave the worker's child processes running.
         worker.stop()
+
+
+@pytest.mark.full
+def test_a_supervised_celery_worker_continues_after_a_restart_of_the_broker(cluster, processes, tmp_path):
+    workers = [start_celery(processes)]
+
+    def has_run(number):
+        # This is what the supervisor in docs/guides/sqs.md does.
+        if workers[-1].poll() is not None:
+            workers.append(start_celery(processes))
+        return (tmp_path / f"square-{number * number}").exists()
+
+    try:
+        square.delay(str(tmp_path), 1)
+        wait_for(lambda: has_run(1))
+        cluster[1].stop()
+        cluster[1].start()
+        cluster.wait_until_ready()
+        square.delay(str(tmp_path), 2)
+        wait_for(lambda: has_run(2))
+    finally:
+        workers[-1].stop()
 
 
 @pytest.fixture
