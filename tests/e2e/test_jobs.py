@@ -4,8 +4,10 @@ The results are compared with DuckDB's, and S3 is moto's server. The deployment 
 transactions. With optimized programs, `pytest -s` then shows the times that docs/benchmarks/features.md reports.
 """
 
+import bz2
 import gzip
 import json
+import lzma
 import random
 import re
 import shutil
@@ -19,6 +21,7 @@ from contextlib import contextmanager
 import duckdb
 import grpc
 import pytest
+import zstandard
 
 from support import ROOT, Connection, Processes, http, run, wait_for
 from support.jobs import JOB_TIMEOUT, JobsDeployment
@@ -367,6 +370,16 @@ def test_files_are_read_as_duckdb_reads_them(jobs, name):
     query = "select count(*), sum(n) from '{}'"
     expected = duckdb.sql(query.format(jobs.directory / name)).fetchall()[0]
     assert tuple(jobs.rows(query.format(name))[0].values()) == expected
+
+
+def test_each_compression_is_read_and_a_mixture_is_refused(jobs):
+    jobs.run_only(*WITH_WORKERS)
+    (directory := jobs.directory / "rotated").mkdir()
+    for extension, codec in [("gz", gzip), ("zst", zstandard), ("bz2", bz2), ("xz", lzma)]:
+        (directory / f"old.csv.{extension}").write_bytes(codec.compress(b"id;n\na;2\n"))
+        assert jobs.rows(f"select sum(n) as n from './rotated/old.csv.{extension}'") == [{"n": 2}]
+    (directory / "new.csv").write_text("id;n\nb;3\n")
+    assert "differ in their compression" in jobs.sql(create_table("rotated", "", "CSV", "rotated/"), fails=True)
 
 
 def test_a_job_has_the_permissions_of_its_owner(processes, aklight, jobs_program):

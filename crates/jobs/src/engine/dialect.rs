@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use anyhow::Result;
+use aklight_protocol::jobs::RowFormat;
+use anyhow::{Result, bail};
 use csv_nose::Sniffer;
 use datafusion::datasource::file_format::file_compression_type::FileCompressionType;
 use datafusion::datasource::listing::ListingTableUrl;
 use datafusion::prelude::SessionContext;
 use futures::{StreamExt, TryStreamExt};
-use object_store::ObjectStoreExt;
+use object_store::{ObjectMeta, ObjectStoreExt};
 
 use crate::decode::split_compression;
 
@@ -37,9 +38,11 @@ pub async fn complete_options(
     let (url, state) = (ListingTableUrl::parse(location)?, context.state());
     let store = state.runtime_env().object_store(&url)?;
     let files = url.list_all_files(&state, &*store, "").await?;
-    let mut files = files.try_filter(|file| std::future::ready(file.size > 0));
+    let files = files.try_filter(|file| std::future::ready(file.size > 0));
     // A table may be declared before its files exist. DataFusion reports any other failure when it lists them again.
-    let Ok(Some(file)) = files.try_next().await else { return Ok(()) };
+    let files: Vec<_> = files.try_collect().await.unwrap_or_default();
+    let Some(file) = files.first() else { return Ok(()) };
+    check_same_compression(&files)?;
     if let (_, Some(kind)) = split_compression(file.location.as_ref()) {
         options.entry("format.compression".to_owned()).or_insert(kind.to_owned());
     }
@@ -60,6 +63,22 @@ pub async fn complete_options(
         _ => sample.trim_ascii_start().starts_with(b"[").then(|| "false".to_owned()),
     };
     options.extend(value.map(|value| (key.to_owned(), value)));
+    Ok(())
+}
+
+/// Rejects data files with different compressions, because DataFusion would read those of one kind and omit the others.
+fn check_same_compression(files: &[ObjectMeta]) -> Result<()> {
+    let mut kinds = files.iter().filter_map(|file| {
+        let (name, kind) = split_compression(file.location.as_ref());
+        RowFormat::from_extension(name).map(|_| (&file.location, kind))
+    });
+    if let Some((first, kind)) = kinds.next()
+        && let Some((other, _)) = kinds.find(|it| it.1 != kind)
+    {
+        bail!(
+            "{first} and {other} differ in their compression: put each kind into a directory of its own"
+        );
+    }
     Ok(())
 }
 
